@@ -1,4 +1,8 @@
 //! [`Call`], through which an application queries its call, and the commands that it queues.
+//!
+//! A handle exists for one event. Its queries read a [`CallContext`], and its actions only append a
+//! [`Command`], which the shard executes after the event. An application therefore does no IO, and
+//! never sees the effect of its own commands within the same event.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -43,7 +47,8 @@ pub enum Command {
     Respond(RequestId, Reply),
     /// Keeps pending a request that the previous owner had not responded to.
     Keep(RequestId),
-    /// Sends an in-dialog request with this mark.
+    /// Sends an in-dialog request. The number is its *mark*, which the application chooses and gets
+    /// back with the responses.
     Request(u32, InDialogRequest),
     /// Cancels the re-INVITE with this mark.
     TakeBack(u32),
@@ -152,7 +157,7 @@ pub struct CallContext<'a> {
     pub legs: &'a SipCall,
     /// See [`Call::is_looped_back`].
     pub came_back: bool,
-    /// The peer table. See [`Call::count_for_peer`].
+    /// The shard's [`PeerTable`], with the peers' call counts and health.
     pub books: &'a PeerTable,
     /// The current time, used for the peer table. `Call` does not expose it.
     pub now: Instant,
@@ -164,7 +169,7 @@ pub struct CallContext<'a> {
     pub owner: MemberId,
     /// The leg whose remote UA has authenticated, and its user.
     pub user: Option<&'a (LegId, String)>,
-    /// Opens sealed tags. See [`Call::call_of_dialog`].
+    /// Decodes the call key from a tag that this cluster has issued. See [`Call::call_of_dialog`].
     pub sealer: &'a Sealer,
 }
 
@@ -275,6 +280,7 @@ impl<'a, S> Call<'a, S> {
 
         let peers = self.peer_table();
         let mut result = peers.room(peer, pending, self.context.now);
+        // Redials of lost calls have priority over new calls.
         if result.is_ok() && peers.has_waiting_redials(peer) {
             result = Err(PeerLimitExceeded::Rate);
         }
@@ -335,6 +341,7 @@ impl<'a, S> Call<'a, S> {
     /// Starts an outgoing leg and returns its id. If the INVITE cannot be sent, the leg receives
     /// [`Event::Ended`].
     pub fn dial(&mut self, dial: Dial) -> LegId {
+        // Leg ids are assigned in order, so the new id follows those of the queued dials.
         let queued_dials = self
             .commands
             .iter()

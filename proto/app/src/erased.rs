@@ -1,4 +1,7 @@
 //! Type-erased applications, as the shard runs them, and the versioned encoding of their state.
+//!
+//! A node runs several applications with different state types. [`AnyApp`] lets the shard hold each
+//! call's state as a `dyn Any`, and its blanket implementation downcasts the state again.
 
 use std::any::Any;
 

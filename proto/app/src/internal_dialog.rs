@@ -1,4 +1,7 @@
 //! The addresses of an internal dialog, which connects two calls of the cluster (SIP.md S7.2).
+//!
+//! Its messages never leave the cluster, but a dialog needs a flow and a Request-URI. Both use the
+//! broadcast address as a marker, and the URI's user part is the key of the other call.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

@@ -1,8 +1,15 @@
 //! The peer table: call counts, call rates and address health of the configured peers. It enforces
 //! `max_calls` and `max_cps`.
 //!
+//! Each shard has its own table, and the limits apply to the whole cluster. The shards therefore
+//! exchange reports: [`PeerTable::tell`] produces this shard's, and [`PeerTable::on_news`] takes
+//! the merged reports of the others.
+//!
 //! Counts cannot drift. The local count covers the calls that this shard runs, whose records name
-//! their peers. The remote count is the sum of the live members' latest reports.
+//! their peers. The remote count is the sum of the live members' latest reports. `max_cps` is
+//! divided among the shards according to their reported demand.
+//!
+//! One shard pings each peer with OPTIONS, and the others adopt its list of down addresses.
 
 mod local_domains;
 mod outages;
@@ -55,7 +62,7 @@ pub struct PeerTable {
     /// The index of each peer in `peers`, by name.
     indexes: BTreeMap<String, usize>,
     /// Call counts of peers that are not currently configured. A reload may add them.
-    unlisted: BTreeMap<String, u32>,
+    unconfigured_calls: BTreeMap<String, u32>,
     /// The servers that have responded with 503 and Retry-After (RFC 3261 21.5.4).
     overloaded: TimedAddresses,
     servers: Servers,
@@ -70,19 +77,26 @@ pub struct PeerTable {
     local_domains: Vec<String>,
     /// See [`PeerTable::has_egress_rules`].
     has_egress_rules: bool,
+    /// The latest report that was sent. An identical one is not sent again.
     last_report: PeerReportMap,
     last_report_at: Instant,
+    /// When the next report is due.
     next_report: Option<Instant>,
 }
 
+/// The state of one configured peer.
 #[derive(Clone, Debug)]
 struct PeerEntry {
     rules: PeerRules,
+    /// The calls with the peer that this shard runs.
     calls: u32,
     /// The start times of the most recently admitted calls, at most `max_cps` of them.
     admitted: VecDeque<Instant>,
+    /// This shard's demand, including rejected calls.
     attempts: AttemptCounter,
+    /// The merged reports of the other shards and members.
     remote: PeerReport,
+    /// The addresses that do not respond to OPTIONS.
     down: Vec<SocketAddr>,
     /// Whether this shard sends the OPTIONS pings to the peer.
     pings: bool,
@@ -112,6 +126,7 @@ pub struct PeerTarget {
 /// Counts call attempts in the current and the previous second.
 #[derive(Clone, Debug)]
 struct AttemptCounter {
+    /// The start of the current second.
     since: Instant,
     current: u32,
     previous: u32,
@@ -132,6 +147,8 @@ impl AttemptCounter {
         self.current = self.current.saturating_add(1);
     }
 
+    /// Returns the attempts per second. The current second is incomplete, so the previous one
+    /// counts if it had more.
     fn rate(&self, now: Instant) -> u32 {
         match now.since(self.since) {
             elapsed if elapsed < SECOND => self.current.max(self.previous),
@@ -155,6 +172,7 @@ fn fair_share(limit: u32, rates: &[u32]) -> Rate {
 
     let mut remaining = limit.max(1);
     let mut sharers = 1 + u32::try_from(rates.len()).unwrap_or(u32::MAX - 1);
+    // A shard that needs no more than an equal share keeps its rate, and the rest is divided anew.
     for rate in rates {
         if rate > remaining / sharers {
             break;
@@ -211,21 +229,24 @@ impl PeerEntry {
     }
 
     /// Takes over the state that the same peer had in the previous configuration.
-    fn inherit(&mut self, before: Self) {
+    fn inherit(&mut self, previous: Self) {
         for (name, resolved) in self.rules.names.iter().zip(&mut self.resolved) {
-            if let Some((_, known)) = before.host_names().find(|(other, _)| other.uri == name.uri) {
-                resolved.clone_from(known);
+            if let Some((_, previous_addresses)) = previous
+                .host_names()
+                .find(|(other, _)| other.uri == name.uri)
+            {
+                resolved.clone_from(previous_addresses);
             }
         }
 
-        self.calls = before.calls;
-        self.admitted = before.admitted;
-        self.attempts = before.attempts;
-        self.remote = before.remote;
+        self.calls = previous.calls;
+        self.admitted = previous.admitted;
+        self.attempts = previous.attempts;
+        self.remote = previous.remote;
 
         // Without pings, a down address would never be marked up again.
         if self.rules.options_interval.is_some() {
-            self.down = before.down;
+            self.down = previous.down;
             self.forget_former_addresses();
         }
     }
@@ -237,7 +258,7 @@ impl PeerEntry {
         self.down.retain(|address| {
             current
                 .iter()
-                .any(|called| called.target.address == *address)
+                .any(|destination| destination.target.address == *address)
         });
     }
 
@@ -288,18 +309,18 @@ impl PeerEntry {
             host: None,
         };
 
-        let direct = self.rules.outbound_proxy().is_none();
+        let is_direct = self.rules.outbound_proxy().is_none();
         let mut all = Vec::new();
-        if direct {
+        if is_direct {
             all.extend(self.rules.addresses.iter().map(by_udp));
         }
 
         for (name, resolved) in self
             .host_names()
-            .filter(|(name, _)| name.called && direct || name.is_proxy())
+            .filter(|(name, _)| (name.called && is_direct) || name.is_proxy())
         {
             for target in &resolved.targets {
-                if !all.iter().any(|known| known.target == *target) {
+                if !all.iter().any(|listed| listed.target == *target) {
                     all.push(PeerTarget {
                         target: *target,
                         host: Some(name.host().to_owned()),
@@ -381,7 +402,7 @@ impl PeerTable {
             allows_internal_dialogs: true,
             local_domains: Vec::new(),
             peers: rules.into_iter().map(PeerEntry::new).collect(),
-            unlisted: BTreeMap::new(),
+            unconfigured_calls: BTreeMap::new(),
             last_report: PeerReportMap::new(),
             last_report_at: Instant::from_nanos(0),
             next_report: None,
@@ -436,7 +457,7 @@ impl PeerTable {
         let is_new = !self.is_overloaded(address);
         let wait = wait.min(RETRY_AFTER_MAX);
         self.overloaded.insert(address, now + wait);
-        self.changed(now);
+        self.schedule_report(now);
 
         if is_new {
             tracing::warn!(
@@ -485,6 +506,7 @@ impl PeerTable {
 
         let uri = Uri::parse(target).ok()?;
         let address = next_hop_of(target, &[]).address();
+        // A target with a host name has no address yet, and the unspecified one stands in for it.
         let address = address.unwrap_or(SocketAddr::from(([0; 4], 0)));
         let named = uri.param("peer").and_then(|name| self.named(name));
         named
@@ -543,7 +565,7 @@ impl PeerTable {
             entry
                 .addresses()
                 .iter()
-                .any(|called| called.target.address.ip() == address.to_canonical())
+                .any(|destination| destination.target.address.ip() == address.to_canonical())
         };
 
         let mut source = self.source(address);
@@ -615,13 +637,13 @@ impl PeerTable {
         let down_before = entry.down.len();
         entry.forget_former_addresses();
         if entry.down.len() < down_before {
-            self.changed(now);
+            self.schedule_report(now);
         }
     }
 
     /// Returns a peer's entry in order to change it, and schedules a report.
     fn entry_mut(&mut self, peer: &str, now: Instant) -> Option<&mut PeerEntry> {
-        self.changed(now);
+        self.schedule_report(now);
         self.peers.get_mut(*self.indexes.get(peer)?)
     }
 
@@ -629,7 +651,7 @@ impl PeerTable {
     pub fn begin(&mut self, peer: &str, now: Instant) {
         let calls = match self.entry_mut(peer, now) {
             Some(entry) => &mut entry.calls,
-            None => self.unlisted.entry(peer.to_owned()).or_default(),
+            None => self.unconfigured_calls.entry(peer.to_owned()).or_default(),
         };
         *calls = calls.saturating_add(1);
     }
@@ -639,8 +661,12 @@ impl PeerTable {
         if let Some(entry) = self.entry_mut(peer, now) {
             debug_assert!(entry.calls > 0, "{peer}: a call ended that was not counted");
             entry.calls = entry.calls.saturating_sub(1);
-        } else if let Some(calls) = self.unlisted.remove(peer).filter(|calls| *calls > 1) {
-            self.unlisted.insert(peer.to_owned(), calls - 1);
+        } else if let Some(calls) = self
+            .unconfigured_calls
+            .remove(peer)
+            .filter(|calls| *calls > 1)
+        {
+            self.unconfigured_calls.insert(peer.to_owned(), calls - 1);
         }
     }
 
@@ -648,23 +674,34 @@ impl PeerTable {
     /// them until [`PeerTable::set_asks`] is called again.
     pub fn renew(&mut self, rules: Vec<PeerRules>, now: Instant) {
         self.has_egress_rules = rules.iter().any(has_egress_rules);
-        let indexes = std::mem::replace(&mut self.indexes, index_by_name(&rules));
-        let mut before = Vec::from_iter(self.peers.drain(..).map(Some));
+        let old_indexes = std::mem::replace(&mut self.indexes, index_by_name(&rules));
+        let mut old_entries = Vec::from_iter(self.peers.drain(..).map(Some));
 
         for rules in rules {
-            let known = indexes.get(&rules.name).and_then(|at| before[*at].take());
+            let old_entry = old_indexes
+                .get(&rules.name)
+                .and_then(|at| old_entries[*at].take());
             let mut entry = PeerEntry::new(rules);
-            match known {
-                Some(known) => entry.inherit(known),
-                None => entry.calls = self.unlisted.remove(&entry.rules.name).unwrap_or_default(),
+            match old_entry {
+                Some(old_entry) => entry.inherit(old_entry),
+                None => {
+                    entry.calls = self
+                        .unconfigured_calls
+                        .remove(&entry.rules.name)
+                        .unwrap_or_default()
+                }
             }
             self.peers.push(entry);
         }
 
-        let removed = before.into_iter().flatten().filter(|entry| entry.calls > 0);
-        self.unlisted
+        // A removed peer's calls stay counted, in case a later reload adds the peer again.
+        let removed = old_entries
+            .into_iter()
+            .flatten()
+            .filter(|entry| entry.calls > 0);
+        self.unconfigured_calls
             .extend(removed.map(|entry| (entry.rules.name, entry.calls)));
-        self.changed(now);
+        self.schedule_report(now);
     }
 
     /// Records a call attempt with `peer`, and whether it was admitted.
@@ -706,7 +743,7 @@ impl PeerTable {
         {
             entry.pings = pings;
             entry.apply_remote_health();
-            self.changed(now);
+            self.schedule_report(now);
         }
     }
 
@@ -727,11 +764,11 @@ impl PeerTable {
             tracing::info!(peer, %address, "peer address is up again");
             entry.down.retain(|other| *other != address);
         }
-        self.changed(now);
+        self.schedule_report(now);
     }
 
     /// Schedules a report, at least [`REPORT_INTERVAL`] after the previous one.
-    fn changed(&mut self, now: Instant) {
+    fn schedule_report(&mut self, now: Instant) {
         let at = now.max(self.last_report_at + REPORT_INTERVAL);
         self.next_report = Some(self.next_report.map_or(at, |next| next.min(at)));
     }

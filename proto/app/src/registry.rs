@@ -154,9 +154,11 @@ pub struct RegistrarUrls {
 /// A node's applications, with the routing, authentication and registrar settings that they share.
 #[derive(Clone)]
 pub struct Apps {
+    /// The default application.
     first: Arc<dyn AnyApp>,
     others: Vec<Arc<dyn AnyApp>>,
-    choose: Option<Arc<dyn Choose>>,
+    /// Selects the application for a new call. See [`Apps::chosen_by`].
+    router: Option<Arc<dyn Choose>>,
     periodic: Vec<Periodic>,
     session_expires: Option<u32>,
     flow_wait: Duration,
@@ -183,7 +185,7 @@ impl<A: App> From<A> for Apps {
         Self {
             first: Arc::new(app),
             others: Vec::new(),
-            choose: None,
+            router: None,
             periodic: Vec::new(),
             session_expires: None,
             flow_wait: Self::FLOW_WAIT,
@@ -216,7 +218,7 @@ impl Apps {
     /// application serves all calls.
     #[must_use]
     pub fn chosen_by(mut self, choose: impl Choose) -> Self {
-        self.choose = Some(Arc::new(choose));
+        self.router = Some(Arc::new(choose));
         self
     }
 
@@ -224,7 +226,7 @@ impl Apps {
     /// replaces any task with the same name.
     #[must_use]
     pub fn periodic(mut self, task: Periodic) -> Self {
-        self.periodic.retain(|known| known.name != task.name);
+        self.periodic.retain(|other| other.name != task.name);
         self.periodic.push(task);
         self
     }
@@ -302,7 +304,7 @@ impl Apps {
     /// As [`Choose::placing`].
     #[doc(hidden)]
     pub fn placing(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
-        match &self.choose {
+        match &self.router {
             Some(router) => router.placing(request, source),
             None => PlacementHint::default(),
         }
@@ -311,7 +313,7 @@ impl Apps {
     /// As [`Choose::accepts`].
     #[doc(hidden)]
     pub fn accepts(&self, source: Source<'_>, tag: &str) -> bool {
-        self.choose
+        self.router
             .as_ref()
             .is_some_and(|router| router.accepts(source, tag))
     }
@@ -358,8 +360,8 @@ impl Apps {
     }
 
     /// Enables the registrar, which authenticates against [`Apps::users`].
-    /// [`Call::look_up_bindings`](super::Call::find_phones) looks up the bindings. Every member
-    /// must have the same rules.
+    /// [`Call::look_up_bindings`](super::Call::look_up_bindings) looks up the bindings. Every
+    /// member must have the same rules.
     #[must_use]
     pub fn registrar(mut self, rules: RegistrarRules) -> Self {
         self.registrar = Some(rules);
@@ -406,14 +408,14 @@ impl Apps {
         self.logins.as_ref()?(source)
     }
 
-    /// Applies the configured session timer to a 2xx response or a new leg. `user` is true if the
-    /// leg belongs to an authenticated user.
+    /// Applies the configured session timer to a 2xx response or a new leg. `is_user` is true if
+    /// the leg belongs to an authenticated user.
     #[doc(hidden)]
-    pub fn apply_session_timer(&self, mut command: Command, user: bool) -> Command {
+    pub fn apply_session_timer(&self, mut command: Command, is_user: bool) -> Command {
         match (&mut command, self.session_expires) {
             (Command::Respond(_, reply), Some(seconds)) if (200..300).contains(&reply.status) => {
                 let original = std::mem::take(reply);
-                *reply = if user && self.registrar.is_some() {
+                *reply = if is_user && self.registrar.is_some() {
                     original.session_expires_registered(seconds)
                 } else {
                     original.session_expires(seconds)
@@ -458,7 +460,7 @@ impl Apps {
         request: &Message,
         source: Source<'_>,
     ) -> Result<(&Arc<dyn AnyApp>, Option<bool>), u16> {
-        let Some(router) = &self.choose else {
+        let Some(router) = &self.router else {
             return Ok((&self.first, None));
         };
 
@@ -470,7 +472,7 @@ impl Apps {
     /// As [`Choose::peer`].
     #[must_use]
     pub fn peer<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
-        self.choose.as_ref()?.peer(source)
+        self.router.as_ref()?.peer(source)
     }
 
     /// Routes an out-of-dialog MESSAGE.
@@ -478,7 +480,7 @@ impl Apps {
     /// # Errors
     /// As for [`Choose::pass`].
     pub fn pass(&self, request: &Message, source: Source<'_>) -> Result<OutOfDialogRoute, u16> {
-        let router = self.choose.as_ref().ok_or(405_u16)?;
+        let router = self.router.as_ref().ok_or(405_u16)?;
         router.pass(request, source)
     }
 
@@ -500,7 +502,7 @@ impl Apps {
     /// Returns the router if it [proxies](Choose::proxies) this method.
     #[doc(hidden)]
     pub fn proxying(&self, method: &Method) -> Option<&dyn Choose> {
-        self.choose
+        self.router
             .as_deref()
             .filter(|router| router.proxies(method))
     }
@@ -514,7 +516,7 @@ impl Apps {
     /// As [`Choose::is_unverified`].
     #[doc(hidden)]
     pub fn is_unverified(&self, request: &Message, source: Source<'_>) -> bool {
-        self.choose
+        self.router
             .as_ref()
             .is_some_and(|router| router.is_unverified(request, source))
     }

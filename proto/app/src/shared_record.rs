@@ -51,11 +51,14 @@ pub enum Precondition {
     At(Option<SharedVersion>),
 }
 
-/// A write to a shared record. A `value` of `None` removes the record's value.
+/// A write to a shared record.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Change {
+    /// The condition under which the write is applied.
     pub only: Precondition,
+    /// The new value. `None` removes the record's value.
     pub value: Option<Bytes>,
+    /// The lifetime of the value.
     pub lasts_ms: u32,
 }
 

@@ -1,4 +1,8 @@
 //! Signals to a call, and the encoding of those that the core handles itself.
+//!
+//! A *signal* is a message from outside to a call, which reaches the call on whichever member owns
+//! it. Its body is opaque bytes. The core's own signals are JSON objects with one field, whose
+//! value is empty or is postcard data in hexadecimal.
 
 use bytes::Bytes;
 use callring_base::flow::FlowId;
@@ -61,7 +65,8 @@ impl Signal {
 pub struct FlowLost {
     /// The connection.
     pub flow: FlowId,
-    /// The owner hint last seen for the call. While the call rings, only its owner may know it.
+    /// The owner hint last seen for the call, which helps to route the signal. While the call
+    /// rings, it may exist only at its owner.
     pub hint: u16,
     /// The branch of a request that could not be sent on the connection, if any.
     pub unsaid: Option<String>,

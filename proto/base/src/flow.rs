@@ -165,6 +165,7 @@ impl Connection {
     /// The shard of its member that receives all of the connection's messages.
     #[must_use]
     pub fn shard(&self, shards: u16) -> u16 {
+        // This inverts `Connection::number`.
         let shard = self.number / 2 % u64::from(shards.max(1));
         u16::try_from(shard).unwrap_or_default()
     }
@@ -206,6 +207,7 @@ impl Flow {
         let connection = Connection {
             transport,
             life: member.incarnation,
+            // The low bit marks the connection as outbound.
             number: hasher.finish() | 1,
             local: (Ipv4Addr::UNSPECIFIED, 0).into(),
             proxied: false,

@@ -100,7 +100,8 @@ pub struct CallId {
     pub nonce: u64,
 }
 
-/// Nonces below this value are reserved for named records, and give the record's kind.
+/// Nonces below this value are reserved for *named records*, and give the record's kind. Such a
+/// record is replicated like a call, but its key is derived from a name (NAMES.md N1).
 pub const KINDS: u64 = 256;
 /// The kind of named record that holds a user's bindings.
 pub const USER: u8 = 1;
@@ -112,23 +113,25 @@ pub const SHARED: u8 = 3;
 #[doc(hidden)]
 pub const SUBSCRIPTION: u8 = 4;
 
-/// The highest bits of a traced call's nonce.
-const TRACED: u64 = 0x7ace;
+/// A traced call has this marker in the highest 16 bits of its nonce.
+const TRACE_MARKER: u64 = 0x7ace;
+const TRACE_MARKER_SHIFT: u32 = 48;
 
 impl CallId {
     /// Whether the call is traced. Tags and branches contain the key, so any member can determine
     /// this from any message of any leg without a lookup.
     #[must_use]
     pub const fn is_traced(self) -> bool {
-        self.nonce >> 48 == TRACED
+        self.nonce >> TRACE_MARKER_SHIFT == TRACE_MARKER
     }
 
     /// Returns the key for a new call with its trace marker set or cleared.
     #[must_use]
     pub const fn traced(mut self, traced: bool) -> Self {
         if traced {
-            self.nonce = TRACED << 48 | self.nonce >> 16;
+            self.nonce = TRACE_MARKER << TRACE_MARKER_SHIFT | self.nonce >> 16;
         } else if self.is_traced() {
+            // The random nonce happens to have the marker, so one bit of it is flipped.
             self.nonce ^= 1 << 63;
         }
         self
@@ -205,7 +208,7 @@ pub struct BadCallId;
 impl FromStr for CallId {
     type Err = BadCallId;
     fn from_str(text: &str) -> Result<Self, BadCallId> {
-        // A bot knows the key as a `callSid`.
+        // A Media Streams bot receives the key as a `callSid`, with the prefix `CA`.
         let text = text
             .strip_prefix("CA")
             .filter(|key| key.len() == 32)

@@ -19,7 +19,8 @@ pub type Set<K> = hashbrown::HashSet<K, KeyedState>;
 /// The number of partitions per table, a power of two. With a million entries, one resize moves
 /// 16,000.
 pub const PARTS: usize = RING_SEGMENTS as usize;
-/// The number of ring segments, one per partition. Scans over all calls proceed segment by segment.
+/// The number of equal arcs into which the cluster's hash ring is divided. A table with call keys
+/// has one partition per arc, and a scan over all calls proceeds one arc at a time.
 pub const RING_SEGMENTS: u8 = 64;
 /// A partition shrinks when its capacity exceeds its length by this factor.
 const SHRINK_FACTOR: usize = 8;
@@ -83,6 +84,7 @@ impl Key for CallId {
 
     /// Keys that are adjacent on the ring share a partition.
     fn part(&self, _: u64) -> usize {
+        // The highest six bits select one of the 64 partitions.
         usize::try_from(self.position >> 58).unwrap_or_default()
     }
 }
@@ -197,16 +199,16 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
     pub fn get(&self, key: &K) -> Option<&V> {
         let hash = key.hash_in(&self.state);
         let part = self.parts.get(key.part(hash))?;
-        let (_, slot) = part.find(hash, |(other, _)| other == key)?;
-        Some(slot.value())
+        let (_, stored) = part.find(hash, |(other, _)| other == key)?;
+        Some(stored.value())
     }
 
     /// Returns the value for `key` mutably.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let hash = key.hash_in(&self.state);
         let part = self.parts.get_mut(key.part(hash))?;
-        let (_, slot) = part.find_mut(hash, |(other, _)| other == key)?;
-        Some(slot.value_mut())
+        let (_, stored) = part.find_mut(hash, |(other, _)| other == key)?;
+        Some(stored.value_mut())
     }
 
     /// Whether the map contains `key`.
@@ -217,9 +219,10 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
 
     /// Inserts a value and returns the previous one.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
+        // The closure takes the value if the key is new. Otherwise the value replaces the old one.
         let mut value = Some(value);
-        let slot = self.get_or_insert_with(key, || value.take().expect("the closure runs once"));
-        value.map(|value| std::mem::replace(slot, value))
+        let stored = self.get_or_insert_with(key, || value.take().expect("the closure runs once"));
+        value.map(|value| std::mem::replace(stored, value))
     }
 
     /// Returns the value for `key`, first inserting `make()` if there is none.
@@ -242,8 +245,8 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
                 entry.insert((key, P::put(make())))
             }
         };
-        let (_, slot) = entry.into_mut();
-        slot.value_mut()
+        let (_, stored) = entry.into_mut();
+        stored.value_mut()
     }
 
     /// Removes and returns the value for `key`.
@@ -252,7 +255,7 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
         let hash = key.hash_in(&state);
         let part = self.parts.get_mut(key.part(hash))?;
         let found = part.find_entry(hash, |(other, _)| other == key).ok()?;
-        let ((_, slot), _) = found.remove();
+        let ((_, stored), _) = found.remove();
         self.len = self.len.saturating_sub(1);
 
         let capacity = part.capacity();
@@ -261,7 +264,7 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
             part.shrink_to(new_capacity, |(other, _)| other.hash_in(&state));
         }
 
-        Some(slot.take())
+        Some(stored.take())
     }
 
     /// All keys and values.
@@ -269,7 +272,7 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
         self.parts
             .iter()
             .flat_map(HashTable::iter)
-            .map(|(key, slot)| (key, slot.value()))
+            .map(|(key, stored)| (key, stored.value()))
     }
 
     /// Iterates over the `number`-th of `stretches` equal groups of partitions. For call keys, this
@@ -282,7 +285,7 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
             .skip(skipped)
             .take(parts)
             .flat_map(HashTable::iter)
-            .map(|(key, slot)| (key, slot.value()))
+            .map(|(key, stored)| (key, stored.value()))
     }
 
     /// All keys and values, with the values borrowed mutably.
@@ -290,13 +293,13 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
         self.parts
             .iter_mut()
             .flat_map(HashTable::iter_mut)
-            .map(|(key, slot)| (&*key, slot.value_mut()))
+            .map(|(key, stored)| (&*key, stored.value_mut()))
     }
 
     /// Keeps only the entries for which the predicate returns true.
     pub fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
         for part in &mut self.parts {
-            part.retain(|(key, slot)| keep(key, slot.value_mut()));
+            part.retain(|(key, stored)| keep(key, stored.value_mut()));
         }
         self.len = self.parts.iter().map(HashTable::len).sum();
     }

@@ -1,5 +1,10 @@
 //! Configured peers (mostly trunks), and the load and health reports that members exchange about
 //! them.
+//!
+//! Reports are a map from a peer's name to a [`PeerReport`]. The same map carries other
+//! cluster-wide state under keys that begin with a tab. No peer has such a name, so a member of an
+//! older release ignores them. Each of those keys uses one field of its report: `calls` for a
+//! counter or a drain setting, or `down` for a set of addresses.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -131,21 +136,20 @@ pub struct PeerReport {
     pub down: Option<Vec<SocketAddr>>,
 }
 
-/// The key of the report whose `down` lists the addresses within a Retry-After period. No peer has
-/// this name, so older members ignore the report.
+/// The key of the report whose `down` lists the addresses within a Retry-After period.
 pub const OVERLOAD_REPORT: &str = "\toverloaded";
 
-/// The same for the addresses that have just missed a ping.
+/// The key of the addresses that have just missed a ping.
 pub const MISSED_REPORT: &str = "\tmissed";
-/// The same for one address of each peer whose limits delay redials.
+/// The key of the set with one address of each peer whose limits delay redials.
 pub const REDIALS_REPORT: &str = "\tredials";
-/// The same for the addresses that are down for silence, but not yet for [`STALL_MAX`].
+/// The key of the addresses that stopped responding less than [`STALL_MAX`] ago.
 #[doc(hidden)]
 pub const STALLED_REPORT: &str = "\tstalled";
-/// The same for the silent addresses whose calls are being redialled.
+/// The key of the silent addresses whose calls are being redialled.
 #[doc(hidden)]
 pub const REPLACED_REPORT: &str = "\treplaced";
-/// The same for the addresses whose UDP port has just been found closed.
+/// The key of the addresses whose UDP port has just been found closed.
 #[doc(hidden)]
 pub const CLOSED_REPORT: &str = "\tclosed";
 /// How long a silent server that nothing replaces keeps its calls. A request to it would time out
@@ -163,6 +167,9 @@ const ADDRESS_SETS: &[&str] = &[
 ];
 /// The prefix of the keys whose `calls` is a [`DrainSetting`].
 const DRAIN_PREFIX: &str = "\tdrain ";
+/// A drain setting has its mode in this many low bits, and its version above them. The higher value
+/// is therefore the newer setting.
+const DRAIN_MODE_BITS: u32 = 2;
 
 /// The task that checks a UDP port. Its payload is the address, which it returns if the port is
 /// closed.
@@ -210,12 +217,12 @@ impl DrainSetting {
     pub fn all(reports: &PeerReportMap) -> impl Iterator<Item = (SocketAddr, Self)> {
         reports.iter().filter_map(|(name, report)| {
             let server = name.strip_prefix(DRAIN_PREFIX)?.parse().ok()?;
-            let mode = match report.calls % 4 {
+            let mode = match report.calls % (1 << DRAIN_MODE_BITS) {
                 0 => DrainMode::Off,
                 1 => DrainMode::Drain,
                 _ => DrainMode::Move,
             };
-            let version = report.calls / 4;
+            let version = report.calls >> DRAIN_MODE_BITS;
             Some((server, Self { version, mode }))
         })
     }
@@ -223,7 +230,7 @@ impl DrainSetting {
     /// Returns the report for `server`, with its key.
     #[must_use]
     pub fn report(self, server: SocketAddr) -> (String, PeerReport) {
-        let value = (self.version << 2) | self.mode as u32;
+        let value = (self.version << DRAIN_MODE_BITS) | self.mode as u32;
         (
             format!("{DRAIN_PREFIX}{server}"),
             PeerReport::counter(value),
@@ -250,7 +257,7 @@ impl PeerReport {
         self.calls = self.calls.saturating_add(other.calls);
         self.rates.extend(&other.rates);
         match (&mut self.down, &other.down) {
-            (Some(known), Some(reported)) => known.retain(|address| reported.contains(address)),
+            (Some(down), Some(reported)) => down.retain(|address| reported.contains(address)),
             (None, Some(reported)) => self.down = Some(reported.clone()),
             (_, None) => {}
         }
@@ -263,17 +270,18 @@ pub fn merge_reports<'n>(parts: impl IntoIterator<Item = &'n PeerReportMap>) -> 
     let mut sum = PeerReportMap::new();
     for (name, report) in parts.into_iter().flatten() {
         match sum.get_mut(name) {
-            Some(known) if name.starts_with(DRAIN_PREFIX) => {
-                known.calls = known.calls.max(report.calls);
+            // The newer drain setting wins.
+            Some(merged) if name.starts_with(DRAIN_PREFIX) => {
+                merged.calls = merged.calls.max(report.calls);
             }
             // One member's observation is enough.
-            Some(known) if ADDRESS_SETS.contains(&&**name) => {
-                let down = known.down.get_or_insert_default();
+            Some(merged) if ADDRESS_SETS.contains(&&**name) => {
+                let down = merged.down.get_or_insert_default();
                 down.extend(report.down.iter().flatten());
                 down.sort_unstable();
                 down.dedup();
             }
-            Some(known) => known.add(report),
+            Some(merged) => merged.add(report),
             None => {
                 sum.insert(name.clone(), report.clone());
             }

@@ -86,7 +86,7 @@ pub struct Net {
 }
 
 /// The prefix length of an IPv4-mapped IPv6 address.
-const MAPPED: u8 = 96;
+const IPV4_MAPPED_PREFIX: u8 = 96;
 
 impl Net {
     /// The source that an address counts as: the address itself for IPv4, its /64 for IPv6.
@@ -96,6 +96,7 @@ impl Net {
         Self::around(address, if is_single_host { 128 } else { 64 })
     }
 
+    /// Returns the network of `address` with this prefix length, which is out of 128 bits.
     #[doc(hidden)]
     pub fn around(address: IpAddr, length: u8) -> Self {
         let address = match address {
@@ -114,7 +115,11 @@ impl Net {
         let address: IpAddr = address.parse().ok()?;
         let length: u8 = length.parse().ok()?;
 
-        let mapped_length = length.checked_add(if address.is_ipv4() { MAPPED } else { 0 })?;
+        let mapped_length = length.checked_add(if address.is_ipv4() {
+            IPV4_MAPPED_PREFIX
+        } else {
+            0
+        })?;
         if length < 8 || mapped_length > 128 {
             return None;
         }
@@ -143,7 +148,7 @@ impl fmt::Display for Net {
         match (Ipv6Addr::from(self.octets).to_canonical(), self.length) {
             (address, 128) => write!(f, "{address}"),
             (IpAddr::V4(address), length) => {
-                write!(f, "{address}/{}", length.saturating_sub(MAPPED))
+                write!(f, "{address}/{}", length.saturating_sub(IPV4_MAPPED_PREFIX))
             }
             (address, length) => write!(f, "{address}/{length}"),
         }

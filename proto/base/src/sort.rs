@@ -2,7 +2,8 @@
 //!
 //! The standard library compiles its sort again for each element type and comparison, as about 25
 //! functions. This one sorts indexes through a `dyn` comparison and then moves the elements. That
-//! costs an allocation and indirect calls, so code that runs for every message keeps the former.
+//! costs an allocation and indirect calls, so code that runs for every message uses the standard
+//! library's sort.
 
 use std::cmp::Ordering;
 

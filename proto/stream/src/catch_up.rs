@@ -1,31 +1,36 @@
 //! Decides which of a bot's audio is dropped to remove the delay that a pause has caused.
 //!
-//! A bot that sends in real time never lets its queue drain, so each pause would delay it for good.
-//! Silence and continuous background are therefore dropped from the end of the queue as they
-//! arrive, until the queue is as long as it would be without pauses.
+//! A bot that sends in real time never lets its queue drain, so each pause of playback would delay
+//! it for good. Silence and continuous background are therefore dropped from the end of the queue
+//! as they arrive, until the queue is as long as it would be without pauses. That length is the
+//! bot's *lead*: how far it has sent ahead of real time.
+//!
+//! A bot with a short lead is *paced*. One with a long lead has sent a *burst*, such as a whole
+//! sentence at once, and more of its silence is kept.
 //!
 //! All lengths are in samples, and positions are those of [`crate::playout::Playout`].
 
 use std::ops::Range;
 
 use crate::timeline::is_quiet;
-use crate::{FRAME_BYTES, SAMPLES_PER_MS};
+use crate::{FRAME_SAMPLES, SAMPLES_PER_MS};
 
-const FRAME: u64 = FRAME_BYTES as u64;
+const FRAME: u64 = FRAME_SAMPLES as u64;
 /// A bot that is further ahead of real time than this sends a burst.
 const PACED_LEAD_MAX: u64 = 1_200 * SAMPLES_PER_MS;
 /// The silence that is kept after queued speech.
 const GAP_KEPT: u64 = 300 * SAMPLES_PER_MS;
-/// The same within a burst, whose gaps are part of the speech.
+/// The silence that is kept after speech within a burst, whose gaps are part of the speech.
 const BURST_GAP_KEPT: u64 = 2_000 * SAMPLES_PER_MS;
 /// Paced audio that has no quiet frame for this long is background.
 const BACKGROUND_AFTER: u64 = 5_000 * SAMPLES_PER_MS;
 /// If the bot's audio runs out for this long, that counts as a quiet frame.
 const UNDERRUN_MAX: u64 = 200 * SAMPLES_PER_MS;
 
-/// Paced audio without a quiet frame.
+/// An unbroken stretch of paced audio without a quiet frame. A long one is taken for background.
 #[derive(Clone, Copy)]
-struct Run {
+struct UnbrokenSound {
+    /// The position of its first sample.
     start: u64,
     /// Includes what has been dropped.
     length: u64,
@@ -43,12 +48,13 @@ pub(crate) struct CatchUp {
     /// Whether a pause has made the queue longer than `lead`.
     is_behind: bool,
     /// Nothing before this position is dropped.
-    protected: u64,
+    protected_until: u64,
     /// The position after the last audio that is not quiet.
     sound_end: u64,
     /// The length of the quiet audio that has arrived since then.
     quiet_length: u64,
-    run: Option<Run>,
+    /// The unbroken sound at the end of the queue, if there is one.
+    unbroken: Option<UnbrokenSound>,
 }
 
 impl CatchUp {
@@ -79,7 +85,7 @@ impl CatchUp {
 
     /// Keeps all audio before this position.
     pub(crate) fn protect(&mut self, position: u64) {
-        self.protected = self.protected.max(position);
+        self.protected_until = self.protected_until.max(position);
     }
 
     /// Notes that sent audio is queued again, and that the queue ends at this position.
@@ -90,7 +96,7 @@ impl CatchUp {
 
     pub(crate) const fn on_clear(&mut self) {
         self.lead = 0;
-        self.run = None;
+        self.unbroken = None;
     }
 
     /// Notes the `audio` that has been appended to the `queue`. Returns how many samples must be
@@ -105,34 +111,35 @@ impl CatchUp {
         // Silence that arrives early in a pause, as after a stall, would remain as a delay.
         let is_idle = self.is_paused && self.quiet_length >= FRAME;
         let kept = if is_idle { 0 } else { self.lead };
-        let end = self
+        let new_end = self
             .droppable_from(&queue)
-            .max(self.protected)
+            .max(self.protected_until)
             .max(queue.start + kept)
             .min(queue.end);
 
-        if end < queue.end {
-            self.lead = self.lead.min(end - queue.start);
+        // What is dropped must not count as lead, or as the position of any sound.
+        if new_end < queue.end {
+            self.lead = self.lead.min(new_end - queue.start);
         }
-        self.sound_end = self.sound_end.min(end);
-        if let Some(run) = &mut self.run {
-            run.start = run.start.min(end);
+        self.sound_end = self.sound_end.min(new_end);
+        if let Some(unbroken) = &mut self.unbroken {
+            unbroken.start = unbroken.start.min(new_end);
         }
 
-        (queue.end - end) as usize
+        (queue.end - new_end) as usize
     }
 
     const fn is_paced(&self) -> bool {
         self.lead <= PACED_LEAD_MAX
     }
 
-    /// Updates `sound_end`, `quiet_length` and `run` for audio that is queued at `start`.
+    /// Updates `sound_end`, `quiet_length` and `unbroken` for audio that is queued at `start`.
     fn classify(&mut self, audio: &[u8], mut start: u64) {
         if !audio.is_empty() && std::mem::take(&mut self.underrun) > UNDERRUN_MAX {
-            self.run = None;
+            self.unbroken = None;
         }
 
-        for chunk in audio.chunks(FRAME_BYTES) {
+        for chunk in audio.chunks(FRAME_SAMPLES) {
             let length = chunk.len() as u64;
             if is_quiet(chunk) {
                 self.quiet_length += length;
@@ -143,9 +150,11 @@ impl CatchUp {
 
             // A few samples at the end of a message may be quiet in any sound.
             if self.quiet_length >= FRAME || !self.is_paced() {
-                self.run = None;
+                self.unbroken = None;
             } else {
-                self.run.get_or_insert(Run { start, length: 0 }).length += length;
+                self.unbroken
+                    .get_or_insert(UnbrokenSound { start, length: 0 })
+                    .length += length;
             }
             start += length;
         }
@@ -159,8 +168,8 @@ impl CatchUp {
 
     /// Returns the position after which the queue has only silence or background.
     const fn droppable_from(&self, queue: &Range<u64>) -> u64 {
-        match self.run {
-            Some(run) if run.length >= BACKGROUND_AFTER => run.start,
+        match self.unbroken {
+            Some(unbroken) if unbroken.length >= BACKGROUND_AFTER => unbroken.start,
             _ if self.sound_end <= queue.start => queue.start,
             _ if self.is_paced() && self.is_finishing(queue) => self.sound_end,
             _ if self.is_paced() => self.sound_end + GAP_KEPT,

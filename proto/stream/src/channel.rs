@@ -1,4 +1,8 @@
 //! Receives and sends the RTP of one participant of a room.
+//!
+//! Received audio passes through a jitter buffer, from which the mixer takes one frame per 20 ms
+//! slot. In the other direction, the channel encodes the participant's mix, or sends a queued DTMF
+//! digit in its place. It sends to the address from which its audio arrives.
 
 use std::net::SocketAddr;
 
@@ -16,6 +20,7 @@ pub(crate) struct Channel {
     route: Route,
     audience: Audience,
     buffer: JitterBuffer,
+    /// The tone that the channel contributes in place of its received audio, while that is on.
     ringback: Option<Ringback>,
     sender: Sender,
     digits: DigitQueue,
@@ -58,6 +63,7 @@ impl Channel {
         self.route = route.clone();
         self.audience = audience.normalised();
 
+        // Audio that was spoken to one audience must not reach another.
         if self.audience() != before {
             self.buffer.clear();
         }
@@ -73,7 +79,9 @@ impl Channel {
         }
     }
 
+    /// Queues a digit. Returns false if the channel cannot send it.
     pub(crate) fn push_digit(&mut self, digit: char) -> bool {
+        // The route has telephone events only if their payload type is valid and not that of audio.
         let has_events = !matches!(self.route.event_payload_type, PCMU | PCMA | 128..);
         has_events && self.destination().is_some() && self.digits.push(digit)
     }
@@ -90,7 +98,8 @@ impl Channel {
         let buffer = &mut self.buffer;
         let codes = packet.payload.iter().copied();
         match packet.payload_type {
-            // An engine passes on the start of an in-band digit before it has detected it.
+            // A digit has started. An engine passes on the start of an in-band digit before it has
+            // detected it, so the buffered audio is discarded.
             events if events == self.route.event_payload_type => buffer.clear(),
             PCMU => buffer.push(packet.ssrc, packet.timestamp, codes.map(from_ulaw)),
             PCMA => buffer.push(packet.ssrc, packet.timestamp, codes.map(from_alaw)),

@@ -1,18 +1,23 @@
 //! Conceals missing audio by repeating its last pitch periods, after ITU-T G.711 appendix I.
 //!
-//! The appendix delays all audio by 3.75 ms to overlap each joint. Here the step at a joint is
-//! spread over the quarter period after it, so audio without loss is neither delayed nor changed.
+//! At the start of a loss, the pitch period of the recent audio is estimated. That period is then
+//! repeated with falling volume, and cross-faded to the received audio when the loss ends.
+//!
+//! A *joint* is where the repetition jumps back. The appendix delays all audio by 3.75 ms to
+//! overlap each joint. Here the difference in amplitude at a joint is spread over the quarter
+//! period after it, so audio without loss is neither delayed nor changed.
 
 use crate::timeline::is_quiet_linear;
-use crate::{FRAME_BYTES, Samples};
+use crate::{FRAME_SAMPLES, Samples};
 
-/// 10 ms, the unit of the appendix.
+/// 10 ms in samples, which is the unit of the appendix.
 const STEP: usize = 80;
-/// The range of pitch periods: 200 to 66 Hz.
+/// The range of pitch periods, in samples: 200 to 66 Hz.
 const PERIOD_MIN: usize = 40;
 const PERIOD_MAX: usize = 120;
 /// The maximum number of periods that are repeated. A single one would sound like a beep.
 const PERIODS_MAX: usize = 3;
+/// The samples of output that are kept.
 const HISTORY: usize = PERIODS_MAX * PERIOD_MAX + PERIOD_MAX / 4;
 /// The repetition fades from the first step on, and is silent after this many samples.
 const SILENT_AFTER: usize = 6 * STEP;
@@ -21,11 +26,11 @@ const FADE_PER_STEP: usize = 32;
 
 type History = [i16; HISTORY];
 /// A frame in which samples may be missing.
-pub(crate) type Received = [Option<i16>; FRAME_BYTES];
+pub(crate) type Received = [Option<i16>; FRAME_SAMPLES];
 
 /// Returns the lag with the highest normalised correlation over the last 20 ms.
 fn pitch_period(history: &History) -> usize {
-    let window = |lag: usize| &history[HISTORY - FRAME_BYTES - lag..HISTORY - lag];
+    let window = |lag: usize| &history[HISTORY - FRAME_SAMPLES - lag..HISTORY - lag];
     let dot = |left: &[i16], right: &[i16]| {
         left.iter()
             .zip(right)
@@ -48,17 +53,21 @@ fn pitch_period(history: &History) -> usize {
 
 /// The synthetic continuation of the audio before one loss.
 struct Repetition {
+    /// The audio before the loss.
     source: History,
+    /// Its pitch period, in samples.
     period: usize,
     /// The index in `source` of the next sample.
     cursor: usize,
     /// The samples that have been generated.
     elapsed: usize,
-    /// The step at the last joint, and the samples over which it is still spread.
-    joint_step: f32,
+    /// The difference in amplitude at the last joint.
+    joint_offset: f32,
+    /// The samples over which that difference is still spread.
     joint_remaining: usize,
     /// The received samples that have been cross-faded since the loss ended.
     faded: usize,
+    /// The samples over which to cross-fade. A longer loss gets a longer fade.
     fade_length: usize,
 }
 
@@ -70,13 +79,14 @@ impl Repetition {
             period,
             cursor: HISTORY,
             elapsed: 0,
-            joint_step: 0.0,
+            joint_offset: 0.0,
             joint_remaining: 0,
             faded: 0,
             fade_length: period / 4,
         }
     }
 
+    /// Returns the next synthetic sample.
     fn generate(&mut self) -> f32 {
         if self.elapsed >= SILENT_AFTER {
             return 0.0;
@@ -84,14 +94,15 @@ impl Repetition {
 
         let quarter = self.period / 4;
         if self.cursor == HISTORY {
+            // The longer the loss, the more periods are repeated.
             self.cursor -= self.period * (1 + self.elapsed / STEP).min(PERIODS_MAX);
             let last = self.source[HISTORY - 1];
             let before = self.source[self.cursor - 1];
-            self.joint_step = f32::from(last) - f32::from(before);
+            self.joint_offset = f32::from(last) - f32::from(before);
             self.joint_remaining = quarter;
         }
 
-        let correction = self.joint_step * self.joint_remaining as f32 / (quarter + 1) as f32;
+        let correction = self.joint_offset * self.joint_remaining as f32 / (quarter + 1) as f32;
         let sample = f32::from(self.source[self.cursor]) + correction;
         let gain = (SILENT_AFTER - self.elapsed) as f32 / (SILENT_AFTER - STEP) as f32;
 
@@ -137,16 +148,16 @@ impl Concealer {
     /// Fills in the missing samples of the next frame.
     pub(crate) fn conceal(&mut self, received: &Received) -> Samples {
         // Counting is vectorised, whereas the search for a gap is not.
-        let is_complete = received.iter().flatten().count() == FRAME_BYTES;
+        let is_complete = received.iter().flatten().count() == FRAME_SAMPLES;
 
-        let mut frame = [0; FRAME_BYTES];
+        let mut frame = [0; FRAME_SAMPLES];
         let mut rest = &mut frame[..];
         for part in received.chunk_by(|a, b| is_complete || a.is_some() == b.is_some()) {
             let (output, later) = rest.split_at_mut(part.len());
             if part[0].is_some() {
-                self.pass(part, output);
+                self.copy_received(part, output);
             } else {
-                self.fill(output);
+                self.fill_gap(output);
             }
 
             self.history.copy_within(output.len().., 0);
@@ -156,7 +167,8 @@ impl Concealer {
         frame
     }
 
-    fn pass(&mut self, received: &[Option<i16>], output: &mut [i16]) {
+    /// Copies received samples, and cross-fades to them if a repetition is running.
+    fn copy_received(&mut self, received: &[Option<i16>], output: &mut [i16]) {
         for (to, sample) in output.iter_mut().zip(received) {
             *to = sample.unwrap_or_default();
         }
@@ -171,7 +183,9 @@ impl Concealer {
         }
     }
 
-    fn fill(&mut self, output: &mut [i16]) {
+    /// Generates the samples of a gap.
+    fn fill_gap(&mut self, output: &mut [i16]) {
+        // Audio has arrived since the previous loss, so this one needs a new repetition.
         self.repetition.take_if(|repetition| repetition.faded > 0);
         if self.repetition.is_none() && self.history != [0; HISTORY] {
             self.repetition = Some(Repetition::new(&self.history));
@@ -179,7 +193,7 @@ impl Concealer {
 
         // A long gap after quiet audio is silence suppression, so the next word is not faded in.
         let is_suppressed = self.repetition.as_ref().is_some_and(|repetition| {
-            let last_frame = &repetition.source[HISTORY - FRAME_BYTES..];
+            let last_frame = &repetition.source[HISTORY - FRAME_SAMPLES..];
             repetition.elapsed >= SILENT_AFTER && is_quiet_linear(last_frame)
         });
         if is_suppressed {

@@ -1,4 +1,6 @@
-//! Builds and numbers the messages of one connection to a bot.
+//! Builds and numbers the messages of one connection to a bot, in Twilio's Media Streams format.
+//!
+//! A `media` message is sent for every frame, so messages are written directly into a string.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
@@ -27,9 +29,11 @@ pub struct Start {
 
 pub(crate) struct Encoder {
     pub(crate) start: Start,
+    /// The messages that are ready to be sent.
     pub(crate) messages: VecDeque<String>,
-    /// The time at which its audio begins.
+    /// The time in ms at which the connection's audio begins. Timestamps count from it.
     started_at: u64,
+    /// The last `sequenceNumber`, which all kinds of message share.
     sequence: u64,
     /// The last chunk number of each track.
     chunks: [u64; 2],
@@ -64,7 +68,8 @@ impl Encoder {
         encoder
     }
 
-    /// Starts the next message, and writes it up to the value of the field `event`.
+    /// Starts the next message. It ends with a field that is named after the `event`, whose value
+    /// and the closing brace the caller appends.
     fn begin(&mut self, event: &str) -> String {
         self.sequence += 1;
 

@@ -1,4 +1,13 @@
 //! Finds the start and the end of each utterance in a leg's audio.
+//!
+//! The audio is cut into blocks of 16 ms, which a [`VoiceDetector`] classifies. An utterance starts
+//! with several voiced blocks in a row, and ends after a pause without speech. It includes some
+//! audio from before and after, called pre-roll and post-roll.
+//!
+//! Three things complicate that. The echo of a prompt must not start an utterance, so only loud
+//! speech counts during a prompt. Background voices must not keep an utterance open, so sound far
+//! below the speaker's level counts as a pause. And after packet loss the start of an utterance may
+//! be missing, so the endpointer *settles*: it discards speech until the next pause.
 
 use std::collections::VecDeque;
 
@@ -11,17 +20,17 @@ const fn blocks(ms: u64) -> usize {
 }
 
 /// An endpoint that has sent no packet after this many ms suppresses silence.
-const FIRST_PACKET_MAX: u64 = 400;
+const FIRST_PACKET_MAX_MS: u64 = 400;
 /// Packet loss of this many ms can hide a word.
-const OUTAGE_MIN: u64 = 300;
+const OUTAGE_MIN_MS: u64 = 300;
 /// Sound that is weaker than the speaker's mean by this factor, which is 11 dB, is background.
 const BELOW_SPEAKER: f32 = 12.5;
 /// The mean follows about this many voiced blocks.
 const SPEAKER_BLOCKS: f32 = 60.0;
 /// Speech starts with this many voiced blocks in a row. The edges of tones make shorter runs.
-const ONSET: usize = 5;
-/// A shorter run continues it.
-const CONTINUATION: usize = 3;
+const ONSET_BLOCKS: usize = 5;
+/// Once speech has started, this many voiced blocks in a row continue it.
+const CONTINUATION_BLOCKS: usize = 3;
 /// An utterance begins this long before it is detected, so that it has its first syllable.
 const PRE_ROLL: usize = blocks(1_000);
 /// It ends with at most this much of its closing pause.
@@ -63,14 +72,14 @@ pub struct Endpointer {
     is_prompted: bool,
     /// The blocks since the end of the last prompt.
     since_prompted: usize,
-    /// The time of the first packet, or [`FIRST_PACKET_MAX`].
+    /// The time of the first packet, and at most [`FIRST_PACKET_MAX_MS`].
     audio_from: u64,
     /// The samples that do not fill a block yet.
-    unread: Vec<i16>,
+    partial_block: Vec<i16>,
     /// The current utterance, or the blocks that would begin one.
     audio: VecDeque<[i16; BLOCK]>,
-    /// The blocks of the closing pause.
-    pause: usize,
+    /// The length of the pause that ends an utterance.
+    pause_blocks: usize,
     /// The blocks since the last voiced one.
     since_voiced: usize,
     /// The blocks since the last one with any speech.
@@ -95,10 +104,10 @@ impl Endpointer {
             since_suspended: ECHO_MAX,
             is_prompted: false,
             since_prompted: QUIET_ECHO_MAX,
-            audio_from: FIRST_PACKET_MAX,
-            unread: Vec::new(),
+            audio_from: FIRST_PACKET_MAX_MS,
+            partial_block: Vec::new(),
             audio: VecDeque::new(),
-            pause: blocks(pause_ms),
+            pause_blocks: blocks(pause_ms),
             since_voiced: 0,
             since_speech: 0,
             speaker_power: 0.0,
@@ -115,7 +124,7 @@ impl Endpointer {
 
     /// Changes the length of the closing pause.
     pub const fn set_pause(&mut self, pause_ms: u64) {
-        self.pause = blocks(pause_ms);
+        self.pause_blocks = blocks(pause_ms);
     }
 
     /// Discards the speech until the next pause. Call it when audio has been lost.
@@ -136,7 +145,7 @@ impl Endpointer {
         }
     }
 
-    /// Sets whether the endpoint is played a prompt, whose echo is quieter than its own speech.
+    /// Sets whether a prompt is playing to the endpoint. Its echo is quieter than real speech.
     pub const fn set_prompted(&mut self, is_prompted: bool) {
         self.is_prompted = is_prompted;
     }
@@ -146,7 +155,7 @@ impl Endpointer {
     /// Returns whether it follows an outage, which may have cut the latest utterance short. The
     /// endpointer then settles.
     pub fn on_packet(&mut self, bytes: &[u8], events: u8, now: u64) -> bool {
-        let follows_outage = self.receiver.outage_before(bytes, now) >= Some(OUTAGE_MIN);
+        let follows_outage = self.receiver.outage_before(bytes, now) >= Some(OUTAGE_MIN_MS);
         if follows_outage {
             self.settle();
         }
@@ -160,9 +169,9 @@ impl Endpointer {
     pub fn on_tick(&mut self, now: u64) {
         self.receiver.on_tick(now);
         while let Some((time, frame)) = self.receiver.timeline.pop_frame() {
-            self.unread.extend(frame.map(from_ulaw));
-            while let Some(&block) = self.unread.first_chunk() {
-                self.unread.drain(..BLOCK);
+            self.partial_block.extend(frame.map(from_ulaw));
+            while let Some(&block) = self.partial_block.first_chunk() {
+                self.partial_block.drain(..BLOCK);
                 // The silence before the first packet is not the line's noise floor.
                 if time >= self.audio_from {
                     self.detector.push(&block);
@@ -197,7 +206,7 @@ impl Endpointer {
                 self.since_speech = 0;
             }
             Turn::Waiting => self.keep_latest(PRE_ROLL),
-            Turn::Speaking if is_full || self.since_speech >= self.pause => self.finish(),
+            Turn::Speaking if is_full || self.since_speech >= self.pause_blocks => self.finish(),
             Turn::Settling if is_full || self.since_speech >= SETTLING_PAUSE => {
                 self.turn = Turn::Waiting;
                 self.keep_latest(SUSPENDED_PRE_ROLL);
@@ -212,8 +221,9 @@ impl Endpointer {
 
     /// Updates the speaker's mean power and the time since speech, after a new block.
     fn measure_pause(&mut self) {
-        let latest = || self.detector.sounds().take(CONTINUATION);
-        let is_voiced = latest().filter(|sound| *sound >= Sound::Voiced).count() == CONTINUATION;
+        let latest = || self.detector.sounds().take(CONTINUATION_BLOCKS);
+        let is_voiced =
+            latest().filter(|sound| *sound >= Sound::Voiced).count() == CONTINUATION_BLOCKS;
         let power = self.detector.latest_power();
         if self.turn == Turn::Waiting {
             self.speaker_power = 0.0;
@@ -238,6 +248,7 @@ impl Endpointer {
     /// Returns whether speech starts in the kept audio. That can show late, when the noise floor
     /// is first measured after a word.
     fn has_onset(&self) -> bool {
+        // Blocks from before or just after the end of a suspension are not examined.
         let count = self
             .audio
             .len()
@@ -256,10 +267,11 @@ impl Endpointer {
                     Sound::Voiced
                 };
                 run = if sound >= weakest { run + 1 } else { 0 };
-                run == ONSET
+                run == ONSET_BLOCKS
             })
     }
 
+    /// Ends the utterance, and trims its closing pause to the post-roll.
     fn finish(&mut self) {
         let mut audio = Vec::from(std::mem::take(&mut self.audio));
         audio.truncate(audio.len() - self.since_speech.saturating_sub(POST_ROLL));

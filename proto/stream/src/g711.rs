@@ -1,4 +1,8 @@
-//! The two variants of G.711.
+//! Encodes and decodes G.711: PCMU (μ-law) and PCMA (A-law).
+//!
+//! A code has a sign bit, three bits that select a logarithmic *segment*, and four bits for the
+//! *step* within that segment. PCMU adds a bias of 0x84 to the magnitude and inverts all bits. PCMA
+//! inverts every other bit, with the mask 0x55.
 
 /// The RTP payload type of PCMU.
 pub(crate) const PCMU: u8 = 0;
@@ -11,8 +15,12 @@ static ULAW_LEVELS: [i16; 256] = {
     let mut code = 0;
     while code < levels.len() {
         let byte = !(code as u8);
-        let size = (((((byte & 15) as i16) << 3) + 0x84) << ((byte >> 4) & 7)) - 0x84;
-        levels[code] = if byte & 0x80 == 0 { size } else { -size };
+        let amplitude = (((((byte & 15) as i16) << 3) + 0x84) << ((byte >> 4) & 7)) - 0x84;
+        levels[code] = if byte & 0x80 == 0 {
+            amplitude
+        } else {
+            -amplitude
+        };
         code += 1;
     }
     levels
@@ -25,22 +33,25 @@ pub fn from_ulaw(byte: u8) -> i16 {
     ULAW_LEVELS[usize::from(byte)]
 }
 
-/// Returns the three bits of the segment and the four of the step, for a size of at least 128.
+/// Returns the three bits of the segment and the four of the step, for an amplitude from 128.
 ///
-/// They are the exponent and the leading mantissa bits of the size as a float. The compiler
+/// They are the exponent and the leading mantissa bits of the amplitude as a float. The compiler
 /// vectorises that conversion, but not a logarithm and a variable shift.
 #[inline]
-fn segment_and_step(size: u16) -> u8 {
+fn segment_and_step(amplitude: u16) -> u8 {
     const SHIFT: u32 = f32::MANTISSA_DIGITS - 5;
-    (f32::from(size).to_bits().wrapping_sub(128_f32.to_bits()) >> SHIFT) as u8
+    (f32::from(amplitude)
+        .to_bits()
+        .wrapping_sub(128_f32.to_bits())
+        >> SHIFT) as u8
 }
 
 /// Encodes a sample in PCMU.
 #[inline]
 #[must_use]
 pub fn to_ulaw(sample: i16) -> u8 {
-    let size = sample.unsigned_abs().min(32_635) + 0x84;
-    !(u8::from(sample < 0) << 7 | segment_and_step(size))
+    let amplitude = sample.unsigned_abs().min(32_635) + 0x84;
+    !(u8::from(sample < 0) << 7 | segment_and_step(amplitude))
 }
 
 /// Decodes a PCMA sample.
@@ -49,21 +60,25 @@ pub fn to_ulaw(sample: i16) -> u8 {
 pub fn from_alaw(byte: u8) -> i16 {
     let byte = byte ^ 0x55;
     let step = (i16::from(byte & 15) << 4) + 8;
-    let size = match (byte >> 4) & 7 {
+    let amplitude = match (byte >> 4) & 7 {
         0 => step,
         segment => (step + 0x100) << (segment - 1),
     };
-    if byte & 0x80 == 0 { -size } else { size }
+    if byte & 0x80 == 0 {
+        -amplitude
+    } else {
+        amplitude
+    }
 }
 
 /// Encodes a sample in PCMA.
 #[inline]
 #[must_use]
 pub fn to_alaw(sample: i16) -> u8 {
-    let size = sample.unsigned_abs().min(32_767);
-    let magnitude = match size {
-        ..0x100 => (size >> 4) as u8,
-        _ => segment_and_step(size),
+    let amplitude = sample.unsigned_abs().min(32_767);
+    let magnitude = match amplitude {
+        ..0x100 => (amplitude >> 4) as u8,
+        _ => segment_and_step(amplitude),
     };
     (u8::from(sample >= 0) << 7 | magnitude) ^ 0x55
 }

@@ -1,22 +1,28 @@
-//! Delays the audio of one participant just enough that a frame is ready for each slot.
+//! Delays the audio of one participant just enough that a frame is ready for each *slot*, which is
+//! the 20 ms interval in which the mixer takes one frame.
 //!
-//! Samples are stored at their RTP timestamps, so the order of arrival does not matter, and a gap
-//! is concealed. A late packet lengthens the delay. If no packet has needed the extra delay for a
-//! second, it is removed again, if possible during silence.
+//! Samples are stored in a ring at their RTP timestamps, so the order of arrival does not matter,
+//! and a gap is concealed. The *headroom* of a packet is how far ahead of the playback cursor it
+//! arrives, in samples. A packet with negative headroom is late, and moves the cursor back, which
+//! lengthens the delay.
+//!
+//! The smallest headroom is measured over windows of one second. What it has beyond [`DELAY_MIN`]
+//! is excess delay, which is removed by skipping frames: quiet ones if possible, and any frame if
+//! the excess has outlasted a further window.
 
 use crate::concealer::{Concealer, Received};
 use crate::timeline::is_quiet_linear;
-use crate::{FRAME_BYTES, Samples};
+use crate::{FRAME_SAMPLES, Samples};
 
 /// The samples that fit: 256 ms.
 const CAPACITY: usize = 2_048;
-const FRAME: i32 = FRAME_BYTES as i32;
+const FRAME: i32 = FRAME_SAMPLES as i32;
 /// The shortest delay, in samples.
 const DELAY_MIN: i32 = FRAME;
 /// The delay is not lengthened beyond this for a packet that a later one has overtaken.
 const REORDER_MAX: i32 = 6 * FRAME;
 /// The slots over which the needed delay is measured.
-const WINDOW: u8 = 50;
+const WINDOW_SLOTS: u8 = 50;
 
 pub(crate) struct JitterBuffer {
     samples: Box<[Option<i16>; CAPACITY]>,
@@ -26,16 +32,18 @@ pub(crate) struct JitterBuffer {
     cursor: u32,
     /// The timestamp of the end of the latest packet.
     end: u32,
-    /// The shortest wait of a packet in the current window.
-    least_wait: Option<i32>,
-    /// The slots of that window so far.
-    slots: u8,
-    /// The delay that the last window did not need.
-    excess: i32,
-    /// Whether the window before it had excess delay too.
-    is_overdue: bool,
+    /// The smallest headroom of a packet in the current window.
+    headroom_min: Option<i32>,
+    /// The slots of the current window that have passed.
+    window_position: u8,
+    /// The delay that can be removed, in samples. It is measured over the previous window, and any
+    /// later packet with less headroom lowers it.
+    excess_delay: i32,
+    /// Whether the previous window had too few quiet frames to remove its excess delay.
+    must_skip_speech: bool,
 }
 
+/// Returns the signed number of samples between two RTP timestamps, which wrap.
 const fn distance(from: u32, to: u32) -> i32 {
     to.wrapping_sub(from).cast_signed()
 }
@@ -48,10 +56,10 @@ impl JitterBuffer {
             ssrc: None,
             cursor: 0,
             end: 0,
-            least_wait: None,
-            slots: 0,
-            excess: 0,
-            is_overdue: false,
+            headroom_min: None,
+            window_position: 0,
+            excess_delay: 0,
+            must_skip_speech: false,
         }
     }
 
@@ -68,6 +76,7 @@ impl JitterBuffer {
         [&mut first[..in_first], &mut wrapped[..length - in_first]]
     }
 
+    /// Stores the audio of a packet, and lengthens the delay if the packet is late.
     pub(crate) fn push(
         &mut self,
         ssrc: u32,
@@ -76,32 +85,38 @@ impl JitterBuffer {
     ) {
         let length = audio.len().min(CAPACITY / 2);
         let end = timestamp.wrapping_add(length as u32);
-        let wait = distance(self.cursor, timestamp);
-        let limit = (CAPACITY - length) as i32;
+        let headroom = distance(self.cursor, timestamp);
+        let headroom_max = (CAPACITY - length) as i32;
 
         let is_new_source = self.ssrc != Some(ssrc);
         self.ssrc = Some(ssrc);
-        if is_new_source || !(-limit..=limit).contains(&wait) {
+        if is_new_source || !(-headroom_max..=headroom_max).contains(&headroom) {
+            // The timestamps are unrelated to those in the ring, so playback starts afresh.
             self.clear();
             self.cursor = timestamp.wrapping_sub(DELAY_MIN.cast_unsigned());
             self.end = end;
-            self.least_wait = None;
-            self.excess = 0;
-        } else if wait < 0 && distance(self.end, end) > 0 {
+            self.headroom_min = None;
+            self.excess_delay = 0;
+        } else if headroom < 0 && distance(self.end, end) > 0 {
             // The newest packet is late, so playback restarts with it.
             self.cursor = timestamp;
-        } else if wait < 0 && distance(self.cursor, self.end) < REORDER_MAX {
+        } else if headroom < 0 && distance(self.cursor, self.end) < REORDER_MAX {
             // An overtaken packet is late, so the delay grows by one frame.
             self.cursor = self.cursor.wrapping_sub(FRAME.cast_unsigned());
         }
 
-        let wait = distance(self.cursor, timestamp);
-        self.least_wait = Some(self.least_wait.map_or(wait, |least| least.min(wait)));
-        self.excess = self.excess.min(wait - DELAY_MIN);
+        let headroom = distance(self.cursor, timestamp);
+        self.headroom_min = Some(
+            self.headroom_min
+                .map_or(headroom, |least| least.min(headroom)),
+        );
+        self.excess_delay = self.excess_delay.min(headroom - DELAY_MIN);
         if distance(self.end, end) > 0 {
             self.end = end;
         }
-        if wait < 0 {
+
+        // The packet is still behind the cursor, so it cannot be played.
+        if headroom < 0 {
             return;
         }
 
@@ -112,8 +127,8 @@ impl JitterBuffer {
 
     /// Removes the frame at the cursor, and advances the cursor.
     fn take(&mut self) -> Received {
-        let mut frame = [None; FRAME_BYTES];
-        let [first, wrapped] = self.span(self.cursor, FRAME_BYTES);
+        let mut frame = [None; FRAME_SAMPLES];
+        let [first, wrapped] = self.span(self.cursor, FRAME_SAMPLES);
         let (start, rest) = frame.split_at_mut(first.len());
         start.swap_with_slice(first);
         rest.swap_with_slice(wrapped);
@@ -124,23 +139,39 @@ impl JitterBuffer {
 
     /// Returns the audio of the next slot.
     pub(crate) fn pop(&mut self) -> Samples {
-        self.slots = (self.slots + 1) % WINDOW;
-        if self.slots == 0 {
-            self.is_overdue = self.excess >= FRAME;
-            self.excess = self.least_wait.take().map_or(0, |wait| wait - DELAY_MIN);
+        self.advance_window();
+        let frame = self.take_without_excess_delay();
+        self.concealer.conceal(&frame)
+    }
+
+    /// Counts a slot. At the end of a window, its smallest headroom determines the excess delay.
+    fn advance_window(&mut self) {
+        self.window_position = (self.window_position + 1) % WINDOW_SLOTS;
+        if self.window_position != 0 {
+            return;
         }
 
+        self.must_skip_speech = self.excess_delay >= FRAME;
+        let headroom_min = self.headroom_min.take();
+        self.excess_delay = headroom_min.map_or(0, |headroom| headroom - DELAY_MIN);
+    }
+
+    /// Returns the next frame to play, after skipping frames to remove excess delay.
+    fn take_without_excess_delay(&mut self) -> Received {
         let is_quiet = |frame: &Received| is_quiet_linear(&frame.map(Option::unwrap_or_default));
+
         let mut frame = self.take();
-        while self.excess >= FRAME && (self.is_overdue || is_quiet(&frame)) {
+        while self.excess_delay >= FRAME && (self.must_skip_speech || is_quiet(&frame)) {
             if !is_quiet(&frame) {
                 self.concealer.splice();
             }
-            self.excess -= FRAME;
-            self.least_wait = self.least_wait.map(|wait| wait - FRAME);
+
+            // The cursor moves a frame closer to the packets, including those already measured.
+            self.excess_delay -= FRAME;
+            self.headroom_min = self.headroom_min.map(|headroom| headroom - FRAME);
             frame = self.take();
         }
 
-        self.concealer.conceal(&frame)
+        frame
     }
 }

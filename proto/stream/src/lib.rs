@@ -2,6 +2,13 @@
 //! sends and receives over a WebSocket. It does no IO and has no clock: see [`Session`].
 //! [`Mixer`] mixes the RTP of a conference room in the same way, and [`Endpointer`] finds the
 //! utterances of a caller.
+//!
+//! The crate uses these terms:
+//! - A *frame* is 20 ms of audio at 8 kHz.
+//! - A *slot* is a 20 ms interval of the clock, in which one frame is sent. Slots are numbered.
+//! - A *bot* is the WebSocket server at the other end of a stream.
+//! - The *engine* is the media relay, which exchanges RTP with this crate on an endpoint's behalf.
+//! - A *track* is one direction of an endpoint's audio.
 
 mod audience;
 mod catch_up;
@@ -37,8 +44,9 @@ pub use upsampler::Upsampler;
 /// The duration of one frame of audio, in ms.
 pub const FRAME_MS: u64 = 20;
 const SAMPLES_PER_MS: u64 = 8;
-/// The size of one frame of G.711.
-const FRAME_BYTES: usize = 160;
+const FRAME_SAMPLES: usize = 160;
+/// The size of one frame of G.711, which has one byte per sample.
+const FRAME_BYTES: usize = FRAME_SAMPLES;
 /// A silent sample in PCMU.
 const SILENCE: u8 = 0xff;
 /// The names of the tracks: the audio that an endpoint sends, and the audio that it receives.
@@ -47,9 +55,11 @@ const TRACKS: [&str; 2] = ["inbound", "outbound"];
 const INBOUND: usize = 0;
 const OUTBOUND: usize = 1;
 
+/// One frame of G.711.
 type Frame = [u8; FRAME_BYTES];
 /// PCMU of any length. One frame needs no allocation.
 type Audio = smallvec::SmallVec<Frame>;
-type Samples = [i16; FRAME_BYTES];
+/// One frame of linear audio.
+type Samples = [i16; FRAME_SAMPLES];
 /// The sum of several frames, which may exceed the range of a sample.
-type Sum = [i32; FRAME_BYTES];
+type Sum = [i32; FRAME_SAMPLES];

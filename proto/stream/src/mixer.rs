@@ -1,4 +1,9 @@
 //! Mixes the audio of one conference room: each participant receives the sum of the others.
+//!
+//! To keep the cost linear, the public audio is summed once per 20 ms slot. Each participant then
+//! gets that sum plus a correction of its own, which subtracts its own voice and adds any private
+//! audio for it, such as a coach's. A noise gate keeps idle participants out of the sum, and a
+//! limiter prevents clipping.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,8 +22,8 @@ struct Participant {
     limiter: Limiter,
     /// What it contributes in this slot.
     input: Samples,
-    /// What it receives in this slot, less the room's sum.
-    difference: Sum,
+    /// What is added to the room's sum for it: private audio, minus its own contribution.
+    correction: Sum,
 }
 
 /// The state of one room. Pass in the packets that have arrived, and call [`Mixer::mix`] once for
@@ -52,7 +57,7 @@ impl Mixer {
             gate: NoiseGate::default(),
             limiter: Limiter::default(),
             input: [0; _],
-            difference: [0; _],
+            correction: [0; _],
         });
         participant.channel.set_route(route, audience);
     }
@@ -115,12 +120,12 @@ impl Mixer {
         self.add_channels(&mut room);
         for (target, samples) in self.private.drain(..) {
             if let Some(participant) = self.participants.get_mut(&target) {
-                add(&mut participant.difference, &samples);
+                add(&mut participant.correction, &samples);
             }
         }
 
         for (id, participant) in &mut self.participants {
-            let sum: Sum = std::array::from_fn(|index| room[index] + participant.difference[index]);
+            let sum: Sum = std::array::from_fn(|index| room[index] + participant.correction[index]);
             let samples = participant.limiter.limit(&sum);
             let channel = &mut participant.channel;
             channel.send(slot, &samples, |to, packet| send(*id, to, packet));
@@ -139,7 +144,7 @@ impl Mixer {
         });
     }
 
-    /// Takes each channel's input for this slot.
+    /// Takes each channel's input for this slot, and returns the loudest of the idle channels.
     fn read_channels(&mut self) -> LoudestIdle {
         let mut loudest = LoudestIdle::default();
         for (id, participant) in &mut self.participants {
@@ -154,10 +159,11 @@ impl Mixer {
         loudest
     }
 
+    /// Adds the public channels to `room`, and queues the audio of the private ones.
     fn add_channels(&mut self, room: &mut Sum) {
         let loudest = self.read_channels();
         for (id, participant) in &mut self.participants {
-            participant.difference = [0; _];
+            participant.correction = [0; _];
 
             let audience = participant.channel.audience();
             let targets = audience.targets().filter(|target| target != id);
@@ -165,7 +171,7 @@ impl Mixer {
                 .extend(targets.map(|target| (target, participant.input)));
             if audience == Audience::Room && participant.gate.decide(loudest.contains(*id)) {
                 add(room, &participant.input);
-                subtract(&mut participant.difference, &participant.input);
+                subtract(&mut participant.correction, &participant.input);
             }
         }
     }

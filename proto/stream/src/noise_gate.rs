@@ -1,6 +1,10 @@
 //! Detects whether a participant is active, so that the noise of idle lines does not add up.
+//!
+//! A *line* is the audio of one participant. It is active while its level is well above its own
+//! noise floor, and for a short hangover afterwards. The mixer adds the active lines and the two
+//! loudest idle ones. The gate of a line is *open* while the line is mixed.
 
-use crate::{FRAME_BYTES, Samples};
+use crate::{FRAME_SAMPLES, Samples};
 
 /// A frame is active if its RMS level is this many times the line's noise floor.
 const FLOOR_FACTOR: f32 = 3.0;
@@ -8,9 +12,9 @@ const FLOOR_FACTOR: f32 = 3.0;
 const THRESHOLD_MIN: f32 = 130.0;
 const THRESHOLD_MAX: f32 = 733.0;
 /// The slots for which a line stays active after an active frame: 300 ms.
-const HANGOVER: u8 = 15;
+const HANGOVER_SLOTS: u8 = 15;
 /// The noise floor is the lowest level in the current and the previous window of this many slots.
-const WINDOW: u8 = 50;
+const WINDOW_SLOTS: u8 = 50;
 /// The weight of a frame in the smoothed level.
 const SMOOTHING: f32 = 0.1;
 /// The advantage of an idle line that is being mixed, so that similar lines do not alternate.
@@ -32,9 +36,10 @@ pub(crate) struct NoiseGate {
 }
 
 impl NoiseGate {
+    /// Updates the level, the noise floor and the activity with the frame of one 20 ms slot.
     pub(crate) fn measure(&mut self, samples: &Samples) {
         let squares = samples.iter().map(|sample| i64::from(*sample).pow(2));
-        let level = (squares.sum::<i64>() as f32 / FRAME_BYTES as f32).sqrt();
+        let level = (squares.sum::<i64>() as f32 / FRAME_SAMPLES as f32).sqrt();
         self.smoothed += SMOOTHING * (level - self.smoothed);
         // Arithmetic on subnormal numbers is slow.
         self.smoothed = self.smoothed.max(0.001);
@@ -42,12 +47,12 @@ impl NoiseGate {
         if self.slots == 0 {
             self.previous_min = std::mem::replace(&mut self.current_min, level);
         }
-        self.slots = (self.slots + 1) % WINDOW;
+        self.slots = (self.slots + 1) % WINDOW_SLOTS;
         self.current_min = self.current_min.min(level);
 
         let floor = self.previous_min.min(self.current_min);
         if level > (FLOOR_FACTOR * floor).clamp(THRESHOLD_MIN, THRESHOLD_MAX) {
-            self.active_slots = HANGOVER + 1;
+            self.active_slots = HANGOVER_SLOTS + 1;
         } else {
             self.active_slots = self.active_slots.saturating_sub(1);
         }
@@ -75,6 +80,7 @@ pub(crate) struct LoudestIdle {
 }
 
 impl LoudestIdle {
+    /// Inserts a line in order of level, and drops the quietest.
     pub(crate) fn offer(&mut self, id: u64, level: f32) {
         let mut offered = Some((level, id));
         for line in &mut self.lines {

@@ -1,5 +1,8 @@
 //! Queues a bot's audio and marks, and releases one frame per 20 ms slot.
 //!
+//! A *mark* is a name that the bot places in its audio. It is returned to the bot once the audio
+//! before it has been played. A *position* counts the samples of the bot's audio from its start.
+//!
 //! Silence in place of a late frame would delay all audio behind it. A frame may therefore be sent
 //! a few slots late, which the endpoint's jitter buffer absorbs.
 //!
@@ -11,20 +14,20 @@ use std::ops::Range;
 
 use crate::catch_up::CatchUp;
 use crate::timeline::take_frame;
-use crate::{FRAME_BYTES, Frame};
+use crate::{FRAME_SAMPLES, Frame};
 
 /// The number of slots for which a late frame is awaited.
 const WAIT_SLOTS: u8 = 3;
 /// The slots after which an endpoint has played a frame: its own, and a jitter buffer of 100 ms.
-const PLAYED_AFTER: u64 = 6;
+const PLAYED_AFTER_SLOTS: u64 = 6;
 /// The maximum number of frames that are sent at once after the node has stalled.
-const BURST_MAX: u64 = 10;
+const BURST_FRAMES_MAX: u64 = 10;
 /// The memory of a mark, in addition to its name.
 const MARK_BYTES: usize = 64;
 /// The capacity that an empty queue keeps.
 const IDLE_CAPACITY: usize = 4_096;
 /// The maximum number of unconfirmed samples that are kept: 3 s.
-const UNCONFIRMED_MAX: usize = 150 * FRAME_BYTES;
+const UNCONFIRMED_MAX: usize = 150 * FRAME_SAMPLES;
 
 /// What must have happened to the audio before a mark for the mark to be returned.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,6 +53,7 @@ struct Mark {
 
 #[derive(Default)]
 pub(crate) struct Playout {
+    /// The PCMU that has not been sent yet. It starts at `position`.
     audio: VecDeque<u8>,
     /// The audio before `position` that a rewind queues again.
     unconfirmed: VecDeque<u8>,
@@ -58,12 +62,14 @@ pub(crate) struct Playout {
     catch_up: CatchUp,
     /// The number of samples that have been sent or cleared.
     position: u64,
-    /// The number of those that the endpoint has had time to play.
+    /// The position up to which the endpoint has had time to play the audio.
     played: u64,
-    /// The frames since then.
+    /// The frames between `played` and `position`.
     in_flight: VecDeque<SentFrame>,
     marks: VecDeque<Mark>,
+    /// The memory of `marks`, which counts towards the queue's limit.
     mark_bytes: usize,
+    /// The first slot for which no frame has been sent.
     next_slot: u64,
     /// Whether the last frame was filled with the bot's audio.
     is_active: bool,
@@ -119,7 +125,7 @@ impl Playout {
     /// Notes the bot's audio in a sent frame, and forgets what is too old to be sent again.
     fn keep_unconfirmed(&mut self, audio: &[u8]) {
         self.silence_sent = match audio {
-            [] => UNCONFIRMED_MAX.min(self.silence_sent + FRAME_BYTES),
+            [] => UNCONFIRMED_MAX.min(self.silence_sent + FRAME_SAMPLES),
             _ => 0,
         };
         let age = self.unconfirmed.len() + audio.len() + self.silence_sent;
@@ -149,6 +155,7 @@ impl Playout {
         self.catch_up.on_rewind(self.queue().end);
     }
 
+    /// Advances `played` over the frames that the endpoint has played by this slot.
     pub(crate) fn on_slot(&mut self, slot: u64) {
         while let Some(frame) = self.in_flight.pop_front_if(|frame| frame.played_by <= slot) {
             self.played = frame.end;
@@ -187,8 +194,10 @@ impl Playout {
             return None;
         }
 
-        let length = self.audio.len().min(FRAME_BYTES);
-        if length < FRAME_BYTES && (self.is_active || length > 0) {
+        let length = self.audio.len().min(FRAME_SAMPLES);
+
+        // The bot is speaking but its next frame is incomplete, so wait a few slots for the rest.
+        if length < FRAME_SAMPLES && (self.is_active || length > 0) {
             if self.last_waited_slot != Some(slot) {
                 self.last_waited_slot = Some(slot);
                 self.waited_slots += 1;
@@ -198,7 +207,8 @@ impl Playout {
             }
         }
 
-        let late_max = if length == 0 { 0 } else { BURST_MAX - 1 };
+        // Audio also fills the slots that were missed, up to a limit. Silence does not.
+        let late_max = if length == 0 { 0 } else { BURST_FRAMES_MAX - 1 };
         let frame_slot = self.next_slot.max(slot.saturating_sub(late_max));
         let frame = take_frame(&mut self.audio);
         if self.audio.capacity() > IDLE_CAPACITY.max(4 * self.audio.len()) {
@@ -209,13 +219,13 @@ impl Playout {
         self.keep_unconfirmed(&frame[..length]);
         if length > 0 {
             self.in_flight.push_back(SentFrame {
-                played_by: slot + PLAYED_AFTER,
+                played_by: slot + PLAYED_AFTER_SLOTS,
                 end: self.position,
             });
         }
 
         self.next_slot = frame_slot + 1;
-        self.is_active = length == FRAME_BYTES;
+        self.is_active = length == FRAME_SAMPLES;
         self.waited_slots = 0;
         self.last_waited_slot = None;
         Some((frame_slot, frame))

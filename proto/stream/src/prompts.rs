@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::{Audience, FRAME_BYTES, Samples};
+use crate::{Audience, FRAME_SAMPLES, Samples};
 
 /// The samples of the prompts that may be queued for all audiences together: ten minutes.
 const PROMPTS_MAX: usize = 4_800_000;
@@ -40,7 +40,7 @@ impl Prompts {
     pub(crate) fn pop(&mut self, mut play: impl FnMut(Audience, &Samples)) {
         for queues in [&mut self.prompts, &mut self.tones] {
             queues.retain(|audience, queue| {
-                let frame: [i16; FRAME_BYTES] =
+                let frame: [i16; FRAME_SAMPLES] =
                     std::array::from_fn(|_| queue.pop_front().unwrap_or(0));
                 play(*audience, &frame);
                 !queue.is_empty()

@@ -1,4 +1,8 @@
 //! Puts the RTP packets of one track in order, and extracts their audio and DTMF digits.
+//!
+//! A packet that follows a gap in the sequence numbers is held briefly, in case the missing one is
+//! only late. Audio then goes to the [`Timeline`] as PCMU. A digit is reported without that wait,
+//! at the first of the packets that end its telephone event (RFC 4733).
 
 use crate::g711::{PCMA, PCMU, from_alaw, to_ulaw};
 use crate::rtp::{DIGITS, Packet};
@@ -6,17 +10,17 @@ use crate::timeline::Timeline;
 use crate::{Audio, FRAME_MS};
 
 /// For how many ms, and behind how many packets, a missing packet is awaited.
-const REORDER_WAIT: u64 = 60;
-const REORDER_MAX: usize = 8;
+const REORDER_WAIT_MS: u64 = 60;
+const HELD_PACKETS_MAX: usize = 8;
 /// A packet that is further behind or ahead than this starts a new sequence (RFC 3550 A.1).
 const MISORDER_MAX: u16 = 100;
 const DROPOUT_MAX: u16 = 3_000;
 /// An end packet that follows another within this many ms is a retransmission. An engine that
 /// transcodes may give it another timestamp.
-const REPEAT_WITHIN: u64 = 200;
+const REPEAT_WITHIN_MS: u64 = 200;
 
 /// A packet that waits for an earlier one.
-struct Held {
+struct HeldPacket {
     sequence: u16,
     timestamp: u32,
     /// Its PCMU, if it has audio.
@@ -50,7 +54,7 @@ pub(crate) struct Receiver {
     pub(crate) timeline: Timeline,
     expected: Option<Expected>,
     /// In the order of their sequence numbers.
-    held: Vec<Held>,
+    held: Vec<HeldPacket>,
     /// The latest event that has ended.
     ended_event: Option<EventId>,
     /// The latest event packet, if that was an end.
@@ -60,12 +64,17 @@ pub(crate) struct Receiver {
 }
 
 impl Receiver {
-    /// Handles a packet, and returns the digit that it ends. `events` is their payload type.
-    pub(crate) fn on_packet(&mut self, bytes: &[u8], events: u8, now: u64) -> Option<char> {
+    /// Handles a packet, and returns the digit that it ends, if any.
+    pub(crate) fn on_packet(
+        &mut self,
+        bytes: &[u8],
+        event_payload_type: u8,
+        now: u64,
+    ) -> Option<char> {
         let packet = Packet::parse(bytes)?;
         self.arrived_at = Some(now);
 
-        let is_event = packet.payload_type == events;
+        let is_event = packet.payload_type == event_payload_type;
         let transcode = |sample: &u8| to_ulaw(from_alaw(*sample));
         let audio = match packet.payload_type {
             _ if is_event => None,
@@ -117,7 +126,7 @@ impl Receiver {
         });
         let is_retransmission = last_event == Some(event)
             || last_end
-                .is_some_and(|last| last.code == code && now < last.arrived_at + REPEAT_WITHIN);
+                .is_some_and(|last| last.code == code && now < last.arrived_at + REPEAT_WITHIN_MS);
         if is_retransmission {
             return None;
         }
@@ -134,10 +143,12 @@ impl Receiver {
             .expected
             .filter(|expected| expected.ssrc == packet.ssrc);
         let next = match expected.map(|expected| expected.sequence) {
+            // The packet is a duplicate, or too late.
             Some(next) if (1..=MISORDER_MAX).contains(&next.wrapping_sub(sequence)) => return,
             Some(next) if sequence.wrapping_sub(next) < DROPOUT_MAX => next,
             // Digits and comfort noise may have their own source.
             _ if audio.is_none() => return self.timeline.on_pause(),
+            // A new source or a jump restarts the sequence, after all held packets.
             _ => {
                 self.release(u64::MAX, now);
                 self.timeline.restart();
@@ -149,12 +160,12 @@ impl Receiver {
             }
         };
 
-        let distance = |held: &Held| held.sequence.wrapping_sub(next);
+        let distance = |held: &HeldPacket| held.sequence.wrapping_sub(next);
         if let Err(index) = self
             .held
             .binary_search_by_key(&sequence.wrapping_sub(next), distance)
         {
-            let held = Held {
+            let held = HeldPacket {
                 sequence,
                 timestamp: packet.timestamp,
                 audio,
@@ -166,13 +177,14 @@ impl Receiver {
         self.release(now, now);
     }
 
-    /// Passes on the packets that are next in order, or whose wait has ended by `time`.
-    fn release(&mut self, time: u64, now: u64) {
+    /// Passes on the packets that are next in order, or whose wait has ended by `cutoff`.
+    fn release(&mut self, cutoff: u64, now: u64) {
         while let Some(first) = self.held.first()
             && let Some(expected) = &mut self.expected
         {
             let is_next = first.sequence == expected.sequence;
-            let may_wait = time < first.arrived_at + REORDER_WAIT && self.held.len() <= REORDER_MAX;
+            let may_wait =
+                cutoff < first.arrived_at + REORDER_WAIT_MS && self.held.len() <= HELD_PACKETS_MAX;
             if !is_next && may_wait {
                 break;
             }

@@ -2,7 +2,7 @@
 
 use std::f64::consts::TAU;
 
-use crate::{FRAME_BYTES, FRAME_MS, SAMPLES_PER_MS, Samples};
+use crate::{FRAME_MS, FRAME_SAMPLES, SAMPLES_PER_MS, Samples};
 
 const HZ: f64 = 425.0;
 const AMPLITUDE: f64 = 6_000.0;
@@ -25,7 +25,7 @@ impl Ringback {
         }
 
         std::array::from_fn(|offset| {
-            let seconds = (frame * FRAME_BYTES + offset) as f64 / (1_000 * SAMPLES_PER_MS) as f64;
+            let seconds = (frame * FRAME_SAMPLES + offset) as f64 / (1_000 * SAMPLES_PER_MS) as f64;
             (AMPLITUDE * (TAU * HZ * seconds).sin()) as i16
         })
     }

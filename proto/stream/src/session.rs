@@ -1,4 +1,11 @@
 //! The audio of one stream, across all its connections to bots.
+//!
+//! Towards the bot, each track's RTP is put in order, cut into frames and encoded as messages. What
+//! the endpoint sends before the first bot connects is kept in a backlog. Towards the endpoint, the
+//! bot's audio is queued in a [`Playout`] and sent as RTP.
+//!
+//! The media engine can fail, and the audio that was sent to it is then lost. So while it is
+//! unclear whether the engine is alive, a mark is returned only for audio that it has confirmed.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -19,9 +26,9 @@ use crate::{FRAME_MS, Frame, INBOUND, OUTBOUND, SILENCE};
 const MARKS_PER_TICK: usize = 64;
 /// The maximum number of frames and digits kept for the first bot: 10 s of one track.
 const BACKLOG_MAX: usize = 500;
-/// While the engine's last packet is this many ms old, the engine may be dead without having been
-/// found so, which takes up to 800 ms. After that the endpoint is taken to suppress silence.
-const ENGINE_IN_DOUBT: Range<u64> = 100..1_500;
+/// The ages of the engine's last packet at which the engine may have failed without that being
+/// detected yet, which takes up to 800 ms. Beyond them, the endpoint is taken to suppress silence.
+const ENGINE_IN_DOUBT_MS: Range<u64> = 100..1_500;
 
 /// What an endpoint has sent.
 enum Input {
@@ -62,10 +69,12 @@ pub struct Session {
     route: Route,
     receivers: [Receiver; 2],
     playout: Playout,
+    /// The current connection to a bot.
     encoder: Option<Encoder>,
-    /// What has arrived since the first sound, until the first bot can receive it.
+    /// The input since the first sound. It becomes `None` once the first bot has received it.
     backlog: Option<VecDeque<Input>>,
     sender: Sender,
+    /// See [`Self::set_suspended`].
     is_suspended: bool,
 }
 
@@ -90,7 +99,7 @@ impl Session {
     pub fn set_route(&mut self, route: Route) {
         self.sender.set_destination(route.sources[INBOUND]);
         self.route = route;
-        self.pass_backlog();
+        self.flush_backlog();
     }
 
     /// Queues again the audio that was sent since the engine's last packet. Call it when the engine
@@ -106,19 +115,20 @@ impl Session {
     }
 
     /// Sends the backlog to the bot, once one can receive it.
-    fn pass_backlog(&mut self) {
+    fn flush_backlog(&mut self) {
         if self.encoder.is_none() || self.route.is_paused {
             return;
         }
 
         for input in self.backlog.take().unwrap_or_default() {
-            self.pass(input);
+            self.deliver(input);
         }
     }
 
     /// Adds an input to the backlog while there is one, and otherwise sends it to the bot.
-    fn pass(&mut self, input: Input) {
+    fn deliver(&mut self, input: Input) {
         match (&mut self.backlog, &mut self.encoder, input) {
+            // The backlog starts with the first sound.
             (Some(backlog), _, Input::Audio { frame, .. })
                 if backlog.is_empty() && is_quiet(&frame) => {}
             (Some(backlog), _, input) => {
@@ -135,13 +145,14 @@ impl Session {
 
     /// Starts a connection, and queues its `connected` and `start` messages.
     pub fn on_connected(&mut self, start: Start, now: u64) {
+        // The connection's timestamps start with the backlog, if that has audio.
         let first = self.backlog.iter().flatten().find_map(|input| match input {
             Input::Audio { time, .. } => Some(*time),
             Input::Digit(_) => None,
         });
 
         self.encoder = Some(Encoder::new(start, self.tracks(), first.unwrap_or(now)));
-        self.pass_backlog();
+        self.flush_backlog();
     }
 
     /// Ends the connection. The queued audio is played only if the bot has closed it normally.
@@ -171,6 +182,7 @@ impl Session {
             return false;
         };
 
+        // Any packet shows that the engine is alive, and has received the audio so far.
         if track == INBOUND && Packet::parse(bytes).is_some() {
             self.is_suspended = false;
             self.playout.confirm();
@@ -190,9 +202,9 @@ impl Session {
     pub fn on_digit(&mut self, digit: char) {
         if self.listens_to.is_none() {
             match &mut self.encoder {
-                // The application's prompt interrupts only the audio.
+                // The route is paused during an application's prompt, but digits still pass.
                 Some(encoder) => encoder.dtmf(digit),
-                None => self.pass(Input::Digit(digit)),
+                None => self.deliver(Input::Digit(digit)),
             }
         }
     }
@@ -204,7 +216,7 @@ impl Session {
                 frame.fill(SILENCE);
             }
             if self.tracks()[track] {
-                self.pass(Input::Audio { track, time, frame });
+                self.deliver(Input::Audio { track, time, frame });
             }
         }
     }
@@ -252,7 +264,7 @@ impl Session {
             .arrived_at
             .map(|arrived_at| now.saturating_sub(arrived_at));
         let is_in_doubt =
-            self.is_suspended || silent_for.is_some_and(|ms| ENGINE_IN_DOUBT.contains(&ms));
+            self.is_suspended || silent_for.is_some_and(|ms| ENGINE_IN_DOUBT_MS.contains(&ms));
 
         let condition = if is_in_doubt {
             MarkCondition::Confirmed

@@ -13,12 +13,14 @@
 use std::collections::VecDeque;
 
 use crate::g711::from_ulaw;
-use crate::{FRAME_BYTES, Frame, SAMPLES_PER_MS, SILENCE};
+use crate::{FRAME_SAMPLES, Frame, SAMPLES_PER_MS, SILENCE};
 
+/// One millisecond, in samples.
 const MS: i64 = SAMPLES_PER_MS as i64;
 /// Silence is generated after this long without a packet, if the sender may be suppressing it.
 const SILENCE_AFTER: i64 = 200 * MS;
-/// The same if its speech has broken off, and it has never suppressed silence.
+/// The wait before generated silence if the sender's speech has broken off, and the sender has
+/// never suppressed silence.
 const STALL_MAX: i64 = 1_000 * MS;
 /// Generated silence stays this far behind the clock, to leave room for a packet in flight.
 const JITTER: i64 = 60 * MS;
@@ -43,11 +45,11 @@ pub(crate) fn is_quiet_linear(samples: &[i16]) -> bool {
 
 /// Removes up to one frame from a queue of PCMU, and pads it with silence.
 pub(crate) fn take_frame(queue: &mut VecDeque<u8>) -> Frame {
-    let length = queue.len().min(FRAME_BYTES);
+    let length = queue.len().min(FRAME_SAMPLES);
     let (front, back) = queue.as_slices();
     let from_front = front.len().min(length);
 
-    let mut frame = [SILENCE; FRAME_BYTES];
+    let mut frame = [SILENCE; FRAME_SAMPLES];
     frame[..from_front].copy_from_slice(&front[..from_front]);
     frame[from_front..length].copy_from_slice(&back[..length - from_front]);
     queue.drain(..length);
@@ -56,10 +58,10 @@ pub(crate) fn take_frame(queue: &mut VecDeque<u8>) -> Frame {
 
 /// Returns the start of the frame that contains `time`.
 const fn frame_start(time: i64) -> i64 {
-    time - time.rem_euclid(FRAME_BYTES as i64)
+    time - time.rem_euclid(FRAME_SAMPLES as i64)
 }
 
-/// The end of the latest packet.
+/// The end of the latest packet, which relates RTP timestamps to the session's time.
 #[derive(Clone, Copy)]
 struct Anchor {
     timestamp: u32,
@@ -68,14 +70,16 @@ struct Anchor {
 
 #[derive(Default)]
 pub(crate) struct Timeline {
+    /// The PCMU that has not been returned as frames yet.
     samples: VecDeque<u8>,
-    /// The time that all samples so far would fill.
-    length: i64,
-    /// The time up to which there is audio or silence. It is below `length` after late speech.
-    end: i64,
+    /// The time that all samples so far would fill if they were played back to back.
+    output_end: i64,
+    /// The time up to which there is audio or silence. It is below `output_end` after late speech.
+    covered_until: i64,
     /// The time of the latest frame.
     last_frame: i64,
     anchor: Option<Anchor>,
+    /// When the latest packet arrived.
     arrived_at: i64,
     /// Since when all packets have been late.
     late_since: Option<i64>,
@@ -98,25 +102,28 @@ impl Timeline {
 
     /// Appends silence up to this time.
     fn fill_until(&mut self, time: i64) {
-        let count = (time - self.length).clamp(0, GAP_MAX);
+        let count = (time - self.output_end).clamp(0, GAP_MAX);
         self.samples
             .extend(std::iter::repeat_n(SILENCE, count as usize));
-        self.length = self.length.max(time);
-        self.end = self.end.max(time);
+        self.output_end = self.output_end.max(time);
+        self.covered_until = self.covered_until.max(time);
     }
 
     /// Returns the time at which a packet of this length begins.
     fn locate(&mut self, timestamp: u32, length: i64, now: i64) -> i64 {
         let gap = |anchor: Anchor| i64::from(timestamp.wrapping_sub(anchor.timestamp) as i32);
         let Some(anchor) = self.anchor.filter(|anchor| gap(*anchor) >= 0) else {
-            let is_continuous = now - length <= self.end + JITTER;
+            // There is no earlier packet to count from, or the timestamp has jumped back. The
+            // packet continues the audio so far if that is recent, and otherwise ends about now.
+            let is_continuous = now - length <= self.covered_until + JITTER;
             return if is_continuous {
-                self.end
+                self.covered_until
             } else {
                 frame_start(now - length)
             };
         };
 
+        // A jump in the timestamps must not place audio in the future.
         let start = (anchor.time + gap(anchor)).min(frame_start(now).max(anchor.time));
         let is_late = start + length + SILENCE_AFTER < now;
         self.late_since = if is_late {
@@ -125,6 +132,7 @@ impl Timeline {
             None
         };
         match self.late_since.take_if(|since| now - *since >= SLIP_AFTER) {
+            // The sender's clock has slipped, so the packet is placed by its arrival.
             Some(_) => frame_start(now - length),
             None => start,
         }
@@ -137,6 +145,7 @@ impl Timeline {
         let has_gap = self
             .anchor
             .is_some_and(|anchor| anchor.timestamp != timestamp);
+        // Consecutive packets with a gap in their timestamps show silence suppression.
         self.suppresses_silence |= is_next && has_gap && self.is_speaking;
 
         let start = self.locate(timestamp, length, now);
@@ -148,11 +157,12 @@ impl Timeline {
         self.is_speaking = !is_quiet(audio);
 
         self.fill_until(start);
-        if self.is_speaking || self.length <= start + JITTER {
+        // Quiet audio is omitted while the output is ahead, which makes up for late speech.
+        if self.is_speaking || self.output_end <= start + JITTER {
             self.samples.extend(audio);
-            self.length += length;
+            self.output_end += length;
         }
-        self.end = self.end.max(start + length);
+        self.covered_until = self.covered_until.max(start + length);
     }
 
     /// Generates silence if no packet has arrived for long enough.
@@ -173,11 +183,11 @@ impl Timeline {
     /// Returns the next frame, and its time in ms. Late speech has the time of the frame before it.
     pub(crate) fn pop_frame(&mut self) -> Option<(u64, Frame)> {
         let queued = self.samples.len();
-        if queued < FRAME_BYTES {
+        if queued < FRAME_SAMPLES {
             return None;
         }
 
-        self.last_frame = self.last_frame.max(self.end - queued as i64);
+        self.last_frame = self.last_frame.max(self.covered_until - queued as i64);
         Some(((self.last_frame / MS) as u64, take_frame(&mut self.samples)))
     }
 }

@@ -6,6 +6,7 @@ const TAPS: [i32; 8] = [20_704, -6_432, 3_342, -1_908, 1_081, -574, 269, -98];
 /// Doubles the sample rate of consecutive audio, with a delay of 1 ms.
 #[derive(Default)]
 pub struct Upsampler {
+    /// The latest input samples, oldest first.
     recent: [i32; 2 * TAPS.len()],
 }
 
@@ -16,6 +17,7 @@ impl Upsampler {
         self.recent.copy_within(1.., 0);
         self.recent[2 * CENTRE - 1] = sample.into();
 
+        // The filter is symmetric, so each tap applies to two samples around the centre.
         let mut sum = 0;
         for (distance, tap) in TAPS.iter().enumerate() {
             let pair = self.recent[CENTRE - 1 - distance] + self.recent[CENTRE + distance];

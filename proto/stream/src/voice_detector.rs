@@ -68,17 +68,22 @@ struct Analysis {
 }
 
 pub(crate) struct VoiceDetector {
+    /// The neural detector, which takes audio at 16 kHz.
     network: Box<Detector>,
     upsampler: Upsampler,
+    /// The latest two blocks, over which power and spectrum are measured.
     window: [i16; WINDOW],
     /// The latest blocks, oldest first.
     recent: VecDeque<Analysis>,
     /// The power that speech exceeds.
     threshold: f32,
+    /// The mean spectrum of the quiet blocks.
     noise: Spectrum,
+    /// The number of quiet blocks so far.
     quiet_blocks: u32,
 }
 
+/// Returns the power in each bin, by Goertzel's algorithm.
 fn spectrum(window: &[i16; WINDOW]) -> Spectrum {
     let (hann, coefficients) = &*TABLES;
     let mut last = [0.0; BINS];
@@ -136,12 +141,13 @@ impl VoiceDetector {
         }
     }
 
+    /// Classifies the next block, and updates the noise floor.
     pub(crate) fn push(&mut self, block: &[i16; BLOCK]) {
         self.window.copy_within(BLOCK.., 0);
         self.window[BLOCK..].copy_from_slice(block);
         let power = power(&self.window);
-        let wide = block.map(|sample| self.upsampler.push(sample));
-        let score = self.network.predict_i16(wide.as_flattened());
+        let upsampled = block.map(|sample| self.upsampler.push(sample));
+        let score = self.network.predict_i16(upsampled.as_flattened());
 
         // The floor is too high at first if the audio begins with speech.
         let is_floor_known = self.recent.len() >= FLOOR_BLOCKS / 4;

@@ -53,6 +53,7 @@ pub(super) enum Timer {
 #[derive(Clone, Debug)]
 pub(super) struct ServerTransaction {
     pub(super) call: Option<CallNo>,
+    /// The destination of the response.
     pub(super) to: SocketAddr,
     pub(super) response: Bytes,
     /// The request's index in its call's `incoming` list.
@@ -68,17 +69,20 @@ pub(super) struct ServerTransaction {
 #[derive(Debug)]
 pub struct Agent {
     pub(super) addresses: UaAddresses,
+    /// The text that makes this agent's Call-IDs, tags and branches unique.
     pub(super) seed: String,
     /// The latest number that was used for a tag, a branch or a timer.
     last_number: u64,
+    /// All calls, indexed by [`CallNo`]. None is ever removed.
     pub(super) calls: Vec<Call>,
+    /// All client transactions, indexed by [`TransactionNo`]. None is ever removed.
     pub(super) transactions: Vec<ClientTransaction>,
     /// Calls by Call-ID, which is unique for each call.
     pub(super) by_call_id: HashMap<String, CallNo>,
     /// Client transactions by [`client_key`].
-    pub(super) clients: HashMap<String, TransactionNo>,
+    pub(super) client_transactions: HashMap<String, TransactionNo>,
     /// Server transactions by branch, sent-by and method.
-    pub(super) servers: HashMap<String, ServerTransaction>,
+    pub(super) server_transactions: HashMap<String, ServerTransaction>,
     /// Timers by deadline and then in the order in which they were armed.
     pub(super) timers: BTreeMap<(Duration, u64), Timer>,
     outbox: VecDeque<Outgoing>,
@@ -124,8 +128,8 @@ impl Agent {
             calls: Vec::new(),
             transactions: Vec::new(),
             by_call_id: HashMap::new(),
-            clients: HashMap::new(),
-            servers: HashMap::new(),
+            client_transactions: HashMap::new(),
+            server_transactions: HashMap::new(),
             timers: BTreeMap::new(),
             outbox: VecDeque::new(),
             accepts_calls: false,
@@ -336,7 +340,7 @@ impl Agent {
         let now = transaction.sent_at;
 
         let key = client_key(branch, &transaction.method);
-        self.clients.insert(key.into_owned(), no);
+        self.client_transactions.insert(key.into_owned(), no);
         self.send(
             transaction.to,
             transaction.request.clone(),

@@ -7,7 +7,9 @@ use std::time::Duration;
 use super::agent::Agent;
 use super::call::{AckRule, Call, CallNo, CallState, End};
 use super::messages;
-use super::transaction::{ClientTransaction, FinalResponse, Outcome, TransactionNo, client_key};
+use super::transaction::{
+    ClientTransaction, FinalResponse, Outcome, SentAck, TransactionNo, client_key,
+};
 use callring_sip::digest::ChallengeOutcome;
 use callring_sip::write::ack_of;
 use callring_sip::{HeaderName, Message, Method};
@@ -22,6 +24,7 @@ impl Agent {
         message: Message,
     ) -> Option<CallNo> {
         let Some(no) = self.transaction_of(&message) else {
+            // A stray response is ignored, but is still attributed to its call.
             return self.by_call_id.get(message.call_id()).copied();
         };
 
@@ -59,7 +62,11 @@ impl Agent {
     /// 3261 13.2.2.4, 17.1.1.2).
     fn repeat_ack(&mut self, no: TransactionNo, source: SocketAddr, status: u16) {
         let transaction = &self.transactions[no.0];
-        let Some((previous_destination, ack)) = transaction.ack.clone() else {
+        let Some(SentAck {
+            to: previous_destination,
+            bytes: ack,
+        }) = transaction.ack.clone()
+        else {
             return;
         };
 
@@ -82,7 +89,7 @@ impl Agent {
     /// The client transaction that a response matches (RFC 3261 17.1.3).
     pub(super) fn transaction_of(&self, response: &Message) -> Option<TransactionNo> {
         let key = client_key(response.branch()?, response.method());
-        let no = *self.clients.get(&*key)?;
+        let no = *self.client_transactions.get(&*key)?;
         let has_same_method = self.transactions[no.0].method == *response.method();
         has_same_method.then_some(no)
     }
@@ -172,6 +179,7 @@ impl Agent {
         let Some(digest) = &mut self.calls[call.0].digest else {
             return false;
         };
+        // Retry only if the digest client has accepted the challenge.
         if digest.hear(challenge) != ChallengeOutcome::Asked {
             return false;
         }
@@ -206,7 +214,10 @@ impl Agent {
             &[],
         );
 
-        transaction.ack = Some((to, bytes.clone()));
+        transaction.ack = Some(SentAck {
+            to,
+            bytes: bytes.clone(),
+        });
         let call = transaction.call;
         self.send(to, bytes, Some(call));
     }
@@ -221,7 +232,10 @@ impl Agent {
             .build()
             .expect("an ACK repeats what was read from messages");
 
-        transaction.ack = Some((transaction.to, bytes.clone()));
+        transaction.ack = Some(SentAck {
+            to: transaction.to,
+            bytes: bytes.clone(),
+        });
         let ClientTransaction { to, call, .. } = *transaction;
         self.send(to, bytes, Some(call));
     }

@@ -10,7 +10,7 @@ use super::agent::{Agent, Timer};
 use super::call::{AckRule, CallNo, CallState, End};
 use super::messages::{self, SDP, USER};
 use super::server::{EncodedResponse, IncomingRef};
-use super::transaction::{ClientTransaction, Outcome, TransactionNo};
+use super::transaction::{ClientTransaction, Outcome, SentAck, TransactionNo};
 use callring_sip::write::cancel_of;
 use callring_sip::{HeaderName, Message, Method};
 
@@ -78,7 +78,10 @@ impl Agent {
         let branch = self.new_branch();
         let bytes = self.build_request(call, &Method::Ack, cseq, &branch, content);
 
-        self.transactions[invite.0].ack = Some((to, bytes.clone()));
+        self.transactions[invite.0].ack = Some(SentAck {
+            to,
+            bytes: bytes.clone(),
+        });
         self.send(to, bytes, Some(call));
     }
 
@@ -210,6 +213,7 @@ impl Agent {
     ) {
         let (source, request) = received;
         if *request.method() == Method::Prack && status == 200 {
+            // The PRACK ends the retransmission of reliable provisional responses.
             self.stop_responses(|status, _| status < 200);
         }
 
@@ -258,7 +262,7 @@ impl Agent {
 
     /// The status and deadline of each response that awaits its ACK or PRACK, in any order.
     pub fn unacked(&self) -> impl Iterator<Item = (u16, Duration)> {
-        self.servers
+        self.server_transactions
             .values()
             .filter(|server| server.unacked.is_some())
             .map(|server| (server.status, server.deadline))
@@ -266,7 +270,7 @@ impl Agent {
 
     /// Stops retransmitting the responses whose status and deadline match.
     pub fn stop_responses(&mut self, matches: impl Fn(u16, Duration) -> bool) {
-        for server in self.servers.values_mut() {
+        for server in self.server_transactions.values_mut() {
             if matches(server.status, server.deadline) {
                 server.unacked = None;
             }

@@ -78,7 +78,7 @@ impl Agent {
 
     /// Repeats the response if the request is a retransmission, and then returns its transaction.
     pub(super) fn replay_response(&mut self, request: &Message) -> Option<ServerTransaction> {
-        let transaction = self.servers.get(&server_key(request)?)?.clone();
+        let transaction = self.server_transactions.get(&server_key(request)?)?.clone();
         if let (Some(call), Some(index)) = (transaction.call, transaction.incoming) {
             self.calls[call.0].incoming[index].repeats += 1;
         }
@@ -164,7 +164,7 @@ impl Agent {
             status,
             deadline: now + TRANSACTION_TIMEOUT,
         };
-        self.servers.insert(key.clone(), transaction);
+        self.server_transactions.insert(key.clone(), transaction);
 
         self.send(to, bytes, call);
         if needs_ack {
@@ -298,7 +298,7 @@ impl Agent {
         interval: Duration,
         status: u16,
     ) {
-        let Some(transaction) = self.servers.get(&key) else {
+        let Some(transaction) = self.server_transactions.get(&key) else {
             return;
         };
         let awaits_ack = transaction.unacked.is_some() && transaction.status == status;
@@ -347,6 +347,7 @@ impl Agent {
             return 500;
         }
 
+        // A call that negotiates its audio declines transfers, and offers that it cannot accept.
         if let Some(media) = &call.media {
             match (request.method(), request.sdp()) {
                 (Method::Refer, _) => return 603,
@@ -368,7 +369,7 @@ impl Agent {
         let is_open_offer =
             |client: &ClientTransaction| client.call == no && client.is_open_offer();
         match request.method() {
-            Method::Invite if self.servers.values().any(lacks_ack) => 500,
+            Method::Invite if self.server_transactions.values().any(lacks_ack) => 500,
             Method::Invite | Method::Update if self.transactions.iter().any(is_open_offer) => 491,
             _ => 200,
         }
@@ -423,7 +424,7 @@ impl Agent {
         self.calls[no.0].record_sdp(request);
 
         let cseq = request.cseq_number();
-        for transaction in self.servers.values_mut() {
+        for transaction in self.server_transactions.values_mut() {
             if transaction.call == call && transaction.unacked == Some(cseq) {
                 transaction.unacked = None;
             }

@@ -50,6 +50,13 @@ pub enum Outcome {
     TimedOut(Duration),
 }
 
+/// An ACK that is kept, to be sent again for each retransmitted final response.
+#[derive(Clone, Debug)]
+pub(super) struct SentAck {
+    pub(super) to: SocketAddr,
+    pub(super) bytes: Bytes,
+}
+
 /// A sent request and its outcome.
 #[derive(Clone, Debug)]
 pub struct ClientTransaction {
@@ -72,8 +79,8 @@ pub struct ClientTransaction {
     pub(super) request: Bytes,
     /// The current retransmission interval.
     pub(super) interval: Duration,
-    /// The latest ACK sent for it, and its destination.
-    pub(super) ack: Option<(SocketAddr, Bytes)>,
+    /// The latest ACK sent for it.
+    pub(super) ack: Option<SentAck>,
     /// The retry with credentials, if the request was challenged.
     pub(super) retry: Option<TransactionNo>,
 }

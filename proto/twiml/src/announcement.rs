@@ -1,4 +1,8 @@
-//! The document of an announcement to a whole conference, which belongs to no call.
+//! Converts the document of a conference's `AnnounceUrl` into a list of prompts.
+//!
+//! An announcement to a whole conference belongs to no call, so no interpreter runs its verbs.
+//! Instead, each response is flattened into prompts, with every `loop` expanded. A `Redirect` or an
+//! HTTP redirect ends the list and gives the URL of the next document.
 
 use crate::document::Element;
 use crate::prompts::prompts_of;
@@ -58,10 +62,11 @@ impl Announcement {
         Ok(announcement)
     }
 
-    fn add(&mut self, base: &str, verb: &Element) -> Result<(), String> {
+    /// Appends the prompts of one verb, or sets `next` for a `Redirect`.
+    fn add(&mut self, document_url: &str, verb: &Element) -> Result<(), String> {
         if verb.name == "Redirect" {
             let is_get = verb.get("method") == Some("GET");
-            self.next = Some(Target::resolve(base, &verb.text, is_get)?);
+            self.next = Some(Target::resolve(document_url, &verb.text, is_get)?);
             return Ok(());
         }
         if !matches!(&*verb.name, "Say" | "Play" | "Pause") || verb.get("digits").is_some() {
@@ -71,7 +76,7 @@ impl Announcement {
         }
 
         let [voice, language] = ["voice", "language"].map(|name| verb.get(name).unwrap_or(""));
-        let names = prompts_of(base, verb)?;
+        let names = prompts_of(document_url, verb)?;
         let loops = verb.number("loop").unwrap_or(1).max(1) as usize;
         for name in names.iter().cycle().take(names.len() * loops) {
             if self.prompts.len() == PROMPTS_MAX {

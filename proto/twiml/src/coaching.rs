@@ -1,5 +1,9 @@
-//! Finds the leg that a coach names. Only the SID of a call's first leg has that call's key, so any
-//! other participant writes its call and its name into a shared record.
+//! Finds the participant that a coach's `CallSid` refers to.
+//!
+//! The `conference` command identifies the coached participant by call key and leg name, but TwiML
+//! gives only a `CallSid`. The SID of a call's first leg contains the call key unchanged. The SID
+//! of any other leg has the leg's number mixed in, so such a participant publishes its call key
+//! and leg name in a shared record, which the coach reads.
 
 use serde_json::{Value, json};
 
@@ -7,18 +11,21 @@ use crate::interpreter::Interpreter;
 use crate::session::Room;
 use crate::sid::{FIRST_LEG, is_sid};
 
-/// The start of the name of that record. The SID follows.
+/// The name of a coached leg's shared record is this word, a space and the leg's SID.
 pub(crate) const COACHED: &str = "leg";
 
 impl Room {
     /// Returns the option `coach` of the `conference` command.
     pub(crate) fn coached(&self) -> Option<Value> {
         let sid = self.coach()?;
-        if let Some((_, leg)) = self.coached.as_ref().filter(|(known, _)| known == sid) {
-            return Some(leg.clone());
+        if let Some((record_sid, call_and_leg)) = &self.coached
+            && record_sid == sid
+        {
+            return Some(call_and_leg.clone());
         }
 
-        // The coach of an invalid SID must stay inaudible too.
+        // Without a record, the SID is taken for a first leg. An invalid SID becomes the key 0,
+        // because its coach must stay inaudible too.
         let key = sid.strip_prefix("CA").filter(|key| key.len() == 32);
         let key = key.and_then(|key| u128::from_str_radix(key, 16).ok());
         Some(json!({"call": format!("{:032x}", key.unwrap_or(0)), "leg": FIRST_LEG}))
@@ -30,7 +37,7 @@ impl Interpreter<'_> {
     pub(crate) fn publish_leg(&mut self, leg: &str) {
         if leg != FIRST_LEG {
             let name = format!("{COACHED} {}", self.sid(leg));
-            let value = json!({"call": self.text("call"), "leg": leg});
+            let value = json!({"call": self.event_text("call"), "leg": leg});
             self.command(json!({"shared": {"name": name, "value": value, "if_version": null}}));
         }
     }

@@ -1,4 +1,13 @@
-//! `Conference`: a participant's entry, options and exit, and the documents that it gets meanwhile.
+//! Runs `Conference`: a participant's entry, its options and its exit.
+//!
+//! The `conference` command puts the leg into a *room*, which is callring's conference
+//! (docs/conferences.md). The participants belong to different calls, so they coordinate through
+//! shared records: `room ID` has the callback URLs that all of them use, and `start ID` selects the
+//! one participant that reports the start.
+//!
+//! A participant can run a side document, from `waitUrl`, `HoldUrl` or `AnnounceUrl`. Its own verbs
+//! are kept in [`Room::suspended`] meanwhile. If `waitUrl` or `HoldUrl` names an audio file, the
+//! room plays it as music, and no document runs.
 
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -16,6 +25,7 @@ use crate::sid::{conference_sid, room_name};
 use crate::webhook::{Params, Target, params};
 
 impl Room {
+    /// Returns the `Conference` element, whose attributes are the participant's current options.
     pub(crate) fn noun(&self) -> Option<&Element> {
         self.verb.children.first()
     }
@@ -32,6 +42,7 @@ impl Room {
         self.noun().is_some_and(|noun| noun.flag(name, false))
     }
 
+    /// Returns the `CallSid` of the participant that this one coaches.
     pub(crate) fn coach(&self) -> Option<&str> {
         self.noun()?.get("coach")
     }
@@ -54,6 +65,7 @@ impl Room {
             .is_some_and(|noun| noun.get("waitUrl") == Some(""));
         match self.background() {
             Some(target) if target.is_audio() => target.url.clone(),
+            // An empty `waitUrl` turns the default music off, except during a hold.
             None if self.is_held || !has_empty_url => settings.hold.clone().unwrap_or_default(),
             _ => String::new(),
         }
@@ -104,24 +116,25 @@ impl Room {
 
 impl Interpreter<'_> {
     /// Runs a `Dial` with a `Conference`. A leg that is being dialled enters at its answer.
-    pub(crate) fn start_conference(&mut self, name: &str, verb: Element) -> Result<(), String> {
-        if self.yields_stream(name, &verb) {
+    pub(crate) fn start_conference(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
+        if self.stops_legacy_stream(leg_name, &verb) {
             return Ok(());
         }
 
         let noun = &verb.children[0];
-        self.action(name, &verb)?;
+        // An invalid `action` fails the verb now, before the leg enters.
+        self.action(leg_name, &verb)?;
         let is_recorded = matches!(noun.get("record"), Some("true" | "record-from-start"));
         let callbacks = RoomCallbacks {
-            status: self.callback(name, noun, "statusCallback", "start end"),
+            status: self.callback(leg_name, noun, "statusCallback", "start end"),
             recording: if is_recorded {
-                self.check_recording(name, noun)?
+                self.check_recording(leg_name, noun)?
             } else {
                 None
             },
         };
         let room = Room {
-            wait_url: self.optional_target(name, noun, "waitUrl", "waitMethod"),
+            wait_url: self.optional_target(leg_name, noun, "waitUrl", "waitMethod"),
             verb: verb.clone(),
             callbacks,
             ..Room::default()
@@ -132,29 +145,29 @@ impl Interpreter<'_> {
         options["start_on_entry"] = json!(noun.flag("startConferenceOnEnter", true));
         options["max"] = json!(noun.number("maxParticipants"));
         options["record"] = json!(is_recorded);
-        self.command_for(name, "conference", options);
+        self.command_for(leg_name, "conference", options);
 
-        let leg = self.leg(name);
+        let leg = self.leg(leg_name);
         leg.activity = Activity::Passive;
         leg.room = Some(room);
         if leg.direction == "inbound" || leg.answered_at.is_some() {
-            self.watch_room(name);
+            self.start_participant_options(leg_name);
         }
         Ok(())
     }
 
-    /// Starts what the `Dial` of an answered participant has besides the room.
-    pub(crate) fn watch_room(&mut self, name: &str) {
-        let Some(room) = &self.leg(name).room else {
+    /// Starts the `timeLimit`, `hangupOnStar` and `record` of an answered participant's `Dial`.
+    pub(crate) fn start_participant_options(&mut self, leg_name: &str) {
+        let Some(room) = &self.leg(leg_name).room else {
             return;
         };
         let verb = room.verb.clone();
 
-        self.on_answer(name);
-        self.watch_dial(name, &verb);
-        match self.record_call(name, &verb, "DialVerb") {
+        self.mark_answered(leg_name);
+        self.start_dial_limits(leg_name, &verb);
+        match self.record_call(leg_name, &verb, "DialVerb") {
             Ok(recording) => {
-                if let Some(room) = &mut self.leg(name).room {
+                if let Some(room) = &mut self.leg(leg_name).room {
                     room.recording = recording;
                 }
             }
@@ -162,13 +175,16 @@ impl Interpreter<'_> {
         }
     }
 
-    /// Lets one participant report the start: the first that writes a shared record.
+    /// Tries to create the shared record `start ID`. Only one participant's write succeeds, and
+    /// that participant reports the start of the conference.
     fn claim_start(&mut self, room: &Room) {
         let RoomCallbacks { status, recording } = &room.callbacks;
-        let is_wanted = status.iter().any(|callback| callback.wants("start"))
+        let is_wanted = status
+            .iter()
+            .any(|callback| callback.subscribes_to("start"))
             || recording
                 .iter()
-                .any(|callback| callback.wants("in-progress"));
+                .any(|callback| callback.subscribes_to("in-progress"));
 
         if room.is_reported && room.has_started && is_wanted {
             let name = format!("start {}", room.id);
@@ -176,26 +192,26 @@ impl Interpreter<'_> {
         }
     }
 
-    /// Ends the document that the participant gets, if one is running.
-    fn resume(&mut self, name: &str, room: &mut Room) {
+    /// Stops the side document, if one is running, and restores the leg's own verbs.
+    fn stop_side_document(&mut self, leg_name: &str, room: &mut Room) {
         room.is_announcing = false;
         if let Some(program) = room.suspended.take() {
-            self.command_for(name, "stop", json!({"what": "play"}));
-            self.set_timer(name, None);
+            self.command_for(leg_name, "stop", json!({"what": "play"}));
+            self.set_timer(leg_name, None);
 
-            let leg = self.leg(name);
+            let leg = self.leg(leg_name);
             leg.program = program;
             if leg.activity != Activity::Ending {
                 leg.activity = Activity::Passive;
-                self.await_star(name, &room.verb);
+                self.await_star(leg_name, &room.verb);
             }
         }
     }
 
-    /// Replaces the participant's document with the one at `target`, which may be audio.
-    fn play_document(&mut self, name: &str, room: &mut Room, target: Option<Target>) {
-        self.resume(name, room);
-        let leg = self.leg(name);
+    /// Replaces the current side document with the one at `target`, which may be an audio file.
+    fn start_side_document(&mut self, leg_name: &str, room: &mut Room, target: Option<Target>) {
+        self.stop_side_document(leg_name, room);
+        let leg = self.leg(leg_name);
         if leg.activity != Activity::Passive {
             return;
         }
@@ -204,77 +220,82 @@ impl Interpreter<'_> {
         };
 
         room.suspended = Some(std::mem::take(&mut leg.program));
-        leg.requests = 0;
+        leg.instant_documents = 0;
         if target.is_audio() {
             leg.program
                 .verbs
                 .push_back(Element::new("Play", &target.url));
-            self.defer(name, Activity::Next);
+            self.defer(leg_name, Activity::Next);
         } else {
-            self.defer(name, Activity::Fetch(Fetch::of(target)));
+            self.defer(leg_name, Activity::Fetch(Fetch::of(target)));
         }
     }
 
     /// Starts the document of `HoldUrl` or `waitUrl`, if one applies. The room plays their audio.
-    fn play_background(&mut self, name: &str, room: &mut Room) {
+    fn play_background(&mut self, leg_name: &str, room: &mut Room) {
         let target = room.background().filter(|target| !target.is_audio());
-        self.play_document(name, room, target.cloned());
+        self.start_side_document(leg_name, room, target.cloned());
     }
 
-    /// Handles the end or the failure of a document that a participant gets.
-    pub(crate) fn on_room_document_ended(&mut self, name: &str) {
-        let Some(mut room) = self.leg(name).room.take() else {
+    /// Handles the end or the failure of a side document.
+    pub(crate) fn on_room_document_ended(&mut self, leg_name: &str) {
+        let Some(mut room) = self.leg(leg_name).room.take() else {
             return;
         };
 
-        self.leg(name).activity = Activity::Passive;
+        self.leg(leg_name).activity = Activity::Passive;
         if room.is_announcing {
-            self.play_background(name, &mut room);
+            self.play_background(leg_name, &mut room);
         } else {
-            self.await_star(name, &room.verb);
+            self.await_star(leg_name, &room.verb);
         }
-        self.leg(name).room = Some(room);
+        self.leg(leg_name).room = Some(room);
     }
 
-    pub(crate) fn on_room_event(&mut self, name: &str, kind: &str) {
-        let Some(mut room) = self.leg(name).room.take() else {
+    /// Handles `conference_joined`, `conference_started` and `conference_left`.
+    pub(crate) fn on_room_event(&mut self, leg_name: &str, kind: &str) {
+        let Some(mut room) = self.leg(leg_name).room.take() else {
             return;
         };
 
         match kind {
             "conference_joined" => {
-                self.text("conference_id").clone_into(&mut room.id);
+                self.event_text("conference_id").clone_into(&mut room.id);
+
+                // A participant with callbacks stores them unless the record exists. Any other only
+                // reads it. The result goes to `on_callbacks_read` in both cases.
                 let mut shared = json!({"name": format!("room {}", room.id)});
                 if room.callbacks != RoomCallbacks::default() {
                     shared["value"] = json!(room.callbacks);
                     shared["if_version"] = Value::Null;
                 }
                 self.command(json!({"shared": shared}));
-                self.publish_leg(name);
+
+                self.publish_leg(leg_name);
                 self.find_coached(&room);
-                self.leg(name).requests = 0;
+                self.leg(leg_name).instant_documents = 0;
             }
             "conference_started" => {
                 room.has_started = true;
                 if !room.is_held && !room.is_announcing {
-                    self.resume(name, &mut room);
+                    self.stop_side_document(leg_name, &mut room);
                 }
                 self.claim_start(&room);
             }
-            _ => return self.on_room_left(name, room),
+            _ => return self.on_room_left(leg_name, room),
         }
 
-        self.leg(name).room = Some(room);
+        self.leg(leg_name).room = Some(room);
     }
 
-    /// Handles the result of a `shared` command.
+    /// Handles the result of a `shared` command. A record's name is its kind, a space and an ID.
     pub(crate) fn on_shared(&mut self) {
-        let Some((kind, id)) = self.text("name").split_once(' ') else {
+        let Some((kind, id)) = self.event_text("name").split_once(' ') else {
             return;
         };
 
         match kind {
-            SEQUENCE => self.on_number(),
+            SEQUENCE => self.on_sequence_record(),
             ENDING => self.on_ending_read(id),
             COACHED => self.on_coached_read(id),
             "start" => self.on_start_claimed(id),
@@ -305,68 +326,76 @@ impl Interpreter<'_> {
 
     /// Adopts the callbacks that the first participant has stored, and reports the leg's entry.
     fn on_callbacks_read(&mut self, id: &str) {
-        let waiting = self.session.legs.iter().find_map(|(name, leg)| {
+        let waiting = self.session.legs.iter().find_map(|(leg_name, leg)| {
             let room = leg.room.as_ref()?;
-            (room.id == id && !room.is_reported).then(|| (name.clone(), room.clone()))
+            (room.id == id && !room.is_reported).then(|| (leg_name.clone(), room.clone()))
         });
-        let Some((name, mut room)) = waiting else {
+        let Some((leg_name, mut room)) = waiting else {
             return;
         };
 
-        let first = RoomCallbacks::deserialize(&self.event["value"]).unwrap_or_default();
-        room.callbacks.status = first.status.or(room.callbacks.status.take());
-        room.callbacks.recording = first.recording.or(room.callbacks.recording.take());
+        let stored = RoomCallbacks::deserialize(&self.event["value"]).unwrap_or_default();
+        room.callbacks.status = stored.status.or(room.callbacks.status.take());
+        room.callbacks.recording = stored.recording.or(room.callbacks.recording.take());
         room.is_reported = true;
 
-        self.report_participant(&room, &name, RoomEvent::JOIN);
+        self.report_participant(&room, &leg_name, RoomEvent::JOIN);
         self.claim_start(&room);
         if room.suspended.is_none() {
-            self.play_background(&name, &mut room);
+            self.play_background(&leg_name, &mut room);
         }
-        self.leg(&name).room = Some(room);
+        self.leg(&leg_name).room = Some(room);
     }
 
-    /// Reports a leg's exit, and ends what its `Dial` has started.
-    pub(crate) fn leave_room(&mut self, name: &str, mut room: Room) -> Room {
-        self.resume(name, &mut room);
-        self.unwatch_dial(name, &room.verb);
-        if recording_mode(&room.verb).is_some() && self.is_present(name) {
+    /// Reports a leg's exit, stops what its `Dial` has started, and returns the updated room.
+    pub(crate) fn leave_room(&mut self, leg_name: &str, mut room: Room) -> Room {
+        self.stop_side_document(leg_name, &mut room);
+        self.stop_dial_limits(leg_name, &room.verb);
+        if recording_mode(&room.verb).is_some() && self.is_present(leg_name) {
             let recording = room.recording.take();
-            self.command_for(name, "stop", json!({"what": "record", "name": recording}));
+            self.command_for(
+                leg_name,
+                "stop",
+                json!({"what": "record", "name": recording}),
+            );
         }
+
+        // A leg that has never entered has nothing to report.
         if room.id.is_empty() {
             return room;
         }
 
+        // The leg leaves before the room's record was read, so its entry is still unreported.
         if !room.is_reported {
-            self.report_participant(&room, name, RoomEvent::JOIN);
+            self.report_participant(&room, leg_name, RoomEvent::JOIN);
         }
-        self.report_participant(&room, name, RoomEvent::LEAVE);
+        self.report_participant(&room, leg_name, RoomEvent::LEAVE);
 
-        self.note_exit(name, &mut room);
+        self.note_exit(leg_name, &mut room);
         self.session.last_room = Some(room.clone());
         room
     }
 
-    fn on_room_left(&mut self, name: &str, room: Room) {
-        let room = self.leave_room(name, room);
-        let has_failed = matches!(self.text("why"), "full" | "failed");
+    /// Handles `conference_left`, which ends the leg's `Dial`.
+    fn on_room_left(&mut self, leg_name: &str, room: Room) {
+        let room = self.leave_room(leg_name, room);
+        let has_failed = matches!(self.event_text("why"), "full" | "failed");
         if has_failed {
             let reason = self.event["error"].as_str().unwrap_or("the room is full");
             self.warn(format!("line {}: <Conference>: {reason}", room.verb.line));
         }
 
         let status = if has_failed { "failed" } else { "answered" };
-        let mut more: Params = params([
+        let mut extra_params: Params = params([
             ("DialCallStatus", status),
             ("DialBridged", &(!has_failed).to_string()),
         ]);
         if !room.id.is_empty() {
-            more.push(("ConferenceSid".into(), room.sid()));
+            extra_params.push(("ConferenceSid".into(), room.sid()));
         }
 
-        if self.leg(name).activity != Activity::Ending {
-            self.finish_verb(name, &room.verb, more, WithoutAction::NextVerb);
+        if self.leg(leg_name).activity != Activity::Ending {
+            self.finish_verb(leg_name, &room.verb, extra_params, WithoutAction::NextVerb);
         }
     }
 
@@ -375,34 +404,35 @@ impl Interpreter<'_> {
         if let Some(callback) = &room.callbacks.recording {
             let owner = conference_sid(room.name(), id);
             let sid = self.recording_sid(&owner, id);
-            let more = params([("ConferenceSid", &owner), ("RecordingSource", "Conference")]);
-            self.recording_callback(callback, &sid, more, event);
+            let extra_params =
+                params([("ConferenceSid", &owner), ("RecordingSource", "Conference")]);
+            self.recording_callback(callback, &sid, extra_params, event);
         }
     }
 
     /// Applies the form of a request that updates a participant.
-    pub(crate) fn update_participant(&mut self, name: &str, form: &Form) {
-        let Some(before) = self.leg(name).room.take() else {
+    pub(crate) fn update_participant(&mut self, leg_name: &str, form: &Form) {
+        let Some(before) = self.leg(leg_name).room.take() else {
             return;
         };
 
         let mut room = before.clone();
         room.update(form);
-        self.command_for(name, "conference", room.options(self.settings));
+        self.command_for(leg_name, "conference", room.options(self.settings));
 
         let announcement = form.target("AnnounceUrl", "AnnounceMethod");
         match announcement.unwrap_or_default() {
-            Some(_) if self.leg(name).answered_at.is_none() => {
+            Some(_) if self.leg(leg_name).answered_at.is_none() => {
                 self.warn("a participant that has not answered gets no announcement".into());
             }
             Some(target) => {
-                self.play_document(name, &mut room, Some(target));
+                self.start_side_document(leg_name, &mut room, Some(target));
                 room.is_announcing = true;
             }
             // The document starts at the entry, or after the announcement.
             None if !room.is_reported || room.is_announcing => {}
             None if room.background() != before.background() => {
-                self.play_background(name, &mut room);
+                self.play_background(leg_name, &mut room);
             }
             None => {}
         }
@@ -411,9 +441,9 @@ impl Interpreter<'_> {
             self.find_coached(&room);
         }
         if room.is_reported {
-            self.report_changes(name, &before, &room);
+            self.report_changes(leg_name, &before, &room);
         }
-        self.leg(name).room = Some(room);
+        self.leg(leg_name).room = Some(room);
     }
 
     /// Sends the callbacks for the options that an update has changed.
@@ -428,8 +458,8 @@ impl Interpreter<'_> {
             }
         }
 
-        let ends = |room: &Room| room.flag("endConferenceOnExit");
-        if before.coach() != room.coach() || ends(before) != ends(room) {
+        let ends_on_exit = |room: &Room| room.flag("endConferenceOnExit");
+        if before.coach() != room.coach() || ends_on_exit(before) != ends_on_exit(room) {
             self.report_participant(room, leg, RoomEvent::MODIFY);
         }
     }

@@ -1,5 +1,13 @@
-//! The status callbacks of a conference. Its participants belong to different calls, so a shared
-//! record has the last `SequenceNumber`.
+//! Sends the status callbacks of a conference, and numbers them.
+//!
+//! Each callback has a `SequenceNumber` that counts across the whole conference. The participants
+//! belong to different calls, so the last number is kept in a shared record. A call queues its
+//! callbacks, and takes a number for the oldest with a conditional write (compare-and-swap). After
+//! a first conflict it retries at once. After further conflicts it waits for a random time, reads
+//! the record and writes again.
+//!
+//! If the queue overflows or the record keeps failing, the callback is sent with a guessed number,
+//! which another call may use too.
 
 use std::collections::VecDeque;
 
@@ -13,35 +21,43 @@ use crate::webhook::{Effect, Params, Request, date, params};
 
 /// The name of the timer after a conflict, and the start of the shared record's name.
 pub(crate) const SEQUENCE: &str = "sequence";
-/// Further callbacks are sent with the next number that the call knows of.
+/// If more callbacks are queued, the oldest is sent with a guessed number.
 const WAITING_MAX: usize = 12;
-/// The same applies after this many failed operations.
+/// After this many failed operations on the record, a callback is sent with a guessed number.
 const ERRORS_MAX: u32 = 3;
-/// The longest wait doubles from this many ms with each conflict, as when a whole room leaves.
+/// The upper bound of the random wait is this, doubled for each conflict. Conflicts are frequent
+/// when all participants leave at once.
 const BACKOFF_MS: u64 = 10;
 const DOUBLINGS_MAX: u32 = 8;
 
-/// A call's callbacks that wait for their numbers, and what it knows of the shared record.
+/// A call's callbacks that wait for their numbers, and its latest copy of the shared record.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Sequencer {
-    /// Each with the ID of its conference.
+    /// The queued callbacks, oldest first, each with the ID of its conference.
     waiting: VecDeque<(String, Request)>,
     /// How many callbacks the call has sent. It distinguishes the call's writes.
     sent: u32,
-    /// The conference whose record was seen last, with its number and its version.
+    /// The conference whose record `number` and `version` come from.
     id: String,
+    /// The highest `SequenceNumber` that is taken, as far as this call has seen.
     number: u64,
+    /// The record's version, which is the condition of the next write. `None` if it has none yet.
     version: Option<String>,
+    /// Whether the operation in progress is a read, whose result is never a conflict.
     is_reading: bool,
+    /// The rejected writes for the oldest callback.
     conflicts: u32,
+    /// The failed operations for the oldest callback.
     errors: u32,
 }
 
 /// A value of `statusCallbackEvent`, and the `StatusCallbackEvent` that it selects.
 #[derive(Clone, Copy)]
 pub(crate) struct RoomEvent<'a> {
+    /// The value by which an application subscribes, such as `join`.
     pub(crate) kind: &'a str,
+    /// The value in the callback, such as `participant-join`.
     pub(crate) name: &'a str,
 }
 
@@ -66,7 +82,7 @@ impl Interpreter<'_> {
 
         let flag = |name, default| noun.flag(name, default).to_string();
         let starts = flag("startConferenceOnEnter", true);
-        let mut more = params([
+        let mut extra_params = params([
             ("CallSid", &self.sid(leg)),
             ("Muted", &flag("muted", false)),
             ("Hold", &room.is_held.to_string()),
@@ -78,24 +94,25 @@ impl Interpreter<'_> {
             ("ParticipantLabel", "participantLabel"),
             ("CallSidToCoach", "coach"),
         ] {
-            more.extend(noun.get(attribute).map(|value| (name.into(), value.into())));
+            extra_params.extend(noun.get(attribute).map(|value| (name.into(), value.into())));
         }
         if event.kind == RoomEvent::LEAVE.kind {
-            more.extend(self.exit_params(room, leg));
+            extra_params.extend(self.exit_params(room, leg));
         }
-        self.report_room(room, event, more);
+        self.report_room(room, event, extra_params);
     }
 
     /// Returns the parameters that only `participant-leave` has.
     fn exit_params(&self, room: &Room, leg: &str) -> Params {
-        // An update, which replaces the verbs, has no `why`.
-        let exit = self.text("why");
+        // The event's `why` is the reason for the exit. It is empty if the event is a REST update
+        // that replaces the leg's verbs.
+        let exit_reason = self.event_text("why");
         let has_verbs = self
             .session
             .legs
             .get(leg)
             .is_some_and(|leg| !leg.program.verbs.is_empty());
-        let continues = exit.is_empty() || has_verbs || room.verb.get("action").is_some();
+        let continues = exit_reason.is_empty() || has_verbs || room.verb.get("action").is_some();
         let status = if self.is_present(leg) && continues {
             "in-progress"
         } else {
@@ -103,11 +120,11 @@ impl Interpreter<'_> {
         };
 
         let mut all = params([("ParticipantCallStatus", status)]);
-        let reason = match exit {
+        let reason = match exit_reason {
             // The call does not know whether a participant or the API has ended the conference.
             "ended" => return all,
             "removed" => "participant_updated_via_api",
-            _ if self.text("event") == "signal" => "participant_updated_via_api",
+            _ if self.event_text("event") == "signal" => "participant_updated_via_api",
             "left" => "participant_hung_up",
             _ => return all,
         };
@@ -116,9 +133,9 @@ impl Interpreter<'_> {
     }
 
     /// Sends a callback with these further parameters, if the room's callback subscribes to it.
-    pub(crate) fn report_room(&mut self, room: &Room, event: RoomEvent<'_>, more: Params) {
+    pub(crate) fn report_room(&mut self, room: &Room, event: RoomEvent<'_>, extra_params: Params) {
         let callback = room.callbacks.status.as_ref();
-        let Some(callback) = callback.filter(|callback| callback.wants(event.kind)) else {
+        let Some(callback) = callback.filter(|callback| callback.subscribes_to(event.kind)) else {
             return;
         };
 
@@ -129,7 +146,7 @@ impl Interpreter<'_> {
             ("StatusCallbackEvent", event.name),
             ("Timestamp", &date(self.now)),
         ]);
-        all.extend(more);
+        all.extend(extra_params);
         let request = Request {
             target: callback.target.clone(),
             params: all,
@@ -140,15 +157,19 @@ impl Interpreter<'_> {
         sequencer.waiting.push_back((room.id.clone(), request));
         match sequencer.waiting.len() {
             1 => self.write_number(),
-            // The operation in progress then concerns the next one, as a conflict would.
+            // The operation in progress then applies to the next callback in the queue.
             length if length > WAITING_MAX => self.send_numbered(self.session.sequencer.number + 1),
             _ => {}
         }
     }
 
-    /// Identifies the call's write for its first waiting callback.
+    /// Returns the value that marks a write as this call's, for its oldest queued callback.
     fn writer(&self) -> String {
-        format!("{} {}", self.text("call"), self.session.sequencer.sent)
+        format!(
+            "{} {}",
+            self.event_text("call"),
+            self.session.sequencer.sent
+        )
     }
 
     /// Tries to take the next number for the first waiting callback.
@@ -196,14 +217,14 @@ impl Interpreter<'_> {
         request
             .params
             .extend(params([("SequenceNumber", &number.to_string())]));
-        self.effect(Effect::Callback(request));
+        self.queue_effect(Effect::Callback(request));
     }
 
     /// Handles the result of an operation on the record.
-    pub(crate) fn on_number(&mut self) {
+    pub(crate) fn on_sequence_record(&mut self) {
         let event = self.event;
         let writer = self.writer();
-        let jitter = digest(self.text("id"));
+        let jitter = digest(self.event_text("id"));
         let sequencer = &mut self.session.sequencer;
 
         if event["error"].is_string() {
@@ -218,12 +239,13 @@ impl Interpreter<'_> {
         sequencer.number = event["value"]["number"].as_u64().unwrap_or(0);
         sequencer.version = event["version"].as_str().map(str::to_owned);
 
-        // A successor repeats a write, and then finds its result.
+        // The write has succeeded if the record has this call's mark. That also covers a successor
+        // that repeats the write after a takeover, and finds the result of the first attempt.
         if event["value"]["writer"] == writer {
             self.send_numbered(self.session.sequencer.number);
         } else if !sequencer.is_reading {
             sequencer.conflicts += 1;
-            // The first attempt has only guessed the version.
+            // The first attempt has only guessed the version, so its conflict is retried at once.
             if sequencer.conflicts > 1 {
                 let ms = jitter % (BACKOFF_MS << sequencer.conflicts.min(DOUBLINGS_MAX));
                 return self.command(json!({"timer": {SEQUENCE: Value::from(ms as f64 / 1e3)}}));

@@ -1,5 +1,10 @@
-//! The end of a conference, which the call of its last participant reports. A participant that ends
-//! it for the others belongs to another call, so it leaves the reason in a shared record.
+//! Reports the end of a conference, with its reason.
+//!
+//! The call of the last participant gets the event `conference_ended` and sends the callback. If
+//! that participant left by itself, its own exit is the reason. If it was removed because the
+//! conference ended, the reason lies outside its call. A participant with `endConferenceOnExit`
+//! therefore writes the reason into a shared record, which the last call reads after a short wait.
+//! If there is no such record, the REST API has ended the conference.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -12,7 +17,7 @@ use crate::session::Room;
 use crate::sid::{conference_sid, room_name};
 use crate::webhook::{Effect, Params, date, params};
 
-/// The start of the name of that record, and of the timer before it is read.
+/// The first word in the name of the shared record with the reason, and of the timer that reads it.
 pub(crate) const ENDING: &str = "ending";
 /// For how many seconds the others can write that record and number their own last callbacks.
 const WAIT_S: f64 = 0.5;
@@ -21,20 +26,22 @@ const REASON: &str = "ReasonConferenceEnded";
 /// A conference whose end has not been reported yet.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct EndedRoom {
+    /// Its `FriendlyName`.
     name: String,
     id: String,
-    /// That of its last participant.
+    /// The state of its last participant, which has the callback URLs.
     room: Room,
 }
 
 impl Interpreter<'_> {
     /// Notes why the conference has ended, in case this leg's exit ends it.
     pub(crate) fn note_exit(&mut self, leg: &str, room: &mut Room) {
-        let ends = room.flag("endConferenceOnExit");
-        let reason = match self.text("why") {
+        let ends_on_exit = room.flag("endConferenceOnExit");
+        let reason = match self.event_text("why") {
+            // The conference had already ended, so this exit is not the reason.
             "ended" => return,
-            "removed" if ends => "participant-with-end-conference-on-exit-kicked",
-            _ if ends => "participant-with-end-conference-on-exit-left",
+            "removed" if ends_on_exit => "participant-with-end-conference-on-exit-kicked",
+            _ if ends_on_exit => "participant-with-end-conference-on-exit-left",
             "removed" => "last-participant-kicked",
             _ => "last-participant-left",
         };
@@ -43,16 +50,17 @@ impl Interpreter<'_> {
             ("CallSidEndingConference", &self.sid(leg)),
         ]);
 
-        if ends {
+        if ends_on_exit {
             let name = format!("{ENDING} {}", room.id);
             let write = json!({"name": name, "value": room.ending, "if_version": null});
             self.command(json!({"shared": write}));
         }
     }
 
+    /// Handles `conference_ended`. Reports it at once, unless the reason must be read first.
     pub(crate) fn on_conference_ended(&mut self) {
-        let name = self.text("room");
-        let id = self.text("conference_id");
+        let name = self.event_text("room");
+        let id = self.event_text("conference_id");
         let room = self.session.last_room.take();
         let room = room.filter(|room| room_name(room.name()) == name);
         let ended = EndedRoom {
@@ -61,11 +69,12 @@ impl Interpreter<'_> {
             room: room.unwrap_or_default(),
         };
 
-        let own_id = &ended.room.id;
-        if own_id.is_empty() || !ended.room.ending.is_empty() {
+        let joined_id = &ended.room.id;
+        if joined_id.is_empty() || !ended.room.ending.is_empty() {
             return self.report_end(&ended);
         }
-        self.command(json!({"timer": {format!("{ENDING} {own_id}"): WAIT_S}}));
+
+        self.command(json!({"timer": {format!("{ENDING} {joined_id}"): WAIT_S}}));
         self.session.ended_rooms.push(ended);
     }
 
@@ -90,15 +99,17 @@ impl Interpreter<'_> {
         self.report_end(&ended);
     }
 
+    /// Stores the conference's resource, and sends its last status and recording callbacks.
     fn report_end(&mut self, ended: &EndedRoom) {
         let EndedRoom { name, id, room } = ended;
         if self.settings.has_storage {
+            // `note_exit` puts the reason first and the `CallSid` second.
             let ending = |index: usize| {
                 room.ending
                     .get(index)
                     .map(|(_, value)| Value::from(&**value))
             };
-            let own = json!({
+            let base_fields = json!({
                 "sid": conference_sid(name, id),
                 "friendly_name": name,
                 "status": "completed",
@@ -106,8 +117,8 @@ impl Interpreter<'_> {
                 "reason_conference_ended": ending(0),
                 "call_sid_ending_conference": ending(1),
             });
-            let resource = complete_resource(&self.settings.account_sid, own);
-            self.effect(Effect::Archive(resource));
+            let resource = complete_resource(&self.settings.account_sid, base_fields);
+            self.queue_effect(Effect::Archive(resource));
         }
 
         self.report_room(room, RoomEvent::END, room.ending.clone());

@@ -22,6 +22,8 @@ struct Cookie {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Cookies(Vec<Cookie>);
 
+/// Parses the Set-Cookie header of a response from `url`. Max-Age takes precedence over Expires,
+/// and the default path is the URL's directory.
 fn parse(url: &Url, header: &str, now: u64) -> Option<Cookie> {
     // Servers also write the zone of Expires in these ways, and RFC 6265 5.1.1 ignores it.
     let (pair, attributes) = header.split_once(';').unwrap_or((header, ""));
@@ -31,13 +33,13 @@ fn parse(url: &Url, header: &str, now: u64) -> Option<Cookie> {
     }
     let parsed = cookie::Cookie::parse(format!("{pair};{attributes}")).ok()?;
 
-    let ms = |seconds: i64| seconds.saturating_mul(1_000);
+    let to_ms = |seconds: i64| seconds.saturating_mul(1_000);
     let max_age = parsed
         .max_age()
-        .map(|age| now.saturating_add_signed(ms(age.whole_seconds())));
+        .map(|age| now.saturating_add_signed(to_ms(age.whole_seconds())));
     let expires = parsed
         .expires_datetime()
-        .map(|time| ms(time.unix_timestamp()).max(0) as u64);
+        .map(|time| to_ms(time.unix_timestamp()).max(0) as u64);
 
     let directory = url.path().rsplit_once('/').map(|(directory, _)| directory);
     let path = parsed.path().filter(|path| path.starts_with('/'));
@@ -69,12 +71,12 @@ impl Cookies {
         self.0
             .retain(|cookie| cookie.until.is_none_or(|until| now < until));
 
-        let count = self.0.len();
+        let count_before = self.0.len();
         let size = |cookie: &Cookie| serde_json::to_vec(cookie).map_or(0, |json| json.len());
         while self.0.iter().map(size).sum::<usize>() > BYTES_MAX {
             self.0.remove(0);
         }
-        self.0.len() == count
+        self.0.len() == count_before
     }
 
     /// Returns the Cookie header for a URL.
@@ -84,10 +86,10 @@ impl Cookies {
         };
 
         let applies = |cookie: &&Cookie| {
-            let rest = url.path().strip_prefix(cookie.path.trim_end_matches('/'));
+            let subpath = url.path().strip_prefix(cookie.path.trim_end_matches('/'));
             url.host_str() == Some(&cookie.host)
                 && (!cookie.is_secure || url.scheme() == "https")
-                && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+                && subpath.is_some_and(|subpath| subpath.is_empty() || subpath.starts_with('/'))
                 && cookie.until.is_none_or(|until| now < until)
         };
 

@@ -1,24 +1,31 @@
-//! The legs of a call: the incoming one, `Dial` with its callees, and `Refer`.
+//! Creates the legs of a call: the incoming leg, the callees of `Dial`, and transfers by `Refer`.
+//!
+//! A `Dial` rings all its nouns (`Number`, `Sip`, `Client`) at once, or one after the other with
+//! `sequential`. Each becomes a *callee* leg, whose parent is the leg that runs the `Dial`. The
+//! first callee that is ready is bridged to the parent, and the others are hung up.
+//!
+//! Normally the `dial` command itself joins the two legs. A `Dial` is *screened* if a noun has
+//! `url` or `sendDigits`: the callee then runs those verbs first, the parent gets ringback
+//! meanwhile, and a separate `join` command follows.
+//!
+//! The `Dial` ends when its bridged callee ends, or when no callee is left. Its `action` is then
+//! requested with `DialCallStatus`.
 
-use serde_json::{Map, Value, json};
-use url::form_urlencoded;
+use serde_json::{Value, json};
 
+use crate::destination::{Destination, caller_uri, is_custom_header, is_uri};
 use crate::document::Element;
-use crate::interpreter::{Interpreter, Settings};
+use crate::interpreter::{DIAL_LIMIT_TIMER, Interpreter, LEG_LIMIT_TIMER, Settings};
 use crate::recording::OUTBOUND_API;
 use crate::requests::WithoutAction;
 use crate::session::{Activity, Callback, Dialling, Fetch, Leg, Program};
-use crate::sid::{FIRST_LEG, LEGS_MAX, RecordingName, leg_name};
+use crate::sid::{self, FIRST_LEG, LEGS_MAX, RecordingName};
 use crate::webhook::{Params, Target, params};
 
-/// The host of a caller ID that is only a number. A route replaces it with its target's host.
-const NO_HOST: &str = "callring.invalid";
-/// The characters with which a user name could add a password, a host, parameters or headers.
-const URI_DELIMITERS: [char; 4] = [':', '@', ';', '?'];
 /// For how long `hangupOnStar` waits for a digit, in seconds.
-const STAR_WAIT: u64 = 86_400;
+const STAR_WAIT_S: u64 = 86_400;
 /// The default `timeLimit` of a `Dial`, in seconds.
-const TIME_LIMIT_DEFAULT: u64 = 14_400;
+const TIME_LIMIT_DEFAULT_S: u64 = 14_400;
 
 /// Returns how Twilio names the party with this URI: by its number, or else by the URI.
 fn party(settings: &Settings, uri: &str) -> String {
@@ -32,142 +39,6 @@ fn party(settings: &Settings, uri: &str) -> String {
     }
 
     uri.to_owned()
-}
-
-/// Returns the URI that presents a caller ID.
-pub(crate) fn caller_uri(settings: &Settings, id: &str) -> Result<String, String> {
-    let user = settings
-        .number(id)
-        .unwrap_or_else(|| id.trim_start_matches("client:").to_owned());
-    let is_plain =
-        |character: char| character.is_ascii_alphanumeric() || "+-_.".contains(character);
-
-    match id.split_once(':') {
-        Some(("sip" | "sips", _)) if is_uri(id) && !id.contains('?') => Ok(id.to_owned()),
-        Some(("client", _)) if user.chars().all(is_plain) => Ok(format!(
-            "sip:{user}@{}",
-            settings.domain.as_deref().unwrap_or(NO_HOST)
-        )),
-        None if !user.is_empty() && user.chars().all(is_plain) => {
-            Ok(format!("sip:{user}@{NO_HOST}"))
-        }
-        _ => Err(format!(
-            "the caller ID {id:?} is not a number, a client or a SIP URI without headers"
-        )),
-    }
-}
-
-fn is_uri(text: &str) -> bool {
-    text.chars()
-        .all(|character| character.is_ascii_graphic() && !"<>\"".contains(character))
-}
-
-/// Returns whether a header has only an application's own data.
-fn is_custom_header(name: &str) -> bool {
-    name.starts_with("x-") || name.starts_with("X-") || name.eq_ignore_ascii_case("user-to-user")
-}
-
-/// Returns the text before a `?`, and the decoded pairs after it. A `+` is not a space.
-fn split_query(text: &str) -> (&str, Params) {
-    let (start, query) = text.split_once('?').unwrap_or((text, ""));
-    let query = query.replace('+', "%2B");
-    let pairs = form_urlencoded::parse(query.as_bytes()).into_owned();
-    (start, pairs.collect())
-}
-
-/// What a noun dials.
-pub(crate) struct Destination {
-    /// The value of `To` in its requests.
-    pub(crate) name: String,
-    /// The `to` and `headers` of a `dial` command.
-    pub(crate) target: String,
-    pub(crate) headers: Map<String, Value>,
-}
-
-impl Destination {
-    fn number(settings: &Settings, text: &str) -> Result<Self, String> {
-        let name = settings
-            .number(text)
-            .ok_or_else(|| format!("{text:?} is not a number"))?;
-        Ok(Self {
-            target: format!("route:{name}"),
-            name,
-            headers: Map::new(),
-        })
-    }
-
-    /// Each parameter becomes an `X-` header.
-    fn client(settings: &Settings, user: &str, parameters: Params) -> Result<Self, String> {
-        let domain = settings
-            .domain
-            .as_ref()
-            .ok_or("a client needs a [registrar] with `domains`")?;
-        if user.is_empty() || !is_uri(user) || user.contains(URI_DELIMITERS) {
-            return Err(format!("{user:?} is not the name of a client"));
-        }
-
-        let header = |(name, value)| (format!("X-{name}"), Value::String(value));
-        Ok(Self {
-            name: format!("client:{user}"),
-            target: format!("registered:{user}@{domain}"),
-            headers: parameters.into_iter().map(header).collect(),
-        })
-    }
-
-    /// Reads a SIP URI with optional headers after a `?`.
-    fn sip(text: &str) -> Result<Self, String> {
-        let (uri, headers) = split_query(text);
-        if !is_uri(uri) {
-            return Err(format!("{uri:?} is not a SIP URI"));
-        }
-
-        let header = |(name, value)| (name, Value::String(value));
-        Ok(Self {
-            name: uri.to_owned(),
-            target: uri.to_owned(),
-            headers: headers.into_iter().map(header).collect(),
-        })
-    }
-
-    /// Reads the REST API's `To`: a number, `client:NAME` or a SIP URI.
-    pub(crate) fn parse(settings: &Settings, text: &str) -> Result<Self, String> {
-        let destination = match text.split_once(':') {
-            Some(("sip" | "sips", _)) => Self::sip(text)?,
-            Some(("client", rest)) => {
-                let (user, parameters) = split_query(rest);
-                Self::client(settings, user, parameters)?
-            }
-            _ => {
-                Self::number(settings, text).map_err(|reason| reason + ", a client or a SIP URI")?
-            }
-        };
-
-        // The text selects its own kind, and a visitor may have typed it in place of a number.
-        match destination
-            .headers
-            .keys()
-            .find(|name| !is_custom_header(name))
-        {
-            Some(name) => Err(format!("{name:?} is not an X- header or User-to-User")),
-            None => Ok(destination),
-        }
-    }
-
-    /// Reads a noun. Its name selects the kind, whatever its text looks like.
-    pub(crate) fn of(settings: &Settings, noun: &Element) -> Result<Self, String> {
-        match &*noun.name {
-            "Sip" => Self::sip(&noun.text),
-            "Client" => {
-                let parameters = noun
-                    .parameters()
-                    .into_iter()
-                    .map(|(name, value)| (name.into(), value.into()))
-                    .collect();
-                Self::client(settings, &noun.text, parameters)
-            }
-            _ => Self::number(settings, &noun.text),
-        }
-    }
 }
 
 /// Returns a verb that sends these DTMF digits.
@@ -197,17 +68,17 @@ fn capitalise(name: &str) -> String {
 }
 
 /// Returns the parameters that only an incoming call has.
-fn details(settings: &Settings, event: &Value) -> Params {
+fn incoming_params(settings: &Settings, event: &Value) -> Params {
     let text = |value: &Value| value.as_str().map(str::to_owned);
     let diversion = event["headers"]["diversion"]
         .as_str()
         .and_then(|header| header.split(['<', '>']).nth(1));
-    let known = [
+    let optional = [
         ("CallerName", text(&event["from_name"])),
         ("ForwardedFrom", diversion.map(|uri| party(settings, uri))),
         ("SipCallId", text(&event["call_id"])),
     ];
-    let mut all: Params = known
+    let mut all: Params = optional
         .into_iter()
         .filter_map(|(name, value)| Some((name.to_owned(), value?)))
         .collect();
@@ -223,11 +94,15 @@ fn details(settings: &Settings, event: &Value) -> Params {
 }
 
 impl Interpreter<'_> {
+    /// Creates the first leg of an incoming call, and schedules the request for its first document.
     pub(crate) fn on_incoming(&mut self) {
         let settings = self.settings;
-        let [from, uri, to] = ["from", "uri", "to"].map(|field| party(settings, self.text(field)));
+        let [from, uri, to] =
+            ["from", "uri", "to"].map(|field| party(settings, self.event_text(field)));
 
-        // A trunk may put its account's name into the Request-URI, and the number into To.
+        // A trunk may put its account's name into the Request-URI, and the number into To. So one
+        // of the application's numbers ranks first, any other number second, and the Request-URI
+        // wins a tie.
         let rank = |text: &str| {
             (
                 settings.own_number(text).is_some(),
@@ -246,10 +121,10 @@ impl Interpreter<'_> {
             to: settings
                 .own_number(&to)
                 .map_or(to, |own| own.number.clone()),
-            caller_id: self.text("from").to_owned(),
+            caller_id: self.event_text("from").to_owned(),
             direction: "inbound".to_owned(),
             status: "ringing".to_owned(),
-            details: details(settings, self.event),
+            details: incoming_params(settings, self.event),
             created_at: self.now,
             fallback: fallback.clone(),
             callback: status.clone().map(|target| Callback {
@@ -259,13 +134,14 @@ impl Interpreter<'_> {
             ..Leg::default()
         };
 
-        // The record gets the leg first, so that the handler finds its call in the REST API.
+        // The request is deferred to the next event, so that the call's record has the leg by the
+        // time the application looks the call up in the REST API.
         self.defer(FIRST_LEG, Activity::Fetch(Fetch::of(voice.clone())));
     }
 
     /// Returns the leg's `Dial`, if it is running one.
-    fn dialling(&mut self, name: &str) -> Option<&mut Dialling> {
-        match &mut self.session.legs.get_mut(name)?.activity {
+    fn dialling(&mut self, leg_name: &str) -> Option<&mut Dialling> {
+        match &mut self.session.legs.get_mut(leg_name)?.activity {
             Activity::Dial(dialling) => Some(dialling),
             _ => None,
         }
@@ -274,33 +150,36 @@ impl Interpreter<'_> {
     /// Returns the leg that a noun dials, and the arguments of its `dial` command.
     fn callee(
         &mut self,
-        name: &str,
+        leg_name: &str,
         verb: &Element,
         noun: &Element,
     ) -> Result<(Leg, Value), String> {
         let destination = Destination::of(self.settings, noun)?;
-        let given = verb.get("callerId").filter(|id| !id.is_empty());
-        let from = given.map(|id| caller_uri(self.settings, id)).transpose()?;
+        let caller_id = verb.get("callerId").filter(|id| !id.is_empty());
+        let from = caller_id
+            .map(|id| caller_uri(self.settings, id))
+            .transpose()?;
 
-        let url = self.target(name, noun, "url", "method")?;
+        let url = self.target(leg_name, noun, "url", "method")?;
         let digits = noun.get("sendDigits").map(play_digits);
         let verbs = digits
             .into_iter()
             .chain(url.as_ref().map(redirect_to))
             .collect();
-        let callback = self.callback(name, noun, "statusCallback", "completed");
+        let callback = self.callback(leg_name, noun, "statusCallback", "completed");
 
         let created_at = self.now;
-        let given = given.map(|id| self.settings.number(id).unwrap_or_else(|| id.to_owned()));
+        let caller_id =
+            caller_id.map(|id| self.settings.number(id).unwrap_or_else(|| id.to_owned()));
 
-        let parent = self.leg(name);
+        let parent = self.leg(leg_name);
         let leg = Leg {
-            from: given.unwrap_or(parent.from.clone()),
+            from: caller_id.unwrap_or(parent.from.clone()),
             to: destination.name,
             caller_id: from.unwrap_or(parent.caller_id.clone()),
             direction: "outbound-dial".to_owned(),
             created_at,
-            parent: Some(name.to_owned()),
+            parent: Some(leg_name.to_owned()),
             is_callee: true,
             program: Program {
                 url: parent.program.url.clone(),
@@ -316,20 +195,22 @@ impl Interpreter<'_> {
         Ok((leg, arguments))
     }
 
-    pub(crate) fn start_dial(&mut self, name: &str, verb: Element) -> Result<(), String> {
-        self.action(name, &verb)?;
+    /// Runs a `Dial` whose nouns are numbers, SIP URIs or clients.
+    pub(crate) fn start_dial(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
+        // An invalid `action` fails the verb now, before anything is dialled.
+        self.action(leg_name, &verb)?;
 
         if verb
             .get("record")
             .is_some_and(|mode| mode.starts_with("record") || mode == "true")
         {
-            self.check_recording(name, &verb)?;
+            self.check_recording(leg_name, &verb)?;
         }
 
-        let given = verb.get("callerId").filter(|id| !id.is_empty());
-        if let Some(Err(reason)) = given.map(|id| caller_uri(self.settings, id)) {
+        let caller_id = verb.get("callerId").filter(|id| !id.is_empty());
+        if let Some(Err(reason)) = caller_id.map(|id| caller_uri(self.settings, id)) {
             self.warn(verb.fault(&reason));
-            self.fail_dial(name, &verb);
+            self.fail_dial(leg_name, &verb);
             return Ok(());
         }
 
@@ -338,12 +219,12 @@ impl Interpreter<'_> {
         };
         let is_screened = verb.children.iter().any(has_verbs);
 
-        if !verb.flag("answerOnBridge", false) && self.leg(name).answered_at.is_none() {
-            self.command_for(name, "answer", json!({}));
-            self.on_answer(name);
+        if !verb.flag("answerOnBridge", false) && self.leg(leg_name).answered_at.is_none() {
+            self.command_for(leg_name, "answer", json!({}));
+            self.mark_answered(leg_name);
         }
 
-        self.leg(name).activity = Activity::Dial(Dialling {
+        self.leg(leg_name).activity = Activity::Dial(Dialling {
             verb,
             is_screened,
             bridged: None,
@@ -351,37 +232,39 @@ impl Interpreter<'_> {
         });
 
         if is_screened {
-            self.play_ringback(name);
+            self.play_ringback(leg_name);
         }
-        self.dial_next(name);
+        self.dial_next(leg_name);
         Ok(())
     }
 
     /// Ends a `Dial` that has nothing to dial.
-    pub(crate) fn fail_dial(&mut self, name: &str, verb: &Element) {
-        // This command makes the next verb wait for an event of its own.
-        self.set_timer(&format!("limit {name}"), None);
-        let more = params([("DialCallStatus", "failed"), ("DialBridged", "false")]);
-        self.finish_verb(name, verb, more, WithoutAction::NextVerb);
+    pub(crate) fn fail_dial(&mut self, leg_name: &str, verb: &Element) {
+        // No timer is running. But once this event has a command, `finish_verb` defers what
+        // follows to an event of its own.
+        self.set_timer(&format!("{DIAL_LIMIT_TIMER}{leg_name}"), None);
+        let extra_params = params([("DialCallStatus", "failed"), ("DialBridged", "false")]);
+        self.finish_verb(leg_name, verb, extra_params, WithoutAction::NextVerb);
     }
 
-    /// Covers the wait for a callee that is not joined to the caller while it rings.
-    pub(crate) fn play_ringback(&mut self, name: &str) {
+    /// Gives the parent of a screened `Dial` ringback: a tone if it is answered, and otherwise a
+    /// provisional response. The tone is started again each time it ends, unless it has failed.
+    pub(crate) fn play_ringback(&mut self, leg_name: &str) {
         let is_screened = self
-            .dialling(name)
+            .dialling(leg_name)
             .is_some_and(|dialling| dialling.is_screened);
-        let is_needed = is_screened && self.text("why") != "failed";
-        match self.leg(name).answered_at {
+        let is_needed = is_screened && self.event_text("why") != "failed";
+        match self.leg(leg_name).answered_at {
             _ if !is_needed => {}
-            Some(_) => self.command_for(name, "play", json!("tone:ringing")),
-            None => self.command_for(name, "ring", json!({})),
+            Some(_) => self.command_for(leg_name, "play", json!("tone:ringing")),
+            None => self.command_for(leg_name, "ring", json!({})),
         }
     }
 
     /// Dials the remaining nouns, or with `sequential` the first. Returns false if there is none,
     /// or if one is invalid.
-    fn dial_next(&mut self, name: &str) -> bool {
-        let Some(dialling) = self.dialling(name) else {
+    fn dial_next(&mut self, leg_name: &str) -> bool {
+        let Some(dialling) = self.dialling(leg_name) else {
             return false;
         };
 
@@ -396,63 +279,69 @@ impl Interpreter<'_> {
         let is_screened = dialling.is_screened;
 
         for noun in &nouns {
-            let Ok((leg, mut dial)) = self.callee(name, &verb, noun) else {
+            let Ok((leg, mut dial)) = self.callee(leg_name, &verb, noun) else {
                 return false;
             };
-            self.session.dialled = self.session.dialled % LEGS_MAX + 1;
-            let callee = leg_name(self.session.dialled);
+            self.session.last_leg_number = self.session.last_leg_number % LEGS_MAX + 1;
+            let callee = sid::leg_name(self.session.last_leg_number);
 
             dial["as"] = json!(callee);
-            // The caller's own leg also passes on its name and its privacy.
-            let parent = self.leg(name);
+            // Without `from`, the callee gets the caller's From, including its display name and its
+            // privacy. That works only if the command joins the callee to the incoming leg.
+            let parent = self.leg(leg_name);
             if is_screened || parent.direction != "inbound" || leg.caller_id != parent.caller_id {
                 dial["from"] =
                     json!(Some(&leg.caller_id).filter(|id| is_uri(id) && id.contains(':')));
             }
 
             if !is_screened {
-                dial["join"] = json!(name);
-                dial["keep"] = json!(name);
+                dial["join"] = json!(leg_name);
+                dial["keep"] = json!(leg_name);
                 dial["early_media"] = json!(parent.answered_at.is_none());
             }
 
             self.command(json!({"dial": dial}));
-            self.note(name, &format!("dialled {} as {callee}", leg.to));
+            self.note(leg_name, &format!("dialled {} as {callee}", leg.to));
             *self.leg(&callee) = leg;
-            self.report(&callee, "initiated", "initiated", Vec::new());
+            self.update_status(&callee, "initiated", "initiated", Vec::new());
         }
 
         !nouns.is_empty()
     }
 
-    pub(crate) fn on_answered(&mut self, name: &str) {
-        self.on_answer(name);
-        if let Some(options) = self.leg(name).on_answer.take() {
-            self.set_timer(&format!("end {name}"), options.number("timeLimit"));
-            if let Err(reason) = self.record_call(name, &options, OUTBOUND_API) {
+    /// Handles `answered` for a dialled leg: starts its time limit and recording, then its verbs.
+    pub(crate) fn on_answered(&mut self, leg_name: &str) {
+        self.mark_answered(leg_name);
+        if let Some(options) = self.leg(leg_name).options_at_answer.take() {
+            self.set_timer(
+                &format!("{LEG_LIMIT_TIMER}{leg_name}"),
+                options.number("timeLimit"),
+            );
+            if let Err(reason) = self.record_call(leg_name, &options, OUTBOUND_API) {
                 self.warn(reason);
             }
         }
 
         // A callee without verbs has been bridged, even if it has hung up since.
-        match self.leg(name) {
-            leg if leg.room.is_some() => self.watch_room(name),
+        match self.leg(leg_name) {
+            leg if leg.room.is_some() => self.start_participant_options(leg_name),
             leg if leg.is_redirected => {
                 let verbs = std::mem::take(&mut leg.program.verbs);
-                self.replace_verbs(name, verbs.into());
+                self.replace_verbs(leg_name, verbs.into());
             }
-            leg if leg.is_callee && leg.program.verbs.is_empty() => self.bridge(name),
-            _ => self.run(name),
+            leg if leg.is_callee && leg.program.verbs.is_empty() => self.bridge(leg_name),
+            _ => self.run_next_verb(leg_name),
         }
     }
 
     /// Bridges a callee that has answered and has run its own verbs.
     pub(crate) fn bridge(&mut self, callee: &str) {
-        let name = &self.leg(callee).parent.clone().unwrap_or_default();
+        let leg_name = &self.leg(callee).parent.clone().unwrap_or_default();
         let Some(dialling) = self
-            .dialling(name)
+            .dialling(leg_name)
             .filter(|dialling| dialling.bridged.is_none())
         else {
+            // The `Dial` has ended, or another callee was faster.
             return self.hang_up(callee);
         };
 
@@ -462,89 +351,103 @@ impl Interpreter<'_> {
         } = dialling.clone();
 
         if is_screened {
-            self.command_for(name, "stop", json!({"what": "play"}));
-            self.command(json!({"join": [name, callee], "keep": name}));
+            self.command_for(leg_name, "stop", json!({"what": "play"}));
+            self.command(json!({"join": [leg_name, callee], "keep": leg_name}));
         }
-        for other in self.session.callees(name) {
+        for other in self.session.callees(leg_name) {
             if other != callee {
                 self.hang_up(&other);
             }
         }
 
         self.leg(callee).activity = Activity::Passive;
-        self.on_answer(name);
-        self.leg(name).requests = 0;
-        self.watch_dial(name, &verb);
+        self.mark_answered(leg_name);
+        self.leg(leg_name).instant_documents = 0;
+        self.start_dial_limits(leg_name, &verb);
 
-        let recording = self.record_call(name, &verb, "DialVerb").ok().flatten();
-        if let Some(dialling) = self.dialling(name) {
+        let recording = self.record_call(leg_name, &verb, "DialVerb").ok().flatten();
+        if let Some(dialling) = self.dialling(leg_name) {
             dialling.recording = recording;
         }
     }
 
     /// Starts `timeLimit` and `hangupOnStar`.
-    pub(crate) fn watch_dial(&mut self, name: &str, verb: &Element) {
-        let limit = verb.number("timeLimit").unwrap_or(TIME_LIMIT_DEFAULT);
-        self.set_timer(&format!("limit {name}"), Some(limit));
-        self.await_star(name, verb);
+    pub(crate) fn start_dial_limits(&mut self, leg_name: &str, verb: &Element) {
+        let limit = verb.number("timeLimit").unwrap_or(TIME_LIMIT_DEFAULT_S);
+        self.set_timer(&format!("{DIAL_LIMIT_TIMER}{leg_name}"), Some(limit));
+        self.await_star(leg_name, verb);
     }
 
     /// Collects the next digit, if the `Dial` has `hangupOnStar`.
-    pub(crate) fn await_star(&mut self, name: &str, verb: &Element) {
+    pub(crate) fn await_star(&mut self, leg_name: &str, verb: &Element) {
         if verb.flag("hangupOnStar", false) {
-            self.command_for(name, "collect", json!({"max": 1, "first_s": STAR_WAIT}));
+            self.command_for(
+                leg_name,
+                "collect",
+                json!({"max": 1, "first_s": STAR_WAIT_S}),
+            );
         }
     }
 
-    /// Ends what [`Self::watch_dial`] has started.
-    pub(crate) fn unwatch_dial(&mut self, name: &str, verb: &Element) {
-        self.set_timer(&format!("limit {name}"), None);
+    /// Ends what [`Self::start_dial_limits`] has started.
+    pub(crate) fn stop_dial_limits(&mut self, leg_name: &str, verb: &Element) {
+        self.set_timer(&format!("{DIAL_LIMIT_TIMER}{leg_name}"), None);
         if verb.flag("hangupOnStar", false) {
-            self.command_for(name, "stop", json!({"what": "collect"}));
+            self.command_for(leg_name, "stop", json!({"what": "collect"}));
         }
     }
 
-    pub(crate) fn on_dial_digit(&mut self, name: &str) {
-        match self.text("digits") {
-            _ if self.leg(name).room.is_none() && self.dialling(name).is_none() => {}
-            "*" => self.end_dial(name),
-            _ => self.command_for(name, "collect", json!({"max": 1, "first_s": STAR_WAIT})),
+    /// Handles a digit that `hangupOnStar` has collected. A `*` ends the `Dial`.
+    pub(crate) fn on_dial_digit(&mut self, leg_name: &str) {
+        match self.event_text("digits") {
+            _ if self.leg(leg_name).room.is_none() && self.dialling(leg_name).is_none() => {}
+            "*" => self.end_dial(leg_name),
+            _ => self.command_for(
+                leg_name,
+                "collect",
+                json!({"max": 1, "first_s": STAR_WAIT_S}),
+            ),
         }
     }
 
     /// Hangs up the callees or leaves the room, which then ends the `Dial`.
-    pub(crate) fn end_dial(&mut self, name: &str) {
-        if self.leg(name).room.is_some() {
-            self.command_for(name, "stop", json!({"what": "conference"}));
+    pub(crate) fn end_dial(&mut self, leg_name: &str) {
+        if self.leg(leg_name).room.is_some() {
+            self.command_for(leg_name, "stop", json!({"what": "conference"}));
         }
-        for callee in self.session.callees(name) {
+        for callee in self.session.callees(leg_name) {
             self.hang_up(&callee);
         }
     }
 
-    /// Ends what the `Dial` has started besides its legs, and returns it.
-    pub(crate) fn stop_dial(&mut self, name: &str) -> Option<Dialling> {
-        let dialling = self.dialling(name)?.clone();
-        for callee in self.session.callees(name) {
+    /// Hangs up the callees of the leg's `Dial`, and stops its time limit, ringback and recording.
+    /// Returns the state of the `Dial`, or `None` if the leg is not running one.
+    pub(crate) fn stop_dial(&mut self, leg_name: &str) -> Option<Dialling> {
+        let dialling = self.dialling(leg_name)?.clone();
+        for callee in self.session.callees(leg_name) {
             self.leg(&callee).is_callee = false;
             self.hang_up(&callee);
         }
 
-        self.unwatch_dial(name, &dialling.verb);
+        self.stop_dial_limits(leg_name, &dialling.verb);
         if dialling.is_screened {
-            self.command_for(name, "stop", json!({"what": "play"}));
+            self.command_for(leg_name, "stop", json!({"what": "play"}));
         }
         if let Some(recording) = &dialling.recording
-            && self.is_present(name)
+            && self.is_present(leg_name)
         {
-            self.command_for(name, "stop", json!({"what": "record", "name": recording}));
+            self.command_for(
+                leg_name,
+                "stop",
+                json!({"what": "record", "name": recording}),
+            );
         }
         Some(dialling)
     }
 
     /// Ends the leg's `Dial` with the outcome of this callee.
-    fn finish_dial(&mut self, name: &str, callee: &str) {
-        let Some(dialling) = self.stop_dial(name) else {
+    fn finish_dial(&mut self, leg_name: &str, callee: &str) {
+        let Some(dialling) = self.stop_dial(leg_name) else {
             return;
         };
 
@@ -562,38 +465,44 @@ impl Interpreter<'_> {
         };
         let has_rung = status == "no-answer" && now >= leg.created_at + 1_000;
 
-        let mut more = params([
+        let mut extra_params = params([
             ("DialCallSid", &sid),
             ("DialCallStatus", status),
             ("DialBridged", &is_bridged.to_string()),
         ]);
         if is_bridged {
-            more.push(("DialCallDuration".into(), leg.duration(now).to_string()));
+            extra_params.push(("DialCallDuration".into(), leg.duration(now).to_string()));
         }
         if let Some(recording) = dialling.recording.as_deref().and_then(RecordingName::parse) {
-            more.extend(self.recording_params(&recording.sid));
+            extra_params.extend(self.recording_params(&recording.sid));
         }
 
+        // The `Dial` has taken time, so a document that dials again is not a redirect loop.
         if has_rung {
-            self.leg(name).requests = 0;
+            self.leg(leg_name).instant_documents = 0;
         }
-        self.finish_verb(name, &dialling.verb, more, WithoutAction::NextVerb);
+        self.finish_verb(
+            leg_name,
+            &dialling.verb,
+            extra_params,
+            WithoutAction::NextVerb,
+        );
     }
 
     /// Handles the end of a leg during its `Dial`.
-    pub(crate) fn abandon_dial(&mut self, name: &str) {
+    pub(crate) fn abandon_dial(&mut self, leg_name: &str) {
         let bridged = self
-            .dialling(name)
+            .dialling(leg_name)
             .and_then(|dialling| dialling.bridged.clone());
-        if let Some(callee) = bridged.or(self.session.callees(name).pop()) {
-            self.finish_dial(name, &callee);
+        if let Some(callee) = bridged.or(self.session.callees(leg_name).pop()) {
+            self.finish_dial(leg_name, &callee);
         }
     }
 
     /// Handles a leg that has ended, or that no longer belongs to its `Dial`.
     pub(crate) fn on_callee_ended(&mut self, callee: &str) {
         let leg = self.leg(callee);
-        let Some(name) = &leg.parent.clone() else {
+        let Some(leg_name) = &leg.parent.clone() else {
             return;
         };
         if !leg.is_callee {
@@ -601,38 +510,41 @@ impl Interpreter<'_> {
         }
         leg.is_callee = false;
 
-        let Some(dialling) = self.dialling(name) else {
+        let Some(dialling) = self.dialling(leg_name) else {
             return;
         };
         let is_over = match dialling.bridged.clone() {
             Some(bridged) => bridged == callee,
-            None if !self.session.callees(name).is_empty() => false,
-            None if !self.is_present(name) => true,
-            None => !self.dial_next(name),
+            // Another callee may still answer.
+            None if !self.session.callees(leg_name).is_empty() => false,
+            None if !self.is_present(leg_name) => true,
+            // A sequential `Dial` continues with its next noun.
+            None => !self.dial_next(leg_name),
         };
 
         if is_over {
-            self.finish_dial(name, callee);
+            self.finish_dial(leg_name, callee);
         }
     }
 
-    pub(crate) fn start_refer(&mut self, name: &str, verb: Element) -> Result<(), String> {
-        self.action(name, &verb)?;
+    pub(crate) fn start_refer(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
+        self.action(leg_name, &verb)?;
         let destination = Destination::of(self.settings, &verb.children[0])?;
 
-        self.command_for(name, "answer", json!({}));
+        self.command_for(leg_name, "answer", json!({}));
         self.command_for(
-            name,
+            leg_name,
             "transfer",
             json!({"to": destination.target, "headers": destination.headers}),
         );
 
-        self.on_answer(name);
-        self.leg(name).activity = Activity::Await(verb);
+        self.mark_answered(leg_name);
+        self.leg(leg_name).activity = Activity::Await(verb);
         Ok(())
     }
 
-    pub(crate) fn on_referred(&mut self, name: &str, verb: &Element) {
+    /// Ends a `Refer`, and maps the transfer's final SIP status to `ReferCallStatus`.
+    pub(crate) fn on_referred(&mut self, leg_name: &str, verb: &Element) {
         let code = self.event["status"].as_u64();
         let status = match code {
             Some(200..300) => "in-progress",
@@ -642,8 +554,9 @@ impl Interpreter<'_> {
             _ => "failed",
         };
 
-        let mut more = params([("ReferCallStatus", status)]);
-        more.extend(code.map(|code| ("NotifySipResponseCode".to_owned(), code.to_string())));
-        self.finish_verb(name, verb, more, WithoutAction::NextVerb);
+        let mut extra_params = params([("ReferCallStatus", status)]);
+        extra_params
+            .extend(code.map(|code| ("NotifySipResponseCode".to_owned(), code.to_string())));
+        self.finish_verb(leg_name, verb, extra_params, WithoutAction::NextVerb);
     }
 }

@@ -1,4 +1,8 @@
 //! Parses a TwiML document into elements, and checks them against the vocabulary.
+//!
+//! In TwiML, a *verb* is a child of `<Response>`, such as `Dial`, and a *noun* is the child that a
+//! verb acts on, such as `Number`. Both are an [`Element`]. The verbs that have not run yet are
+//! stored in the call's replicated record, so their size is limited and their JSON names are short.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +25,7 @@ const DEPTH_MAX: usize = 16;
 pub(crate) struct Element {
     #[serde(rename = "n")]
     pub(crate) name: String,
+    /// Its line in the document, from 1. It is 0 for an element that callring has generated.
     #[serde(rename = "l")]
     pub(crate) line: usize,
     #[serde(rename = "a", skip_serializing_if = "BTreeMap::is_empty")]
@@ -63,10 +68,12 @@ impl Element {
         format!("line {}: <{}>: {reason}", self.line, self.name)
     }
 
+    /// Returns the value of a numeric attribute.
     pub(crate) fn number(&self, name: &str) -> Option<u64> {
         self.get(name)?.parse().ok()
     }
 
+    /// Returns the value of a boolean attribute.
     pub(crate) fn flag(&self, name: &str, default: bool) -> bool {
         self.get(name).map_or(default, |value| value == "true")
     }
@@ -103,7 +110,7 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 }
 
 /// Returns the element of a start tag, without text and children.
-fn open(start: &BytesStart<'_>, line: usize) -> Result<Element, String> {
+fn element_of_tag(start: &BytesStart<'_>, line: usize) -> Result<Element, String> {
     let mut element = Element {
         line,
         ..Element::new(start.name().as_ref(), "")
@@ -120,7 +127,7 @@ fn open(start: &BytesStart<'_>, line: usize) -> Result<Element, String> {
     Ok(element)
 }
 
-/// Builds the tree. The text of the SSML elements in `Say` becomes part of its own.
+/// Builds the tree from XML events. SSML elements inside a `Say` are flattened into its text.
 #[derive(Default)]
 struct Builder {
     /// The elements that are not closed yet, outermost first.
@@ -174,9 +181,9 @@ impl Builder {
 
     fn on_event(&mut self, event: Event<'_>, line: usize) -> Result<(), String> {
         match event {
-            Event::Start(start) => self.start(open(&start, line)?),
+            Event::Start(start) => self.start(element_of_tag(&start, line)?),
             Event::Empty(start) => {
-                self.start(open(&start, line)?)?;
+                self.start(element_of_tag(&start, line)?)?;
                 self.end();
                 Ok(())
             }

@@ -54,6 +54,7 @@ impl Form {
         (!values.is_empty()).then(|| values.join(" "))
     }
 
+    /// Returns a numeric parameter, which must be from 1 to `max`.
     pub(crate) fn number(&self, name: &str, max: u64) -> Result<Option<u64>, Invalid> {
         let parse = |text: &str| {
             text.parse()
@@ -99,6 +100,7 @@ impl Form {
             .map_err(|reason| (INVALID_URL, format!("{url}: {reason}")))
     }
 
+    /// Returns the `StatusCallback` with its method and events.
     pub(crate) fn callback(&self) -> Result<Option<Callback>, Invalid> {
         let events = self
             .joined("StatusCallbackEvent")
@@ -126,17 +128,19 @@ impl Form {
         Ok(Some(document.verbs))
     }
 
-    /// Returns warnings about the first parameters that are not among the names in `known`.
-    pub(crate) fn ignored(&self, known: &str) -> Vec<String> {
+    /// Returns a warning for each of the first eight parameters that `supported` does not list.
+    /// `supported` has names that are separated by spaces.
+    pub(crate) fn ignored(&self, supported: &str) -> Vec<String> {
         self.0
             .iter()
-            .filter(|(name, _)| known.split_whitespace().all(|known| known != name))
+            .filter(|(name, _)| supported.split_whitespace().all(|listed| listed != name))
             .take(8)
             .map(|(name, _)| format!("the parameter {name:.64} is not supported, and is ignored"))
             .collect()
     }
 
-    /// Returns the attributes of a `Dial` that have the meaning of this form's recording and limit.
+    /// Converts the recording parameters and `TimeLimit` to the equivalent attributes of a `Dial`,
+    /// so that the code for `Dial` can apply them.
     pub(crate) fn call_options(&self) -> Result<Element, Invalid> {
         let mode = match self.choice("RecordingChannels", &["mono", "dual"])? {
             Some("dual") => "record-from-answer-dual",

@@ -1,4 +1,8 @@
-//! The input of `Gather`: its `collect` command, and the request with its digits or its speech.
+//! Collects the input of `Gather`, and sends the digits or the speech to the application.
+//!
+//! A `Gather` may have more prompts than fit into one `play` command. Each batch is followed by a
+//! `collect` command. Only the `collect` after the last batch waits for the verb's `timeout`. The
+//! earlier ones time out at once, which starts the next batch.
 
 use callring_apps::speech::{HINTS_MAX, is_language};
 use serde_json::{Value, json};
@@ -10,9 +14,10 @@ use crate::requests::WithoutAction;
 use crate::webhook::params;
 
 /// The range of the pause that ends an utterance, in seconds.
-const PAUSE_MIN: f64 = 0.2;
-const PAUSE_MAX: f64 = 60.0;
-/// Marks a verb that continues without the speech that it has requested.
+const PAUSE_MIN_S: f64 = 0.2;
+const PAUSE_MAX_S: f64 = 60.0;
+/// An internal attribute that marks a `Gather` as collecting only digits, because no recogniser is
+/// configured or recognition has failed.
 const WITHOUT_SPEECH: &str = "withoutSpeech";
 
 fn has_input(verb: &Element, kind: &str) -> bool {
@@ -24,11 +29,12 @@ fn takes_speech(verb: &Element) -> bool {
     has_input(verb, "speech") && verb.get(WITHOUT_SPEECH).is_none()
 }
 
+/// Returns the verb's `timeout` in seconds.
 pub(crate) fn timeout(verb: &Element) -> u64 {
     verb.number("timeout").unwrap_or(5)
 }
 
-/// Returns the phrases of `hints`, without Twilio's classes.
+/// Returns the phrases of `hints`, without Twilio's class tokens, which start with `$`.
 fn phrases(verb: &Element) -> impl Iterator<Item = &str> {
     verb.get("hints")
         .unwrap_or_default()
@@ -55,7 +61,8 @@ fn is_pause(text: &str) -> bool {
     text.trim().eq_ignore_ascii_case("auto") || seconds(text).is_some()
 }
 
-/// Returns the arguments of the verb's `collect`. If it `has_more` prompts, that does not wait.
+/// Returns the arguments of the verb's `collect` command. If `has_more` prompts are to follow, the
+/// command does not wait for a first digit.
 pub(crate) fn collect_arguments(verb: &Element, has_more: bool) -> Value {
     let end = verb.get("finishOnKey").unwrap_or("#");
     let mut arguments = json!({
@@ -75,7 +82,7 @@ pub(crate) fn collect_arguments(verb: &Element, has_more: bool) -> Value {
     arguments["digits"] = json!(has_input(verb, "dtmf"));
     arguments["language"] = json!(verb.get("language"));
     arguments["hints"] = json!(hints(verb));
-    arguments["pause_s"] = json!(pause.map(|pause| pause.clamp(PAUSE_MIN, PAUSE_MAX)));
+    arguments["pause_s"] = json!(pause.map(|pause| pause.clamp(PAUSE_MIN_S, PAUSE_MAX_S)));
     arguments["barge_in"] = json!(verb.flag("bargeIn", true));
     arguments
 }
@@ -111,21 +118,24 @@ impl Interpreter<'_> {
     }
 
     /// Handles `digits` or `speech` during a `Gather`, whose prompts continue at `next_prompt`.
-    pub(crate) fn on_gathered(&mut self, name: &str, mut verb: Element, next_prompt: usize) {
-        let digits = self.text("digits");
-        let text = self.text("text");
-        let reason = self.text("why");
+    pub(crate) fn on_gathered(&mut self, leg_name: &str, mut verb: Element, next_prompt: usize) {
+        let digits = self.event_text("digits");
+        let text = self.event_text("text");
+        let reason = self.event_text("why");
+
+        // If speech recognition has failed, the verb starts again and collects only digits.
         if reason == "failed" && has_input(&verb, "dtmf") {
             verb.attributes.insert(WITHOUT_SPEECH.into(), String::new());
-            return self.play(name, verb, 0);
+            return self.play(leg_name, verb, 0);
         }
 
         let is_empty = digits.is_empty() && text.is_empty();
+        // The timeout marks only the end of a batch of prompts.
         if is_empty && reason == "time" && next_prompt != ALL_PLAYED {
-            return self.play(name, verb, next_prompt);
+            return self.play(leg_name, verb, next_prompt);
         }
         if is_empty && !verb.flag("actionOnEmptyResult", false) {
-            return self.run(name);
+            return self.run_next_verb(leg_name);
         }
 
         let mut result = Vec::new();
@@ -141,6 +151,6 @@ impl Interpreter<'_> {
             result.extend(params([("Confidence", &confidence.to_string())]));
         }
 
-        self.finish_verb(name, &verb, result, WithoutAction::RepeatDocument);
+        self.finish_verb(leg_name, &verb, result, WithoutAction::RepeatDocument);
     }
 }

@@ -1,4 +1,15 @@
-//! Handles one event: finds the verb that it ends, and starts the next verbs.
+//! Handles one event of a call: finds the verb that the event ends, and starts the next verbs.
+//!
+//! An [`Interpreter`] lives for one event. It reads the [`Session`] from the event, collects
+//! commands and callbacks, and returns them with the new session. Each leg has its own verbs and an
+//! [`Activity`], which determines the event that the leg is waiting for. The other modules of this
+//! crate add the methods for the individual verbs.
+//!
+//! A step that must come after the events that are already queued is *deferred*: it is stored as
+//! the leg's activity, and a timer of zero seconds with the leg's name resumes it.
+//!
+//! If a call cannot continue, the interpreter returns an error, and the application's `fallback`
+//! commands run. They are a setting, and are unrelated to TwiML's fallback URL.
 
 use callring_apps::remote::check_commands;
 use serde::{Deserialize as _, Serialize};
@@ -6,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::conference_callbacks::SEQUENCE;
 use crate::conference_end::ENDING;
-use crate::dial::Destination;
+use crate::destination::Destination;
 use crate::document::Element;
 use crate::numbers::{NumberingPlan, PhoneNumber};
 use crate::session::{Activity, Callback, Fetch, Leg, Program, Session};
@@ -14,11 +25,15 @@ use crate::sid::{FIRST_LEG, call_sid, leg_number, room_name};
 use crate::webhook::{Effect, Params, Queued, Request, Target, date, params};
 
 /// The size limit of a call's state, which leaves room for its legs and callbacks in the record.
-const STATE_MAX: usize = 32 * 1024;
+const STATE_BYTES_MAX: usize = 32 * 1024;
 /// The maximum number of legs that are kept after their end.
-const ENDED_MAX: usize = 10;
+const ENDED_LEGS_MAX: usize = 10;
 /// The maximum number of warnings that one response lists.
 const WARNINGS_MAX: usize = 8;
+/// With a leg's name appended, the timer for the `timeLimit` of that leg's `Dial`.
+pub(crate) const DIAL_LIMIT_TIMER: &str = "limit ";
+/// With a leg's name appended, the timer for the REST API's `TimeLimit`, which hangs the leg up.
+pub(crate) const LEG_LIMIT_TIMER: &str = "end ";
 
 /// The settings of a TwiML application.
 #[derive(Clone, Debug, Default)]
@@ -49,11 +64,12 @@ pub struct Settings {
     pub hold: Option<String>,
 }
 
-/// The field `twiml` of a response.
+/// The field `twiml` of the response to an event: the results that are not commands.
 #[derive(Default, Serialize)]
 pub(crate) struct Output {
     /// Each is a [`Queued`] in JSON.
     callbacks: Vec<String>,
+    /// The requests and verbs of this event, which `callring why` shows.
     notes: Vec<String>,
     warnings: Vec<String>,
     /// The SID of the stream that the response starts.
@@ -62,7 +78,7 @@ pub(crate) struct Output {
     /// The ringing leg whose room gets its early media.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) early_media: Option<String>,
-    /// The recording that leaves out the pause that the response begins.
+    /// The recording that this response pauses with `PauseBehavior=skip`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) skipped_pause: Option<String>,
 }
@@ -73,13 +89,14 @@ pub struct Interpreter<'a> {
     /// A hash that only the cluster can compute.
     pub(crate) keyed_hash: &'a (dyn Fn(&str) -> u64 + Sync),
     pub(crate) event: &'a Value,
+    /// The time in ms since the Unix epoch.
     pub(crate) now: u64,
     pub(crate) session: Session,
     commands: Vec<Value>,
     pub(crate) output: Output,
     /// The leg whose request is to be sent now, and that request.
     pub(crate) fetching: Option<(String, Fetch)>,
-    /// Whether this event has started a request.
+    /// Whether this event has started a request. Unlike `fetching`, it stays set after the reply.
     pub(crate) has_fetched: bool,
     /// Why the call needs its `fallback` commands.
     failure: Option<String>,
@@ -121,7 +138,8 @@ impl<'a> Interpreter<'a> {
         interpreter
     }
 
-    /// Returns the response to the event. Its field `twiml` has what is not a command.
+    /// Returns the response to the event, as JSON with the new `state`, the commands in `do`, and
+    /// callbacks and warnings in `twiml`.
     ///
     /// # Errors
     /// Why the call needs its `fallback` commands.
@@ -131,7 +149,7 @@ impl<'a> Interpreter<'a> {
         }
 
         let state = serde_json::to_string(&self.session).map_err(|error| error.to_string())?;
-        if self.has_fetched && state.len() > STATE_MAX {
+        if self.has_fetched && state.len() > STATE_BYTES_MAX {
             return Err("the documents and cookies of the call's legs exceed 32 KiB".to_owned());
         }
 
@@ -150,7 +168,7 @@ impl<'a> Interpreter<'a> {
     }
 
     /// Returns a string field of the event, which is empty if the event lacks it.
-    pub(crate) fn text(&self, field: &str) -> &'a str {
+    pub(crate) fn event_text(&self, field: &str) -> &'a str {
         self.event[field].as_str().unwrap_or_default()
     }
 
@@ -161,10 +179,11 @@ impl<'a> Interpreter<'a> {
 
     /// Returns the leg's `CallSid`.
     pub(crate) fn sid(&self, leg: &str) -> String {
-        call_sid(self.text("call"), leg_number(leg))
+        call_sid(self.event_text("call"), leg_number(leg))
     }
 
-    /// Returns whether the leg still exists. Its last events arrive after its end.
+    /// Returns whether the leg's dialog still exists. The session keeps a leg for longer, and the
+    /// leg's last events arrive after its end.
     pub(crate) fn is_present(&self, leg: &str) -> bool {
         self.event["legs"].get(leg).is_some()
     }
@@ -177,6 +196,7 @@ impl<'a> Interpreter<'a> {
         self.command(json!({verb: arguments, "leg": leg}));
     }
 
+    /// Starts the timer with this name, or cancels it if `seconds` is `None`.
     pub(crate) fn set_timer(&mut self, name: &str, seconds: Option<u64>) {
         self.command(json!({"timer": {name: seconds}}));
     }
@@ -189,15 +209,15 @@ impl<'a> Interpreter<'a> {
         self.output.warnings.push(text);
     }
 
-    pub(crate) fn effect(&mut self, effect: Effect) {
-        self.effect_for(effect, None);
+    pub(crate) fn queue_effect(&mut self, effect: Effect) {
+        self.queue_effect_for(effect, None);
     }
 
     /// Queues an effect. A recording's callback is sent only with one of these `statuses`.
-    pub(crate) fn effect_for(&mut self, effect: Effect, statuses: Option<String>) {
+    pub(crate) fn queue_effect_for(&mut self, effect: Effect, statuses: Option<String>) {
         let queued = Queued {
             app: self.settings.name.clone(),
-            token: format!("{}-{}", self.text("id"), self.output.callbacks.len()),
+            token: format!("{}-{}", self.event_text("id"), self.output.callbacks.len()),
             at: self.now,
             after_uploads: matches!(effect, Effect::RecordingCallback(..)),
             statuses,
@@ -206,8 +226,9 @@ impl<'a> Interpreter<'a> {
         self.output.callbacks.push(json!(queued).to_string());
     }
 
-    /// Returns whether this event has done nothing so far that a request would delay.
-    pub(crate) fn is_idle(&self) -> bool {
+    /// Returns whether this event has produced no command, callback or request so far. Otherwise a
+    /// request must be deferred, because the outputs would have to wait for its response.
+    pub(crate) fn has_no_output(&self) -> bool {
         self.commands.is_empty() && self.output.callbacks.is_empty() && !self.has_fetched
     }
 
@@ -218,14 +239,23 @@ impl<'a> Interpreter<'a> {
             .is_some_and(|legs| legs.iter().any(|interrupted| interrupted == leg))
     }
 
-    /// Builds a request with the leg's parameters, which `more` extends and overrides.
-    pub(crate) fn request_of(&self, name: &str, target: &Target, more: Params) -> Request {
-        let leg = self.session.legs.get(name);
+    /// Builds a request with the leg's parameters, which `extra_params` extends and overrides.
+    pub(crate) fn request_of(
+        &self,
+        leg_name: &str,
+        target: &Target,
+        extra_params: Params,
+    ) -> Request {
+        let leg = self.session.legs.get(leg_name);
         let mut all = leg.map_or_else(Vec::new, |leg| {
-            leg.params(&self.settings.account_sid, self.text("call"), name)
+            leg.params(
+                &self.settings.account_sid,
+                self.event_text("call"),
+                leg_name,
+            )
         });
-        all.retain(|(name, _)| more.iter().all(|(other, _)| other != name));
-        all.extend(more);
+        all.retain(|(name, _)| extra_params.iter().all(|(other, _)| other != name));
+        all.extend(extra_params);
 
         Request {
             target: target.clone(),
@@ -273,58 +303,72 @@ impl<'a> Interpreter<'a> {
             })
     }
 
-    /// Reads the attributes `NAME`, `NAMEMethod` and `NAMEEvent`.
+    /// Reads a callback from the attributes `NAME`, `NAMEMethod` and `NAMEEvent`, where `NAME` is
+    /// `url_attribute`.
     pub(crate) fn callback(
         &mut self,
         leg: &str,
         element: &Element,
-        name: &str,
-        default: &str,
+        url_attribute: &str,
+        default_events: &str,
     ) -> Option<Callback> {
-        let events = element.get(&format!("{name}Event")).unwrap_or(default);
+        let events = element
+            .get(&format!("{url_attribute}Event"))
+            .unwrap_or(default_events);
         Some(Callback {
-            target: self.optional_target(leg, element, name, &format!("{name}Method"))?,
+            target: self.optional_target(
+                leg,
+                element,
+                url_attribute,
+                &format!("{url_attribute}Method"),
+            )?,
             events: events.to_owned(),
         })
     }
 
     /// Changes a leg's status, and reports that as `event` if its callback subscribes to it.
-    pub(crate) fn report(&mut self, name: &str, status: &str, event: &str, mut more: Params) {
+    pub(crate) fn update_status(
+        &mut self,
+        leg_name: &str,
+        status: &str,
+        event: &str,
+        mut extra_params: Params,
+    ) {
         let now = self.now;
-        let leg = self.leg(name);
+        let leg = self.leg(leg_name);
         status.clone_into(&mut leg.status);
 
         let Some(callback) = leg
             .callback
             .clone()
-            .filter(|callback| callback.wants(event))
+            .filter(|callback| callback.subscribes_to(event))
         else {
             return;
         };
 
-        more.extend(params([
+        extra_params.extend(params([
             ("CallbackSource", "call-progress-events"),
-            ("SequenceNumber", &leg.sequence.to_string()),
+            ("SequenceNumber", &leg.callbacks_sent.to_string()),
             ("Timestamp", &date(now)),
         ]));
-        leg.sequence += 1;
+        leg.callbacks_sent += 1;
 
-        let request = self.request_of(name, &callback.target, more);
-        self.effect(Effect::Callback(request));
+        let request = self.request_of(leg_name, &callback.target, extra_params);
+        self.queue_effect(Effect::Callback(request));
     }
 
     /// Notes that a leg is answered, or that a command answers it.
-    pub(crate) fn on_answer(&mut self, name: &str) {
-        if self.leg(name).answered_at.is_none() {
-            self.leg(name).answered_at = Some(self.now);
-            self.report(name, "in-progress", "answered", Vec::new());
+    pub(crate) fn mark_answered(&mut self, leg_name: &str) {
+        if self.leg(leg_name).answered_at.is_none() {
+            self.leg(leg_name).answered_at = Some(self.now);
+            self.update_status(leg_name, "in-progress", "answered", Vec::new());
         }
     }
 
-    /// Returns whether the event is the last of the `fallback` commands, which have ended once no
-    /// more than their own leg is left.
+    /// Returns whether this event ends the application's `fallback` commands: a leg has failed, the
+    /// event completes a command, and only one leg is left.
     fn has_fallback_ended(&self) -> bool {
-        let kind = self.text("event");
+        let kind = self.event_text("event");
         let has_failed = self
             .session
             .legs
@@ -332,7 +376,7 @@ impl<'a> Interpreter<'a> {
             .any(|leg| matches!(leg.activity, Activity::Failed(_)));
         let is_last = match kind {
             "played" | "digits" | "speech" | "recorded" | "done" | "failed" | "left" => true,
-            // A listener has a name.
+            // Only the stream of a `Start` has a name, and that stream is not a fallback command.
             "streamed" => !self.event["name"].is_string(),
             _ => false,
         };
@@ -341,17 +385,19 @@ impl<'a> Interpreter<'a> {
         has_failed && is_last && present.is_some_and(|legs| legs.len() == 1)
     }
 
+    /// Dispatches the event: first the kinds that concern the call, then those of one leg.
     fn on_event(&mut self) {
-        let kind = self.text("event");
-        let name = self.text("leg");
+        let kind = self.event_text("event");
+        let leg_name = self.event_text("leg");
         let first_leg = self.session.legs.get(FIRST_LEG);
+        // Only a call that the REST API has just created is still queued.
         if first_leg.is_some_and(|leg| leg.status == "queued") {
             self.on_created();
         }
 
         match kind {
             "incoming" => return self.on_incoming(),
-            "timer" => return self.on_timer(self.text("name")),
+            "timer" => return self.on_timer(self.event_text("name")),
             "signal" => return self.on_signal(&self.event["body"]),
             "shared" => return self.on_shared(),
             "conference_ended" => return self.on_conference_ended(),
@@ -364,49 +410,60 @@ impl<'a> Interpreter<'a> {
             self.command(json!({"hangup": {}}));
         }
 
-        let Some(activity) = self.session.legs.get(name).map(|leg| leg.activity.clone()) else {
+        let Some(activity) = self
+            .session
+            .legs
+            .get(leg_name)
+            .map(|leg| leg.activity.clone())
+        else {
             return;
         };
         match (kind, activity) {
-            ("left" | "failed", _) => self.on_ended(name),
-            // A command that crosses an answer is skipped.
-            ("answered", Activity::Ending) => self.hang_up(name),
-            ("answered", _) => self.on_answered(name),
-            ("ringing", _) => self.report(name, "ringing", "ringing", Vec::new()),
-            ("streamed", _) => self.on_streamed(name),
+            ("left" | "failed", _) => self.on_ended(leg_name),
+            // The `hangup` command crossed the answer and was skipped, so it is repeated.
+            ("answered", Activity::Ending) => self.hang_up(leg_name),
+            ("answered", _) => self.on_answered(leg_name),
+            ("ringing", _) => self.update_status(leg_name, "ringing", "ringing", Vec::new()),
+            ("streamed", _) => self.on_streamed(leg_name),
             ("conference_joined" | "conference_started" | "conference_left", _) => {
-                self.on_room_event(name, kind);
+                self.on_room_event(leg_name, kind);
             }
             ("played", Activity::Prompts(verb, next_prompt)) if verb.name != "Gather" => {
-                self.play(name, verb, next_prompt);
+                self.play(leg_name, verb, next_prompt);
             }
             ("digits" | "speech", Activity::Prompts(verb, next_prompt))
                 if verb.name == "Gather" =>
             {
-                self.on_gathered(name, verb, next_prompt);
+                self.on_gathered(leg_name, verb, next_prompt);
             }
             // With `hangupOnStar`, this event ends a participant's prompts in place of `played`.
-            ("digits", Activity::Prompts(verb, next_prompt)) if self.text("digits") != "*" => {
-                self.play(name, verb, next_prompt);
+            ("digits", Activity::Prompts(verb, next_prompt))
+                if self.event_text("digits") != "*" =>
+            {
+                self.play(leg_name, verb, next_prompt);
             }
-            ("recorded", Activity::Record(verb, recording)) if recording == self.text("name") => {
-                self.on_recorded(name, &verb);
+            ("recorded", Activity::Record(verb, recording))
+                if recording == self.event_text("name") =>
+            {
+                self.on_recorded(leg_name, &verb);
             }
             ("done", Activity::Await(verb)) if verb.name == "Refer" => {
-                self.on_referred(name, &verb);
+                self.on_referred(leg_name, &verb);
             }
-            ("played", Activity::Dial(dial)) if dial.bridged.is_none() => self.play_ringback(name),
-            ("digits", _) => self.on_dial_digit(name),
+            ("played", Activity::Dial(dial)) if dial.bridged.is_none() => {
+                self.play_ringback(leg_name)
+            }
+            ("digits", _) => self.on_dial_digit(leg_name),
             _ => {}
         }
     }
 
     /// Handles a timer. One that has the name of a leg continues that leg's activity.
     fn on_timer(&mut self, name: &str) {
-        if let Some(leg) = name.strip_prefix("limit ") {
+        if let Some(leg) = name.strip_prefix(DIAL_LIMIT_TIMER) {
             return self.end_dial(leg);
         }
-        if let Some(leg) = name.strip_prefix("end ") {
+        if let Some(leg) = name.strip_prefix(LEG_LIMIT_TIMER) {
             return self.hang_up(leg);
         }
         if name == SEQUENCE {
@@ -417,8 +474,9 @@ impl<'a> Interpreter<'a> {
         }
 
         match self.session.legs.get(name).map(|leg| leg.activity.clone()) {
+            // A queued update will replace the leg's verbs or end it, so the failure waits for it.
             Some(Activity::Failed(_)) if self.is_interrupted(name) => self.set_timer(name, Some(0)),
-            Some(Activity::Next) => self.run(name),
+            Some(Activity::Next) => self.run_next_verb(name),
             Some(Activity::Fetch(fetch)) => self.fetch(name, fetch),
             Some(Activity::Failed(reason)) => self.failure = Some(reason),
             _ => {}
@@ -426,61 +484,66 @@ impl<'a> Interpreter<'a> {
     }
 
     /// Makes the leg continue with `activity` after the events that are queued until then.
-    pub(crate) fn defer(&mut self, name: &str, activity: Activity) {
-        self.leg(name).activity = activity;
-        self.set_timer(name, Some(0));
+    pub(crate) fn defer(&mut self, leg_name: &str, activity: Activity) {
+        self.leg(leg_name).activity = activity;
+        self.set_timer(leg_name, Some(0));
     }
 
-    pub(crate) fn hang_up(&mut self, name: &str) {
-        self.command_for(name, "hangup", json!({}));
-        self.leg(name).activity = Activity::Ending;
+    pub(crate) fn hang_up(&mut self, leg_name: &str) {
+        self.command_for(leg_name, "hangup", json!({}));
+        self.leg(leg_name).activity = Activity::Ending;
     }
 
     /// Starts the leg's next verbs, up to the first that takes time.
-    pub(crate) fn run(&mut self, name: &str) {
-        if !self.is_present(name) {
-            self.leg(name).activity = Activity::Ending;
+    pub(crate) fn run_next_verb(&mut self, leg_name: &str) {
+        if !self.is_present(leg_name) {
+            self.leg(leg_name).activity = Activity::Ending;
             return;
         }
-        if self.is_interrupted(name) {
-            return self.defer(name, Activity::Next);
+        if self.is_interrupted(leg_name) {
+            return self.defer(leg_name, Activity::Next);
         }
 
-        let Some(mut verb) = self.leg(name).program.verbs.pop_front() else {
-            return match self.leg(name) {
-                leg if leg.room.is_some() => self.on_room_document_ended(name),
-                leg if leg.is_callee => self.bridge(name),
-                _ => self.hang_up(name),
+        // The end of a document hangs up, except for a participant and a screened callee.
+        let Some(mut verb) = self.leg(leg_name).program.verbs.pop_front() else {
+            return match self.leg(leg_name) {
+                leg if leg.room.is_some() => self.on_room_document_ended(leg_name),
+                leg if leg.is_callee => self.bridge(leg_name),
+                _ => self.hang_up(leg_name),
             };
         };
 
-        // A verb without a line stands for an attribute or a parameter.
+        // Line 0 marks a generated verb, such as the `Play` for `sendDigits`.
         if verb.line > 0 {
-            self.note(name, &format!("<{}> in line {}", verb.name, verb.line));
+            self.note(leg_name, &format!("<{}> in line {}", verb.name, verb.line));
         }
 
-        let leg = self.leg(name);
+        // A participant's side document and a callee's screening document allow only some verbs.
+        let leg = self.leg(leg_name);
         let allowed = match (leg.room.is_some(), leg.is_callee) {
             (true, _) => "Say Play Pause Redirect",
             (_, true) => "Say Play Pause Gather Record Redirect Hangup Reject Start Stop",
             _ => &verb.name,
         };
-        if !allowed.split(' ').any(|known| known == verb.name) {
+        if !allowed
+            .split(' ')
+            .any(|allowed_verb| allowed_verb == verb.name)
+        {
             self.warn(verb.fault(&format!("this document can have only {allowed}")));
-            return self.defer(name, Activity::Next);
+            return self.defer(leg_name, Activity::Next);
         }
 
-        self.remove_invalid_nouns(name, &mut verb);
-        if let Err(reason) = self.start(name, verb.clone()) {
-            self.fail_verb(name, &verb, &reason);
+        self.remove_invalid_nouns(leg_name, &mut verb);
+        if let Err(reason) = self.start(leg_name, verb.clone()) {
+            self.fail_verb(leg_name, &verb, &reason);
         }
     }
 
     /// Removes the nouns whose text no command would accept, each with a warning.
-    fn remove_invalid_nouns(&mut self, name: &str, verb: &mut Element) {
+    fn remove_invalid_nouns(&mut self, leg_name: &str, verb: &mut Element) {
         if matches!(&*verb.name, "Dial" | "Refer" | "Connect" | "Start") {
             verb.children
-                .retain(|noun| match self.check_noun(name, &verb.name, noun) {
+                .retain(|noun| match self.check_noun(leg_name, &verb.name, noun) {
                     Ok(()) => true,
                     Err(reason) => {
                         self.warn(noun.fault(&format!("{reason}; skipping it")));
@@ -491,14 +554,14 @@ impl<'a> Interpreter<'a> {
     }
 
     /// Checks a noun by validating the command that it would become.
-    fn check_noun(&mut self, name: &str, verb: &str, noun: &Element) -> Result<(), String> {
+    fn check_noun(&mut self, leg_name: &str, verb: &str, noun: &Element) -> Result<(), String> {
         let command = match &*noun.name {
             "Conference" => json!({"conference": {"name": room_name(&noun.text)}}),
             "Stream" => {
                 json!({"stream": {"url": noun.get("url"), "parameters": noun.parameters()}})
             }
             _ => {
-                self.target(name, noun, "url", "method")?;
+                self.target(leg_name, noun, "url", "method")?;
                 let to = Destination::of(self.settings, noun)?;
                 let command = if verb == "Refer" { "transfer" } else { "dial" };
                 json!({command: {"to": to.target, "headers": to.headers}})
@@ -510,61 +573,63 @@ impl<'a> Interpreter<'a> {
             .map_err(|reason| reason.splitn(3, ": ").last().unwrap_or_default().to_owned())
     }
 
-    fn start(&mut self, name: &str, verb: Element) -> Result<(), String> {
+    fn start(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
         match &*verb.name {
-            "Dial" if verb.children.is_empty() => self.fail_dial(name, &verb),
+            "Dial" if verb.children.is_empty() => self.fail_dial(leg_name, &verb),
             "Refer" | "Connect" | "Start" if verb.children.is_empty() => {
-                self.defer(name, Activity::Next);
+                self.defer(leg_name, Activity::Next);
             }
-            "Say" | "Play" | "Gather" => self.start_prompts(name, verb)?,
-            "Pause" => self.start_pause(name, &verb),
+            "Say" | "Play" | "Gather" => self.start_prompts(leg_name, verb)?,
+            "Pause" => self.start_pause(leg_name, &verb),
             "Redirect" => {
                 let is_get = verb.get("method") == Some("GET");
-                let target = Target::resolve(&self.leg(name).program.url, &verb.text, is_get)?;
-                self.fetch(name, Fetch::of(target));
+                let target = Target::resolve(&self.leg(leg_name).program.url, &verb.text, is_get)?;
+                self.fetch(leg_name, Fetch::of(target));
             }
-            "Reject" if self.leg(name).answered_at.is_none() => self.reject(name, &verb),
-            "Record" => self.start_record(name, verb)?,
-            "Dial" if verb.children[0].name == "Conference" => self.start_conference(name, verb)?,
-            "Dial" => self.start_dial(name, verb)?,
-            "Refer" => self.start_refer(name, verb)?,
-            "Connect" => self.connect_stream(name, verb)?,
-            "Start" => self.start_listener(name, &verb),
-            "Stop" => self.stop_stream(name, &verb),
-            _ => self.hang_up(name),
+            "Reject" if self.leg(leg_name).answered_at.is_none() => self.reject(leg_name, &verb),
+            "Record" => self.start_record(leg_name, verb)?,
+            "Dial" if verb.children[0].name == "Conference" => {
+                self.start_conference(leg_name, verb)?
+            }
+            "Dial" => self.start_dial(leg_name, verb)?,
+            "Refer" => self.start_refer(leg_name, verb)?,
+            "Connect" => self.connect_stream(leg_name, verb)?,
+            "Start" => self.start_listener(leg_name, &verb),
+            "Stop" => self.stop_stream(leg_name, &verb),
+            _ => self.hang_up(leg_name),
         }
         Ok(())
     }
 
-    fn start_pause(&mut self, name: &str, verb: &Element) {
-        if self.leg(name).answered_at.is_none() {
-            self.command_for(name, "ring", json!({}));
+    fn start_pause(&mut self, leg_name: &str, verb: &Element) {
+        if self.leg(leg_name).answered_at.is_none() {
+            self.command_for(leg_name, "ring", json!({}));
         }
 
         let seconds = verb.number("length").unwrap_or(1);
-        let leg = self.leg(name);
+        let leg = self.leg(leg_name);
         leg.activity = Activity::Next;
         if seconds > 0 {
-            leg.requests = 0;
+            leg.instant_documents = 0;
         }
-        self.set_timer(name, Some(seconds));
+        self.set_timer(leg_name, Some(seconds));
     }
 
-    fn reject(&mut self, name: &str, verb: &Element) {
+    fn reject(&mut self, leg_name: &str, verb: &Element) {
         let is_busy = verb.get("reason") == Some("busy");
         if is_busy {
-            "busy".clone_into(&mut self.leg(name).status);
+            "busy".clone_into(&mut self.leg(leg_name).status);
         }
 
         let status = if is_busy { 486 } else { 404 };
         self.command(json!({"reject": {"status": status}}));
-        self.hang_up(name);
+        self.hang_up(leg_name);
     }
 
     /// Returns the `CallStatus` of a leg that has ended, with the SIP `code` if it has failed.
-    fn final_status(&mut self, name: &str, code: Option<u64>) -> &'static str {
-        let cause = self.text("cause");
-        let leg = self.leg(name);
+    fn final_status(&mut self, leg_name: &str, code: Option<u64>) -> &'static str {
+        let cause = self.event_text("cause");
+        let leg = self.leg(leg_name);
         match code {
             Some(486 | 600 | 603) => "busy",
             Some(408 | 480 | 487) => "no-answer",
@@ -577,47 +642,50 @@ impl<'a> Interpreter<'a> {
     }
 
     /// Handles `left` and `failed`.
-    fn on_ended(&mut self, name: &str) {
+    fn on_ended(&mut self, leg_name: &str) {
         let now = self.now;
         let code = self.event["status"].as_u64();
-        let status = self.final_status(name, code);
+        let status = self.final_status(leg_name, code);
 
-        match self.leg(name).activity.clone() {
-            Activity::Fetch(fetch) => self.fetch(name, fetch),
-            Activity::Dial(_) => self.abandon_dial(name),
+        match self.leg(leg_name).activity.clone() {
+            // The leg is gone, so `fetch` turns a deferred `action` request into a callback.
+            Activity::Fetch(fetch) => self.fetch(leg_name, fetch),
+            Activity::Dial(_) => self.abandon_dial(leg_name),
             _ => {}
         }
 
-        let timers = ["", "limit ", "end "].map(|kind| (format!("{kind}{name}"), Value::Null));
+        let timers = ["", DIAL_LIMIT_TIMER, LEG_LIMIT_TIMER]
+            .map(|kind| (format!("{kind}{leg_name}"), Value::Null));
         self.command(json!({"timer": Value::from_iter(timers)}));
 
-        let leg = self.leg(name);
+        let leg = self.leg(leg_name);
         leg.ended_at = Some(now);
         leg.activity = Activity::Ending;
         leg.program = Program::default();
 
         let seconds = leg.duration(now);
-        let mut more = params([
+        let mut extra_params = params([
             ("CallDuration", &seconds.to_string()),
             ("Duration", &seconds.div_ceil(60).to_string()),
         ]);
-        more.append(&mut leg.recording);
-        more.extend(code.map(|code| ("SipResponseCode".to_owned(), code.to_string())));
-        self.report(name, status, "completed", more);
+        extra_params.append(&mut leg.recording_params);
+        extra_params.extend(code.map(|code| ("SipResponseCode".to_owned(), code.to_string())));
+        self.update_status(leg_name, status, "completed", extra_params);
 
         if self.settings.has_storage {
             let account_sid = &self.settings.account_sid;
-            let leg = &self.session.legs[name];
-            let resource = leg.resource(account_sid, self.text("call"), name);
-            self.effect(Effect::Archive(resource));
+            let leg = &self.session.legs[leg_name];
+            let resource = leg.resource(account_sid, self.event_text("call"), leg_name);
+            self.queue_effect(Effect::Archive(resource));
         }
 
-        self.on_callee_ended(name);
+        self.on_callee_ended(leg_name);
 
-        let leg = self.leg(name);
+        // The leg is kept only for the REST API, which needs none of these.
+        let leg = self.leg(leg_name);
         leg.callback = None;
         leg.fallback = None;
-        leg.on_answer = None;
+        leg.options_at_answer = None;
         self.forget_oldest_ended_leg();
     }
 
@@ -628,7 +696,7 @@ impl<'a> Interpreter<'a> {
             .legs
             .iter()
             .filter(|(name, leg)| leg.ended_at.is_some() && *name != FIRST_LEG);
-        if ended.clone().count() <= ENDED_MAX {
+        if ended.clone().count() <= ENDED_LEGS_MAX {
             return;
         }
 

@@ -11,6 +11,7 @@ mod conference;
 mod conference_callbacks;
 mod conference_end;
 mod cookies;
+mod destination;
 mod dial;
 mod document;
 mod form;

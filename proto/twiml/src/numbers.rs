@@ -61,6 +61,9 @@ impl NumberingPlan {
         }
 
         let code = &self.country_code;
+        // In order: an international number; a short number in a plan without a national prefix; a
+        // number with the national prefix, or with a leading 0 in a plan without one; and a number
+        // that already starts with a country code.
         let digits = if let Some(rest) = number.strip_prefix(&self.international_prefix) {
             rest.to_owned()
         } else if self.national_prefix.is_empty() && number.len() < INTERNATIONAL_DIGITS_MIN {

@@ -1,9 +1,13 @@
-//! The calls and the participants that the REST API creates.
+//! Creates the calls and the conference participants that the REST API requests.
+//!
+//! A request becomes the body of callring's own `POST /v1/calls`, with a prepared [`Session`] as
+//! the call's state. A participant is such a call, with a generated `<Dial><Conference>` document.
 
 use quick_xml::escape::escape;
 use serde_json::{Value, json};
 
-use crate::dial::{Destination, caller_uri, play_digits, redirect_to};
+use crate::destination::{Destination, caller_uri};
+use crate::dial::{play_digits, redirect_to};
 use crate::form::{Form, INVALID_PARAMETER, INVALID_URL, Invalid};
 use crate::interpreter::{Interpreter, Settings};
 use crate::session::{Leg, Program, Session};
@@ -18,12 +22,13 @@ const INVALID_FROM: u32 = 21_212;
 const NO_FROM: u32 = 21_213;
 
 /// The parameters of a new call that have an effect.
-const CREATE: &str = "To From Url Method Twiml ApplicationSid FallbackUrl FallbackMethod StatusCallback \
-                      StatusCallbackMethod StatusCallbackEvent Timeout TimeLimit SendDigits CallerId Record \
+const CALL_PARAMS: &str = "To From Url Method Twiml ApplicationSid FallbackUrl \
+                      FallbackMethod StatusCallback StatusCallbackMethod StatusCallbackEvent \
+                      Timeout TimeLimit SendDigits CallerId Record \
                       RecordingChannels RecordingTrack RecordingStatusCallback \
                       RecordingStatusCallbackMethod RecordingStatusCallbackEvent";
 /// The parameters of a new participant, each with the attribute of `Conference` that it sets.
-const PARTICIPANT: [(&str, &str); 16] = [
+const PARTICIPANT_PARAMS: [(&str, &str); 16] = [
     ("Muted", "muted"),
     ("Beep", "beep"),
     ("Label", "participantLabel"),
@@ -67,13 +72,13 @@ pub fn new_call(settings: &Settings, form: &Form, now: u64) -> Result<Value, Inv
     let caller_id = caller_uri(settings, form.get("CallerId").unwrap_or(from))
         .map_err(|reason| (INVALID_FROM, format!("From: {reason}")))?;
 
-    let mut warnings = form.ignored(CREATE);
-    let default = form
+    let mut warnings = form.ignored(CALL_PARAMS);
+    let application_verbs = form
         .get("ApplicationSid")
         .map(|_| vec![redirect_to(&settings.voice)]);
     let verbs = form
         .verbs(&mut warnings)?
-        .or(default)
+        .or(application_verbs)
         .ok_or((INVALID_URL, "Url or Twiml is required".to_owned()))?;
 
     let digits = form.get("SendDigits");
@@ -91,6 +96,7 @@ pub fn new_call(settings: &Settings, form: &Form, now: u64) -> Result<Value, Inv
     }
 
     let mut details = Vec::new();
+    // Machine detection is not supported, so its result is always `unknown`.
     if form.get("MachineDetection").is_some() {
         details.push(("AnsweredBy".into(), "unknown".into()));
     }
@@ -108,7 +114,7 @@ pub fn new_call(settings: &Settings, form: &Form, now: u64) -> Result<Value, Inv
         },
         fallback: form.target("FallbackUrl", "FallbackMethod")?,
         callback: form.callback()?,
-        on_answer: Some(form.call_options()?),
+        options_at_answer: Some(form.call_options()?),
         ..Leg::default()
     };
 
@@ -143,7 +149,7 @@ pub fn new_participant(
     }
 
     let mut attributes = String::new();
-    for (field, name) in PARTICIPANT {
+    for (field, name) in PARTICIPANT_PARAMS {
         if let Some(value) = form.joined(field) {
             attributes += &format!(" {name}=\"{}\"", escape(value));
         }
@@ -152,14 +158,14 @@ pub fn new_participant(
     let twiml =
         format!("<Response><Dial><Conference{attributes}>{room}</Conference></Dial></Response>");
 
-    let mut call = form.clone();
-    call.0.retain(|(name, _)| {
-        PARTICIPANT.iter().all(|(field, _)| field != name)
+    let mut call_form = form.clone();
+    call_form.0.retain(|(name, _)| {
+        PARTICIPANT_PARAMS.iter().all(|(field, _)| field != name)
             && !["Coaching", "EarlyMedia", "SendDigits", "Url", "Twiml"].contains(&&**name)
     });
-    call.0.push(("Twiml".to_owned(), twiml));
+    call_form.0.push(("Twiml".to_owned(), twiml));
 
-    let mut request = new_call(settings, &call, now)?;
+    let mut request = new_call(settings, &call_form, now)?;
     request["state"]["early_media"] = json!(form.flag("EarlyMedia") != Some(false));
     Ok(request)
 }
@@ -168,10 +174,10 @@ impl Interpreter<'_> {
     /// Handles the first event of a call that the REST API has created. A participant waits in its
     /// room while it rings.
     pub(crate) fn on_created(&mut self) {
-        self.report(FIRST_LEG, "initiated", "initiated", Vec::new());
+        self.update_status(FIRST_LEG, "initiated", "initiated", Vec::new());
         if let Some(has_early_media) = self.session.early_media.take() {
             self.output.early_media = has_early_media.then(|| FIRST_LEG.to_owned());
-            self.run(FIRST_LEG);
+            self.run_next_verb(FIRST_LEG);
         }
     }
 }

@@ -1,4 +1,9 @@
-//! `Say`, `Play` and `Gather`, as lists of prompts.
+//! Plays `Say`, `Play` and the children of `Gather`.
+//!
+//! A verb expands to a sequence of *prompts*, which are the items of a `play` command: `say:TEXT`,
+//! `dtmf:DIGITS`, `tone:silence:SECONDS` or a URL. One command has a limited size and a single
+//! voice, so the sequence is played in batches. The leg's activity stores only the verb and the
+//! index of its next prompt, and each batch is computed from those.
 
 use serde_json::json;
 
@@ -8,23 +13,23 @@ use crate::interpreter::Interpreter;
 use crate::session::Activity;
 use crate::webhook::Target;
 
-/// The limits of a prompt and of a list, which the `play` command sets.
-const TEXT_MAX: usize = 1_000;
+// The limits of the `play` command, for one prompt and for its list of prompts.
+const TEXT_BYTES_MAX: usize = 1_000;
 const DIGITS_MAX: usize = 64;
 const LIST_MAX: usize = 32;
 const LIST_BYTES_MAX: usize = 4_096;
 /// How often `loop="0"` plays.
 const LOOPS_MAX: u64 = 1_000;
 /// The longest prompt of silence, in seconds.
-const SILENCE_MAX: u64 = 60;
+const SILENCE_MAX_S: u64 = 60;
 /// Stands for the index of a verb's next prompt when none is left.
 pub(crate) const ALL_PLAYED: usize = usize::MAX;
 
 /// Splits a text into parts that a speech server gets at once, if possible after a sentence.
-fn split(mut text: &str) -> Vec<String> {
+fn speech_prompts(mut text: &str) -> Vec<String> {
     let mut parts = Vec::new();
     while !text.is_empty() {
-        let head = &text[..text.floor_char_boundary(TEXT_MAX)];
+        let head = &text[..text.floor_char_boundary(TEXT_BYTES_MAX)];
         let end = if head.len() == text.len() {
             head.len()
         } else {
@@ -39,10 +44,10 @@ fn split(mut text: &str) -> Vec<String> {
     parts
 }
 
-/// Returns the prompts of one `Say`, `Play` or `Pause`, once each.
-pub(crate) fn prompts_of(base: &str, verb: &Element) -> Result<Vec<String>, String> {
+/// Returns the prompts of one `Say`, `Play` or `Pause`, without the repetitions of `loop`.
+pub(crate) fn prompts_of(document_url: &str, verb: &Element) -> Result<Vec<String>, String> {
     Ok(match &*verb.name {
-        "Say" => split(&verb.text),
+        "Say" => speech_prompts(&verb.text),
         "Play" => {
             let digits = verb.get("digits").unwrap_or_default().replace('W', "ww");
             let digits = digits
@@ -53,7 +58,7 @@ pub(crate) fn prompts_of(base: &str, verb: &Element) -> Result<Vec<String>, Stri
             let mut url = None;
             if !verb.text.is_empty() {
                 let is_get = true;
-                url = Some(Target::resolve(base, &verb.text, is_get)?.url);
+                url = Some(Target::resolve(document_url, &verb.text, is_get)?.url);
             }
             if url.as_ref().is_some_and(|url| url.len() > LIST_BYTES_MAX) {
                 return Err("the URL is longer than 4 KiB".to_owned());
@@ -64,8 +69,8 @@ pub(crate) fn prompts_of(base: &str, verb: &Element) -> Result<Vec<String>, Stri
         _ => {
             let length = verb.number("length").unwrap_or(1);
             (0..length)
-                .step_by(SILENCE_MAX as usize)
-                .map(|start| format!("tone:silence:{}", SILENCE_MAX.min(length - start)))
+                .step_by(SILENCE_MAX_S as usize)
+                .map(|start| format!("tone:silence:{}", SILENCE_MAX_S.min(length - start)))
                 .collect()
         }
     })
@@ -88,7 +93,7 @@ struct PromptList<'e> {
 
 /// Returns the prompts for the verb's next `play` command, after the first `skipped`.
 fn next_prompts<'e>(
-    base: &str,
+    document_url: &str,
     verb: &'e Element,
     mut skipped: usize,
 ) -> Result<PromptList<'e>, String> {
@@ -101,7 +106,7 @@ fn next_prompts<'e>(
     let mut list = PromptList::default();
     let mut bytes = 0;
     for part in parts {
-        let prompts = prompts_of(base, part)?;
+        let prompts = prompts_of(document_url, part)?;
         let loops = part
             .number("loop")
             .map_or(1, |count| if count == 0 { LOOPS_MAX } else { count });
@@ -134,9 +139,14 @@ fn next_prompts<'e>(
 }
 
 impl Interpreter<'_> {
-    pub(crate) fn start_prompts(&mut self, name: &str, mut verb: Element) -> Result<(), String> {
-        let base = self.leg(name).program.url.clone();
-        let mut is_playable = |part: &Element| match prompts_of(&base, part) {
+    /// Runs a `Say`, `Play` or `Gather`. A part with an invalid URL is skipped with a warning.
+    pub(crate) fn start_prompts(
+        &mut self,
+        leg_name: &str,
+        mut verb: Element,
+    ) -> Result<(), String> {
+        let document_url = self.leg(leg_name).program.url.clone();
+        let mut is_playable = |part: &Element| match prompts_of(&document_url, part) {
             Ok(_) => true,
             Err(reason) => {
                 self.warn(part.fault(&format!("{reason}; skipping it")));
@@ -146,18 +156,18 @@ impl Interpreter<'_> {
         verb.children.retain(&mut is_playable);
 
         if !is_playable(&verb) {
-            self.defer(name, Activity::Next);
+            self.defer(leg_name, Activity::Next);
             return Ok(());
         }
 
-        self.action(name, &verb)?;
+        self.action(leg_name, &verb)?;
         self.check_speech(&mut verb)?;
-        self.play(name, verb, 0);
+        self.play(leg_name, verb, 0);
         Ok(())
     }
 
     /// Plays the verb's prompts from the index `first`. After the last, the verb has ended.
-    pub(crate) fn play(&mut self, name: &str, verb: Element, first: usize) {
+    pub(crate) fn play(&mut self, leg_name: &str, verb: Element, first: usize) {
         // The rest of a verb whose prompt has failed would fail in the same way.
         let has_failed = first > 0 && self.event.get("prompt_failed").is_some();
         let skipped = if has_failed { ALL_PLAYED } else { first };
@@ -165,38 +175,43 @@ impl Interpreter<'_> {
             prompts,
             voice,
             has_more,
-        } = next_prompts(&self.leg(name).program.url, &verb, skipped).unwrap_or_default();
+        } = next_prompts(&self.leg(leg_name).program.url, &verb, skipped).unwrap_or_default();
 
         let count = prompts.len();
         let is_gather = verb.name == "Gather";
         if count == 0 && !is_gather {
             if first == 0 {
-                self.defer(name, Activity::Next);
+                self.defer(leg_name, Activity::Next);
             } else {
-                self.run(name);
+                self.run_next_verb(leg_name);
             }
             return;
         }
 
         if count > 0 {
             self.command(json!({
-                "play": prompts, "voice": voice.name, "language": voice.language, "leg": name,
+                "play": prompts, "voice": voice.name, "language": voice.language, "leg": leg_name,
             }));
         }
         if is_gather {
-            self.command_for(name, "collect", gather::collect_arguments(&verb, has_more));
+            self.command_for(
+                leg_name,
+                "collect",
+                gather::collect_arguments(&verb, has_more),
+            );
         }
-        let room = self.leg(name).room.as_ref();
+        let room = self.leg(leg_name).room.as_ref();
         if room.is_some_and(|room| room.verb.flag("hangupOnStar", false)) {
-            self.command_for(name, "collect", json!({"max": 1, "first_s": 0}));
+            // This collects a `*` during a participant's side document.
+            self.command_for(leg_name, "collect", json!({"max": 1, "first_s": 0}));
         }
 
-        self.on_answer(name);
+        self.mark_answered(leg_name);
 
-        let leg = self.leg(name);
+        let leg = self.leg(leg_name);
         let takes_no_time = has_failed || (count == 0 && gather::timeout(&verb) == 0);
         if !takes_no_time {
-            leg.requests = 0;
+            leg.instant_documents = 0;
         }
         let next = if is_gather && !has_more {
             ALL_PLAYED

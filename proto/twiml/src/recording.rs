@@ -1,4 +1,9 @@
-//! `Record`, and the recordings of a leg that other verbs and the REST API start.
+//! Runs `Record`, and the recordings of a leg that `Dial` and the REST API start.
+//!
+//! All of them become a `record` command, and take their options from the attributes of an
+//! [`Element`]. A REST form is converted to such an element first. The command's name is a
+//! [`RecordingName`], so the `recorded` event and the upload can identify the recording's SID, leg
+//! and source from the name alone.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -14,17 +19,18 @@ use crate::transcription;
 use crate::update::{RecordingUpdate, Update};
 use crate::webhook::{API_VERSION, Effect, Params, Request, date, params};
 
-const KEYS: &str = "1234567890*#";
+/// The default `finishOnKey` of `Record`, and the keys that it may have.
+const FINISH_KEYS: &str = "1234567890*#";
 /// The longest silence that the `record` command can wait for, in seconds.
-const SILENCE_MAX: u64 = 60;
+const SILENCE_MAX_S: u64 = 60;
 /// The longest recording, in seconds.
-const LENGTH_MAX: u64 = 14_400;
+const LENGTH_MAX_S: u64 = 14_400;
 /// The `RecordingSource` of a call that was created with `Record=true`.
 pub(crate) const OUTBOUND_API: &str = "OutboundAPI";
-/// That of a recording that the REST API has started.
+/// The `RecordingSource` of a recording that the REST API has started during a call.
 const REST_API: &str = "StartCallRecordingAPI";
 /// The parameters of such a recording that have an effect.
-const START: &str = "RecordingChannels RecordingTrack RecordingStatusCallback \
+const START_PARAMS: &str = "RecordingChannels RecordingTrack RecordingStatusCallback \
                      RecordingStatusCallbackMethod RecordingStatusCallbackEvent";
 
 /// What a recording's callback reports.
@@ -45,15 +51,15 @@ pub(crate) struct RunningRecording {
 }
 
 impl RunningRecording {
-    /// Returns its resource. It belongs to the call with this key.
-    pub(crate) fn resource(&self, account_sid: &str, key: &str) -> Value {
+    /// Returns its REST resource.
+    pub(crate) fn resource(&self, account_sid: &str, call_key: &str) -> Value {
         let Some(name) = RecordingName::parse(&self.name) else {
             return Value::Null;
         };
 
-        let own = json!({
+        let base_fields = json!({
             "sid": name.sid,
-            "call_sid": call_sid(key, name.leg),
+            "call_sid": call_sid(call_key, name.leg),
             "status": if self.is_paused { "paused" } else { "in-progress" },
             "source": name.source,
             "channels": self.channels,
@@ -62,7 +68,7 @@ impl RunningRecording {
             "start_time": date(self.started_at),
             "date_created": date(self.started_at),
         });
-        complete_resource(account_sid, own)
+        complete_resource(account_sid, base_fields)
     }
 }
 
@@ -94,39 +100,39 @@ fn describe(sid: &str, leg: &str, verb: &Element, source: &str) -> (RecordingNam
     (name, channels)
 }
 
-/// Returns the resource of the recording that an update starts in the call with this key.
+/// Returns the REST resource of the recording that `update` starts.
 ///
 /// # Errors
 /// Twilio's error code and a message.
 pub fn new_recording(
     settings: &Settings,
-    key: &str,
+    call_key: &str,
     update: &Update,
     now: u64,
 ) -> Result<Value, Invalid> {
     let leg = &update.leg;
-    let update = update.recording.clone().unwrap_or_default();
+    let recording = update.recording.clone().unwrap_or_default();
     if !settings.has_storage {
         return Err((
             INVALID_PARAMETER,
             "recording needs `storage` in [app.NAME]".to_owned(),
         ));
     }
-    if update.form.get("Status").is_some() {
+    if recording.form.get("Status").is_some() {
         return Err((
             INVALID_PARAMETER,
             "a new recording has no Status".to_owned(),
         ));
     }
 
-    let (name, channels) = describe(&update.sid, leg, &options_of(&update.form)?, REST_API);
+    let (name, channels) = describe(&recording.sid, leg, &options_of(&recording.form)?, REST_API);
     let running = RunningRecording {
         name: name.to_string(),
         started_at: now,
         channels,
         is_paused: false,
     };
-    Ok(running.resource(&settings.account_sid, key))
+    Ok(running.resource(&settings.account_sid, call_key))
 }
 
 /// Returns the recording that the attribute `record` of a `Dial` requests, if any.
@@ -159,13 +165,13 @@ impl Interpreter<'_> {
         &mut self,
         callback: &Callback,
         sid: &str,
-        mut more: Params,
+        mut extra_params: Params,
         event: RecordingEvent,
     ) {
-        more.extend(params([("AccountSid", &self.settings.account_sid)]));
-        more.extend(self.recording_params(sid));
+        extra_params.extend(params([("AccountSid", &self.settings.account_sid)]));
+        extra_params.extend(self.recording_params(sid));
         if event == RecordingEvent::Started {
-            more.extend(params([
+            extra_params.extend(params([
                 ("RecordingStatus", "in-progress"),
                 ("RecordingStartTime", &date(self.now)),
             ]));
@@ -174,19 +180,19 @@ impl Interpreter<'_> {
         let cookie = self.session.cookies.header(&callback.target.url, self.now);
         let request = Request {
             target: callback.target.clone(),
-            params: more,
+            params: extra_params,
             cookie,
         };
 
         match event {
-            RecordingEvent::Started if callback.wants("in-progress") => {
-                self.effect(Effect::Callback(request));
+            RecordingEvent::Started if callback.subscribes_to("in-progress") => {
+                self.queue_effect(Effect::Callback(request));
             }
             RecordingEvent::Completed
-                if callback.wants("completed") || callback.wants("absent") =>
+                if callback.subscribes_to("completed") || callback.subscribes_to("absent") =>
             {
                 let effect = Effect::RecordingCallback(sid.to_owned(), request);
-                self.effect_for(effect, Some(callback.events.clone()));
+                self.queue_effect_for(effect, Some(callback.events.clone()));
             }
             _ => {}
         }
@@ -195,18 +201,21 @@ impl Interpreter<'_> {
     /// Checks that the verb's recording can be stored, and returns its callback.
     pub(crate) fn check_recording(
         &mut self,
-        name: &str,
+        leg_name: &str,
         verb: &Element,
     ) -> Result<Option<Callback>, String> {
         if !self.settings.has_storage {
             return Err("recording needs `storage` in [app.NAME]".to_owned());
         }
-        Ok(self.callback(name, verb, "recordingStatusCallback", "completed"))
+        Ok(self.callback(leg_name, verb, "recordingStatusCallback", "completed"))
     }
 
     /// Returns the SID of the recording from this source that the event starts for a leg.
     fn new_recording_sid(&self, leg: &str, source: &str) -> String {
-        self.recording_sid(&self.sid(leg), &format!("{} {source}", self.text("id")))
+        self.recording_sid(
+            &self.sid(leg),
+            &format!("{} {source}", self.event_text("id")),
+        )
     }
 
     /// Records a leg as the attributes of `verb` and the `arguments` request. Returns the
@@ -231,17 +240,19 @@ impl Interpreter<'_> {
         }
         self.command_for(leg, "record", arguments);
 
-        self.session.running.push(RunningRecording {
+        self.session.running_recordings.push(RunningRecording {
             name: name.clone(),
             started_at: self.now,
             channels,
             is_paused: false,
         });
         if let Some(callback) = callback {
-            let mut more = self.owner_params(&recording);
-            more.extend(params([("RecordingChannels", &channels.to_string())]));
-            self.recording_callback(&callback, sid, more, RecordingEvent::Started);
-            self.session.recordings.insert(name.clone(), callback);
+            let mut extra_params = self.owner_params(&recording);
+            extra_params.extend(params([("RecordingChannels", &channels.to_string())]));
+            self.recording_callback(&callback, sid, extra_params, RecordingEvent::Started);
+            self.session
+                .recording_callbacks
+                .insert(name.clone(), callback);
         }
         Ok(name)
     }
@@ -249,7 +260,7 @@ impl Interpreter<'_> {
     /// Returns the parameters that each callback of a leg's recording has.
     fn owner_params(&self, recording: &RecordingName) -> Params {
         params([
-            ("CallSid", &call_sid(self.text("call"), recording.leg)),
+            ("CallSid", &call_sid(self.event_text("call"), recording.leg)),
             ("RecordingSource", &recording.source),
             ("RecordingTrack", recording.track.name()),
         ])
@@ -258,16 +269,16 @@ impl Interpreter<'_> {
     /// Starts the recording that the attribute `record` of a `Dial` requests, if any.
     pub(crate) fn record_call(
         &mut self,
-        name: &str,
+        leg_name: &str,
         verb: &Element,
         source: &str,
     ) -> Result<Option<String>, String> {
-        if recording_mode(verb).is_none() || !self.is_present(name) {
+        if recording_mode(verb).is_none() || !self.is_present(leg_name) {
             return Ok(None);
         }
 
-        let sid = self.new_recording_sid(name, source);
-        let recording = self.record(name, &sid, verb, source, json!({"max_s": LENGTH_MAX}));
+        let sid = self.new_recording_sid(leg_name, source);
+        let recording = self.record(leg_name, &sid, verb, source, json!({"max_s": LENGTH_MAX_S}));
         recording.map(Some)
     }
 
@@ -276,18 +287,19 @@ impl Interpreter<'_> {
         let RecordingUpdate { sid, form } = update;
         let running = self
             .session
-            .running
+            .running_recordings
             .iter_mut()
             .find(|running| running.name.starts_with(sid));
 
+        // A form without `Status` starts a recording, and one with `Status` changes it.
         match (running, form.get("Status")) {
             _ if !is_sid(sid, "RE") => self.warn("the SID of a recording is invalid".to_owned()),
             (None, None) => {
                 let options = options_of(form).map_err(|(_, reason)| reason);
-                let arguments = json!({"max_s": LENGTH_MAX});
+                let arguments = json!({"max_s": LENGTH_MAX_S});
                 let started =
                     options.and_then(|verb| self.record(leg, sid, &verb, REST_API, arguments));
-                for warning in form.ignored(START).into_iter().chain(started.err()) {
+                for warning in form.ignored(START_PARAMS).into_iter().chain(started.err()) {
                     self.warn(warning);
                 }
             }
@@ -313,23 +325,25 @@ impl Interpreter<'_> {
 
     /// Handles `recorded`, whichever verb has started the recording.
     pub(crate) fn report_recording(&mut self) {
-        let ended = self.text("name");
-        self.session.running.retain(|running| running.name != ended);
-        let callback = self.session.recordings.remove(ended);
+        let ended = self.event_text("name");
+        self.session
+            .running_recordings
+            .retain(|running| running.name != ended);
+        let callback = self.session.recording_callbacks.remove(ended);
         if let Some(transcription) = self.session.transcriptions.get_mut(ended) {
             transcription.duration = recorded_seconds(self.event);
         }
 
-        let Some(name) = RecordingName::parse(self.text("name")) else {
+        let Some(name) = RecordingName::parse(self.event_text("name")) else {
             return;
         };
 
-        let leg = self.text("leg");
-        if name.source == OUTBOUND_API && self.text("why") != "failed" {
+        let leg = self.event_text("leg");
+        if name.source == OUTBOUND_API && self.event_text("why") != "failed" {
             let mut recording = self.recording_params(&name.sid);
             let seconds = recorded_seconds(self.event);
             recording.extend(params([("RecordingDuration", &seconds)]));
-            self.leg(leg).recording = recording;
+            self.leg(leg).recording_params = recording;
         }
         if let Some(callback) = callback {
             self.recording_callback(
@@ -341,19 +355,19 @@ impl Interpreter<'_> {
         }
     }
 
-    pub(crate) fn start_record(&mut self, name: &str, verb: Element) -> Result<(), String> {
-        self.action(name, &verb)?;
-        self.check_recording(name, &verb)?;
+    pub(crate) fn start_record(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
+        self.action(leg_name, &verb)?;
+        self.check_recording(leg_name, &verb)?;
         if verb.flag("playBeep", true) {
-            self.command_for(name, "play", json!("tone:beep"));
+            self.command_for(leg_name, "play", json!("tone:beep"));
         }
 
-        let silence = Some(verb.number("timeout").unwrap_or(5).min(SILENCE_MAX))
+        let silence = Some(verb.number("timeout").unwrap_or(5).min(SILENCE_MAX_S))
             .filter(|seconds| *seconds > 0);
         let end = verb
             .get("finishOnKey")
-            .unwrap_or(KEYS)
-            .replace(|key| !KEYS.contains(key), "");
+            .unwrap_or(FINISH_KEYS)
+            .replace(|key| !FINISH_KEYS.contains(key), "");
         let is_transcribed = transcription::is_requested(&verb);
         let max_s = verb
             .number("maxLength")
@@ -363,36 +377,37 @@ impl Interpreter<'_> {
             arguments["transcribe"] = json!(true);
         }
 
-        let sid = self.new_recording_sid(name, "RecordVerb");
-        let recording = self.record(name, &sid, &verb, "RecordVerb", arguments)?;
+        let sid = self.new_recording_sid(leg_name, "RecordVerb");
+        let recording = self.record(leg_name, &sid, &verb, "RecordVerb", arguments)?;
         if is_transcribed {
-            self.await_transcription(name, &verb, &recording);
+            self.await_transcription(leg_name, &verb, &recording);
         }
 
-        self.on_answer(name);
-        let leg = self.leg(name);
+        self.mark_answered(leg_name);
+        let leg = self.leg(leg_name);
         leg.activity = Activity::Record(verb, recording);
-        leg.requests = 0;
+        leg.instant_documents = 0;
         Ok(())
     }
 
-    pub(crate) fn on_recorded(&mut self, name: &str, verb: &Element) {
-        let reason = self.text("why");
-        let recording = match RecordingName::parse(self.text("name")) {
+    /// Ends a `Record` verb, and requests its `action` with the recording's URL.
+    pub(crate) fn on_recorded(&mut self, leg_name: &str, verb: &Element) {
+        let reason = self.event_text("why");
+        let recording = match RecordingName::parse(self.event_text("name")) {
             Some(recording) if reason != "failed" => recording,
-            _ => return self.fail_verb(name, verb, "the recording has failed"),
+            _ => return self.fail_verb(leg_name, verb, "the recording has failed"),
         };
 
-        let mut more = self.recording_params(&recording.sid);
+        let mut extra_params = self.recording_params(&recording.sid);
         let digits = if reason == "left" {
             "hangup"
         } else {
-            self.text("digit")
+            self.event_text("digit")
         };
-        more.extend(params([
+        extra_params.extend(params([
             ("RecordingDuration", &recorded_seconds(self.event)),
             ("Digits", digits),
         ]));
-        self.finish_verb(name, verb, more, WithoutAction::RepeatDocument);
+        self.finish_verb(leg_name, verb, extra_params, WithoutAction::RepeatDocument);
     }
 }

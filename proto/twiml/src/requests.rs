@@ -1,21 +1,33 @@
-//! Requests a leg's documents, and continues after their failures.
+//! Requests a leg's documents from the application, and handles their failures.
+//!
+//! An event sends at most one request, and only if it has produced no other output. Any other
+//! request is deferred to a timer event.
+//!
+//! Three limits stop an application that loops:
+//! - One request follows at most [`HTTP_REDIRECTS_MAX`] HTTP redirects.
+//! - An *instant* document requests the next without waiting for anything, for example by a lone
+//!   `Redirect`. After [`INSTANT_DOCUMENTS_MAX`] of them in a row, the request fails.
+//! - A verb that should take time can fail at once, which the previous limit does not catch. So
+//!   the first request after such a verb is paced, to one a second after a burst of ten.
 
 use serde_json::json;
 
 use crate::document::{Document, Element, parse};
 use crate::interpreter::Interpreter;
-use crate::session::{Activity, Fetch, Program};
+use crate::session::{Activity, Fetch, Leg, Program};
 use crate::sid::digest;
 use crate::webhook::{Effect, Params, Reply, Request, Target, params};
 
 /// The maximum number of HTTP redirects of one request.
-const REDIRECTS_MAX: u8 = 10;
-/// The maximum number of documents in a row that take no time.
-const REQUESTS_MAX: u8 = 30;
-/// Verbs that fail take no time either. After a burst, a leg requests one document in this many ms.
-const REQUEST_INTERVAL: u64 = 1_000;
-const BURST: u64 = 10 * REQUEST_INTERVAL;
-/// Twilio's error codes.
+const HTTP_REDIRECTS_MAX: u8 = 10;
+/// The maximum number of documents that a leg loads without a verb that takes time between them.
+const INSTANT_DOCUMENTS_MAX: u8 = 30;
+/// The steady interval between a leg's paced requests.
+const REQUEST_INTERVAL_MS: u64 = 1_000;
+/// How far a leg may run ahead of the steady rate, which allows a burst of ten requests.
+const BURST_ALLOWANCE_MS: u64 = 10 * REQUEST_INTERVAL_MS;
+
+// Twilio's error codes, which the fallback URL gets as `ErrorCode`.
 const RETRIEVAL_FAILED: u16 = 11_200;
 const TOO_MANY_REDIRECTS: u16 = 11_215;
 const PARSE_FAILED: u16 = 12_100;
@@ -48,6 +60,36 @@ pub(crate) fn verbs_of(target: &Target, reply: &Reply) -> Result<Document, Strin
     Ok(document)
 }
 
+/// The rate limit of a leg's requests. It is a leaky bucket: each paced request moves
+/// `paced_until` one interval ahead, and a request waits while that is too far in the future.
+impl Leg {
+    /// Returns for how many ms this request must wait.
+    fn request_delay_ms(&mut self, fetch: &Fetch, now: u64) -> u64 {
+        // The clock of a previous owner may have been ahead.
+        let latest = now + BURST_ALLOWANCE_MS + REQUEST_INTERVAL_MS;
+        self.paced_until = self.paced_until.min(latest);
+
+        // A caller's digits never wait, and instant documents have a limit of their own.
+        let has_digits = fetch
+            .params
+            .iter()
+            .any(|(name, value)| name == "Digits" && !value.is_empty());
+        if has_digits || self.instant_documents > 0 {
+            return 0;
+        }
+
+        self.paced_until.saturating_sub(now + BURST_ALLOWANCE_MS)
+    }
+
+    /// Counts a document that has arrived against both limits.
+    fn count_document(&mut self, now: u64) {
+        if self.instant_documents == 0 {
+            self.paced_until = self.paced_until.max(now) + REQUEST_INTERVAL_MS;
+        }
+        self.instant_documents += 1;
+    }
+}
+
 impl Interpreter<'_> {
     /// Returns the request whose result [`Self::on_reply`] needs, if there is one, and its
     /// idempotency token. Two sides of a partition that continue from the same verb compute the
@@ -55,7 +97,7 @@ impl Interpreter<'_> {
     #[must_use]
     pub fn request(&self) -> Option<(Request, String)> {
         let (leg, fetch) = self.fetching.as_ref()?;
-        let number = self.session.legs.get(leg)?.fetches;
+        let number = self.session.legs.get(leg)?.token_number;
         let url_digest = digest(&fetch.target.url);
         let token = format!("{}-{number}-{url_digest:016x}", self.sid(leg));
 
@@ -63,62 +105,45 @@ impl Interpreter<'_> {
         Some((request, token))
     }
 
-    /// Requests the leg's next document. Nothing that this event has done waits for the response.
-    pub(crate) fn fetch(&mut self, name: &str, mut fetch: Fetch) {
-        if !self.is_present(name) {
-            self.leg(name).activity = Activity::Ending;
-            // The end of a verb is reported also after the hang-up.
+    /// Requests the leg's next document: now if possible, and otherwise from the leg's timer.
+    pub(crate) fn fetch(&mut self, leg_name: &str, mut fetch: Fetch) {
+        if !self.is_present(leg_name) {
+            self.leg(leg_name).activity = Activity::Ending;
+            // A request with parameters reports the end of a verb, which the application gets even
+            // after the hang-up. It becomes a callback, because no document can run any more.
             if !fetch.params.is_empty() {
                 fetch.params.extend(params([("CallStatus", "completed")]));
-                let request = self.request_of(name, &fetch.target, fetch.params);
-                self.effect(Effect::Callback(request));
+                let request = self.request_of(leg_name, &fetch.target, fetch.params);
+                self.queue_effect(Effect::Callback(request));
             }
             return;
         }
 
-        let delay = self.delay(name, &fetch);
-        if delay == 0 && self.is_idle() && !self.is_interrupted(name) {
-            self.fetching = Some((name.to_owned(), fetch));
+        let now = self.now;
+        let delay_ms = self.leg(leg_name).request_delay_ms(&fetch, now);
+        if delay_ms == 0 && self.has_no_output() && !self.is_interrupted(leg_name) {
+            self.fetching = Some((leg_name.to_owned(), fetch));
             self.has_fetched = true;
         } else {
-            self.leg(name).activity = Activity::Fetch(fetch);
-            self.command(json!({"timer": {name: delay as f64 / 1e3}}));
-        }
-    }
-
-    /// Returns for how many ms a request must wait. A caller's digits never do, and redirects have
-    /// limits of their own.
-    fn delay(&mut self, name: &str, fetch: &Fetch) -> u64 {
-        let now = self.now;
-        let leg = self.leg(name);
-        // The clock of a previous owner may have been ahead.
-        leg.paced_until = leg.paced_until.min(now + BURST + REQUEST_INTERVAL);
-
-        let has_digits = fetch
-            .params
-            .iter()
-            .any(|(name, value)| name == "Digits" && !value.is_empty());
-        if has_digits || leg.requests > 0 {
-            0
-        } else {
-            leg.paced_until.saturating_sub(now + BURST)
+            self.leg(leg_name).activity = Activity::Fetch(fetch);
+            self.command(json!({"timer": {leg_name: delay_ms as f64 / 1e3}}));
         }
     }
 
     /// Requests the `action` of a verb that has ended, with these parameters.
     pub(crate) fn finish_verb(
         &mut self,
-        name: &str,
+        leg_name: &str,
         verb: &Element,
         params: Params,
         without_action: WithoutAction,
     ) {
-        let action = match self.action(name, verb) {
+        let action = match self.action(leg_name, verb) {
             Ok(action) => action,
-            Err(reason) => return self.fail_verb(name, verb, &reason),
+            Err(reason) => return self.fail_verb(leg_name, verb, &reason),
         };
 
-        let document_url = &self.leg(name).program.url;
+        let document_url = &self.leg(leg_name).program.url;
         let repeats = without_action == WithoutAction::RepeatDocument && !document_url.is_empty();
         let target = match action {
             Some(action) => action,
@@ -126,13 +151,13 @@ impl Interpreter<'_> {
                 url: document_url.clone(),
                 is_get: verb.get("method") == Some("GET"),
             },
-            // The events of what the verb has stopped come first.
-            None if !self.is_idle() => return self.defer(name, Activity::Next),
-            None => return self.run(name),
+            // The next verb must not receive the events of commands that this verb has stopped.
+            None if !self.has_no_output() => return self.defer(leg_name, Activity::Next),
+            None => return self.run_next_verb(leg_name),
         };
 
         self.fetch(
-            name,
+            leg_name,
             Fetch {
                 params,
                 ..Fetch::of(target)
@@ -143,121 +168,133 @@ impl Interpreter<'_> {
     /// Handles the result of [`Self::request`]. An error is the reason why there is no response.
     pub fn on_reply(&mut self, reply: Result<Reply, String>, now: u64) {
         self.now = now;
-        let Some((name, mut fetch)) = self.fetching.take() else {
+        let Some((leg_name, mut fetch)) = self.fetching.take() else {
             return;
         };
 
-        self.leg(&name).fetches += 1;
-        let name = &*name;
-        let shown = fetch.target.shown();
+        self.leg(&leg_name).token_number += 1;
+        let leg_name = &*leg_name;
+        let shown_url = fetch.target.shown();
         let reply = match reply {
             Ok(reply) => reply,
-            Err(reason) => return self.fail(name, &fetch, RETRIEVAL_FAILED, &reason),
+            Err(reason) => return self.fail(leg_name, &fetch, RETRIEVAL_FAILED, &reason),
         };
 
         let method = fetch.target.method();
         let status = reply.status;
-        self.note(name, &format!("{method} {shown} returned {status}"));
+        self.note(leg_name, &format!("{method} {shown_url} returned {status}"));
         for cookie in &reply.cookies {
             if !self.session.cookies.set(&fetch.target.url, cookie, now) {
                 self.warn(format!(
-                    "{shown}: the call's cookies exceed 6 KiB, so the oldest are dropped"
+                    "{shown_url}: the call's cookies exceed 6 KiB, so the oldest are dropped"
                 ));
             }
         }
 
         let (code, reason) = match reply.redirect(&fetch.target) {
-            None if (200..300).contains(&status) => return self.load(name, &fetch, &reply),
+            None if (200..300).contains(&status) => return self.load(leg_name, &fetch, &reply),
             None => (RETRIEVAL_FAILED, format!("the status is {status}")),
-            Some(_) if fetch.redirects == REDIRECTS_MAX => {
+            Some(_) if fetch.redirects == HTTP_REDIRECTS_MAX => {
                 (TOO_MANY_REDIRECTS, "more than 10 HTTP redirects".to_owned())
             }
             Some(Ok(target)) => {
                 fetch.target = target;
                 fetch.redirects += 1;
-                return self.fetch(name, fetch);
+                return self.fetch(leg_name, fetch);
             }
             Some(Err(reason)) => (RETRIEVAL_FAILED, reason),
         };
-        self.fail(name, &fetch, code, &reason);
+        self.fail(leg_name, &fetch, code, &reason);
     }
 
     /// Runs a successful response.
-    fn load(&mut self, name: &str, fetch: &Fetch, reply: &Reply) {
+    fn load(&mut self, leg_name: &str, fetch: &Fetch, reply: &Reply) {
         let now = self.now;
-        let leg = self.leg(name);
-        if leg.requests == 0 {
-            leg.paced_until = leg.paced_until.max(now) + REQUEST_INTERVAL;
-        }
-        leg.requests += 1;
-        if leg.requests > REQUESTS_MAX {
+        let leg = self.leg(leg_name);
+        leg.count_document(now);
+        if leg.instant_documents > INSTANT_DOCUMENTS_MAX {
             let reason = "30 documents in a row have only redirected";
-            return self.fail(name, fetch, TOO_MANY_REDIRECTS, reason);
+            return self.fail(leg_name, fetch, TOO_MANY_REDIRECTS, reason);
         }
 
         let mut document = match verbs_of(&fetch.target, reply) {
             Ok(document) => document,
-            Err(reason) => return self.fail(name, fetch, PARSE_FAILED, &reason),
+            Err(reason) => return self.fail(leg_name, fetch, PARSE_FAILED, &reason),
         };
+
+        // An audio response to `waitUrl` or `HoldUrl` is music, so its one `Play` verb loops.
         let is_music = leg.room.as_ref().is_some_and(|room| !room.is_announcing);
         if is_music && reply.has_type("audio/") {
-            (document.verbs[0].attributes).insert("loop".into(), "0".into());
+            let play = &mut document.verbs[0];
+            play.attributes.insert("loop".into(), "0".into());
         }
+
         leg.program = Program {
             url: fetch.target.url.clone(),
             verbs: document.verbs.into(),
         };
 
-        let shown = fetch.target.shown();
+        let shown_url = fetch.target.shown();
         for warning in document.warnings {
-            self.warn(format!("{shown}: {warning}"));
+            self.warn(format!("{shown_url}: {warning}"));
         }
-        self.run(name);
+        self.run_next_verb(leg_name);
     }
 
     /// Continues after a verb that cannot be run, and without which the document makes no sense.
-    pub(crate) fn fail_verb(&mut self, name: &str, verb: &Element, reason: &str) {
+    pub(crate) fn fail_verb(&mut self, leg_name: &str, verb: &Element, reason: &str) {
         let target = Target {
-            url: self.leg(name).program.url.clone(),
+            url: self.leg(leg_name).program.url.clone(),
             is_get: false,
         };
-        self.fail(name, &Fetch::of(target), INVALID_VERB, &verb.fault(reason));
+        self.fail(
+            leg_name,
+            &Fetch::of(target),
+            INVALID_VERB,
+            &verb.fault(reason),
+        );
     }
 
     /// Continues after the failure of a request or of its document.
-    fn fail(&mut self, name: &str, fetch: &Fetch, code: u16, reason: &str) {
+    fn fail(&mut self, leg_name: &str, fetch: &Fetch, code: u16, reason: &str) {
         let reason = match fetch.target.shown() {
-            shown if shown.is_empty() => format!("Twiml: {reason}"),
-            shown => format!("{shown}: {reason}"),
+            // A document without a URL was passed to the REST API in the parameter `Twiml`.
+            shown_url if shown_url.is_empty() => format!("Twiml: {reason}"),
+            shown_url => format!("{shown_url}: {reason}"),
         };
         let has_other_legs = (self.event["legs"].as_object()).is_some_and(|legs| legs.len() > 1);
 
-        let leg = self.leg(name);
+        let leg = self.leg(leg_name);
         leg.program.verbs.clear();
-        leg.requests = 0;
+        leg.instant_documents = 0;
 
         // A verb of the fallback document must not request that document again.
         let fallback = leg.fallback.clone();
         let fallback =
             fallback.filter(|target| !fetch.is_fallback && target.url != fetch.target.url);
+
         if leg.room.is_some() {
-            self.on_room_document_ended(name);
+            // Only a side document has failed, so the participant stays in its conference.
+            self.on_room_document_ended(leg_name);
         } else if let Some(target) = fallback {
-            let mut more = fetch.params.clone();
-            more.extend(params([
+            // The fallback URL gets the failed request's parameters and supplies a new document.
+            let mut extra_params = fetch.params.clone();
+            extra_params.extend(params([
                 ("ErrorCode", &code.to_string()),
                 ("ErrorUrl", &fetch.target.split_login().0),
             ]));
             let fetch = Fetch {
-                params: more,
+                params: extra_params,
                 is_fallback: true,
                 ..Fetch::of(target)
             };
-            self.fetch(name, fetch);
+            self.fetch(leg_name, fetch);
         } else if has_other_legs {
-            self.hang_up(name);
+            // The `fallback` commands would apply to the whole call, so only this leg ends.
+            self.hang_up(leg_name);
         } else {
-            return self.defer(name, Activity::Failed(reason));
+            // The application's `fallback` commands run, and the reason becomes the event's error.
+            return self.defer(leg_name, Activity::Failed(reason));
         }
 
         self.warn(reason);

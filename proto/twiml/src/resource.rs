@@ -1,5 +1,11 @@
-//! The resources of calls, conferences and recordings. Each is built from a few own fields, so that
-//! it is the same while it runs, in storage and in an index.
+//! Builds the JSON resources that the REST API returns: calls, conferences, participants,
+//! recordings and transcriptions.
+//!
+//! A resource has a few base fields, such as its SID, status and dates. [`complete_resource`]
+//! derives all other fields from those. A resource therefore looks the same whether it comes from
+//! a running call, from storage or from an index.
+//!
+//! A *call* in Twilio's API is one leg of a callring call.
 
 use callring_apps::conference::ID_RANDOM_BITS;
 use serde::Deserialize as _;
@@ -7,28 +13,31 @@ use serde_json::{Value, json};
 
 use crate::document::Element;
 use crate::session::{Leg, Room, Session};
-use crate::sid::{RecordingName, call_sid, conference_sid, leg_number, room_name};
+use crate::sid::{
+    RecordingName, SidKind, call_sid, conference_id_of, conference_sid, leg_number, room_name,
+};
 use crate::webhook::{API_VERSION, date};
 
-/// Adds the fields that follow from a resource's own. Its SID selects its kind.
+/// Adds the fields that can be derived from a resource's base fields, without replacing any value.
+/// The prefix of the field `sid` selects the kind of resource.
 #[must_use]
-pub fn complete_resource(account_sid: &str, mut own: Value) -> Value {
-    let sid = own["sid"].as_str().unwrap_or_default();
+pub fn complete_resource(account_sid: &str, mut base_fields: Value) -> Value {
+    let sid = base_fields["sid"].as_str().unwrap_or_default();
     let path = |kind| format!("/{API_VERSION}/Accounts/{account_sid}/{kind}/{sid}");
     let first_date = |names: &[&str]| {
         names
             .iter()
-            .map(|name| &own[name])
+            .map(|name| &base_fields[name])
             .find(|date| !date.is_null())
             .cloned()
     };
 
-    let derived = match sid.get(..2) {
-        Some("CA") => json!({
-            "from_formatted": own["from"],
-            "to_formatted": own["to"],
+    let derived = match SidKind::of(sid) {
+        Some(SidKind::Call) => json!({
+            "from_formatted": base_fields["from"],
+            "to_formatted": base_fields["to"],
             // A call that has ended without an answer has started when it was created.
-            "start_time": match own["end_time"] {
+            "start_time": match base_fields["end_time"] {
                 Value::Null => None,
                 _ => first_date(&["start_time", "date_created"]),
             },
@@ -38,11 +47,10 @@ pub fn complete_resource(account_sid: &str, mut own: Value) -> Value {
             "uri": format!("{}.json", path("Calls")),
             "subresource_uris": {"recordings": format!("{}/Recordings.json", path("Calls"))},
         }),
-        Some("CF") => {
-            let id = sid
-                .get(2..18)
-                .and_then(|id| u64::from_str_radix(id, 16).ok());
-            let created = date(id.unwrap_or_default() >> ID_RANDOM_BITS);
+        Some(SidKind::Conference) => {
+            // The bits of a conference's ID above the random ones are its creation time.
+            let id = conference_id_of(sid).unwrap_or_default();
+            let created = date(id >> ID_RANDOM_BITS);
             json!({
                 "date_created": created, "date_updated": created, "region": null,
                 "call_sid_ending_conference": null, "reason_conference_ended": null,
@@ -53,14 +61,14 @@ pub fn complete_resource(account_sid: &str, mut own: Value) -> Value {
                 },
             })
         }
-        Some("TR") => json!({
-            "date_updated": own["date_created"],
+        Some(SidKind::Transcription) => json!({
+            "date_updated": base_fields["date_created"],
             "price": null, "price_unit": "USD", "type": "fast",
             "uri": format!("{}.json", path("Transcriptions")),
         }),
-        _ => json!({
+        Some(SidKind::Recording) | None => json!({
             "call_sid": null, "conference_sid": null, "track": "both",
-            "date_updated": own["date_created"],
+            "date_updated": base_fields["date_created"],
             "price": null, "price_unit": "USD", "error_code": null, "encryption_details": null,
             "uri": format!("{}.json", path("Recordings")),
             "subresource_uris": {
@@ -75,16 +83,16 @@ pub fn complete_resource(account_sid: &str, mut own: Value) -> Value {
         .flat_map(Value::as_object)
         .flatten()
     {
-        if own[name].is_null() {
-            own[name] = value.clone();
+        if base_fields[name].is_null() {
+            base_fields[name] = value.clone();
         }
     }
-    own
+    base_fields
 }
 
 impl Leg {
-    /// Returns its resource. It has this name in the call with this key.
-    pub(crate) fn resource(&self, account_sid: &str, key: &str, name: &str) -> Value {
+    /// Returns the leg's call resource. Its SID is derived from the call key and the leg's name.
+    pub(crate) fn resource(&self, account_sid: &str, call_key: &str, leg_name: &str) -> Value {
         let detail = |wanted: &str| {
             let found = self.details.iter().find(|(name, _)| name == wanted);
             found.map(|(_, value)| value)
@@ -94,9 +102,9 @@ impl Leg {
             status => status,
         };
 
-        let own = json!({
-            "sid": call_sid(key, leg_number(name)),
-            "parent_call_sid": self.parent_sid(key),
+        let base_fields = json!({
+            "sid": call_sid(call_key, leg_number(leg_name)),
+            "parent_call_sid": self.parent_sid(call_key),
             "from": self.from,
             "to": self.to,
             "direction": self.direction,
@@ -109,11 +117,11 @@ impl Leg {
             "caller_name": detail("CallerName"),
             "forwarded_from": detail("ForwardedFrom"),
         });
-        complete_resource(account_sid, own)
+        complete_resource(account_sid, base_fields)
     }
 }
 
-/// The state of a call, as the REST API reads it.
+/// A read-only view of a call's TwiML state, from which the REST API builds its resources.
 #[derive(Debug)]
 pub struct CallState {
     account_sid: String,
@@ -138,7 +146,7 @@ impl CallState {
         &self.key
     }
 
-    /// Returns the resource of each leg.
+    /// Returns a call resource for each leg.
     #[must_use]
     pub fn calls(&self) -> Vec<Value> {
         self.session
@@ -157,16 +165,22 @@ impl CallState {
     /// Returns the resources of a leg's recordings that are running or paused, oldest first.
     #[must_use]
     pub fn recordings(&self, leg: &str) -> Vec<Value> {
-        let running = self.session.running.iter().filter_map(|running| {
-            let name = RecordingName::parse(&running.name)?;
-            (name.leg == leg_number(leg)).then(|| running.resource(&self.account_sid, &self.key))
-        });
+        let running = self
+            .session
+            .running_recordings
+            .iter()
+            .filter_map(|running| {
+                let name = RecordingName::parse(&running.name)?;
+                (name.leg == leg_number(leg))
+                    .then(|| running.resource(&self.account_sid, &self.key))
+            });
         running.collect()
     }
 
-    /// Returns the `Conference` in which a leg is or will be, if that has this room.
-    fn conference_of(&self, name: &str, room: &str) -> Option<&Element> {
-        let leg = self.session.legs.get(name)?;
+    /// Returns the `Conference` element that the leg is in, or that its next verb enters, provided
+    /// that the element names this room.
+    fn conference_of(&self, leg_name: &str, room: &str) -> Option<&Element> {
+        let leg = self.session.legs.get(leg_name)?;
         let next_noun = || leg.program.verbs.front()?.children.first();
         let noun = leg.room.as_ref().and_then(Room::noun).or_else(next_noun);
         noun.filter(|noun| noun.name == "Conference" && room_name(&noun.text) == room_name(room))
@@ -178,19 +192,19 @@ impl CallState {
         Some(&self.conference_of(leg, room)?.text)
     }
 
-    /// Returns the resource of a leg as a participant of the conference with this name and ID,
-    /// unless it is in another or in none.
+    /// Returns a leg's participant resource for the conference with this room name and ID. Returns
+    /// `None` if the leg is in another room or in none.
     #[must_use]
-    pub fn participant(&self, name: &str, room: &str, id: &str) -> Option<Value> {
-        let leg = self.session.legs.get(name)?;
-        let noun = self.conference_of(name, room)?;
+    pub fn participant(&self, leg_name: &str, room: &str, id: &str) -> Option<Value> {
+        let leg = self.session.legs.get(leg_name)?;
+        let noun = self.conference_of(leg_name, room)?;
 
         let status = match &*leg.status {
             "queued" | "ringing" => &leg.status,
             "initiated" => "connecting",
             _ => "connected",
         };
-        let sid = call_sid(&self.key, leg_number(name));
+        let sid = call_sid(&self.key, leg_number(leg_name));
         let conference = conference_sid(room, id);
         let account_sid = &self.account_sid;
         let path = format!("/{API_VERSION}/Accounts/{account_sid}/Conferences/{conference}");

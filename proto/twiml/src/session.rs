@@ -1,4 +1,8 @@
-//! The state of a TwiML call, which is the application state of its record.
+//! The state of a TwiML call, which is the application state in the call's replicated record.
+//!
+//! The state is read from JSON for each event and written back afterwards, so a successor can
+//! continue in the same verb. Nodes of other releases read it too, which fixes the JSON names.
+//! Most fields are omitted at their default value, because the state's size is limited.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,21 +21,23 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
+/// The TwiML state of one call, with all of its legs.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Session {
-    /// By name. The latest legs that have ended are kept for the REST API.
+    /// The legs by name. Those that have ended most recently are kept for the REST API.
     pub(crate) legs: BTreeMap<String, Leg>,
     pub(crate) cookies: Cookies,
     /// The number of the last leg that was dialled.
-    pub(crate) dialled: u16,
+    #[serde(rename = "dialled")]
+    pub(crate) last_leg_number: u16,
     /// The callback of each running recording that has one, by the recording's name.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) recordings: BTreeMap<String, Callback>,
+    #[serde(rename = "recordings", skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) recording_callbacks: BTreeMap<String, Callback>,
     /// The recordings that are running or paused, oldest first.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) running: Vec<RunningRecording>,
-    /// By the name of their recording.
+    #[serde(rename = "running", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) running_recordings: Vec<RunningRecording>,
+    /// The unfinished transcriptions, by the name of their recording.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) transcriptions: BTreeMap<String, Transcription>,
     #[serde(skip_serializing_if = "is_default")]
@@ -42,6 +48,7 @@ pub(crate) struct Session {
     /// The room that a leg has left last, for the callbacks at its end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_room: Option<Room>,
+    /// The conferences whose end is reported once its reason has been read.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) ended_rooms: Vec<EndedRoom>,
     /// Warnings about the ignored parts of the request that has created the call.
@@ -70,16 +77,17 @@ pub(crate) struct Callback {
 
 impl Callback {
     /// Returns whether it subscribes to this event.
-    pub(crate) fn wants(&self, event: &str) -> bool {
+    pub(crate) fn subscribes_to(&self, event: &str) -> bool {
         self.events
             .split([' ', ','])
             .any(|subscribed| subscribed == event)
     }
 }
 
-/// A document, from its next verb on.
+/// The verbs of a document that have not started yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Program {
+    /// The document's URL, against which relative URLs are resolved. Empty for inline TwiML.
     pub(crate) url: String,
     pub(crate) verbs: VecDeque<Element>,
 }
@@ -91,7 +99,9 @@ pub(crate) struct Fetch {
     pub(crate) target: Target,
     /// The parameters besides those of the leg. If there are any, it reports the end of a verb.
     pub(crate) params: Params,
+    /// Whether it requests the fallback URL, after another request has failed.
     pub(crate) is_fallback: bool,
+    /// The number of HTTP redirects that it has followed.
     pub(crate) redirects: u8,
 }
 
@@ -113,6 +123,7 @@ pub(crate) struct Dialling {
     pub(crate) is_screened: bool,
     /// The leg that is bridged.
     pub(crate) bridged: Option<String>,
+    /// The name of the recording that the attribute `record` has started.
     pub(crate) recording: Option<String>,
 }
 
@@ -122,18 +133,18 @@ pub(crate) enum Activity {
     /// It is being dialled, is bridged as a callee, or is in a room.
     #[default]
     Passive,
-    /// Its timer starts the next verb.
+    /// The leg's timer will start the next verb.
     Next,
-    /// Its timer sends this request.
+    /// The leg's timer will send this request.
     Fetch(Fetch),
     /// A `Say`, `Play` or `Gather`, and the number of its prompts that have been started.
     Prompts(Element, usize),
     /// A `Record`, and the recording's name.
     Record(Element, String),
     Dial(Dialling),
-    /// A `Connect` or a `Refer`.
+    /// The leg waits for the end of this `Connect` or `Refer`.
     Await(Element),
-    /// Its timer starts the `fallback` commands, for this reason.
+    /// The leg's timer will start the application's `fallback` commands, for this reason.
     Failed(String),
     /// It has been hung up, or has ended.
     Ending,
@@ -147,14 +158,15 @@ pub(crate) struct Stream {
     pub(crate) callback: Option<Target>,
 }
 
-/// What all participants of a room use. The first that has any stores it in a shared record.
+/// The callbacks of a conference. The first participant that has any stores them in a shared
+/// record, and all later participants use those.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RoomCallbacks {
     pub(crate) status: Option<Callback>,
     pub(crate) recording: Option<Callback>,
 }
 
-/// A leg's `Conference`.
+/// The state of one leg as a participant of a conference.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Room {
@@ -173,13 +185,16 @@ pub(crate) struct Room {
     pub(crate) hold_url: Option<Target>,
     /// The leg's own document, while that of `waitUrl`, `HoldUrl` or `AnnounceUrl` runs.
     pub(crate) suspended: Option<Program>,
-    /// Whether that is an announcement, after which the other starts again.
+    /// Whether the running side document is that of `AnnounceUrl`. The one of `waitUrl` or
+    /// `HoldUrl` starts again after it.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_announcing: bool,
-    /// After the leg's exit: the reason and the `CallSid`, in case the conference has ended by it.
+    /// The parameters for `conference-end`, in case the leg's exit has ended the conference: the
+    /// reason and the leg's `CallSid`.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) ending: Params,
-    /// The SID of a leg that it coaches and that is not its call's first, with its call and name.
+    /// The SID of the coached participant, and the call key and leg name from its shared record.
+    /// `None` if there is no record, as for a call's first leg.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) coached: Option<(String, serde_json::Value)>,
     /// The name of the `Dial`'s own recording. A state of 0.1.1 lacks it.
@@ -193,9 +208,11 @@ pub(crate) struct Room {
 pub(crate) struct Leg {
     pub(crate) from: String,
     pub(crate) to: String,
-    /// The URI that the legs that it dials present by default.
+    /// The default From URI of the legs that this leg dials.
     pub(crate) caller_id: String,
+    /// Twilio's `Direction`: `inbound`, `outbound-api` or `outbound-dial`.
     pub(crate) direction: String,
+    /// Twilio's `CallStatus`.
     pub(crate) status: String,
     /// Further parameters of its requests, such as `CallerName`.
     #[serde(skip_serializing_if = "is_default")]
@@ -218,27 +235,33 @@ pub(crate) struct Leg {
     pub(crate) program: Program,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) activity: Activity,
+    /// The URL that is requested when a document fails.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) fallback: Option<Target>,
+    /// The status callback.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) callback: Option<Callback>,
-    /// The number of its callbacks so far.
-    #[serde(skip_serializing_if = "is_default")]
-    pub(crate) sequence: u32,
-    /// Counts its requests for documents, for their tokens. An update sets it from its own ID.
-    pub(crate) fetches: u32,
-    /// The number of its requests since it last waited for anything else.
-    #[serde(skip_serializing_if = "is_default")]
-    pub(crate) requests: u8,
-    /// Until when its requests so far would last at the steady rate.
+    /// The number of status callbacks so far, which is the next one's `SequenceNumber`.
+    #[serde(rename = "sequence", skip_serializing_if = "is_default")]
+    pub(crate) callbacks_sent: u32,
+    /// The number in the idempotency token of the next request for a document. It increases with
+    /// each reply. A REST update that replaces the verbs derives a new value from the update's ID.
+    #[serde(rename = "fetches")]
+    pub(crate) token_number: u32,
+    /// The number of documents that the leg has loaded since it last ran a verb that takes time.
+    /// Each such verb resets it.
+    #[serde(rename = "requests", skip_serializing_if = "is_default")]
+    pub(crate) instant_documents: u8,
+    /// The state of the rate limit: the time at which the leg's paced requests so far would have
+    /// been complete at the steady rate.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) paced_until: u64,
     /// A `Dial` whose `record` and `timeLimit` apply from the answer of an outbound call.
-    #[serde(skip_serializing_if = "is_default")]
-    pub(crate) on_answer: Option<Element>,
+    #[serde(rename = "on_answer", skip_serializing_if = "is_default")]
+    pub(crate) options_at_answer: Option<Element>,
     /// The parameters of that recording for its last status callback, once the recording has ended.
-    #[serde(skip_serializing_if = "is_default")]
-    pub(crate) recording: Params,
+    #[serde(rename = "recording", skip_serializing_if = "is_default")]
+    pub(crate) recording_params: Params,
     /// Its unnamed stream: that of a `Connect`, or of a `Start` that 0.1.1 has run.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) stream: Option<Stream>,
@@ -258,18 +281,18 @@ impl Leg {
         })
     }
 
-    pub(crate) fn parent_sid(&self, key: &str) -> Option<String> {
+    pub(crate) fn parent_sid(&self, call_key: &str) -> Option<String> {
         self.parent
             .as_ref()
-            .map(|parent| call_sid(key, leg_number(parent)))
+            .map(|parent| call_sid(call_key, leg_number(parent)))
     }
 
     /// Returns the parameters that all requests of this leg have.
-    pub(crate) fn params(&self, account_sid: &str, key: &str, name: &str) -> Params {
+    pub(crate) fn params(&self, account_sid: &str, call_key: &str, leg_name: &str) -> Params {
         let mut all = params([
             ("AccountSid", account_sid),
             ("ApiVersion", API_VERSION),
-            ("CallSid", &call_sid(key, leg_number(name))),
+            ("CallSid", &call_sid(call_key, leg_number(leg_name))),
             ("CallStatus", &self.status),
             ("Direction", &self.direction),
             ("From", &self.from),
@@ -278,7 +301,7 @@ impl Leg {
             ("Called", &self.to),
         ]);
 
-        if let Some(sid) = self.parent_sid(key) {
+        if let Some(sid) = self.parent_sid(call_key) {
             all.push(("ParentCallSid".to_owned(), sid));
         }
         all.extend(self.details.iter().cloned());

@@ -1,5 +1,13 @@
-//! Twilio's identifiers, each of two letters and 32 hexadecimal digits. Any member can derive the
-//! call and the leg of a `CallSid`, and the room of a `ConferenceSid`.
+//! Twilio's identifiers (SIDs), which are two letters and 32 hexadecimal digits.
+//!
+//! No table maps SIDs to objects. The digits encode the object, so any member can resolve a SID:
+//!
+//! | Prefix | Digits |
+//! |---|---|
+//! | `CA` | The call key, XOR the leg's number |
+//! | `CF` | 16 of the conference's ID, and 16 of a hash of the room's name |
+//! | `RE` | 16 of a hash of the call's or conference's SID, and 16 that identify the recording |
+//! | `TR` | Those of the transcribed recording |
 
 use std::fmt;
 use std::hash::Hasher as _;
@@ -14,6 +22,32 @@ pub const LEGS_MAX: u16 = 63;
 /// The longest name in the `conference` command.
 const ROOM_BYTES_MAX: usize = 64;
 
+const PREFIX_LEN: usize = 2;
+const CONFERENCE_ID_DIGITS: usize = 16;
+
+/// The kind of REST resource that a SID identifies.
+#[derive(Clone, Copy)]
+pub(crate) enum SidKind {
+    Call,
+    Conference,
+    Recording,
+    Transcription,
+}
+
+impl SidKind {
+    /// Reads the prefix of a SID. The digits are not checked.
+    pub(crate) fn of(sid: &str) -> Option<Self> {
+        match sid.get(..PREFIX_LEN)? {
+            "CA" => Some(Self::Call),
+            "CF" => Some(Self::Conference),
+            "RE" => Some(Self::Recording),
+            "TR" => Some(Self::Transcription),
+            _ => None,
+        }
+    }
+}
+
+/// Returns a hash that is the same on every node. It has no secret key.
 pub(crate) fn digest(text: &str) -> u64 {
     let mut hash = SipHasher24::new();
     hash.write(text.as_bytes());
@@ -42,7 +76,7 @@ pub fn leg_number(name: &str) -> u16 {
     name.trim_start_matches("dialled").parse().unwrap_or(0)
 }
 
-/// Returns the `CallSid` of a leg: its call's key, whose last bits the leg's number inverts.
+/// Returns the `CallSid` of a leg: the call key in hexadecimal, XOR the leg's number.
 #[must_use]
 pub fn call_sid(key: &str, leg: u16) -> String {
     format!(
@@ -66,6 +100,7 @@ pub fn room_name(friendly_name: &str) -> String {
 /// Returns whether [`room_name`] may have shortened this name.
 #[must_use]
 pub fn is_shortened(room: &str) -> bool {
+    // The cut moves back to a character boundary, so a shortened name can be a few bytes short.
     room.len() > ROOM_BYTES_MAX - size_of::<char>() && room.contains('~')
 }
 
@@ -73,6 +108,12 @@ pub fn is_shortened(room: &str) -> bool {
 #[must_use]
 pub fn conference_sid(room: &str, id: &str) -> String {
     format!("CF{id}{:016x}", digest(&room_name(room)))
+}
+
+/// Returns the conference ID that [`conference_sid`] has put into a SID.
+pub(crate) fn conference_id_of(sid: &str) -> Option<u64> {
+    let digits = sid.get(PREFIX_LEN..PREFIX_LEN + CONFERENCE_ID_DIGITS)?;
+    u64::from_str_radix(digits, 16).ok()
 }
 
 /// Returns how the SIDs of the recordings of a call or a conference begin.
@@ -143,7 +184,7 @@ impl RecordingName {
 
 impl fmt::Display for RecordingName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A name has at most 64 bytes.
+        // The track is abbreviated, because a name has at most 64 bytes.
         let track = match self.track {
             Track::Both => "",
             Track::Inbound => " in",
@@ -153,7 +194,7 @@ impl fmt::Display for RecordingName {
     }
 }
 
-/// Returns the `RecordingSid` of one of those recordings.
+/// Returns the `RecordingSid` of one recording of the call or conference `owner_sid`.
 #[must_use]
 pub fn recording_sid(owner_sid: &str, number: u64) -> String {
     format!("{}{number:016x}", recording_prefix(owner_sid))

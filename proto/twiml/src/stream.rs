@@ -1,4 +1,8 @@
-//! `Stream` in `Connect`, `Start` and `Stop`. That of a `Start` is a listener, named by its SID.
+//! Runs `Stream`, which sends a leg's audio to a WebSocket, in `Connect`, `Start` and `Stop`.
+//!
+//! `Connect` starts the leg's one *unnamed* stream, and the leg waits until that ends. `Start` adds
+//! a *listener*: a stream that only receives audio while the next verbs run. The commands and
+//! events of a listener have its SID as their `name`, and those of the unnamed stream have none.
 
 use serde_json::json;
 
@@ -12,28 +16,32 @@ use crate::webhook::{Effect, date, params};
 const LISTENERS_MAX: usize = 4;
 
 impl Interpreter<'_> {
-    fn report_stream(&mut self, name: &str, stream: &Stream, event: &str, error: Option<&str>) {
+    fn report_stream(&mut self, leg_name: &str, stream: &Stream, event: &str, error: Option<&str>) {
         let Some(target) = &stream.callback else {
             return;
         };
 
-        let mut more = params([
+        let mut extra_params = params([
             ("StreamSid", &stream.sid),
             ("StreamName", &stream.name),
             ("StreamEvent", event),
             ("Timestamp", &date(self.now)),
         ]);
-        if !self.is_present(name) {
-            more.extend(params([("CallStatus", "completed")]));
+        if !self.is_present(leg_name) {
+            extra_params.extend(params([("CallStatus", "completed")]));
         }
-        more.extend(error.map(|error| ("StreamError".to_owned(), error.to_owned())));
-        self.effect(Effect::Callback(self.request_of(name, target, more)));
+        extra_params.extend(error.map(|error| ("StreamError".to_owned(), error.to_owned())));
+        self.queue_effect(Effect::Callback(self.request_of(
+            leg_name,
+            target,
+            extra_params,
+        )));
     }
 
     /// Ends the leg's unnamed stream for a verb that needs its place, and then runs that verb
     /// again. Returns false if there is none. Only 0.1.1 runs a `Start` as an unnamed stream.
-    pub(crate) fn yields_stream(&mut self, name: &str, verb: &Element) -> bool {
-        if self.leg(name).stream.is_none() {
+    pub(crate) fn stops_legacy_stream(&mut self, leg_name: &str, verb: &Element) -> bool {
+        if self.leg(leg_name).stream.is_none() {
             return false;
         }
 
@@ -41,16 +49,17 @@ impl Interpreter<'_> {
             "line {}: <{}> ends the <Stream> that an earlier release has started",
             verb.line, verb.name
         ));
-        self.command_for(name, "stop", json!({"what": "stream"}));
-        self.leg(name).program.verbs.push_front(verb.clone());
-        self.defer(name, Activity::Next);
+        self.command_for(leg_name, "stop", json!({"what": "stream"}));
+        self.leg(leg_name).program.verbs.push_front(verb.clone());
+        self.defer(leg_name, Activity::Next);
         true
     }
 
     /// Reads a `Stream` noun. An event starts at most one, so its ID makes the SID unique.
-    fn new_stream(&mut self, name: &str, noun: &Element) -> Stream {
-        let callback = self.optional_target(name, noun, "statusCallback", "statusCallbackMethod");
-        let sid = format!("MZ{}", self.text("id"));
+    fn new_stream(&mut self, leg_name: &str, noun: &Element) -> Stream {
+        let callback =
+            self.optional_target(leg_name, noun, "statusCallback", "statusCallbackMethod");
+        let sid = format!("MZ{}", self.event_text("id"));
         self.output.stream_sid = Some(sid.clone());
         Stream {
             name: noun.get("name").unwrap_or(&sid).to_owned(),
@@ -60,66 +69,68 @@ impl Interpreter<'_> {
     }
 
     /// Runs `Connect`.
-    pub(crate) fn connect_stream(&mut self, name: &str, verb: Element) -> Result<(), String> {
-        if self.yields_stream(name, &verb) {
+    pub(crate) fn connect_stream(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
+        if self.stops_legacy_stream(leg_name, &verb) {
             return Ok(());
         }
 
         let noun = &verb.children[0];
-        self.action(name, &verb)?;
-        let stream = self.new_stream(name, noun);
+        self.action(leg_name, &verb)?;
+        let stream = self.new_stream(leg_name, noun);
 
         let arguments = json!({"url": noun.get("url"), "parameters": noun.parameters()});
-        self.command_for(name, "answer", json!({}));
-        self.command_for(name, "stream", arguments);
-        self.on_answer(name);
-        self.report_stream(name, &stream, "stream-started", None);
+        self.command_for(leg_name, "answer", json!({}));
+        self.command_for(leg_name, "stream", arguments);
+        self.mark_answered(leg_name);
+        self.report_stream(leg_name, &stream, "stream-started", None);
 
-        let leg = self.leg(name);
+        let leg = self.leg(leg_name);
         leg.stream = Some(stream);
         leg.activity = Activity::Await(verb);
-        leg.requests = 0;
+        leg.instant_documents = 0;
         Ok(())
     }
 
-    /// Runs `Start`. It replaces a stream of the same name, so a document that repeats has one.
-    pub(crate) fn start_listener(&mut self, name: &str, verb: &Element) {
+    /// Runs `Start`. It replaces a stream of the same name, so that a document that is requested
+    /// repeatedly does not accumulate streams.
+    pub(crate) fn start_listener(&mut self, leg_name: &str, verb: &Element) {
         let noun = &verb.children[0];
-        let stream = self.new_stream(name, noun);
+        let stream = self.new_stream(leg_name, noun);
         // The command answers the caller, also if a callee's document has this verb.
-        if self.leg(name).answered_at.is_none() {
-            self.command_for(name, "answer", json!({}));
-            self.on_answer(name);
+        if self.leg(leg_name).answered_at.is_none() {
+            self.command_for(leg_name, "answer", json!({}));
+            self.mark_answered(leg_name);
         }
 
-        self.stop_streams(name, |running| running.name == stream.name);
+        self.stop_streams(leg_name, |running| running.name == stream.name);
         let others = self
-            .leg(name)
+            .leg(leg_name)
             .listeners
             .iter()
             .filter(|other| other.name != stream.name)
             .count();
         if others < LISTENERS_MAX {
+            // The command takes `inbound` for TwiML's `inbound_track`, and likewise for the others.
             let track = noun.get("track").unwrap_or("inbound").split('_').next();
             let arguments = json!({
                 "name": stream.sid, "url": noun.get("url"), "parameters": noun.parameters(),
                 "listen": track,
             });
-            self.command_for(name, "stream", arguments);
-            self.report_stream(name, &stream, "stream-started", None);
-            self.leg(name).listeners.push(stream);
+            self.command_for(leg_name, "stream", arguments);
+            self.report_stream(leg_name, &stream, "stream-started", None);
+            self.leg(leg_name).listeners.push(stream);
         } else {
             let error = format!("the leg has {LISTENERS_MAX} streams already");
             self.warn(format!("line {}: <Start>: {error}", verb.line));
-            self.report_stream(name, &stream, "stream-error", Some(&error));
+            self.report_stream(leg_name, &stream, "stream-error", Some(&error));
         }
 
-        self.defer(name, Activity::Next);
+        self.defer(leg_name, Activity::Next);
     }
 
     /// Stops the leg's streams that match. Returns whether there are any.
-    fn stop_streams(&mut self, name: &str, matches: impl Fn(&&Stream) -> bool) -> bool {
-        let leg = self.leg(name);
+    fn stop_streams(&mut self, leg_name: &str, matches: impl Fn(&&Stream) -> bool) -> bool {
+        let leg = self.leg(leg_name);
         let unnamed = leg
             .stream
             .iter()
@@ -134,28 +145,29 @@ impl Interpreter<'_> {
 
         let has_any = !stops.is_empty();
         for arguments in stops {
-            self.command_for(name, "stop", arguments);
+            self.command_for(leg_name, "stop", arguments);
         }
         has_any
     }
 
     /// Runs `Stop`. Without a name, it stops all streams of the leg.
-    pub(crate) fn stop_stream(&mut self, name: &str, verb: &Element) {
+    pub(crate) fn stop_stream(&mut self, leg_name: &str, verb: &Element) {
         let wanted = verb.children[0].get("name");
         let is_wanted = |stream: &&Stream| {
             wanted.is_none_or(|wanted| wanted == stream.name || wanted == stream.sid)
         };
-        if !self.stop_streams(name, is_wanted) {
+        if !self.stop_streams(leg_name, is_wanted) {
             let line = verb.line;
             self.warn(format!("line {line}: <Stop> names no running stream"));
         }
-        self.defer(name, Activity::Next);
+        self.defer(leg_name, Activity::Next);
     }
 
-    pub(crate) fn on_streamed(&mut self, name: &str) {
+    /// Handles the end of a stream. That of the unnamed stream also ends the leg's `Connect`.
+    pub(crate) fn on_streamed(&mut self, leg_name: &str) {
         let error = self.event["error"].as_str();
         let listener = self.event["name"].as_str();
-        let leg = self.leg(name);
+        let leg = self.leg(leg_name);
         let ended = match listener {
             Some(sid) => leg
                 .listeners
@@ -169,10 +181,10 @@ impl Interpreter<'_> {
             } else {
                 "stream-stopped"
             };
-            self.report_stream(name, &stream, event, error);
+            self.report_stream(leg_name, &stream, event, error);
         }
 
-        if let Activity::Await(verb) = self.leg(name).activity.clone()
+        if let Activity::Await(verb) = self.leg(leg_name).activity.clone()
             && verb.name == "Connect"
             && listener.is_none()
         {
@@ -182,7 +194,7 @@ impl Interpreter<'_> {
                 "completed"
             };
             self.finish_verb(
-                name,
+                leg_name,
                 &verb,
                 params([("StreamStatus", status)]),
                 WithoutAction::NextVerb,

@@ -1,4 +1,7 @@
-//! The transcription of a `Record`: its resource and its callback.
+//! Assembles the transcription of a `Record`, stores it and sends its callback.
+//!
+//! The text arrives in parts, each in a `transcribed` event. The session accumulates the parts
+//! until an event is marked as the last.
 
 use callring_apps::speech::TEXT_MAX;
 use serde::{Deserialize, Serialize};
@@ -39,12 +42,12 @@ impl Interpreter<'_> {
     }
 
     pub(crate) fn on_transcribed(&mut self) {
-        let name = self.text("name");
+        let name = self.event_text("name");
         let Some(mut transcription) = self.session.transcriptions.remove(name) else {
             return;
         };
 
-        let joined = format!("{} {}", transcription.text, self.text("text"));
+        let joined = format!("{} {}", transcription.text, self.event_text("text"));
         let joined = joined.trim();
         if joined.len() > TEXT_MAX {
             self.warn("a transcription is cut at 8 KiB".to_owned());
@@ -73,7 +76,7 @@ impl Interpreter<'_> {
             "completed"
         };
 
-        let own = json!({
+        let base_fields = json!({
             "sid": sid,
             "recording_sid": recording.sid,
             "status": status,
@@ -81,7 +84,7 @@ impl Interpreter<'_> {
             "transcription_text": transcription.text,
             "date_created": date(self.now),
         });
-        self.effect(Effect::Archive(complete_resource(account, own)));
+        self.queue_effect(Effect::Archive(complete_resource(account, base_fields)));
 
         let Some(target) = &transcription.callback else {
             return;
@@ -89,8 +92,8 @@ impl Interpreter<'_> {
 
         let url = format!("{base}/{API_VERSION}/Accounts/{account}/Transcriptions/{sid}");
         let leg = leg_name(recording.leg);
-        let mut more = self.recording_params(&recording.sid);
-        more.extend(params([
+        let mut extra_params = self.recording_params(&recording.sid);
+        extra_params.extend(params([
             ("CallSid", &self.sid(&leg)),
             ("TranscriptionSid", &sid),
             ("TranscriptionStatus", status),
@@ -98,6 +101,10 @@ impl Interpreter<'_> {
             ("TranscriptionType", "fast"),
             ("TranscriptionUrl", &url),
         ]));
-        self.effect(Effect::Callback(self.request_of(&leg, target, more)));
+        self.queue_effect(Effect::Callback(self.request_of(
+            &leg,
+            target,
+            extra_params,
+        )));
     }
 }

@@ -1,11 +1,15 @@
-//! The updates that the REST API sends to a call as signals, and their effect on a leg.
+//! Applies the REST API's updates to a running call.
+//!
+//! The API sends an [`Update`] to the call as a *signal*, which is a message from outside to a
+//! call's application. An update hangs a leg up, replaces its verbs, changes its options as a
+//! conference participant, or controls one of its recordings.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::document::Element;
 use crate::form::{Form, Invalid};
-use crate::interpreter::Interpreter;
+use crate::interpreter::{Interpreter, LEG_LIMIT_TIMER};
 use crate::session::Activity;
 use crate::sid::digest;
 
@@ -23,10 +27,12 @@ pub struct Update {
     pub leg: String,
     /// The parameters for the call or the participant.
     pub form: Form,
-    /// The legs whose open requests it ends, which the call itself reads.
+    /// The legs whose pending requests to the application this update aborts. The call reads this
+    /// field before the interpreter gets the signal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub interrupts: Vec<String>,
-    /// Its parameters are separate, because release 0.1.1 would take their `Status` for a hang-up.
+    /// An update of a recording. It has a form of its own, because release 0.1.1 would take a
+    /// `Status` in `form` for a hang-up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recording: Option<RecordingUpdate>,
 }
@@ -103,11 +109,11 @@ impl Interpreter<'_> {
             return self.warn(warning.to_owned());
         };
 
-        let name = &*update.leg;
+        let leg_name = &*update.leg;
         let form = &update.form;
-        self.note(name, "updated through the REST API");
+        self.note(leg_name, "updated through the REST API");
         if let Some(recording) = &update.recording {
-            return self.update_recording(name, recording);
+            return self.update_recording(leg_name, recording);
         }
 
         let mut warnings = form.ignored(&format!("{UPDATE_CALL} {UPDATE_PARTICIPANT}"));
@@ -116,10 +122,10 @@ impl Interpreter<'_> {
             self.warn(warning);
         }
         if let Ok(Some(seconds)) = form.number("TimeLimit", 86_400) {
-            self.limit_time(name, seconds);
+            self.limit_time(leg_name, seconds);
         }
 
-        let leg = self.leg(name);
+        let leg = self.leg(leg_name);
         let fallback = form.target("FallbackUrl", "FallbackMethod");
         leg.fallback = fallback.unwrap_or_default().or(leg.fallback.take());
         leg.callback = form.callback().unwrap_or_default().or(leg.callback.take());
@@ -127,72 +133,79 @@ impl Interpreter<'_> {
         let is_answered = leg.answered_at.is_some();
         let is_between_verbs = matches!(leg.activity, Activity::Next | Activity::Fetch(_));
         match (form.get("Status"), verbs) {
+            // `canceled` applies only to a leg that is still ringing.
             (Some("canceled"), _) if is_answered => {}
-            // The leg's verb still reports its end.
+            // Unlike `hang_up`, this keeps the activity, so that the running verb reports its end.
             (Some(_), _) if is_answered && !is_between_verbs => {
-                self.command_for(name, "hangup", json!({}));
+                self.command_for(leg_name, "hangup", json!({}));
             }
-            (Some(_), _) => self.hang_up(name),
+            (Some(_), _) => self.hang_up(leg_name),
             (None, Some(verbs)) => {
-                // The sides of a partition can apply this update after different documents.
+                // The sides of a partition can apply this update after different numbers of
+                // documents. Restarting the count from the update's ID gives both the same
+                // idempotency tokens. Only 31 bits are used, which leaves room to count on.
                 if let Some(id) = self.event["signal_id"].as_str() {
-                    self.leg(name).fetches = (digest(id) >> 33) as u32;
+                    self.leg(leg_name).token_number = (digest(id) >> 33) as u32;
                 }
-                self.replace_verbs(name, verbs);
+                self.replace_verbs(leg_name, verbs);
             }
-            (None, None) => self.update_participant(name, form),
+            (None, None) => self.update_participant(leg_name, form),
         }
     }
 
     /// Ends a leg this many seconds after its answer.
-    fn limit_time(&mut self, name: &str, seconds: u64) {
+    fn limit_time(&mut self, leg_name: &str, seconds: u64) {
         let now = self.now;
-        let leg = self.leg(name);
-        if let Some(options) = &mut leg.on_answer {
+        let leg = self.leg(leg_name);
+        if let Some(options) = &mut leg.options_at_answer {
             options
                 .attributes
                 .insert("timeLimit".to_owned(), seconds.to_string());
         } else {
             let remaining = seconds.saturating_sub(leg.duration(now));
-            self.set_timer(&format!("end {name}"), Some(remaining));
+            self.set_timer(&format!("{LEG_LIMIT_TIMER}{leg_name}"), Some(remaining));
         }
     }
 
     /// Interrupts a leg's verb, whose action is not requested, and runs these instead.
-    pub(crate) fn replace_verbs(&mut self, name: &str, verbs: Vec<Element>) {
+    pub(crate) fn replace_verbs(&mut self, leg_name: &str, verbs: Vec<Element>) {
         // The leg's answer may be queued behind this update, and then starts the verbs.
-        let leg = self.leg(name);
-        let is_dialled = leg.direction != "inbound" && leg.answered_at.is_none();
-        if leg.is_callee && !is_dialled {
+        let leg = self.leg(leg_name);
+        let is_ringing = leg.direction != "inbound" && leg.answered_at.is_none();
+        if leg.is_callee && !is_ringing {
             // This ends the bridge, so that the caller's `Dial` can end without the callee.
-            self.command_for(name, "hold", json!({}));
-            self.on_callee_ended(name);
+            self.command_for(leg_name, "hold", json!({}));
+            self.on_callee_ended(leg_name);
         }
 
-        self.stop_dial(name);
-        if let Some(room) = self.leg(name).room.take() {
-            self.leave_room(name, room);
-            self.command_for(name, "stop", json!({"what": "conference"}));
+        self.stop_dial(leg_name);
+        if let Some(room) = self.leg(leg_name).room.take() {
+            self.leave_room(leg_name, room);
+            self.command_for(leg_name, "stop", json!({"what": "conference"}));
         }
 
-        match self.leg(name).activity.clone() {
+        match self.leg(leg_name).activity.clone() {
             Activity::Record(_, recording) => {
-                self.command_for(name, "stop", json!({"what": "record", "name": recording}));
+                self.command_for(
+                    leg_name,
+                    "stop",
+                    json!({"what": "record", "name": recording}),
+                );
             }
             Activity::Await(verb) if verb.name == "Connect" => {
-                self.command_for(name, "stop", json!({"what": "stream"}));
+                self.command_for(leg_name, "stop", json!({"what": "stream"}));
             }
             _ => {}
         }
 
-        let leg = self.leg(name);
+        let leg = self.leg(leg_name);
         leg.program.verbs = verbs.into();
-        leg.requests = 0;
-        leg.is_redirected = is_dialled;
-        if !is_dialled {
-            self.command_for(name, "stop", json!({"what": "collect"}));
-            self.command_for(name, "stop", json!({"what": "play"}));
-            self.defer(name, Activity::Next);
+        leg.instant_documents = 0;
+        leg.is_redirected = is_ringing;
+        if !is_ringing {
+            self.command_for(leg_name, "stop", json!({"what": "collect"}));
+            self.command_for(leg_name, "stop", json!({"what": "play"}));
+            self.defer(leg_name, Activity::Next);
         }
     }
 }

@@ -6,9 +6,9 @@
 
 use crate::document::Element;
 
-/// Each element, its children, and its attributes. An attribute is `NAME` for any text, `NAME=A|B`
-/// for a choice, `NAME=MIN..MAX` for a number, and `NAME?` for a boolean. Each line of an element
-/// that is continued has the same name.
+/// The name of each element, the names of its children, and its attributes, separated by spaces.
+/// An attribute is `NAME` for any text, `NAME=A|B` for a choice, `NAME=MIN..MAX` for a number, and
+/// `NAME?` for a boolean.
 const ELEMENTS: &[(&str, &str, &str)] = &[
     (
         "Response",
@@ -99,9 +99,10 @@ pub(crate) fn is_dtmf(text: &str) -> bool {
     text.chars().all(|key| "0123456789*#ABCDwW".contains(key))
 }
 
-/// Returns the value in its normal form, or why it is ignored.
-fn check_value(known: &str, name: &str, value: &str) -> Result<String, String> {
-    let rule = known
+/// Checks an attribute against its element's `attribute_rules` from [`ELEMENTS`]. Returns the value
+/// in its normal form, or why it is ignored.
+fn check_value(attribute_rules: &str, name: &str, value: &str) -> Result<String, String> {
+    let rule = attribute_rules
         .split_whitespace()
         .filter_map(|attribute| attribute.strip_prefix(name))
         .find(|rest| rest.is_empty() || rest.starts_with(['=', '?']));
@@ -213,11 +214,12 @@ fn check_children(
 /// Checks an element and its children, and removes what is ignored.
 pub(crate) fn check(element: &mut Element, warnings: &mut Vec<String>) -> Result<(), String> {
     let line = element.line;
-    let found = ELEMENTS.iter().find(|(known, ..)| *known == element.name);
-    let &(name, children, known) = found.ok_or_else(|| element.fault("it is not supported"))?;
+    let found = ELEMENTS.iter().find(|(name, ..)| *name == element.name);
+    let &(name, children, attribute_rules) =
+        found.ok_or_else(|| element.fault("it is not supported"))?;
 
-    element.attributes.retain(
-        |attribute, value| match check_value(known, attribute, value) {
+    element.attributes.retain(|attribute, value| {
+        match check_value(attribute_rules, attribute, value) {
             Ok(valid) => {
                 *value = valid;
                 true
@@ -228,8 +230,8 @@ pub(crate) fn check(element: &mut Element, warnings: &mut Vec<String>) -> Result
                 ));
                 false
             }
-        },
-    );
+        }
+    });
 
     let is_space = |letter: char| letter.is_whitespace() || letter.is_control();
     let words = element.text.split(is_space).filter(|word| !word.is_empty());
@@ -241,10 +243,13 @@ pub(crate) fn check(element: &mut Element, warnings: &mut Vec<String>) -> Result
 
     check_children(element, children, warnings)?;
 
+    // `<Dial>123</Dial>` is short for `<Dial><Number>123</Number></Dial>`.
     if name == "Dial" && !element.text.is_empty() {
         let number = Element::new("Number", &std::mem::take(&mut element.text));
         element.children.insert(0, Element { line, ..number });
     }
+
+    // A `Client` can give its name in an `Identity` child.
     if let Some(identity) = element
         .children
         .iter()
@@ -252,6 +257,7 @@ pub(crate) fn check(element: &mut Element, warnings: &mut Vec<String>) -> Result
     {
         element.text = identity.text.clone();
     }
+
     limit_nouns(element, warnings);
     Ok(())
 }

@@ -189,6 +189,7 @@ impl Reply {
         }
 
         let location = self.location.as_ref()?;
+        // Only 307 and 308 keep the method. The earlier redirect codes change it to GET.
         let next = Target::resolve(&target.url, location, target.is_get || self.status < 307);
         Some(next.map_err(|reason| format!("Location: {reason}")))
     }
@@ -213,7 +214,7 @@ pub struct Queued {
     pub effect: Effect,
 }
 
-/// Work that the call does in order, beside its verbs.
+/// Background work of a call. Effects run one at a time and in order, while the verbs continue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Effect {
     /// Sends a request whose response is not used.

@@ -1,4 +1,11 @@
 //! Selects the active server of a PBX from the outages of its servers (NAMES.md N27).
+//!
+//! A route lists the servers in order of preference. The *active* one is the first that is not
+//! *lost*, and the others are *spares*. A server that stops responding is at first only *stalled*,
+//! and keeps its endpoints. It is lost after [`STALL_PERIOD`], or at once if its port is closed.
+//!
+//! A server that returns may have restarted without its registrations. While a later server has a
+//! registration that it lacks, that later server stays active as its *substitute*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,13 +22,14 @@ const RESTART_PERIOD: Duration = Duration::from_secs(10);
 /// How long the substitutions that a failed member has reported still apply. Other members take
 /// its records over meanwhile.
 const TAKEOVER_PERIOD: Duration = Duration::from_secs(15);
-/// A server that was cut off has marked its endpoints unreachable, and a refresh does not change
-/// that. It has qualified them all again after FreePBX's default interval and timeout.
+/// A PBX *qualifies* its endpoints by pinging them. While it is cut off it marks them unreachable,
+/// and a refresh of their registration does not change that. This is FreePBX's default interval
+/// plus its timeout, after which it has qualified them all again.
 const REQUALIFY_PERIOD: Duration = Duration::from_secs(63);
 /// The prefix of the reports that count the users who need a [`Substitution`].
 const REPORT_PREFIX: &str = "\tsubstitute ";
 
-/// A server that lacks a registration, and a less preferred one that has it.
+/// A server that lacks a registration, and a less preferred one that has it, as their `server_id`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Substitution {
     preferred: u32,
@@ -49,8 +57,10 @@ impl Substitution {
     }
 }
 
+/// The state of a server that the pings have found down.
 #[derive(Clone, Copy, Debug)]
 struct Outage {
+    /// When [`STALL_PERIOD`] ends. It is `None` once the server is lost.
     stall_ends_at: Option<Instant>,
     /// When [`RESTART_PERIOD`] ends. It is `None` while all servers of the peer are down.
     restart_assumed_at: Option<Instant>,
@@ -61,11 +71,29 @@ struct Outage {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outages {
     by_server: BTreeMap<SocketAddr, Outage>,
+    /// The servers that have been down for [`RESTART_PERIOD`].
     restarting: BTreeSet<SocketAddr>,
     /// The servers that have returned from a long silence, with the end of [`REQUALIFY_PERIOD`].
     requalifying: BTreeMap<SocketAddr, Instant>,
-    /// Each has an end if no member reports it any longer.
+    /// The substitutions in force. One that no member reports any longer has the time of its end.
     substitutions: BTreeMap<Substitution, Option<Instant>>,
+}
+
+impl Outages {
+    /// Restarts the [`REQUALIFY_PERIOD`] of each server in `restarting`, and empties that set. The
+    /// period thus runs from the last update that found the server in a long outage.
+    fn update_requalifying(&mut self, outages: &BTreeMap<SocketAddr, Outage>, now: Instant) {
+        self.requalifying.retain(|_, end| *end > now);
+
+        for server in std::mem::take(&mut self.restarting) {
+            // A new process has not marked any endpoint unreachable.
+            if outages.get(&server).is_some_and(|outage| outage.was_closed) {
+                self.requalifying.remove(&server);
+            } else {
+                self.requalifying.insert(server, now + REQUALIFY_PERIOD);
+            }
+        }
+    }
 }
 
 #[doc(hidden)]
@@ -73,16 +101,7 @@ impl PeerTable {
     /// Updates the outages from the pings, and returns when to call this again.
     pub fn update_outages(&mut self, now: Instant) -> Option<Instant> {
         let before = std::mem::take(&mut self.outages.by_server);
-        self.outages.requalifying.retain(|_, end| *end > now);
-        for server in std::mem::take(&mut self.outages.restarting) {
-            if before.get(&server).is_some_and(|outage| outage.was_closed) {
-                self.outages.requalifying.remove(&server);
-            } else {
-                self.outages
-                    .requalifying
-                    .insert(server, now + REQUALIFY_PERIOD);
-            }
-        }
+        self.outages.update_requalifying(&before, now);
 
         for entry in self.peers.iter().filter(|entry| !entry.down.is_empty()) {
             // While a virtual IP moves, all servers seem down.
@@ -97,10 +116,12 @@ impl PeerTable {
                     was_closed: false,
                 });
 
-                // The period begins when another server is up. That may have been pinged first.
+                // The stall period counts only while another server is up, so it restarts until
+                // an update has found one.
                 if outage.restart_assumed_at.is_none() && self.is_stalled(server) {
                     outage.stall_ends_at = outage.stall_ends_at.and(Some(now + STALL_PERIOD));
                 }
+
                 let is_closed = self.servers.closed.contains(server);
                 outage.was_closed |= is_closed;
                 outage.stall_ends_at.take_if(|at| *at <= now || is_closed);
@@ -126,7 +147,7 @@ impl PeerTable {
     /// Records that a server's port is closed, so that its silence is no stall.
     pub fn set_closed(&mut self, server: SocketAddr, now: Instant) {
         self.servers.closed.insert(server, now + STALL_PERIOD);
-        self.changed(now);
+        self.schedule_report(now);
     }
 
     /// Updates the substitutions from the reports, and returns when to call this again.
@@ -145,7 +166,8 @@ impl PeerTable {
         substitutions.values().flatten().copied().min()
     }
 
-    /// Changes this shard's count of users that `substitute` knows and `preferred` does not.
+    /// Changes this shard's count of users that are registered at `substitute` but not at
+    /// `preferred`.
     pub fn count_substitution(
         &mut self,
         preferred: &str,
@@ -155,10 +177,10 @@ impl PeerTable {
     ) {
         let name = Substitution::new(preferred, substitute).report_name();
         self.servers.add(name, change);
-        self.changed(now);
+        self.schedule_report(now);
     }
 
-    /// Returns whether `substitute` knows an endpoint that has yet to register at `preferred`.
+    /// Returns whether `substitute` has the registration of an endpoint that `preferred` lacks.
     #[must_use]
     pub fn is_substituted(&self, preferred: &str, substitute: &str) -> bool {
         let substitutions = &self.outages.substitutions;
@@ -172,7 +194,7 @@ impl PeerTable {
         &self.outages.restarting
     }
 
-    /// Returns whether a server may still have the results of qualifying while it was cut off.
+    /// Returns whether a server may still treat its endpoints as unreachable after an outage.
     #[must_use]
     pub fn is_requalifying(&self, server: SocketAddr, now: Instant) -> bool {
         self.outages
@@ -208,13 +230,13 @@ impl PeerTable {
     /// its substitute.
     #[must_use]
     pub fn active_target(&self, targets: &[impl AsRef<str>]) -> Option<usize> {
-        let mut running = targets
+        let mut available = targets
             .iter()
             .map(AsRef::as_ref)
             .enumerate()
             .filter(|(_, target)| !self.is_target_lost(target));
-        let (first, preferred) = running.next()?;
-        let substitute = running.find(|(_, target)| self.is_substituted(preferred, target));
+        let (first, preferred) = available.next()?;
+        let substitute = available.find(|(_, target)| self.is_substituted(preferred, target));
         Some(substitute.map_or(first, |(index, _)| index))
     }
 

@@ -1,5 +1,9 @@
 //! The cluster-wide state of the individual servers of peers: call counts, drains, missed pings and
-//! waiting redials. It travels in peer reports whose names no peer can have.
+//! waiting redials.
+//!
+//! A *server* is one address of a peer. A *redial* replaces a leg whose server was lost. This state
+//! travels in peer reports whose names begin with a tab, which no peer's name does. A report is
+//! either a counter, which is summed over all shards, or a set of addresses.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -28,16 +32,22 @@ pub(super) struct Servers {
     counters: BTreeMap<String, u32>,
     /// The sums of the other shards' and members' counters.
     remote: BTreeMap<String, u32>,
+    /// The operator's drain settings.
     drains: BTreeMap<SocketAddr, DrainMode>,
+    /// The servers that have just missed a ping.
     missed: TimedAddresses,
+    /// The servers that have recently stopped responding, and may only be slow.
     stalled: TimedAddresses,
+    /// The silent servers whose calls are being redialled.
     replaced: TimedAddresses,
+    /// The servers whose port has just been found closed.
     pub(super) closed: TimedAddresses,
     /// One address of each peer whose limits delay redials.
     redials: TimedAddresses,
 }
 
 impl Servers {
+    /// Returns the cluster-wide value of a counter.
     fn count(&self, name: &str) -> u32 {
         let local = self.counters.get(name).copied().unwrap_or(0);
         let remote = self.remote.get(name).copied().unwrap_or(0);
@@ -102,6 +112,7 @@ impl Servers {
     }
 }
 
+/// Returns the name of the counter of a round-robin route.
 fn turn_report(route: usize) -> String {
     format!("\tturn {route}")
 }
@@ -120,8 +131,8 @@ impl PeerTable {
     pub fn all_servers(&self) -> Vec<(String, SocketAddr)> {
         let mut all = Vec::new();
         for peer in self.all() {
-            for called in &peer.addresses {
-                all.push((peer.rules.name.clone(), called.target.address));
+            for destination in &peer.addresses {
+                all.push((peer.rules.name.clone(), destination.target.address));
             }
         }
         all
@@ -132,20 +143,21 @@ impl PeerTable {
     pub fn server_at(&self, peer: &str, remote: SocketAddr) -> Option<SocketAddr> {
         self.addresses_of(peer)
             .filter(|address| address.ip() == remote.ip())
+            // An exact match comes first, because false sorts before true.
             .min_by_key(|address| *address != remote)
     }
 
     /// Sets the number of this shard's legs with a server.
     pub fn set_server_calls(&mut self, server: SocketAddr, calls: u32, now: Instant) {
         self.servers.counters.insert(calls_report(server), calls);
-        self.changed(now);
+        self.schedule_report(now);
     }
 
     /// Sets how many of those legs the server has placed.
     #[doc(hidden)]
     pub fn set_placed_calls(&mut self, server: SocketAddr, calls: u32, now: Instant) {
         self.servers.counters.insert(placed_report(server), calls);
-        self.changed(now);
+        self.schedule_report(now);
     }
 
     /// Returns whether a server at the SIP URI `target` has placed calls and is not drained.
@@ -200,7 +212,7 @@ impl PeerTable {
     pub fn take_turn(&mut self, route: usize, now: Instant) {
         let turn = self.servers.counters.entry(turn_report(route)).or_default();
         *turn = (*turn + 1) % TURNS_MAX;
-        self.changed(now);
+        self.schedule_report(now);
     }
 
     /// Returns the operator's drain setting for a server.
@@ -220,7 +232,7 @@ impl PeerTable {
     /// Records that a server has missed a ping, so that it may have restarted.
     pub fn set_missed(&mut self, server: SocketAddr, now: Instant) {
         self.servers.missed.insert(server, now + MISSED_PERIOD);
-        self.changed(now);
+        self.schedule_report(now);
     }
 
     /// Returns whether a server has just missed a ping of any member.
@@ -250,14 +262,14 @@ impl PeerTable {
         self.peers.iter().any(|entry| entry.down.contains(&server))
     }
 
-    /// Records that a server goes down for its silence.
+    /// Records that a server is being marked down because it has not responded to its pings.
     #[doc(hidden)]
     pub fn set_stalled(&mut self, server: SocketAddr, now: Instant) {
         self.servers.stalled.insert(server, now + STALL_MAX);
-        self.changed(now);
+        self.schedule_report(now);
     }
 
-    /// Returns whether a server has gone down for its silence so recently that it may only be slow.
+    /// Returns whether a server has stopped responding so recently that it may only be slow.
     #[doc(hidden)]
     #[must_use]
     pub fn is_stalled(&self, server: SocketAddr) -> bool {
@@ -286,7 +298,7 @@ impl PeerTable {
     #[doc(hidden)]
     pub fn set_replaced(&mut self, server: SocketAddr, now: Instant) {
         self.servers.replaced.insert(server, now + STALL_MAX);
-        self.changed(now);
+        self.schedule_report(now);
     }
 
     /// Returns whether any member has recently redialled a call for this server's silence.
@@ -298,10 +310,13 @@ impl PeerTable {
 
     /// Keeps new calls from `peer` for a moment, because a redial waits for its limits.
     pub fn reserve_for_redials(&mut self, peer: &str, now: Instant) {
-        self.wanted(peer, false, now);
+        // The redial counts as demand, which raises this shard's share of `max_cps`.
+        let is_admitted = false;
+        self.wanted(peer, is_admitted, now);
+
         if let Some(address) = self.addresses_of(peer).min() {
             self.servers.redials.insert(address, now + REDIAL_PRIORITY);
-            self.changed(now);
+            self.schedule_report(now);
         }
     }
 
