@@ -36,7 +36,8 @@ impl TimeUnit {
         format!("a whole number of {name}, or a duration such as {example}")
     }
 
-    /// Converts a duration to this unit. Returns `None` if it is invalid or would be rounded.
+    /// Converts a duration to this unit. A plain number already has it. Returns `None` if the text
+    /// is invalid or would be rounded.
     pub(super) fn count(self, text: &str) -> Option<u64> {
         if let Ok(count) = text.trim().parse() {
             return Some(count);

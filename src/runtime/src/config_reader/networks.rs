@@ -21,6 +21,7 @@ pub fn parse(text: &str) -> Option<Vec<IpNet>> {
     Some(vec![network])
 }
 
+/// Returns the networks that cover `first` to `last`. For IPv4, `last` may be only the last octet.
 fn range(first: IpAddr, last: &str) -> Option<IpSubnets> {
     match first {
         IpAddr::V4(first) => {

@@ -1,5 +1,10 @@
 //! A TOML reader that tracks the line of each value, and reports every key that was not read as
 //! unknown.
+//!
+//! A [`Document`] holds the text and collects all errors, so that one run reports every mistake.
+//! Each feature reads its table through a [`Section`]. A getter returns nothing if the key is
+//! absent, and also if it has the wrong type, in which case it records an error. The section
+//! remembers each key that was requested, and [`Section::finish`] reports the others.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -203,9 +208,12 @@ pub enum StringOrTable<'t, 'a> {
 /// A table of the document, read key by key.
 pub struct Section<'t, 'a> {
     document: &'t Document<'a>,
+    /// The table's dotted name, such as `sip.listener`. It is empty for the top level.
     path: String,
+    /// The table's position in the text, in bytes.
     span: Range<usize>,
     table: &'t DeTable<'a>,
+    /// The keys that have been requested, whether or not the table has them.
     known_keys: Vec<&'t str>,
 }
 

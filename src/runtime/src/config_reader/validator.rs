@@ -11,6 +11,7 @@ use crate::http::Url;
 /// Collects errors and warnings. After an error, each method returns a placeholder so that
 /// validation can continue.
 pub struct Validator {
+    /// The errors, any of which makes the configuration unusable.
     pub problems: Vec<Problem>,
     pub warnings: Vec<String>,
 }
@@ -24,6 +25,7 @@ impl Validator {
         self.warnings.push(given.problem(text).to_string());
     }
 
+    /// Parses `IP:PORT`, or `IP` with the default port.
     pub fn socket_addr(
         &mut self,
         given: &Sourced<String>,
@@ -38,6 +40,7 @@ impl Validator {
         }
     }
 
+    /// Returns the given number if it is between `min` and `max`, and otherwise `default`.
     pub fn number<T: TryFrom<u64> + Default>(
         &mut self,
         given: Option<&Sourced<u64>>,
@@ -57,6 +60,7 @@ impl Validator {
         T::try_from(value).unwrap_or_default()
     }
 
+    /// Returns the value of the given keyword, or `default` if there is none or it is invalid.
     pub fn choice<T: Copy>(
         &mut self,
         given: Option<&Sourced<String>>,
@@ -104,6 +108,7 @@ pub fn in_range(
     u32::try_from(given.value).ok()
 }
 
+/// Compiles a regular expression, if one is given.
 pub fn pattern(given: Option<&Sourced<String>>, problems: &mut Vec<Problem>) -> Option<Regex> {
     let given = given?;
     match Regex::new(&given.value) {

@@ -88,13 +88,14 @@ impl Dns {
 async fn query_servers(servers: &[SocketAddr], query: &Question) -> Option<Reply> {
     let mut attempts = JoinSet::new();
     let mut rotation = servers.iter().cycle();
-    let mut started = 0;
-    let mut due = 1;
+    let mut attempts_started = 0;
+    // This rises with each failure and each timeout, and one attempt starts per iteration.
+    let mut attempts_due = 1;
 
     loop {
-        if started < due {
+        if attempts_started < attempts_due {
             attempts.spawn(query_server(*rotation.next()?, query.clone()));
-            started += 1;
+            attempts_started += 1;
         }
 
         match timeout(RETRY_INTERVAL, attempts.join_next()).await {
@@ -108,10 +109,10 @@ async fn query_servers(servers: &[SocketAddr], query: &Question) -> Option<Reply
                     "query to a DNS server failed"
                 );
                 // Move on to the next untried server. A server that failed is not retried.
-                due = due.max(servers.len().min(due + 1));
+                attempts_due = attempts_due.max(servers.len().min(attempts_due + 1));
             }
             Ok(None) => return None,
-            Err(_) => due = due.max(MAX_ATTEMPTS.min(due + 1)),
+            Err(_) => attempts_due = attempts_due.max(MAX_ATTEMPTS.min(attempts_due + 1)),
         }
     }
 }
@@ -151,6 +152,7 @@ async fn query_udp(server: SocketAddr, query: &Query) -> io::Result<Option<Reply
     }
 }
 
+/// Repeats a query over TCP, where each message is preceded by its length (RFC 1035 4.2.2).
 async fn query_tcp(server: SocketAddr, query: &Query) -> io::Result<Reply> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(query.as_bytes().len()).map_err(io::Error::other)?;

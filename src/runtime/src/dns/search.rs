@@ -64,7 +64,9 @@ impl SearchList {
         query: impl Fn(Question) -> F,
     ) -> Reply {
         let deadline = Instant::now() + SEARCH_TIMEOUT;
-        let mut failed = false;
+        let mut has_domain_failed = false;
+        // The name's absence may be cached only as long as that of every completion. `ttl_of_none`
+        // is a reply's negative caching TTL.
         let mut negative_ttl = u32::MAX;
         for name in self.completions(&question.name) {
             let completed = Question { name, ..*question };
@@ -76,9 +78,9 @@ impl SearchList {
                 Ok(DomainResult::NoHost(Reply::Said { ttl_of_none, .. })) => {
                     negative_ttl = negative_ttl.min(ttl_of_none);
                 }
-                Ok(DomainResult::NoHost(Reply::Failed)) => failed = true,
+                Ok(DomainResult::NoHost(Reply::Failed)) => has_domain_failed = true,
                 Err(_) => {
-                    failed = true;
+                    has_domain_failed = true;
                     break;
                 }
             }
@@ -86,7 +88,7 @@ impl SearchList {
 
         let mut reply = query(question.clone()).await;
         // The name may exist in the domain that failed, so its absence must not be cached.
-        if failed && !has_records(&reply) {
+        if has_domain_failed && !has_records(&reply) {
             return Reply::Failed;
         }
 

@@ -1,5 +1,9 @@
 //! Fails a TCP connection whose peer has stopped acknowledging. The option `TCP_USER_TIMEOUT` would
 //! also fail that of a peer that only does not read.
+//!
+//! A failed host sends nothing, and the kernel would retransmit to it for minutes. A peer that is
+//! merely slow still acknowledges window probes. This wrapper tells the two apart by reading
+//! `TCP_INFO` when a read finds no data, and fails after two overdue checks in a row.
 
 use std::io;
 use std::pin::Pin;
@@ -18,7 +22,8 @@ pub(super) struct AckTimeout {
     stream: TcpStream,
     limit: Duration,
     checked_at: Instant,
-    /// A single check may fall between a window probe and its acknowledgement.
+    /// Whether the previous check found an acknowledgement overdue. One check is not enough,
+    /// because it may fall between a window probe and its acknowledgement.
     was_overdue: bool,
 }
 
@@ -70,6 +75,7 @@ impl AsyncRead for AckTimeout {
     ) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         if read.is_pending() && self.checked_at.elapsed() >= CHECK_INTERVAL {
+            // The second check follows one interval later, so the first is due that much earlier.
             let limit = self.limit.saturating_sub(CHECK_INTERVAL);
             let is_overdue = unacknowledged_for(&self.stream).is_some_and(|time| time >= limit);
             let was_overdue = std::mem::replace(&mut self.was_overdue, is_overdue);

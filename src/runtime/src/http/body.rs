@@ -64,6 +64,7 @@ fn is_gzip(headers: &HeaderMap) -> bool {
 }
 
 fn decompress(compressed: &[u8], max: usize) -> (Vec<u8>, Option<HttpError>) {
+    // One byte above the limit shows that the body is too large.
     let limit = (max as u64).saturating_add(1);
     let mut plain = Vec::new();
     let mut decoder = MultiGzDecoder::new(compressed).take(limit);

@@ -60,8 +60,8 @@ pub async fn write<W: Write + Send + 'static>(mut chunks: Chunks, mut to: W) -> 
 
 /// Returns exactly `length` bytes after the first `skipped`. It fails if there are fewer.
 pub fn section(chunks: Chunks, skipped: u64, length: u64) -> Chunks {
-    stream::try_unfold((chunks, 0_u64), move |(mut chunks, at)| async move {
-        if at >= skipped + length {
+    stream::try_unfold((chunks, 0_u64), move |(mut chunks, consumed)| async move {
+        if consumed >= skipped + length {
             return Ok(None);
         }
         let chunk = chunks
@@ -70,9 +70,9 @@ pub fn section(chunks: Chunks, skipped: u64, length: u64) -> Chunks {
             .ok_or(io::ErrorKind::UnexpectedEof)?;
 
         let size = chunk.len() as u64;
-        let offset = |position: u64| position.saturating_sub(at).min(size) as usize;
+        let offset = |position: u64| position.saturating_sub(consumed).min(size) as usize;
         let part = chunk.slice(offset(skipped)..offset(skipped + length));
-        Ok(Some((part, (chunks, at + size))))
+        Ok(Some((part, (chunks, consumed + size))))
     })
     .boxed()
 }

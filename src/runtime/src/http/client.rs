@@ -1,6 +1,11 @@
 //! HTTP/1.1 client with a keep-alive connection pool.
 //!
 //! It follows no redirects and sets no request timeout. Dropping a request closes its connection.
+//!
+//! After a complete response, a connection returns to the pool. A server may close it there at any
+//! time, so a request can fail without having been processed. [`Client::exchange`] then repeats the
+//! request on a new connection. A request that must not be repeated uses only a connection that is
+//! new or has just been active.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -38,7 +43,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A request that must not be repeated uses no connection that has been idle for longer. Its server
 /// could be closing it.
 #[cfg(feature = "server")]
-const FRESH_FOR: Duration = Duration::from_millis(900);
+const NO_RETRY_IDLE_MAX: Duration = Duration::from_millis(900);
 /// An older connection is not reused, so that its host name is resolved again.
 const MAX_AGE: Duration = Duration::from_secs(300);
 /// The size of a connection's buffer, which also limits a response's head.
@@ -71,6 +76,7 @@ impl Content {
 }
 
 struct ClientInner {
+    /// Whether `http` URLs may lead to other hosts than this one.
     allow_plain: bool,
     /// Initialised on first use, which loads the system's root certificates.
     tls: OnceLock<Result<Arc<ClientConfig>, String>>,
@@ -113,11 +119,11 @@ impl PooledConnection {
             }
         }
 
-        let has_own = content
+        let has_own_authorization = content
             .headers
             .iter()
             .any(|(name, _)| name == AUTHORIZATION.as_str());
-        if !has_own && let Some(authorization) = authorization {
+        if !has_own_authorization && let Some(authorization) = authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
         for (name, value) in content.headers {
@@ -226,6 +232,7 @@ impl Client {
             match connection.sender.send_request(request).await {
                 Ok(response) => break (connection, response),
                 Err(error) if is_new || error.is_parse() => return Err(broken(&error)),
+                // The server may have closed the pooled connection, so repeat on a new one.
                 Err(_) => {}
             }
         };
@@ -246,7 +253,7 @@ impl Client {
         let (method, url) = method_and_url;
         let settings = self.settings();
         let mut connection = match self.take_pooled(&url.origin, settings.tls(url)).await {
-            Some(pooled) if pooled.last_used.elapsed() < FRESH_FOR => pooled,
+            Some(pooled) if pooled.last_used.elapsed() < NO_RETRY_IDLE_MAX => pooled,
             _ => Box::pin(self.open(url, &settings)).await?,
         };
 
@@ -257,6 +264,7 @@ impl Client {
             content,
         )?;
         let response = connection.sender.try_send_request(request).await;
+        // hyper returns the request if none of it was sent.
         let response = response.map_err(|mut failure| match failure.take_message() {
             Some(_) => connect_error(failure.into_error()),
             None => broken(&failure.into_error()),
@@ -406,6 +414,7 @@ impl Client {
         Ok(Box::new(stream))
     }
 
+    /// Opens a new connection for `url`, through a proxy if one applies.
     async fn open(
         &self,
         url: &Url,
@@ -433,6 +442,7 @@ impl Client {
         })
     }
 
+    /// Starts HTTP/1.1 on a stream, and spawns the task that drives the connection.
     async fn handshake(
         &self,
         stream: Box<dyn Stream>,

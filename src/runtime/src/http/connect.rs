@@ -1,4 +1,8 @@
 //! Resolves a host and races TCP connection attempts to its permitted addresses.
+//!
+//! Each resolved address is checked against the destination policy, so a DNS name cannot bypass it.
+//! Attempts start one after the other without waiting for the earlier ones to fail, and the first
+//! to succeed is used.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -20,6 +24,7 @@ const STAGGER: Duration = Duration::from_millis(150);
 /// backlog drops the SYN, and the kernel would retransmit it only after a second.
 const MIN_ATTEMPTS: usize = 3;
 
+/// Connects to `origin`. Without `allow_plain`, an `http` origin must be on loopback.
 pub(super) async fn connect(
     origin: &Origin,
     allow_plain: bool,
@@ -61,6 +66,7 @@ pub(super) async fn connect(
                 };
             }
             Ok(_) => break,
+            // No attempt has ended in time, so the next iteration starts another.
             Err(_) => {}
         }
     }
@@ -73,6 +79,7 @@ pub(super) async fn connect(
 /// on a reused connection.
 pub(super) struct QuickAckStream {
     pub(super) stream: TcpStream,
+    /// Whether the last read has returned data, whose ACK the kernel may be delaying.
     ack_pending: bool,
 }
 

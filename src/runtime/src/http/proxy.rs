@@ -1,4 +1,8 @@
 //! Selects the HTTP proxy for a destination, as curl does, and opens tunnels through it.
+//!
+//! The proxies come from the environment, one per scheme, and `NO_PROXY` lists exempt hosts.
+//! Loopback destinations are always reached directly. The destination is also resolved here if
+//! possible, so that the proxy cannot be used to reach an address that the policy forbids.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -115,6 +119,7 @@ impl ProxyRule {
 
 impl Proxy {
     /// Connects to the proxy. For an `https` origin, returns a tunnel to it (RFC 9110 9.3.6).
+    /// `wrap` is applied to the TCP stream before anything is sent.
     pub(super) async fn connect(
         &self,
         to: &Origin,

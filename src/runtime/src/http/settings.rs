@@ -1,5 +1,8 @@
 //! The settings that all HTTP clients of a node share: proxies, and the credentials and CAs of
 //! URLs. Credentials are never printed.
+//!
+//! Credentials and CAs are configured per URL prefix, and the longest matching prefix applies. A
+//! reload replaces all settings at once, and a request keeps the ones that it started with.
 
 use std::borrow::Cow;
 use std::sync::{Arc, RwLock};
@@ -52,22 +55,29 @@ impl HttpSettings {
         }
     }
 
-    /// Returns the entry with the longest prefix of `url` among those that `has_key`.
-    fn longest(&self, url: &Url, has_key: fn(&UrlSettings) -> bool) -> Option<&UrlSettings> {
+    /// Returns the entry with the longest prefix of `url`, among those for which `has_setting` is
+    /// true.
+    fn longest_prefix(
+        &self,
+        url: &Url,
+        has_setting: fn(&UrlSettings) -> bool,
+    ) -> Option<&UrlSettings> {
         self.urls
             .iter()
-            .filter(|entry| has_key(entry) && url.starts_with(&entry.prefix))
+            .filter(|entry| has_setting(entry) && url.starts_with(&entry.prefix))
             .max_by_key(|entry| entry.prefix.path.len())
     }
 
     pub(super) fn tls(&self, url: &Url) -> Option<&Arc<ClientConfig>> {
-        self.longest(url, |entry| entry.tls.is_some())?.tls.as_ref()
+        self.longest_prefix(url, |entry| entry.tls.is_some())?
+            .tls
+            .as_ref()
     }
 
     /// Returns the Authorization header for `url`. With `shared_with`, it must also be the header
     /// of one of those URLs.
     pub fn authorization(&self, url: &Url, shared_with: Option<&[Url]>) -> Option<&str> {
-        let entry_of = |url| self.longest(url, |entry| entry.authorization.is_some());
+        let entry_of = |url| self.longest_prefix(url, |entry| entry.authorization.is_some());
         let entry = entry_of(url)?;
 
         let is_same = |other| entry_of(other).is_some_and(|found| std::ptr::eq(found, entry));

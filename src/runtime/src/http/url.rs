@@ -1,4 +1,8 @@
 //! HTTP URL parsing, and the policy on permitted destinations. Does no DNS lookups.
+//!
+//! Link-local addresses are never permitted. Plain HTTP is permitted only to loopback, unless
+//! `allow_plain` is set. A URL is checked when it is configured, and each address that it resolves
+//! to is checked again before connecting.
 
 use std::fmt;
 use std::net::IpAddr;

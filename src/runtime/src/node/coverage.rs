@@ -1,4 +1,9 @@
-//! Decides whether a list is complete although members have not contributed to it.
+//! Decides whether a cluster-wide list is complete although some members have not contributed to
+//! it.
+//!
+//! A list of calls or users is merged from the responses of all members. If one member has failed,
+//! the replicas on the others make up for it. If it only did not respond, or if several are
+//! missing, entries may be absent. The shards know which is the case, so they are queried.
 
 use std::time::Duration;
 
@@ -31,6 +36,7 @@ pub fn recently_active(node: &Node, span: Duration) -> Vec<MemberId> {
     node.runtime.recently_active(span)
 }
 
+/// Returns each shard's findings on the other members. The shards also ping those in `pinged`.
 async fn query(node: &Node, pinged: Vec<NodeId>) -> impl Iterator<Item = Coverage> {
     let responses = node.query_shards(ControlRequest::Coverage(pinged)).await;
     responses.into_iter().filter_map(|response| match response {
@@ -48,6 +54,8 @@ pub async fn add_separated(node: &Node, view: &View, unreachable: &mut Vec<Strin
         .count();
     let responding = view.live().count().saturating_sub(unreachable.len());
 
+    // Without a majority of responding members, those that are down may be running on the other
+    // side of a partition.
     if down > 0 && responding <= down + unreachable.len() {
         let separated = query(node, Vec::new())
             .await
@@ -72,6 +80,8 @@ pub async fn check(node: &Node, unreachable: &[String]) -> Result<(), Incomplete
     }
 }
 
+/// Waits briefly for a shard to find that `member` has failed. Returns false if none does, or if
+/// any finds it only separated from this node.
 async fn has_failed(node: &Node, member: NodeId) -> bool {
     let deadline = Instant::now() + CONFIRM_TIMEOUT;
     while Instant::now() < deadline {

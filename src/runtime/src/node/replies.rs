@@ -44,9 +44,9 @@ pub fn newest<T>(
 ) -> Vec<T> {
     let mut newest: BTreeMap<CallId, T> = BTreeMap::new();
     for item in items {
-        let (key, new) = recency(&item);
+        let (key, item_recency) = recency(&item);
         let known = newest.get(&key).map(|known| recency(known).1);
-        if known.is_none_or(|known| known < new) {
+        if known.is_none_or(|known| known < item_recency) {
             newest.insert(key, item);
         }
     }

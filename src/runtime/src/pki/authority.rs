@@ -1,4 +1,8 @@
 //! The cluster's certificate authority, backed by files in a directory.
+//!
+//! The directory is the only state: `ca.pem` and `ca.key`, a `NAME.pem` for each node that has a
+//! certificate, and the revocations. During a rotation, `ca.pem` has two certificates, and the one
+//! that matches `ca.key` issues.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -31,6 +35,7 @@ pub(crate) struct Authority {
     /// The CA certificate that matches `ca.key`.
     pub(super) own_pem: String,
     key_pem: String,
+    /// Signs certificates with `ca.key`.
     issuer: Issuer<'static, KeyPair>,
     pub(super) revoked: Revocations,
 }
@@ -123,6 +128,8 @@ impl Authority {
         let failed = |error: rcgen::Error| PkiError::new(&self.dir, error.to_string());
         let params = CertificateParams::new(sans).map_err(failed)?;
         let mut params = valid_for(params, now, NODE_DAYS);
+        // A revocation covers every certificate whose validity began up to its time, so the new one
+        // must begin later.
         if let Some(time) = self.revoked.revoked_until(name) {
             let after = UNIX_EPOCH + Duration::from_secs(time + 1);
             params.not_before = params.not_before.max(after.into());

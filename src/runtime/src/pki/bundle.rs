@@ -35,7 +35,8 @@ impl fmt::Debug for CredentialBundle {
 }
 
 impl CredentialBundle {
-    /// Returns the bytes that the CA signs.
+    /// Returns the bytes that the CA signs. They include the random `boot` ID of the receiving
+    /// process, so a bundle cannot be replayed to another one.
     pub(super) fn statement(&self, boot: u32) -> Vec<u8> {
         let files = [&self.ca_pem, &self.cert_pem, &self.secrets, &self.revoked];
         postcard::to_stdvec(&("callring parcel", boot, files)).unwrap_or_default()
@@ -57,6 +58,7 @@ impl CredentialBundle {
             return Ok(()); // this is the issuer's own directory
         }
 
+        // The generation rises with each stage of a rotation, and a member never goes back.
         let offered = generation_of(&self.secrets);
         let own = generation_of(&read_cluster_key(dir)?);
         if offered < own {

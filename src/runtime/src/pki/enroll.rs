@@ -41,10 +41,11 @@ use crate::util::tls::{ChainCheck, Verifier, provider, tls13_client};
 const PATH: &str = "/v1/join";
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 const BUNDLE_BYTES_MAX: usize = 1 << 20;
-const TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of attempts to connect to the issuer, since machines start in any order.
-const TRIES: u32 = 30;
-const PAUSE: Duration = Duration::from_secs(1);
+const CONNECT_ATTEMPTS: u32 = 30;
+/// The timeout of one attempt, and the pause before the next.
+const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the issuer's membership view.
 type CurrentView = Arc<dyn Fn() -> Arc<View> + Send + Sync>;
@@ -57,7 +58,8 @@ struct JoinState {
     dir: Arc<Mutex<PathBuf>>,
 }
 
-/// Serves join requests until the future is dropped.
+/// Serves join requests until the future is dropped. `addresses` are the bound and the advertised
+/// address of the fabric. Without them, the node is standalone and serves none.
 pub(super) async fn serve(
     view: CurrentView,
     name: &str,
@@ -125,6 +127,7 @@ fn server_tls_config(dir: &Path, name: &str) -> Option<Arc<rustls::ServerConfig>
         .tls()
 }
 
+/// Handles a join request.
 async fn admit(
     State(state): State<JoinState>,
     Extension(ClientAddr(remote)): Extension<ClientAddr>,
@@ -164,10 +167,10 @@ pub async fn join(token: &Token, dir: &Path, name: &str) -> Result<(), String> {
     let mut tries = 0;
     let stream = loop {
         tries += 1;
-        let connected = timeout(PAUSE, TcpStream::connect(at)).await;
+        let connected = timeout(CONNECT_INTERVAL, TcpStream::connect(at)).await;
         match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(stream) => break stream,
-            Err(error) if tries == TRIES => {
+            Err(error) if tries == CONNECT_ATTEMPTS => {
                 return Err(format!(
                     "cannot connect to the issuer at {at}: {error}; check that it is running and \
                      that its TCP port is open"
@@ -176,10 +179,10 @@ pub async fn join(token: &Token, dir: &Path, name: &str) -> Result<(), String> {
             Err(error) if tries == 1 => log::warn!(at, %error, "waiting for the issuer"),
             Err(_) => {}
         }
-        sleep(PAUSE).await;
+        sleep(CONNECT_INTERVAL).await;
     };
 
-    let result = timeout(TIMEOUT, request_bundle(token, stream, body)).await;
+    let result = timeout(REQUEST_TIMEOUT, request_bundle(token, stream, body)).await;
     let bundle = result.map_err(|_| format!("the request to the issuer at {at} timed out"))??;
     bundle.unpack(dir, name).map_err(|error| error.to_string())
 }
@@ -189,7 +192,7 @@ async fn request_bundle(
     stream: TcpStream,
     body: String,
 ) -> Result<CredentialBundle, String> {
-    let at = &token.address;
+    let address = &token.address;
     let config = tls13_client()
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Verifier(PinnedCa(token.fingerprint))))
@@ -199,16 +202,18 @@ async fn request_bundle(
     let stream = TlsConnector::from(Arc::new(config)).connect(name, stream);
     let stream = stream.await.map_err(|error| {
         format!(
-            "cannot verify that {at} is the token's issuer, so the token was not sent: {error}; a \
-             token is invalid once its CA has been replaced"
+            "cannot verify that {address} is the token's issuer, so the token was not sent: \
+             {error}; a token is invalid once its CA has been replaced"
         )
     })?;
 
-    let request = http::request(at, Method::POST, PATH, body.into())?;
+    let request = http::request(address, Method::POST, PATH, body.into())?;
     let (status, body) = http::send(Box::new(stream), request, BUNDLE_BYTES_MAX).await?;
     serde_json::from_slice(&body).map_err(|_| match serde_json::from_slice(&body) {
-        Ok(ErrorResponse { error }) => format!("the issuer at {at} rejected the request: {error}"),
-        Err(_) => format!("the issuer at {at} responded with {status}"),
+        Ok(ErrorResponse { error }) => {
+            format!("the issuer at {address} rejected the request: {error}")
+        }
+        Err(_) => format!("the issuer at {address} responded with {status}"),
     })
 }
 

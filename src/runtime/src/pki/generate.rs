@@ -1,5 +1,8 @@
 //! Generates a cluster's CA and secrets, and issues and revokes member certificates. All keys are
 //! ECDSA P-256, which keeps handshakes small and works with every TLS library.
+//!
+//! These functions back the `callring pki` commands, and work only on the files of a directory. New
+//! files are private to their owner, and an existing key is never overwritten.
 
 use std::fmt::Write as _;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -129,7 +132,8 @@ pub fn revoke(dir: &Path, name: &str, now: SystemTime) -> Result<String, PkiErro
     let mut revoked = Revocations::default();
     revoked.read(dir, ca_pem.as_bytes())?;
 
-    // The clock may have been ahead when the last certificate was issued.
+    // The revocation's time must not be before the start of the last certificate's validity. The
+    // clock may have been ahead when that was issued.
     let last_pem = read(&dir.join(format!("{name}.pem")), "").unwrap_or_default();
     let last_issued = CertificateDer::from_pem_slice(last_pem.as_bytes())
         .ok()
@@ -179,6 +183,7 @@ pub fn check_name(dir: &Path, name: &str) -> Result<(), PkiError> {
     Ok(())
 }
 
+/// Sets the validity period to `days` from `now`, and clears the default subject.
 pub(super) fn valid_for(
     mut params: CertificateParams,
     now: SystemTime,

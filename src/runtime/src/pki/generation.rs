@@ -3,6 +3,9 @@
 //! It is the last line of `cluster.key`: a comment with the number and the CA's signature. Release
 //! 3bb3eee ignores comments, so it reads the file as before. A file without the line has
 //! generation 0.
+//!
+//! The generation protects against an issuer that was restored from an old backup. Members reject
+//! its keys as outdated, and the issuer then adopts a member's file.
 
 use std::path::Path;
 
@@ -50,6 +53,7 @@ pub(crate) fn read_cluster_key(dir: &Path) -> Result<String, PkiError> {
 }
 
 impl Authority {
+    /// Returns the bytes that the CA signs for a generation.
     fn statement(&self, secrets: &str, generation: u64) -> Vec<u8> {
         let statement = ("callring key generation", generation, &self.ca_pem, secrets);
         postcard::to_stdvec(&statement).unwrap_or_default()

@@ -2,6 +2,11 @@
 //! renews expiring certificates, sends each member the files it lacks, and advances a rotation once
 //! all members have completed the current stage. Calls do not depend on the issuer: while it is
 //! down, the keys stay unchanged.
+//!
+//! Every member has a [`Keyring`], which installs the bundles that it receives. The issuer also
+//! runs a maintenance round once a second. Each round starts from the files in its directory, so
+//! that it picks up what the command line has changed there. A *locator key* is the key that
+//! protects the call key in tags and Via branches.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -212,8 +217,8 @@ pub fn spawn(
             cluster: cluster.clone(),
             keyring: keyring.clone(),
             sent: BTreeMap::new(),
-            used_since: None,
-            found_none: false,
+            new_key_used_since: None,
+            was_last_scan_empty: false,
         };
         let view = Arc::new(move || cluster.view());
         let joins = enroll::serve(view, keyring.node.name(), addresses, &dir);
@@ -222,15 +227,16 @@ pub fn spawn(
     tasks
 }
 
+/// The state that the issuer keeps between its maintenance rounds.
 struct Issuer {
     cluster: Arc<dyn IssuerCluster>,
     keyring: Arc<Keyring>,
     /// The bundle that each member has installed, and the incarnation that installed it.
     sent: BTreeMap<String, InstalledBundle>,
     /// When all members began to use the new locator key.
-    used_since: Option<Instant>,
+    new_key_used_since: Option<Instant>,
     /// Whether the previous scan found no call that uses the old key.
-    found_none: bool,
+    was_last_scan_empty: bool,
 }
 
 struct InstalledBundle {
@@ -247,6 +253,7 @@ struct IssuerFiles {
     bundles: Vec<(String, CredentialBundle)>,
 }
 
+/// Reads the issuer's directory, and renews the certificates that are due. Blocks.
 fn read_files(dir: &Path) -> Result<IssuerFiles, PkiError> {
     let authority = Authority::read(dir)?;
     let mut bundles = Vec::new();
@@ -265,6 +272,7 @@ fn read_files(dir: &Path) -> Result<IssuerFiles, PkiError> {
 }
 
 impl Issuer {
+    /// Runs a round at each interval. A failure is logged only if it differs from the previous one.
     async fn run(mut self) {
         let mut logged = None;
         loop {
@@ -279,6 +287,7 @@ impl Issuer {
         }
     }
 
+    /// Sends each member its current bundle, and advances a rotation if all of them have it.
     async fn round(&mut self) -> Result<(), String> {
         let dir = self.keyring.dir.clone();
         let IssuerFiles {
@@ -292,6 +301,7 @@ impl Issuer {
         let view = self.cluster.view();
         let is_listed = |name: &str| bundles.iter().any(|(listed, _)| listed == name);
         self.sent.retain(|name, _| is_listed(name));
+        // The nodes that lack their current bundle, each with the reason. They hold up a rotation.
         let mut missing: Vec<String> = view
             .live()
             .filter(|member| !is_listed(&member.name))
@@ -302,6 +312,7 @@ impl Issuer {
             let member = view.node(NodeId::of(&name));
             let sent = match member.filter(|member| member.state.is_live()) {
                 Some(member) => self.send(&authority, &name, member.id, bundle).await,
+                // A node that is down is up to date if it installed this bundle before.
                 None if self
                     .sent
                     .get(&name)
@@ -330,8 +341,8 @@ impl Issuer {
         let dir = self.keyring.dir.clone();
         let Some(waits) = waits else {
             log::info!(stage = ?rotation.stage, "all members have the keys for this rotation stage");
-            self.used_since = None;
-            self.found_none = false;
+            self.new_key_used_since = None;
+            self.was_last_scan_empty = false;
             return blocking(move || rotation.advance(&dir, SystemTime::now())).await;
         };
         blocking(move || Rotation { waits, ..rotation }.write(&dir)).await
@@ -393,18 +404,22 @@ impl Issuer {
             return None;
         }
 
-        let since = self.used_since.get_or_insert_with(Instant::now).elapsed();
+        let since = self
+            .new_key_used_since
+            .get_or_insert_with(Instant::now)
+            .elapsed();
         let waits = Some("calls and transactions that use the old locator key".to_owned());
+        // Transactions that began under the old key last for up to 64*T1.
         if since < T1_X64 {
             return waits;
         }
 
         let age = since.saturating_sub(AGE_SLACK);
         let (call, is_complete) = self.cluster.call_older_than(age).await;
-        let found_none = call.is_none() && is_complete;
-        let found_none_before = std::mem::replace(&mut self.found_none, found_none);
+        let is_scan_empty = call.is_none() && is_complete;
+        let was_scan_empty = std::mem::replace(&mut self.was_last_scan_empty, is_scan_empty);
         // Require two empty scans, because a call may be between two owners during one.
-        if found_none_before && found_none {
+        if was_scan_empty && is_scan_empty {
             return None;
         }
         call.map(|key| format!("older calls to end, such as {key}"))

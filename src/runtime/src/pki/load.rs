@@ -1,5 +1,8 @@
 //! Loads and validates a node's certificate, private key and cluster secrets, so that mistakes show
 //! up at startup instead of as a failed handshake on another machine.
+//!
+//! The checks use the same verifier as TLS, and translate its errors into advice that names the
+//! file. They cover the dates, the node's name, the issuer, the key usages and the private key.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,7 +13,7 @@ use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use rustls::sign::CertifiedKey;
-use webpki::{EndEntityCert, Error as Fault, KeyUsage};
+use webpki::{EndEntityCert, Error as VerifyError, KeyUsage};
 
 use super::{
     CA_PEM, CLUSTER_KEY, ClusterSecrets, PkiError, REVOKED, Revocations, read, read_secret,
@@ -217,7 +220,7 @@ impl Certificate {
     fn parsed(&self) -> Result<EndEntityCert<'_>, PkiError> {
         self.chain
             .first()
-            .ok_or(Fault::BadDer)
+            .ok_or(VerifyError::BadDer)
             .and_then(EndEntityCert::try_from)
             .map_err(|error| self.error(format!("is not a valid X.509 certificate: {error}")))
     }
@@ -226,13 +229,14 @@ impl Certificate {
         PkiError::new(&self.path, text)
     }
 
-    /// Verifies the chain as TLS would at time `at`, trusting only `anchors`.
+    /// Verifies the chain as TLS would at time `at`, trusting only `anchors`. The outer error means
+    /// that the certificate cannot be parsed, and the inner one that it does not verify.
     fn verify(
         &self,
         anchors: &[TrustAnchor<'_>],
         usage: KeyUsage,
         at: SystemTime,
-    ) -> Result<Result<(), Fault>, PkiError> {
+    ) -> Result<Result<(), VerifyError>, PkiError> {
         let at = UnixTime::since_unix_epoch(at.duration_since(UNIX_EPOCH).unwrap_or_default());
         let algorithms = default_provider().signature_verification_algorithms.all;
         let intermediates = self.chain.get(1..).unwrap_or_default();
@@ -245,21 +249,22 @@ impl Certificate {
     /// Checks the validity period. webpki checks dates first, so with no trust anchors, any other
     /// error means that the dates are valid.
     fn check_dates(&self, now: SystemTime, warnings: &mut Vec<String>) -> Result<(), PkiError> {
-        let fault = |at| self.verify(&[], KeyUsage::server_auth(), at);
-        match fault(now)? {
-            Err(Fault::CertNotValidYet { time, not_before }) => {
+        let verify_at = |at| self.verify(&[], KeyUsage::server_auth(), at);
+        match verify_at(now)? {
+            Err(VerifyError::CertNotValidYet { time, not_before }) => {
                 let remaining = format_span(not_before, time);
                 let text = format!("is not valid for another {remaining}; check the clock");
                 return Err(self.error(text));
             }
-            Err(Fault::CertExpired { time, not_after }) => {
+            Err(VerifyError::CertExpired { time, not_after }) => {
                 let since = format_span(time, not_after);
                 return Err(self.error(format!("expired {since} ago; issue a new one")));
             }
             _ => {}
         }
 
-        if let Err(Fault::CertExpired { time, not_after }) = fault(now + EXPIRY_WARNING)? {
+        if let Err(VerifyError::CertExpired { time, not_after }) = verify_at(now + EXPIRY_WARNING)?
+        {
             let path = self.path.display();
             let now =
                 UnixTime::since_unix_epoch(Duration::from_secs(time.as_secs()) - EXPIRY_WARNING);
@@ -282,7 +287,7 @@ impl Certificate {
 
     fn check_issuer(&self, ca: &Self, now: SystemTime) -> Result<(), PkiError> {
         // webpki rejects a CA certificate as an end entity, which identifies it as a CA.
-        if ca.verify(&[], KeyUsage::server_auth(), now)? != Err(Fault::CaUsedAsEndEntity) {
+        if ca.verify(&[], KeyUsage::server_auth(), now)? != Err(VerifyError::CaUsedAsEndEntity) {
             return Err(ca.error("is not the certificate of a CA"));
         }
 
@@ -297,10 +302,12 @@ impl Certificate {
         for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
             let text = match self.verify(&anchors, usage, now)? {
                 Ok(()) => continue,
-                Err(Fault::UnknownIssuer | Fault::InvalidSignatureForPublicKey) => {
+                Err(VerifyError::UnknownIssuer | VerifyError::InvalidSignatureForPublicKey) => {
                     format!("is not signed by {}", ca.path.display())
                 }
-                Err(Fault::RequiredEkuNotFoundContext(_) | Fault::EmptyEkuExtension) => {
+                Err(
+                    VerifyError::RequiredEkuNotFoundContext(_) | VerifyError::EmptyEkuExtension,
+                ) => {
                     "must allow both server and client authentication, because members act as both"
                         .to_owned()
                 }

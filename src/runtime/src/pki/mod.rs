@@ -121,8 +121,8 @@ fn read_up_to(path: &Path, limit: u64, hint: &str) -> Result<String, PkiError> {
 /// change.
 fn is_exposed(owner: u32, me: u32, mode: u32) -> bool {
     let provided_by_root = owner == 0 && me != 0;
-    let others = if provided_by_root { 0o037 } else { 0o077 };
-    mode & others != 0
+    let forbidden_bits = if provided_by_root { 0o037 } else { 0o077 };
+    mode & forbidden_bits != 0
 }
 
 /// Reads a file that only its owner may read.

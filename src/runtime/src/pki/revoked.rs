@@ -85,6 +85,7 @@ impl Revocations {
         self.by_name.len() < before.len()
     }
 
+    /// Returns the Unix time up to which the certificates of node `name` are revoked, if any are.
     pub(super) fn revoked_until(&self, name: &str) -> Option<u64> {
         self.by_name.get(name).map(|(time, _)| *time)
     }

@@ -2,6 +2,11 @@
 //!
 //! The stage is saved in the file `rotation` and each step is idempotent, so a restarted issuer
 //! resumes. The issuer decides when to advance.
+//!
+//! The stages are named [`Stage::Known`], [`Stage::Used`] and [`Stage::Alone`]. Each begins only
+//! when all members have the files of the one before, so no member meets a key that it does not
+//! trust. The CA and the *locator key*, which protects the call key in tags, go through all three.
+//! The secret for stateless tags is simply replaced in the second.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -86,6 +91,7 @@ impl Rotation {
 
         let rotation = Self {
             ca,
+            // A locator has four bits for the ID of its key.
             locator: locator.then_some((secrets.current + 1) % 16),
             stateless,
             stage: Stage::Asked,
@@ -137,6 +143,8 @@ impl Rotation {
         self.write(dir)
     }
 
+    /// Changes the CA's files for the stage that has just begun. Each step may be repeated after a
+    /// crash.
     fn rotate_ca(&self, dir: &Path, cluster: &str, now: SystemTime) -> Result<(), PkiError> {
         let current = Authority::read(dir)?;
         let next = dir.join(NEXT_KEY);

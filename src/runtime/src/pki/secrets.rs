@@ -1,5 +1,9 @@
 //! The `cluster.key` file: secrets shared by all members of a cluster. They are never printed or
 //! logged.
+//!
+//! A *locator* is the call key as it appears in the tags and URIs that endpoints send back. To
+//! *seal* it is to encrypt and authenticate it, so that any member can find the call and no
+//! endpoint can forge one.
 
 use std::fmt;
 use std::fmt::Write as _;

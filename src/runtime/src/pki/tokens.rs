@@ -3,6 +3,11 @@
 //! A token gives the new node the issuer's address and the CA's fingerprint, and proves to the
 //! issuer that the node may join. The issuer stores a hash of each token's secret in a file under
 //! `tokens/`.
+//!
+//! The new node trusts only the CA with that fingerprint, so it needs no files in advance. It
+//! generates its own private key, and sends the token's secret with a certificate request. The
+//! issuer returns the node's certificate and the cluster's secrets. The `enroll` module carries
+//! this exchange.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -99,7 +104,7 @@ pub(crate) struct JoinRequest {
     request_pem: String,
 }
 
-fn seconds(at: SystemTime) -> u64 {
+fn unix_seconds(at: SystemTime) -> u64 {
     at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
@@ -170,7 +175,7 @@ pub fn list(dir: &Path, now: SystemTime) -> Vec<TokenRecord> {
     let files = std::fs::read_dir(dir.join(TOKENS)).into_iter().flatten();
     let records = files.filter_map(|file| TokenRecord::read(&file.ok()?.path()));
     let (mut valid, expired): (Vec<_>, Vec<_>) =
-        records.partition(|token| token.expires > seconds(now));
+        records.partition(|token| token.expires > unix_seconds(now));
 
     for token in expired {
         let _ = revoke(dir, &token.id); // an expired token admits nobody anyway
@@ -185,6 +190,7 @@ pub fn list(dir: &Path, now: SystemTime) -> Vec<TokenRecord> {
 /// # Errors
 /// If no token has that ID.
 pub fn revoke(dir: &Path, id: &str) -> Result<(), PkiError> {
+    // The ID becomes part of a path, so it must not contain anything else.
     let is_id = id.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_id && std::fs::remove_file(file_of(dir, id)).is_ok() {
         return Ok(());
@@ -216,7 +222,7 @@ impl Token {
         let issued = TokenRecord {
             id,
             hash,
-            expires: seconds(now).saturating_add(lifetime.as_secs()),
+            expires: unix_seconds(now).saturating_add(lifetime.as_secs()),
             uses,
             joined: Vec::new(),
         };
@@ -272,7 +278,7 @@ impl Authority {
         let name = &join_request.name;
         let SecretHash { id, hash } = hash_of(&join_request.secret);
         let mut token = TokenRecord::read(&file_of(dir, &id))
-            .filter(|token| token.hash == hash && token.expires > seconds(now))
+            .filter(|token| token.hash == hash && token.expires > unix_seconds(now))
             .ok_or("the token is expired, revoked or unknown")?;
 
         check_name(dir, name).map_err(|error| error.text)?;
@@ -281,8 +287,8 @@ impl Authority {
         let describe = |error: PkiError| error.to_string();
 
         // This may be a retry after a lost response.
-        let is_same = self.issued(name).is_some_and(|pem| matches_key(&pem, &key));
-        if is_same && token.joined.contains(name) {
+        let has_same_key = self.issued(name).is_some_and(|pem| matches_key(&pem, &key));
+        if has_same_key && token.joined.contains(name) {
             return self.bundle(name).map_err(describe);
         }
         if token

@@ -1,5 +1,8 @@
-//! Slow start and self-ejection: computes the percentage of its normal share of new calls that this
-//! member accepts.
+//! Slow start and self-ejection. A member's *admission weight* is the percentage of its normal
+//! share of new calls that it accepts. The gossiped metadata calls it `intake`.
+//!
+//! The weight rises in steps after a start. If more than half of the recent calls have failed with
+//! a 5xx, it drops to [`BACK_OFF_PERCENT`] for a while, and then rises again.
 //!
 //! Each member evaluates itself and gossips the result, so all nodes that place calls agree without
 //! keeping statistics.
@@ -23,11 +26,11 @@ const SAMPLE_MIN: u64 = 20;
 /// How long a failing member backs off.
 const BACK_OFF_TIME: Duration = Duration::from_secs(30);
 /// The percentage during back-off, which is enough to detect that the member is still failing.
-/// It is below [`STEP`], so other members can tell a back-off from a ramp-up.
+/// It is below `STEP_PERCENT`, so other members can tell a back-off from a ramp-up.
 pub const BACK_OFF_PERCENT: u8 = 5;
 /// The step of the ramp, in percent. It is coarse because each step creates a new view on every
 /// member.
-const STEP: u8 = 10;
+const STEP_PERCENT: u8 = 10;
 
 /// Derives this member's admission weight from its uptime and its recent rate of 5xx responses.
 #[derive(Debug)]
@@ -59,7 +62,7 @@ impl AdmissionWeight {
         }
     }
 
-    /// See [`callring_proto::cluster::view::Metadata::intake`].
+    /// Returns the admission weight at `now`, from 0 to 100.
     pub(super) fn percent(&self, now: Instant) -> u8 {
         if self.placement.standby {
             return 0;
@@ -68,19 +71,22 @@ impl AdmissionWeight {
             return BACK_OFF_PERCENT;
         }
 
-        let steps_max = 100 / STEP - 1;
+        // The ramp begins at one step. Without a ramp-up time the division fails, which gives 100.
+        let steps_max = 100 / STEP_PERCENT - 1;
         let elapsed_ms = now.since(self.ramp_start).as_millis();
         (elapsed_ms * u128::from(steps_max))
             .checked_div(self.placement.ramp_up.as_millis())
             .and_then(|steps| u8::try_from(steps).ok())
-            .map_or(100, |steps| steps.min(steps_max) * STEP + STEP)
+            .map_or(100, |steps| {
+                steps.min(steps_max) * STEP_PERCENT + STEP_PERCENT
+            })
     }
 
     /// Evaluates the current counters. Returns true if a back-off has just started.
     fn observe(&mut self, offered: u64, failed: u64, now: Instant) -> bool {
-        let sample = offered.saturating_sub(self.window.offered);
-        let is_failing =
-            sample >= SAMPLE_MIN && failed.saturating_sub(self.window.failed) * 2 > sample;
+        let recent_calls = offered.saturating_sub(self.window.offered);
+        let is_failing = recent_calls >= SAMPLE_MIN
+            && failed.saturating_sub(self.window.failed) * 2 > recent_calls;
         if is_failing || now.since(self.window.start) >= WINDOW {
             self.window = Window {
                 start: now,

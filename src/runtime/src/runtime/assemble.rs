@@ -87,10 +87,11 @@ pub(super) async fn join_cluster(
         log::warn!(seeds = ?cluster.seeds, "no seed responded; starting alone");
     }
 
-    let known = responses
+    // The store may have a higher number than the seeds, for example after all members were down.
+    let highest_used = responses
         .known
         .max(recovery.map_or(0, Recovery::incarnation));
-    incarnation.number = known.saturating_add(1);
+    incarnation.number = highest_used.saturating_add(1);
     parts.fabric.set_incarnation(incarnation);
 
     Ok(Joined {
@@ -130,6 +131,7 @@ fn start_fabric(
     })
 }
 
+/// Returns the timing of the membership protocol. A standalone node uses the default.
 pub(super) fn preset(cluster: Option<&ClusterConfig>) -> MembershipConfig {
     cluster
         .map(|cluster| cluster.membership)
@@ -137,8 +139,8 @@ pub(super) fn preset(cluster: Option<&ClusterConfig>) -> MembershipConfig {
         .timing()
 }
 
-/// Creates the sealer. A standalone node uses random keys, because no other node opens its
-/// locators.
+/// Creates the sealer, which encrypts a call's key into the tags and URIs that endpoints send back.
+/// A standalone node uses random keys, because no other node has to decrypt them.
 pub(super) fn sealer(config: &NodeConfig) -> Result<Arc<Sealer>, StartError> {
     let keys = match &config.cluster {
         Some(cluster) => cluster.keys.clone(),
@@ -161,6 +163,9 @@ pub(super) fn random_keys() -> Result<SealKeys, StartError> {
     })
 }
 
+/// Builds the metadata that this member gossips at startup. `intake` is its admission weight,
+/// `telling` is whether it is sending target refreshes, and `night` is its state of recovery from
+/// the store.
 pub(super) fn own_metadata(
     config: &NodeConfig,
     version: &str,
@@ -204,6 +209,7 @@ pub(super) fn wire_max(config: &NodeConfig) -> u8 {
         .map_or(callring_proto::wire::VERSION, |cluster| cluster.wire_max)
 }
 
+/// Draws a random seed from the operating system.
 pub(super) fn seed() -> Result<Seed, StartError> {
     let mut seed = Seed::default();
     getrandom::fill(&mut seed)

@@ -27,6 +27,7 @@ struct Entry {
 #[derive(Debug)]
 pub(super) struct CallLog {
     ends: mpsc::Sender<Entry>,
+    /// The number of entries dropped since the last one that was queued.
     dropped: u64,
     /// Dropping this makes the writer flush the remaining entries immediately.
     _open: oneshot::Sender<()>,

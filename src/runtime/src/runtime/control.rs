@@ -2,6 +2,11 @@
 //!
 //! It feeds datagrams and gossiped metadata to the sans-IO `Membership`, and publishes the
 //! resulting views to the shards, the fabric and the node handle. It waits only on its own queues.
+//!
+//! Three mechanisms meet here. The *fabric* is the set of QUIC links to other nodes. `Membership`
+//! decides which members are alive, and a *view* is its current list of them. *Metadata*, such as a
+//! member's load and listeners, is spread by a separate gossip protocol. All periodic work runs
+//! from one tick, and slower jobs run at every n-th tick.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -94,7 +99,9 @@ pub(super) struct ControlTask {
     membership: Membership,
     config: MembershipConfig,
     rng: rng::Rng,
+    /// This member's own metadata.
     meta: Metadata,
+    /// The clock that the shards also use.
     clock: Clock,
     ports: Arc<[ShardPort]>,
     views: watch::Sender<Arc<View>>,
@@ -103,23 +110,29 @@ pub(super) struct ControlTask {
     commands: mpsc::Receiver<Command>,
     counters: Arc<NodeCounters>,
     duplicates: Arc<DuplicateDetector>,
+    /// The reports of this node's shards on SIP peers.
     peer_reports: Arc<PeerReports>,
     report_tracker: ReportTracker,
     /// `None` if digest authentication is disabled.
     nonce_epoch: Option<NonceEpoch>,
+    /// `None` on a standalone node.
     cluster: Option<ClusterParts>,
+    /// `None` on a standalone node, and after a failed restart of the gossip.
     gossip: Option<MetadataGossip>,
     /// The metadata last passed to `membership`, by member.
     applied_metadata: BTreeMap<MemberId, Metadata>,
     /// The queue through which DNS lookups of the seeds return their results.
     resolved_sender: mpsc::Sender<Vec<SocketAddr>>,
     resolved_receiver: mpsc::Receiver<Vec<SocketAddr>>,
+    /// The addresses to join through: the resolved seeds, and after a rejoin the former members.
     seeds: Vec<SocketAddr>,
     /// When this node last rejoined because a later incarnation with its name was known.
     last_rejoin: Option<Instant>,
+    /// The number of ticks so far, which schedules the slower jobs.
     ticks: u64,
 }
 
+/// The reason why the control task has woken up.
 enum Wakeup {
     Event(FabricEvent),
     Command(Option<Command>),
@@ -197,14 +210,14 @@ impl ControlTask {
                 Wakeup::Command(None) => return self.leave().await,
                 Wakeup::Command(Some(Command::Draining(draining, done))) => {
                     self.meta.draining = draining;
-                    self.publish_own().await;
+                    self.publish_own_metadata().await;
                     self.apply_effects().await;
                     // The requester may have stopped waiting.
                     let _ = done.send(());
                 }
                 Wakeup::Command(Some(Command::UpdateMetadata(change))) => {
                     change(&mut self.meta);
-                    self.publish_own().await;
+                    self.publish_own_metadata().await;
                 }
                 Wakeup::Command(Some(Command::Forget(node, done))) => {
                     let is_forgotten = self.membership.mark_left(node, now);
@@ -235,6 +248,7 @@ impl ControlTask {
                 if let Some(gossip) = &mut self.gossip {
                     gossip.on_link_up(&remote);
                 }
+                // The link may lead to a node that the view lacks, so join through it too.
                 if !self.membership.view().is_live(remote.member) {
                     let mut seeds = self.seeds.clone();
                     seeds.push(remote.address);
@@ -291,6 +305,8 @@ impl ControlTask {
         };
 
         let active = fabric.active_members();
+        // If nothing arrives from any member, closed ports show that they have died, and that this
+        // node is not merely cut off.
         if active.is_empty() {
             fabric.check_all_ports();
         }
@@ -344,6 +360,7 @@ impl ControlTask {
             gossip.spread(&others, now);
         }
         if self.ticks.is_multiple_of(FETCH_TICKS) {
+            // A member is `known` once its metadata has arrived.
             for member in view.live().filter(|member| !member.known) {
                 gossip.gossip_with(member.cluster_addr);
             }
@@ -353,16 +370,17 @@ impl ControlTask {
     /// Publishes this node's load, and whether it is sending target refreshes, if either changed.
     async fn publish_activity(&mut self) {
         let is_refreshing = self.counters.is_refreshing_targets();
+        // The metadata calls this flag `telling`.
         if is_refreshing != self.meta.telling {
             self.meta.telling = is_refreshing;
-            self.publish_own().await;
+            self.publish_own_metadata().await;
         }
 
         if self.ticks.is_multiple_of(LOAD_TICKS) {
             let load = quantise_load(self.counters.load());
             if load != self.meta.load {
                 self.meta.load = load;
-                self.publish_own().await;
+                self.publish_own_metadata().await;
             }
         }
     }
@@ -370,33 +388,34 @@ impl ControlTask {
     /// Exchanges peer reports among the local shards and the other members.
     async fn exchange_peer_reports(&mut self) {
         let now = self.clock.now();
-        let mut members = Vec::new();
+        let mut member_reports = Vec::new();
         if let Some(gossip) = &mut self.gossip {
             if let Some(own) = self.report_tracker.own(&self.peer_reports) {
                 gossip.publish_peers(&own).await;
                 gossip.mark_changed(now);
             }
-            members = gossip.read_peers();
+            member_reports = gossip.read_peers();
         }
 
         let view = self.membership.view();
         let is_live = |member| view.is_live(member);
         let shards = self.ports.len();
-        let others = self
-            .report_tracker
-            .others(shards, &self.peer_reports, &members, is_live);
-        if !others.is_empty()
+        let changed_reports =
+            self.report_tracker
+                .others(shards, &self.peer_reports, &member_reports, is_live);
+        if !changed_reports.is_empty()
             && let Some(gossip) = &mut self.gossip
         {
             gossip.mark_changed(now);
         }
 
-        for (shard, report) in others {
+        for (shard, report) in changed_reports {
             let input = LocalInput::Input(Input::Peers(report));
             let _ = self.ports[shard].local.send(input).await; // see `send_to_shards`
         }
     }
 
+    /// Adopts or increments the nonce epoch, and passes a change to the shards as [`Input::Era`].
     async fn update_nonce_epoch(&mut self) {
         let now = self.clock.now();
         let Some(epoch) = &mut self.nonce_epoch else {
@@ -434,6 +453,7 @@ impl ControlTask {
         }
     }
 
+    /// Passes a new view to the fabric, the node handle and the shards.
     async fn publish_view(&mut self, view: Arc<View>) {
         let view = if self.epoch_base == 0 {
             view
@@ -453,6 +473,7 @@ impl ControlTask {
         self.send_to_shards(&Input::View(view)).await;
     }
 
+    /// Switches the shards, the fabric and the gossip to this node's new incarnation `me`.
     async fn on_new_incarnation(&mut self, me: MemberId) {
         log::warn!(
             ?me,
@@ -477,15 +498,15 @@ impl ControlTask {
         self.apply_own_metadata();
     }
 
-    /// Rejoins with an incarnation above `by`. A member that knows that later incarnation has
-    /// rejected our link, so the membership protocol cannot resolve this itself.
-    async fn rejoin(&mut self, by: Incarnation) {
+    /// Rejoins with an incarnation above `superseding`. A member that knows that later incarnation
+    /// has rejected our link, so the membership protocol cannot resolve this itself.
+    async fn rejoin(&mut self, superseding: Incarnation) {
         let now = self.clock.now();
         let own = self.membership.identity();
-        if by > own.incarnation {
+        if superseding > own.incarnation {
             let node = own.member().node;
             self.duplicates
-                .note_superseded(node, &own.name, own.addr, by, now);
+                .note_superseded(node, &own.name, own.addr, superseding, now);
         }
 
         if self
@@ -495,15 +516,15 @@ impl ControlTask {
             return;
         }
         let old = self.membership.identity().clone();
-        if by <= old.incarnation {
+        if superseding <= old.incarnation {
             return;
         }
-        let Some(number) = by.number.checked_add(1) else {
+        let Some(number) = superseding.number.checked_add(1) else {
             return;
         };
 
         log::warn!(
-            known = by.number,
+            known = superseding.number,
             "a member knows a later incarnation of this node, so it is rejoining; if this \
              repeats, two nodes have the same name"
         );
@@ -514,6 +535,7 @@ impl ControlTask {
         let identity = Identity { incarnation, ..old };
         let me = identity.member();
         let view = self.membership.view().clone();
+        // The new membership counts its views from the start, and knows no other member.
         self.epoch_base += view.epoch;
         let others = view.live().map(|member| member.cluster_addr);
         self.seeds.extend(others);
@@ -546,7 +568,7 @@ impl ControlTask {
         Ok(())
     }
 
-    async fn publish_own(&mut self) {
+    async fn publish_own_metadata(&mut self) {
         if let Some(gossip) = &mut self.gossip {
             gossip.publish(&self.meta).await;
             gossip.mark_changed(self.clock.now());
@@ -559,6 +581,7 @@ impl ControlTask {
         self.membership.set_metadata(me, self.meta.clone());
     }
 
+    /// Looks the seeds up in the background. The result arrives as [`Wakeup::Seeds`].
     fn resolve_seeds(&self) {
         if let Some(cluster) = &self.cluster
             && !cluster.seeds.is_empty()
@@ -586,8 +609,13 @@ impl ControlTask {
 /// Rounds the load for gossip. Every metadata change creates a new view on all members, so only
 /// changes of about a quarter are published, and loads below 16 count as 0.
 fn quantise_load(load: u32) -> u32 {
-    let spare = (u32::BITS - load.leading_zeros()).saturating_sub(3);
-    if load < 16 { 0 } else { load >> spare << spare }
+    // Keep the three most significant bits.
+    let dropped_bits = (u32::BITS - load.leading_zeros()).saturating_sub(3);
+    if load < 16 {
+        0
+    } else {
+        load >> dropped_bits << dropped_bits
+    }
 }
 
 /// Returns the fabric's next event. Never completes on a standalone node.

@@ -2,6 +2,11 @@
 //!
 //! The shards do the handover. This module polls their progress, and hangs up calls that no member
 //! can take.
+//!
+//! A drain first waits for the calls, and then for the target refreshes that point endpoints at the
+//! new owners. Registrations and client connections follow. All steps share one deadline. Calls
+//! that no member can take stay in the store if there is one, unless the operator has asked to hang
+//! up.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -68,8 +73,8 @@ impl NodeRuntime {
             loop {
                 // In the first pause, calls that are still ringing get a record.
                 sleep(POLL_INTERVAL).await;
-                let is_decided = self.store.is_some() || self.hangs_up.load(Ordering::Relaxed);
-                if is_decided && !self.has_successor() {
+                let may_stop_early = self.store.is_some() || self.hangs_up.load(Ordering::Relaxed);
+                if may_stop_early && !self.has_successor() {
                     return;
                 }
             }
@@ -100,6 +105,9 @@ impl NodeRuntime {
         }
     }
 
+    /// Starts draining, and waits for up to `limit` until everything is handed over. If calls
+    /// remain, a node that is alone and does not keep them in a store hangs them up. Any other node
+    /// returns an error.
     pub(crate) async fn drain(&self, limit: Duration) -> Result<(), DrainTimeout> {
         let deadline = Instant::now() + limit;
         // A handover can finish before the first poll.
@@ -108,6 +116,7 @@ impl NodeRuntime {
 
         let first = self.remaining_calls().await;
         let mut remaining = first;
+        // The default has no calls and no unresponsive shards.
         while remaining != DrainTimeout::default() {
             if Instant::now() >= deadline {
                 if self.keeps_calls() || !self.is_alone() {
@@ -155,7 +164,7 @@ impl NodeRuntime {
         }
 
         let connections = |summary: &Summary| summary.connections_left;
-        let remaining = self.count(connections).await;
+        let remaining = self.sum_over_shards(connections).await;
         if remaining == 0 {
             return;
         }
@@ -214,7 +223,7 @@ impl NodeRuntime {
     /// Waits until `gauge` is zero or the deadline passes. Returns its last value.
     async fn wait_for_zero(&self, gauge: fn(&Summary) -> u64, deadline: Instant) -> u64 {
         loop {
-            let remaining = self.count(gauge).await;
+            let remaining = self.sum_over_shards(gauge).await;
             if remaining == 0 || Instant::now() >= deadline {
                 return remaining;
             }
@@ -222,7 +231,7 @@ impl NodeRuntime {
         }
     }
 
-    async fn count(&self, gauge: fn(&Summary) -> u64) -> u64 {
+    async fn sum_over_shards(&self, gauge: fn(&Summary) -> u64) -> u64 {
         let responses = self.query_shards(ControlRequest::Summary).await;
         responses
             .into_iter()
@@ -257,12 +266,13 @@ impl NodeRuntime {
     /// Ends the calls that no member takes over.
     async fn hang_up(&self) {
         let deadline = Instant::now() + HANG_UP_TIME;
-        let mut ended = BTreeSet::new();
+        let mut signalled = BTreeSet::new();
 
         loop {
             // Calls can still arrive from members that are stopping too.
             let mut keys = self.live_calls().await;
-            keys.retain(|key| ended.insert(*key));
+            // Each call is signalled only once.
+            keys.retain(|key| signalled.insert(*key));
             if !keys.is_empty() {
                 log::warn!(
                     calls = keys.len(),
@@ -280,7 +290,7 @@ impl NodeRuntime {
 
             // Stay for the whole time: a BYE may need a retransmission, or another member may be
             // sending its own BYEs through this node.
-            if ended.is_empty() || Instant::now() >= deadline {
+            if signalled.is_empty() || Instant::now() >= deadline {
                 break;
             }
             sleep(POLL_INTERVAL).await;
@@ -326,6 +336,7 @@ impl NodeRuntime {
     /// node's address. Until then, this node forwards those endpoints' messages.
     async fn wait_for_target_refreshes(&self, deadline: Instant) {
         let mut views = self.views.clone();
+        // A member sets `telling` in its metadata while it sends target refreshes.
         let all_refreshed = |view: &Arc<View>| {
             !view
                 .live()

@@ -2,6 +2,10 @@
 //!
 //! Each one repeatedly takes a higher incarnation and displaces the other. Other members see the
 //! name alternate between two addresses; the nodes themselves are superseded again and again.
+//!
+//! One change of address is an ordinary move. A duplicate is reported only if a name returns to its
+//! previous address within [`WINDOW`], and the process at the other address has not stopped. For
+//! this node's own name, the evidence is being superseded twice within that time.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -56,6 +60,8 @@ impl DuplicateDetector {
             let history = histories
                 .entry(info.id.node)
                 .or_insert_with(|| NameHistory::new(&info.name, info.cluster_addr));
+            // A later incarnation has replaced one that stopped. That is a restart, so the history
+            // of addresses begins again.
             if history
                 .stopped
                 .take_if(|stopped| *stopped < info.id.incarnation)
@@ -96,30 +102,32 @@ impl DuplicateDetector {
         }
     }
 
-    /// Records that a member rejected this node because it knows the later incarnation `by`.
+    /// Records that a member rejected this node because it knows the later incarnation
+    /// `superseding`.
     pub(super) fn note_superseded(
         &self,
         me: NodeId,
         name: &str,
-        own: SocketAddr,
-        by: Incarnation,
+        own_address: SocketAddr,
+        superseding: Incarnation,
         now: Instant,
     ) {
         let mut histories = locked(&self.0);
         let history = histories
             .entry(me)
-            .or_insert_with(|| NameHistory::new(name, own));
+            .or_insert_with(|| NameHistory::new(name, own_address));
 
-        if history.superseded_by.replace(by) == Some(by) {
+        if history.superseded_by.replace(superseding) == Some(superseding) {
             return; // every member reports the same one, repeatedly
         }
 
+        // For this node's own name, the time in `previous` is when it was last superseded.
         if let Some((_, last_superseded)) = history.previous
             && now.since(last_superseded) < WINDOW
         {
             history.report(now);
         }
-        history.previous = Some((own, now));
+        history.previous = Some((own_address, now));
     }
 
     /// Returns the duplicates detected within the window before `now`.
@@ -159,6 +167,7 @@ impl NameHistory {
         }
     }
 
+    /// Records a detection, and logs it unless there was one within the window.
     fn report(&mut self, now: Instant) {
         let is_reported = self.detected_at.is_some_and(|at| now.since(at) < WINDOW);
         if !is_reported {

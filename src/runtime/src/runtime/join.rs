@@ -2,6 +2,9 @@
 //!
 //! PROTOCOL.md rule 1: the number is one above the highest that other members know for this name.
 //! It never comes from the wall clock.
+//!
+//! An *incarnation* is one run of a node, and a *seed* is a configured address of another node. All
+//! seeds are queried at once and repeatedly, because nodes may start in any order.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,5 +1,9 @@
 //! Binds the configured SIP listeners. This happens first at startup, so that a port conflict is
 //! reported immediately.
+//!
+//! A UDP listener gets one socket per shard, so that each shard reads its own datagrams. A TCP, TLS
+//! or WebSocket listener has one socket, whose connections are spread over the shards later. An
+//! address that this host does not have yet, such as a virtual IP, is bound all the same.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -195,14 +199,14 @@ fn split_sockets(
     listeners: Vec<BoundListener>,
     shards: u16,
 ) -> (Vec<Sockets>, Vec<BoundStreamListener>) {
-    let mut rows: Vec<Sockets> = (0..shards).map(|_| Vec::new()).collect();
+    let mut shard_sockets: Vec<Sockets> = (0..shards).map(|_| Vec::new()).collect();
     let mut streams = Vec::new();
     for (index, listener) in (0..).zip(listeners) {
         let advertise = listener.descriptor.advertise;
         match listener.sockets {
             ListenerSockets::Datagrams(sockets) => {
-                for (row, socket) in rows.iter_mut().zip(sockets) {
-                    row.push(ShardSocket {
+                for (of_shard, socket) in shard_sockets.iter_mut().zip(sockets) {
+                    of_shard.push(ShardSocket {
                         listener: index,
                         socket,
                         advertise: advertise.clone(),
@@ -218,5 +222,5 @@ fn split_sockets(
         }
     }
 
-    (rows, streams)
+    (shard_sockets, streams)
 }

@@ -21,7 +21,9 @@ const SLOTS: usize = 256;
 #[derive(Debug)]
 pub(super) struct LocalAddresses {
     listeners: u16,
-    /// One row of slots per listener.
+    /// One hash table of [`SLOTS`] addresses per listener, with linear probing. It stays empty
+    /// until the listener's first address. The slot with index `n` gives the multiple `n + 1`,
+    /// because the multiple 0 is the plain listener index.
     rows: RwLock<Vec<Vec<Option<IpAddr>>>>,
 }
 
@@ -54,7 +56,8 @@ impl LocalAddresses {
         };
         row.resize(SLOTS, None);
 
-        let free = probe(local).find(|slot| row[*slot].is_none_or(|known| known == local));
+        // Another shard may have added the address since the read lock was released.
+        let free = probe(local).find(|slot| row[*slot].is_none_or(|stored| stored == local));
         let Some(slot) = free else {
             return listener;
         };
@@ -91,14 +94,15 @@ fn probe(local: IpAddr) -> impl Iterator<Item = usize> {
     (first..SLOTS).chain(0..first)
 }
 
+/// Returns the slot that holds `local`. Nothing is ever removed, so an empty slot ends the search.
 fn find(row: &[Option<IpAddr>], local: IpAddr) -> Option<usize> {
     if row.is_empty() {
         return None;
     }
-    let known = |slot: &usize| row.get(*slot).copied().flatten();
+    let address_in = |slot: &usize| row.get(*slot).copied().flatten();
     probe(local)
-        .take_while(|slot| known(slot).is_some())
-        .find(|slot| known(slot) == Some(local))
+        .take_while(|slot| address_in(slot).is_some())
+        .find(|slot| address_in(slot) == Some(local))
 }
 
 #[cfg(test)]

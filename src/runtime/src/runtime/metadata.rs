@@ -3,6 +3,10 @@
 //! chitchat has its own clock and tasks, so it cannot be part of the sans-IO core. Its failure
 //! detector is ignored: all states are read, and matched to membership's members by name and
 //! incarnation.
+//!
+//! Any member can write any key in chitchat, so each signs its own keys, and the `verified` module
+//! checks the signatures. chitchat gossips only once a second. After a change, this module starts
+//! extra rounds, so that it spreads sooner.
 
 #[cfg(all(test, feature = "server"))]
 mod golden_tests;
@@ -46,6 +50,7 @@ const SPREAD_TIME: Duration = Duration::from_secs(2);
 const FANOUT: usize = 3;
 /// How long a dead member's state is retained and gossiped.
 const DEAD_GRACE: Duration = Duration::from_mins(15);
+/// How long chitchat retains the marker of a deleted key.
 const DELETED_GRACE: Duration = Duration::from_mins(15);
 /// The minimum time between chitchat restarts. Each one leaves a stale state behind for a while.
 const RESTART_INTERVAL: Duration = Duration::from_secs(5);
@@ -62,19 +67,25 @@ const LISTED_MAX: usize = 16;
 /// each new incarnation starts a new chitchat instance.
 pub(crate) type Inbound = Arc<Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>>;
 
+/// chitchat's versions of one node's state, as `NodeState::monotonic_property` returns them.
+type StateVersions = (u64, u64);
+
 /// A running chitchat instance that publishes this node's metadata and verifies that of others.
 pub(crate) struct MetadataGossip {
     pub(super) handle: ChitchatHandle,
     transport: FabricTransport,
     me: Identity,
     signer: Signer,
-    /// This node's keys and values. `serial` counts their changes.
+    /// This node's keys and values.
     own: Keys,
+    /// Counts the changes of `own`. It is signed with them, so that an older state cannot replace a
+    /// newer one.
     serial: u64,
     /// chitchat's versions of this node's state. An unexpected change means that another member
     /// wrote to it.
-    versions: (u64, u64),
+    versions: StateVersions,
     verified: VerifiedMetadata,
+    /// Changes when a certificate is revoked, which causes a restart of chitchat.
     revoked: watch::Receiver<Revocations>,
     /// When chitchat was last restarted.
     last_restart: Option<Instant>,
@@ -148,8 +159,9 @@ impl MetadataGossip {
         let state = chitchat.self_node_state();
         // A forged version may be the maximum, which cannot be incremented.
         if state.monotonic_property() == self.versions {
-            let others = self.own.iter().filter(|(key, _)| *key != COMPLETE);
-            for (key, value) in others.chain(self.own.get_key_value(COMPLETE)) {
+            // `COMPLETE` goes after the other keys, and the signature after all of them.
+            let other_keys = self.own.iter().filter(|(key, _)| *key != COMPLETE);
+            for (key, value) in other_keys.chain(self.own.get_key_value(COMPLETE)) {
                 state.set(key, value);
             }
             state.set(PROOF, proof);
@@ -204,6 +216,7 @@ impl MetadataGossip {
         self.mark_changed(now);
     }
 
+    /// Returns whether chitchat's task has ended, without waiting for it.
     fn has_ended(&self) -> bool {
         let ended = pin!(self.handle.termination_watcher());
         ended
@@ -330,6 +343,8 @@ fn generation(incarnation: Incarnation) -> u64 {
     (u64::from(incarnation.number) << 32) | u64::from(incarnation.boot)
 }
 
+/// Returns the member that a chitchat ID belongs to. After a restart of chitchat, the ID's name has
+/// a random suffix that begins with a slash.
 fn member(id: &ChitchatId) -> MemberId {
     let low = |value: u64| u32::try_from(value & u64::from(u32::MAX)).unwrap_or_default();
     MemberId {
@@ -341,6 +356,9 @@ fn member(id: &ChitchatId) -> MemberId {
     }
 }
 
+/// Encodes metadata as keys and values. The key names are shared with earlier releases: `intake` is
+/// the admission weight, `telling` is whether target refreshes are being sent, and `night` is the
+/// state of recovery from the store.
 fn write(meta: &Metadata) -> Vec<(String, String)> {
     let role = match meta.role {
         Role::Member => "member",
@@ -385,7 +403,7 @@ fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
     get(COMPLETE)?;
     let default = Metadata::default();
     let number = |key: &str| get(key).and_then(|value| value.parse::<u64>().ok());
-    let small = |key: &str| number(key).and_then(|value| u16::try_from(value).ok());
+    let number_u16 = |key: &str| number(key).and_then(|value| u16::try_from(value).ok());
     let sip = get("sip").unwrap_or_default().split_whitespace();
     let labels = get("labels").unwrap_or_default().split_whitespace();
 
@@ -396,7 +414,7 @@ fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
         intake: number("intake")
             .and_then(|percent| u8::try_from(percent.min(100)).ok())
             .unwrap_or(default.intake),
-        weight: small("weight").unwrap_or(default.weight),
+        weight: number_u16("weight").unwrap_or(default.weight),
         role: match get("role") {
             Some("edge") => Role::Edge,
             _ => Role::Member,
@@ -404,10 +422,10 @@ fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
         draining: get("draining") == Some("true"),
         sip: sip.take(LISTED_MAX).map(Into::into).collect(),
         version: get("version").unwrap_or_default().into(),
-        wire: small("wire")
+        wire: number_u16("wire")
             .and_then(|wire| u8::try_from(wire).ok())
             .unwrap_or(default.wire),
-        shards: small("shards").unwrap_or(default.shards),
+        shards: number_u16("shards").unwrap_or(default.shards),
         config_hash: get("config_hash")
             .and_then(|text| u64::from_str_radix(text, 16).ok())
             .unwrap_or_default(),

@@ -1,4 +1,9 @@
 //! The IO runtime: the threads, sockets, clocks and tasks that drive the sans-IO core.
+//!
+//! A node has one thread per *shard*, each with calls of its own (`shard_loop`, `thread`). SIP
+//! reaches the shards through `udp` and `connections`. The *fabric* (`quic`) links the node to the
+//! other members, and the `control` task runs the membership protocol. `node_runtime` starts all of
+//! these, and `drain` and `shutdown` stop them.
 
 mod admission_weight;
 mod assemble;

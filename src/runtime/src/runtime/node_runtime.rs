@@ -1,4 +1,9 @@
 //! Starts a node's components in order, and owns them while the node runs.
+//!
+//! The listeners are bound first, so that a port conflict fails the start at once. The store and
+//! the seeds then give the incarnation number, which the shards need. The control task starts after
+//! the shards, because it sends them its views. SIP connections are accepted last, once stored
+//! calls have been restored.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -52,10 +57,12 @@ const COMMAND_QUEUE: usize = 64;
 /// The components of a running node, behind the public `Node` handle.
 pub struct NodeRuntime {
     pub(crate) name: String,
+    /// The bound and the advertised address of each SIP listener.
     pub(crate) sip: Vec<(SocketAddr, Arc<str>)>,
     /// The bound address of each listener, as `TRANSPORT://ADDRESS`.
     pub(crate) urls: Vec<String>,
     pub(crate) views: watch::Receiver<Arc<View>>,
+    /// The input queues of the shards, by index.
     pub(super) ports: Arc<[ShardPort]>,
     pub(crate) counters: Arc<NodeCounters>,
     /// The task functions, which hold the node's service errors and HTTP settings.
@@ -76,13 +83,20 @@ pub struct NodeRuntime {
     pub(crate) store: Option<Arc<Health>>,
     /// Calls that no member takes over are hung up at a stop, although there is a store.
     pub(crate) hangs_up: AtomicBool,
+    /// The links to other nodes. `None` on a standalone node.
     pub(crate) fabric: Option<Arc<Fabric>>,
+    /// The control task's queue.
     pub(super) commands: mpsc::Sender<Command>,
+    /// The shards' threads, which the shutdown joins.
     pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
+    /// Holds the reason once a shard has failed.
     failed: watch::Receiver<Option<String>>,
     pub(crate) stop_timeout: Duration,
     pub(crate) stop_requested: watch::Sender<bool>,
+    /// Whether a shutdown has begun. It stays locked during the shutdown, so that a second call
+    /// waits for the first.
     pub(super) stopping: tokio::sync::Mutex<bool>,
+    /// The current keys that protect call keys in tags and URIs. A reload replaces them.
     pub(crate) sealer: watch::Sender<Arc<Sealer>>,
     /// A round-robin counter that picks the shard for an originated call.
     pub(super) next_shard: AtomicUsize,
@@ -154,11 +168,13 @@ impl NodeRuntime {
         };
 
         let context = node.init_connection_context(me, config.limits);
+        // If other members may exist, the shards drop SIP until their links are up or this deadline
+        // has passed.
         let joined_by = (has_members || recovery.is_some()).then(|| clock.now() + JOIN_TIMEOUT);
         let dialer = Dialer::new(&context, &listening.streams, node.bound());
-        let shards = node.shards(listeners, me, joined_by, dialer);
+        let launcher = node.launcher(listeners, me, joined_by, dialer);
         let inputs = queues.into_iter().zip(listening.sockets);
-        shards.start(threads.into_iter().zip(inputs), &config, &build, &failed)?;
+        launcher.start(threads.into_iter().zip(inputs), &config, &build, &failed)?;
 
         let parts = ControlParts {
             identity,
@@ -210,7 +226,7 @@ impl NodeRuntime {
     }
 
     /// Collects what is needed to start the shards.
-    fn shards(
+    fn launcher(
         &self,
         listeners: &[Listener],
         me: MemberId,
@@ -315,6 +331,7 @@ impl NodeRuntime {
         forgotten.await.unwrap_or_default()
     }
 
+    /// Waits until a shard fails or this node's certificate is revoked, and returns the reason.
     pub(crate) async fn failed(&self) -> String {
         let Some(fabric) = &self.fabric else {
             return self.shard_failed().await;
@@ -385,6 +402,7 @@ struct ShardLauncher<'a> {
     peer_reports: Arc<PeerReports>,
     me: MemberId,
     listeners: Vec<Listener>,
+    /// Until when the shards may drop SIP while they wait for links to other members.
     joined_by: Option<Instant>,
 }
 
@@ -400,6 +418,7 @@ impl ShardLauncher<'_> {
         for (shard, (thread, (queues, sockets))) in (0..).zip(threads) {
             let parts = self.parts(shard, queues, sockets, config);
             let core = self.shard_config(shard, config)?;
+            // A single shard shares its thread with the fabric.
             let colocated = if config.shards == 1 {
                 self.runtime.fabric.clone()
             } else {

@@ -1,5 +1,9 @@
 //! The nonce epoch: a cluster-wide counter by which digest nonces age (FLOWS.md F8.4). It never
 //! decreases and does not depend on wall clocks.
+//!
+//! Every member gossips the highest value that it has set, and adopts any higher one. A member that
+//! has seen no change for [`NONCE_EPOCH`] increments the value itself, so the counter needs no
+//! leader.
 
 use std::time::Duration;
 
@@ -12,6 +16,7 @@ pub const NONCE_EPOCH: Duration = Duration::from_secs(15);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NonceEpoch {
     number: u32,
+    /// When `number` last changed.
     since: Instant,
 }
 

@@ -1,5 +1,10 @@
 //! Exchanges reports on SIP peers (call counts, rates and reachability) among shards and members.
 //! This module only aggregates and encodes them; the shards act on them.
+//!
+//! Each shard stores its latest reports in [`PeerReports`]. The control task uses [`ReportTracker`]
+//! to publish the sum of this node's shards, and to send each shard the sum of all the other shards
+//! and members. The same maps also carry the servers' drain settings and overload state, under
+//! names that no peer can have.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -28,6 +33,7 @@ pub(super) fn is_of_peer(name: &str) -> bool {
 /// The latest peer reports of each local shard.
 #[derive(Debug, Default)]
 pub struct PeerReports {
+    /// The latest reports of each shard, by index.
     reports: Mutex<Vec<PeerReportMap>>,
     /// The aggregate of the other live members.
     members: Mutex<PeerReportMap>,
@@ -38,6 +44,7 @@ pub struct PeerReports {
 }
 
 impl PeerReports {
+    /// Returns the aggregate of this node's shards, with the drain settings.
     fn of_node(&self) -> PeerReportMap {
         merge_reports(locked(&self.reports).iter().chain([&*locked(&self.drains)]))
     }
@@ -52,8 +59,8 @@ impl PeerReports {
     #[cfg(feature = "server")]
     pub fn set_drain(&self, server: SocketAddr, mode: DrainMode) {
         let mut drains = locked(&self.drains);
-        let known = DrainSetting::all(&drains).find(|(address, _)| *address == server);
-        let version = known.map_or(0, |(_, setting)| setting.version) + 1;
+        let current = DrainSetting::all(&drains).find(|(address, _)| *address == server);
+        let version = current.map_or(0, |(_, setting)| setting.version) + 1;
 
         drains.extend([DrainSetting { version, mode }.report(server)]);
         self.urgent.notify_one();
@@ -154,8 +161,8 @@ impl ReportTracker {
 /// Encodes a report as a metadata value: calls, rates and unreachable addresses. In `12 5+7 -` the
 /// peer is not monitored from here; in `12 - =` all of its addresses respond.
 pub(super) fn write(report: &PeerReport) -> String {
-    let joined = |items: Vec<String>, none: &str, separator: &str| match items.as_slice() {
-        [] => none.to_owned(),
+    let joined = |items: Vec<String>, if_empty: &str, separator: &str| match items.as_slice() {
+        [] => if_empty.to_owned(),
         items => items.join(separator),
     };
     let rates = report.rates.iter().map(ToString::to_string).collect();

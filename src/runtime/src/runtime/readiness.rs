@@ -1,4 +1,8 @@
 //! Combines the shards' findings that this node is cut off from most members (PROTOCOL.md rule 39).
+//!
+//! Each shard decides that for itself, and the node is cut off while any shard is. It then *steps
+//! aside*: it reports that it is not ready, and serves no SIP. This module also counts how long
+//! that has lasted, so that the listeners and connections are closed only after a delay.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -18,7 +22,8 @@ pub(super) const DISCONNECT_SHARED_AFTER_S: u32 = 12;
 pub(crate) struct Readiness {
     /// The number of shards that have stepped aside.
     cut_off_shards: AtomicUsize,
-    /// For how many seconds that has lasted. The check of the connections counts them.
+    /// For how many seconds the node has been cut off. The periodic check of the connections
+    /// advances it with [`Self::count_second`].
     pub(super) cut_off_s: watch::Sender<u32>,
 }
 

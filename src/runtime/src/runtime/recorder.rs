@@ -1,5 +1,9 @@
 //! Captures the shards' inputs from outside the cluster and their SIP output. Shards never wait:
 //! events that do not fit in the queue are dropped and counted.
+//!
+//! A capture lets a node's behaviour be replayed. All shards share one unbounded channel, and a
+//! semaphore limits its size in bytes: each event holds permits until the reader takes it. The
+//! capture ends when the reader closes the channel.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -43,6 +47,7 @@ pub enum RecordedEvent {
     Ends,
 }
 
+/// An event, its wall-clock time, and its share of the queue's capacity.
 type QueuedEvent = (SystemTime, RecordedEvent, OwnedSemaphorePermit);
 
 /// The receiving end of a capture. The node records for as long as this exists.
@@ -82,7 +87,9 @@ impl Recording {
 #[derive(Clone, Debug)]
 pub(crate) struct CaptureSink {
     to: mpsc::UnboundedSender<QueuedEvent>,
+    /// Has one permit per free byte of the queue.
     capacity: Arc<Semaphore>,
+    /// The number of events that did not fit.
     lost: Arc<AtomicU64>,
 }
 
@@ -90,6 +97,7 @@ pub(crate) struct CaptureSink {
 #[derive(Debug, Default)]
 pub(super) struct ShardRecorder {
     sink: Option<CaptureSink>,
+    /// The latest DNS results, newest first. They are kept even while there is no capture.
     dns_results: VecDeque<(Question, Reply)>,
     /// The function names of running tasks, by call, number and epoch. Every run completes, which
     /// removes its entry.
@@ -97,6 +105,7 @@ pub(super) struct ShardRecorder {
 }
 
 impl ShardRecorder {
+    /// Starts recording to `sink`, beginning with the DNS results that the shard may have cached.
     pub(super) fn begin(&mut self, sink: CaptureSink) {
         self.sink = Some(sink);
         for (query, reply) in self.dns_results.clone() {
@@ -155,6 +164,8 @@ impl ShardRecorder {
         self.record(bytes, || RecordedEvent::Taken(input.clone()));
     }
 
+    /// Notes the function of a task, for the event of its completion. The tasks of named records
+    /// and those that deliver CDRs are not captured.
     pub(super) fn task_started(&mut self, run: &TaskRun) {
         let is_cdr = |sink: &CdrSink| sink.function() == run.task.name;
         if self.sink.is_some() && !run.key.is_name() && !CdrSink::ALL.iter().any(is_cdr) {
@@ -169,6 +180,8 @@ impl ShardRecorder {
         });
     }
 
+    /// Queues an event whose payload has `bytes` bytes. The event is built only if it will be
+    /// queued.
     fn record(&mut self, bytes: usize, event: impl FnOnce() -> RecordedEvent) {
         self.sink.take_if(|sink| sink.to.is_closed());
         let Some(sink) = &self.sink else {

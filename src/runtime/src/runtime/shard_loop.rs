@@ -3,6 +3,10 @@
 //!
 //! Every queue is bounded, and every output path has a policy for a full queue, so the loop does
 //! not block on sending. It parses neither SIP messages nor frame bodies.
+//!
+//! One pass of the loop is a *turn*. It takes a limited batch from each source: the node's other
+//! tasks, the links to other members, SIP connections and UDP sockets. The `inputs` and `outputs`
+//! modules have the two halves of a turn.
 
 use std::collections::{BTreeSet, HashMap};
 use std::future::poll_fn;
@@ -59,7 +63,7 @@ const DATAGRAMS_PER_TURN: usize = 64;
 const STREAMS_PER_TURN: usize = 64;
 /// The datagram limit while the shard has a backlog. The shard can prioritise among them, and a
 /// socket buffer cannot.
-const DATAGRAMS_TO_BACKLOG: usize = 1_024;
+const DATAGRAMS_PER_BACKLOG_TURN: usize = 1_024;
 /// The limit per turn on datagrams that admission control drops unparsed.
 const DROPPED_PER_TURN: usize = 1_024;
 /// After this many turns without waiting, the loop yields so that tokio polls its sockets.
@@ -276,20 +280,27 @@ struct MemberLink {
 
 /// The event loop of one shard, with its sockets, queues and links.
 pub(super) struct ShardLoop<M> {
+    /// The sans-IO shard.
     machine: M,
     node: NodeId,
+    /// The shard's index.
     shard: u16,
     clock: Clock,
     sockets: Vec<SipSocket>,
+    /// Maps the listener number of a flow to the local address of a wildcard socket.
     locals: Arc<LocalAddresses>,
     queues: ShardQueues,
+    /// The input queues of all shards of the node, by index.
     ports: Arc<[ShardPort]>,
     counters: Arc<NodeCounters>,
     tasks: TaskRunner,
+    /// The right of each running task to continue.
     leases: TaskLeases,
     dns: DnsRunner,
     dialer: Dialer,
+    /// `None` if call logging is disabled.
     call_log: Option<CallLog>,
+    /// The sink for trace events, once tracing has started.
     tap: Option<TraceTap>,
     recorder: ShardRecorder,
     peer_reports: Arc<PeerReports>,
@@ -301,20 +312,27 @@ pub(super) struct ShardLoop<M> {
     streams: HashMap<u64, ConnectionWriter>,
     /// The connections that were reported to the shard as congested.
     congested: BTreeSet<u64>,
+    /// The channels for the responses to control requests, by request number.
     pending_requests: HashMap<u64, oneshot::Sender<ControlResponse>>,
+    /// The number of the latest control request.
     next_request: u64,
+    /// The inputs that `wait` has taken from the three queues for the next turn.
     fabric_inputs: Vec<FabricInput>,
     stream_inputs: Vec<StreamInput>,
     local_inputs: Vec<LocalInput>,
+    /// The buffer that datagrams are received into.
     scratch: Vec<u8>,
     /// The shard's number of calls at the last counter update.
     load: u32,
     /// The shard's counts of offered and failed calls at the last counter update.
     calls_offered: u64,
     calls_failed: u64,
+    /// Whether the shard was sending target refreshes at the last counter update.
     refreshing_targets: bool,
+    /// Whether the shard was last reported as cut off from most members.
     is_cut_off: bool,
     stopping: bool,
+    /// Decides from the unread input whether the shard must shed load.
     overload: overload::OverloadDetector,
 }
 
@@ -383,22 +401,26 @@ impl<M: ShardMachine> ShardLoop<M> {
     /// Runs until [`LocalInput::Stop`] arrives.
     pub(super) async fn run(&mut self) {
         let mut timer = Timer::new(tokio::time::Instant::now());
-        let mut turns_at_once = 0;
+        let mut turns_without_wait = 0;
         while !self.stopping {
-            let paused = self.wait(&mut timer).await;
-            turns_at_once = if paused { 0 } else { turns_at_once + 1 };
-            if turns_at_once >= TURNS_PER_YIELD {
+            let has_waited = self.wait(&mut timer).await;
+            turns_without_wait = if has_waited {
+                0
+            } else {
+                turns_without_wait + 1
+            };
+            if turns_without_wait >= TURNS_PER_YIELD {
                 // tokio polls sockets and timers only while this task yields.
                 tokio::task::yield_now().await;
-                turns_at_once = 0;
+                turns_without_wait = 0;
             }
             self.turn();
         }
 
-        let number = self.shard;
+        let shard_index = self.shard;
         let now = self.clock.now();
         if let Some((link, shard)) = self.store() {
-            link.close(number, shard, now).await;
+            link.close(shard_index, shard, now).await;
         }
         if let Some(shard) = self.machine.shard() {
             shard.log_undelivered_cdrs(self.clock.now());
@@ -420,9 +442,10 @@ impl<M: ShardMachine> ShardLoop<M> {
             .unwrap_or_else(|| self.clock.now() + Duration::from_hours(1));
         timer.set(self.clock.wake_at(deadline));
 
-        let mut paused = false;
+        let mut has_waited = false;
         poll_fn(|cx| {
             let queues = &mut self.queues;
+            // Every source is polled even if an earlier one is ready, so that each fills its batch.
             let mut ready = timer.poll(cx).is_ready();
             ready |= queues
                 .fabric
@@ -445,11 +468,11 @@ impl<M: ShardMachine> ShardLoop<M> {
             if ready {
                 return Poll::Ready(());
             }
-            paused = true;
+            has_waited = true;
             Poll::Pending
         })
         .await;
-        paused
+        has_waited
     }
 
     /// Processes available inputs up to the per-turn limits, then executes the outputs.
@@ -466,6 +489,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         }
 
         if let Some(headroom) = self.memory.sample_headroom(now) {
+            // `Room` is the memory that the node has left for new calls.
             self.machine.handle(now, Input::Room(headroom));
         }
 
@@ -477,7 +501,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         let has_more_messages = self.take_streams(now);
         self.take_datagrams(has_more_frames || has_more_messages, now);
 
-        self.drain(self.clock.now());
+        self.execute_outputs(self.clock.now());
         self.update_counters();
         self.update_readiness();
     }
@@ -513,6 +537,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         let refreshing = self.machine.is_refreshing_targets();
         if refreshing != self.refreshing_targets {
             self.refreshing_targets = refreshing;
+            // The node is sending target refreshes while the first counter is ahead of the second.
             let counter = if refreshing {
                 &self.counters.tellings_begun
             } else {

@@ -27,6 +27,7 @@ impl NodeRuntime {
     /// See [`crate::node::Node::query_shards`].
     pub(crate) async fn query_shards(&self, request: ControlRequest) -> Vec<ControlResponse> {
         let shards = u16::try_from(self.ports.len()).unwrap_or(u16::MAX);
+        // The one shard that handles the request, or `None` for all of them.
         let shard = match &request {
             ControlRequest::Call(key)
             | ControlRequest::Signal { key, .. }
@@ -118,6 +119,7 @@ impl NodeRuntime {
             .fabric
             .as_ref()
             .ok_or_else(|| pki_error("this node is not in a cluster"))?;
+        // The secret itself is not accessible, so compare a hash that is keyed with it.
         if sealer.position(b"") != self.sealer.borrow().position(b"") {
             return Err(pki_error(
                 "position_secret has changed, so existing calls could not be located",

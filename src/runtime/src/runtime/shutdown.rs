@@ -42,9 +42,9 @@ async fn steps(runtime: &NodeRuntime) {
         streams.close();
     }
 
-    let (done, left) = oneshot::channel();
+    let (done, has_left) = oneshot::channel();
     if runtime.commands.send(Command::Leave(done)).await.is_ok() {
-        let _ = timeout(LEAVE_TIMEOUT, left).await;
+        let _ = timeout(LEAVE_TIMEOUT, has_left).await;
     }
     if runtime.fabric.is_some() {
         tokio::time::sleep(LEAVE_FLUSH).await;

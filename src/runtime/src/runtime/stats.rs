@@ -1,6 +1,10 @@
 //! Counters of the IO runtime, and their public snapshots.
 //!
 //! They are shared atomics with relaxed ordering. The shards keep the statistics on calls.
+//!
+//! Some public fields have terms of their own. A *telling* is a period in which a shard sends
+//! target refreshes, the *lane* is a link's replication stream, and *short* frames are those
+//! outside it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -34,8 +34,10 @@ fn is_valid(expiry: Expiry) -> bool {
 #[derive(Default)]
 pub(super) struct TaskLeases {
     runs: Vec<(TaskRun, watch::Sender<Expiry>)>,
-    /// The runs from this index on are new.
-    checked: usize,
+    /// The leases of the runs from this index on have yet to be updated. They are new, or a renewal
+    /// is under way.
+    next_index: usize,
+    /// When all leases are next renewed. `None` while there are no runs.
     renew_at: Option<ShardInstant>,
 }
 
@@ -59,10 +61,11 @@ impl TaskLeases {
         mut right_of: impl FnMut(&TaskRun) -> TaskRight,
     ) {
         if self.renew_at.take_if(|at| *at <= now).is_some() {
-            self.checked = 0;
+            self.next_index = 0;
         }
 
-        while let Some((run, sender)) = self.runs.get(self.checked) {
+        while let Some((run, sender)) = self.runs.get(self.next_index) {
+            // A closed channel means that the run has ended.
             let right = if sender.is_closed() {
                 None
             } else {
@@ -76,8 +79,9 @@ impl TaskLeases {
             });
 
             match right {
-                Some(TaskRight::Granted | TaskRight::Suspended) => self.checked += 1,
-                Some(TaskRight::Revoked) | None => drop(self.runs.swap_remove(self.checked)),
+                Some(TaskRight::Granted | TaskRight::Suspended) => self.next_index += 1,
+                // Dropping the sender revokes the lease.
+                Some(TaskRight::Revoked) | None => drop(self.runs.swap_remove(self.next_index)),
             }
         }
 

@@ -1,5 +1,9 @@
 //! Runs durable tasks off the shards' threads, with a timeout and a concurrency limit. The outcome
 //! is sent to the requesting shard, unless that has revoked the run's lease.
+//!
+//! A run starts only once its shard has granted a lease, which shows that this node may still act
+//! for the call (see [`super::task_lease`]). A *fenced* function is also paused whenever that lease
+//! is invalid. Other functions run to their end once they have started.
 
 use std::sync::Arc;
 
@@ -25,7 +29,8 @@ use crate::util::HandleExt as _;
 /// The maximum number of concurrent runs per node. Further runs fail with [`TaskError::Busy`].
 const RUNS_MAX: usize = 4_096;
 
-/// Runs a built-in port check. A SIP server ignores the keep-alive that it sends.
+/// Runs a built-in port check. The payload is an address, which is returned if its port is closed.
+/// Otherwise the result is empty. A SIP server ignores the keep-alive that the check sends.
 async fn check_port(run: TaskRun, port: ShardPort) {
     let mut payload = run.task.payload;
     let address = String::from_utf8_lossy(&payload).parse();
@@ -68,6 +73,7 @@ impl TaskRunner {
     /// Starts a run. Its outcome is sent to `port`.
     pub(super) fn begin(&self, run: TaskRun, lease: TaskLease, port: &ShardPort) {
         let is_port_check = [PORT_CHECK_TASK, TCP_PORT_CHECK_TASK].contains(&&*run.task.name);
+        // A port check of the core has no call, and bypasses the leases and the concurrency limit.
         if is_port_check && run.key.nonce == 0 {
             self.runtime.spawn_boxed(check_port(run, port.clone()));
             return;

@@ -2,6 +2,9 @@
 //!
 //! On a node with one shard, the fabric runs on the same thread. Sending to other members then
 //! wakes no other thread, which halves the cost of replication.
+//!
+//! A thread starts idle and receives its shard later. The fabric needs the thread's runtime to
+//! query the seeds, and the shard can be built only with their response.
 
 use std::io;
 use std::sync::Arc;
@@ -34,6 +37,7 @@ struct ShardJob<M> {
 /// A thread that is waiting for its shard. Dropping this ends the thread.
 pub(crate) struct ShardThread<M> {
     runtime: Handle,
+    /// Hands the shard to the waiting thread.
     work: oneshot::Sender<ShardJob<M>>,
     thread: JoinHandle<()>,
 }
@@ -142,6 +146,7 @@ pub(super) async fn catch_panic<T>(work: impl Future<Output = T>) -> Option<T> {
         match std::panic::catch_unwind(polled) {
             Ok(polled) => polled.map(Some),
             Err(_) => {
+                // A future that has panicked must not be polled again.
                 work = None;
                 Poll::Ready(None)
             }

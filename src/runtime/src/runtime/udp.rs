@@ -1,6 +1,10 @@
 //! SIP over UDP: one socket per listener and shard, with all of a listener's sockets on one port.
 //!
 //! A wildcard socket learns each datagram's local address and responds from it (SIP.md S1.3).
+//!
+//! Several shards share the port with `SO_REUSEPORT`, and the kernel spreads the senders over them.
+//! Sending never blocks: if the socket buffer is full, a datagram waits in a bounded queue that the
+//! shard's loop flushes.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -23,9 +27,11 @@ use crate::log;
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// The capacity of a socket's send queue. Further datagrams are dropped and counted, and SIP
 /// retransmits them.
-const UNSENT_MAX: usize = 1_024;
+const UNSENT_DATAGRAMS_MAX: usize = 1_024;
 /// The maximum number of datagrams discarded in one call. It exceeds what the socket buffer holds.
 const DISCARD_MAX: usize = 65_536;
+/// The number of failed receives after which a socket is left until the next turn.
+const RECEIVE_ATTEMPTS: usize = 4;
 
 /// Binds one socket per shard, and returns them with the bound address.
 pub(super) fn bind(
@@ -155,6 +161,7 @@ pub(crate) struct Received {
 /// The extra state of a socket that is bound to a wildcard address.
 struct WildcardState {
     locals: Arc<LocalAddresses>,
+    /// The buffer for the control message that has a datagram's local address.
     control: Vec<u8>,
     /// A cache of `locals` that needs no lock.
     numbers: HashMap<IpAddr, u16>,
@@ -169,6 +176,7 @@ pub(crate) struct SipSocket {
     wildcard: Option<WildcardState>,
     /// The address used in Contact and Via.
     pub(crate) advertise: Arc<str>,
+    /// The datagrams that wait for space in the socket buffer, oldest first.
     unsent: VecDeque<Datagram>,
 }
 
@@ -224,7 +232,7 @@ impl SipSocket {
     ) -> Option<Received> {
         // An ICMP error from an earlier send is reported here once. A few of them must not end the
         // burst.
-        for _ in 0..4 {
+        for _ in 0..RECEIVE_ATTEMPTS {
             match self.try_receive(scratch) {
                 Ok(received) => {
                     counters.datagrams_in.increment();
@@ -241,6 +249,7 @@ impl SipSocket {
     pub(crate) fn discard(&mut self) -> usize {
         // Bypass tokio, which learns of readiness only at its next poll.
         let socket = SockRef::from(&self.socket);
+        // Reading one byte is enough to discard a whole datagram.
         let mut start = [MaybeUninit::uninit()];
 
         let mut discarded = 0;
@@ -286,7 +295,7 @@ impl SipSocket {
         if self.unsent.is_empty() && self.try_send(&datagram, counters) {
             return;
         }
-        if self.unsent.len() >= UNSENT_MAX {
+        if self.unsent.len() >= UNSENT_DATAGRAMS_MAX {
             counters.datagrams_unsent.increment();
             return;
         }
@@ -335,7 +344,7 @@ impl SipSocket {
             });
             match sent {
                 // The address has left this host. Sending from another is better than not sending.
-                Err(error) if is_gone(&error) => {}
+                Err(error) if is_source_address_gone(&error) => {}
                 outcome => return outcome,
             }
         }
@@ -344,6 +353,7 @@ impl SipSocket {
 }
 
 impl WildcardState {
+    /// Returns the number of a local address, for `Flow::listener`.
     fn number(&mut self, listener: u16, local: IpAddr) -> u16 {
         if let Some(number) = self.numbers.get(&local) {
             return *number;
@@ -357,7 +367,7 @@ impl WildcardState {
     }
 }
 
-fn is_gone(error: &io::Error) -> bool {
+fn is_source_address_gone(error: &io::Error) -> bool {
     use io::ErrorKind::{AddrNotAvailable, InvalidInput};
     matches!(error.kind(), AddrNotAvailable | InvalidInput)
 }

@@ -1,6 +1,10 @@
 //! Collects the errors of everything outside the node that it depends on: webhooks, prompts,
 //! uploads, exports and tasks. One report reaches the log, `callring why`, the metric
 //! `callring_service_errors_total` and `callring status`.
+//!
+//! A service is *failing* from an error until its next success. Each has its own limit on log
+//! lines, so that one outage neither floods the log nor hides another. The errors that concern a
+//! call are also kept under its key. All collections are bounded, and drop their oldest entry.
 
 mod service;
 #[cfg(test)]
@@ -55,9 +59,10 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The number of errors of each kind of service since the start.
     totals: BTreeMap<ServiceKind, u64>,
     failing: BTreeMap<Service, Outage>,
-    /// Oldest first.
+    /// The latest errors of calls, with the key of the call, oldest first.
     of_calls: VecDeque<(CallId, CallError)>,
     /// The latest responses, oldest first.
     responses: VecDeque<KeptResponse>,
@@ -135,6 +140,8 @@ impl Outage {
 }
 
 impl State {
+    /// Returns the outage of a service, and starts one if there is none. Expired outages are
+    /// removed first.
     fn outage(&mut self, service: &Service, now: Instant) -> &mut Outage {
         self.failing
             .retain(|_, outage| now - outage.last_at < FAILING_FOR);
@@ -154,6 +161,7 @@ impl State {
         })
     }
 
+    /// Records an error of a call. If the call has had the same one, only its count rises.
     fn add_to_call(&mut self, call: CallId, service: &Service, text: String) {
         let same = self
             .of_calls

@@ -4,6 +4,10 @@
 //! under that key, the record's key, and its value; an empty value is a deletion. After damage,
 //! reading resumes at the next mark. The checksum is keyed so that a caller cannot hide an entry in
 //! a SIP message for that case.
+//!
+//! Memory holds only an index of where each record's newest entry is. A write appends its entries
+//! and flushes once. Compaction copies the live entries to a new file and renames that over the old
+//! one, so a crash leaves one of the two intact.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
@@ -18,13 +22,14 @@ use crate::log;
 
 const FORMAT: &[u8] = b"callring records 1\n";
 const MARK: [u8; 4] = [0xc7, 0x11, 0x9e, 0x5a];
-/// Bytes before the first entry, and before an entry's key.
-const HEAD: usize = FORMAT.len() + 16;
-const ENTRY_HEAD: usize = 16;
+/// The bytes before the first entry: the format line and the checksum key.
+const FILE_HEAD_BYTES: usize = FORMAT.len() + 16;
+/// The bytes before an entry's key: the mark (4), the length (4) and the checksum (8).
+const ENTRY_HEAD_BYTES: usize = 16;
 /// An entry that claims to be longer is damaged.
-const ENTRY_MAX: usize = 4 << 20;
+const ENTRY_BYTES_MAX: usize = 4 << 20;
 /// The file may be this much larger than twice its records.
-const SLACK: u64 = 4 << 20;
+const SLACK_BYTES: u64 = 4 << 20;
 /// Archived files kept of each kind. Number 1 is the newest.
 const ARCHIVES: u8 = 3;
 
@@ -38,6 +43,7 @@ pub struct Disk {
     log: Option<Log>,
 }
 
+/// The open file and its index.
 #[derive(Debug)]
 struct Log {
     file: File,
@@ -48,11 +54,12 @@ struct Log {
 
 #[derive(Debug)]
 struct Index {
+    /// The key of the checksums.
     secret: [u8; 16],
     /// The entry with each record's newest value.
     locations: BTreeMap<Key, Location>,
     /// The bytes of those entries.
-    live: u64,
+    live_bytes: u64,
     /// The offset at which the next entry is written.
     end: u64,
 }
@@ -102,6 +109,7 @@ impl DiskContents {
                     torn = 0;
                 }
                 None => {
+                    // No intact entry starts here, so try the next byte.
                     index.end += 1;
                     damaged += 1;
                     torn += 1;
@@ -114,7 +122,7 @@ impl DiskContents {
             .iter()
             .map(|(key, location)| {
                 let entry = &bytes[location.offset as usize..][..location.length];
-                (*key, entry[ENTRY_HEAD + key.len()..].to_vec())
+                (*key, entry[ENTRY_HEAD_BYTES + key.len()..].to_vec())
             })
             .collect();
         Some(Self {
@@ -147,7 +155,7 @@ fn entry<'a>(secret: &[u8; 16], bytes: &'a [u8]) -> Option<(Key, &'a [u8])> {
     let (length, rest) = bytes.strip_prefix(&MARK)?.split_first_chunk()?;
     let (sum, rest) = rest.split_first_chunk()?;
     let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
-    if length > ENTRY_MAX {
+    if length > ENTRY_BYTES_MAX {
         return None;
     }
 
@@ -162,18 +170,18 @@ impl Index {
         Self {
             secret,
             locations: BTreeMap::new(),
-            live: 0,
-            end: HEAD as u64,
+            live_bytes: 0,
+            end: FILE_HEAD_BYTES as u64,
         }
     }
 
     /// Records an entry at the end of the file, with a value of this length.
     fn append(&mut self, key: Key, value_length: usize) {
-        let length = ENTRY_HEAD + key.len() + value_length;
+        let length = ENTRY_HEAD_BYTES + key.len() + value_length;
         let replaced = if value_length == 0 {
             self.locations.remove(&key)
         } else {
-            self.live += length as u64;
+            self.live_bytes += length as u64;
             self.locations.insert(
                 key,
                 Location {
@@ -183,7 +191,7 @@ impl Index {
             )
         };
 
-        self.live -= replaced.map_or(0, |location| location.length as u64);
+        self.live_bytes -= replaced.map_or(0, |location| location.length as u64);
         self.end += length as u64;
     }
 }
@@ -204,7 +212,7 @@ fn write_compacted(path: &Path, old: Option<&Log>) -> io::Result<Log> {
             bytes.resize(location.length, 0);
             old.file.read_exact_at(&mut bytes, location.offset)?;
             out.write_all(&bytes)?;
-            index.append(*key, location.length - ENTRY_HEAD - key.len());
+            index.append(*key, location.length - ENTRY_HEAD_BYTES - key.len());
         }
     }
 
@@ -287,6 +295,7 @@ impl Disk {
     }
 
     fn append(&mut self, changes: &[(Key, Option<Vec<u8>>)]) -> io::Result<()> {
+        // The log is put back only after a successful write, because its index is updated first.
         let mut log = self
             .log
             .take()
@@ -333,6 +342,8 @@ impl Disk {
         io::Error::new(error.kind(), format!("{}: {error}", self.path.display()))
     }
 
+    /// Reads the file and builds its index. A damaged file is archived, and replaced by what is
+    /// intact.
     fn read(&mut self) -> io::Result<Vec<(Key, Vec<u8>)>> {
         let mut file = open(&self.path)?;
         let mut bytes = Vec::new();
@@ -397,9 +408,9 @@ impl Store for Disk {
         }
 
         if let Some(log) = &mut self.log
-            && log.index.end > log.compact_at.max(2 * log.index.live + SLACK)
+            && log.index.end > log.compact_at.max(2 * log.index.live_bytes + SLACK_BYTES)
         {
-            log.compact_at = log.index.end + SLACK;
+            log.compact_at = log.index.end + SLACK_BYTES;
             if let Err(error) = self.compact(None) {
                 log::warn!(error = %self.with_path(&error), "the store's file cannot be compacted");
             }
@@ -448,7 +459,7 @@ mod tests {
             let record = |key| ([key; 16], (key != turn).then(|| vec![turn; 10_000]));
             disk.write(&(0..50).map(record).collect::<Vec<_>>())
                 .unwrap();
-            assert!(fs::metadata(&disk.path).unwrap().len() < 1_100_000 + SLACK);
+            assert!(fs::metadata(&disk.path).unwrap().len() < 1_100_000 + SLACK_BYTES);
         }
         let found = disk.list().unwrap();
         let is_last = |(key, record): &(Key, Vec<u8>)| key[0] != 39 && *record == [39; 10_000];
@@ -468,7 +479,7 @@ mod tests {
             let mut changed = whole.clone();
             changed[at] ^= 0x40;
             let (mut others, mut before) = (all.clone(), all.clone());
-            let hit = at.checked_sub(HEAD).map(|at| at / 40);
+            let hit = at.checked_sub(FILE_HEAD_BYTES).map(|at| at / 40);
             others.drain(hit.map_or(0..3, |hit| hit..hit + 1));
             before.truncate(hit.unwrap_or(0));
             for (bytes, expected) in [(&changed[..], others), (&whole[..at], before)] {

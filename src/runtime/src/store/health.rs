@@ -1,4 +1,8 @@
 //! The state of a store, shared by its writer, the shards and the admin interface.
+//!
+//! A store can be degraded in two ways. If it is not *responsive*, it still receives changes, but
+//! outputs do not wait for them. If it is not *tracking*, changes are dropped, and the writer later
+//! writes all records again.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -16,7 +20,9 @@ pub struct Health {
     responsive: AtomicBool,
     /// The loaded records that the shards have neither restored nor dropped yet.
     pending: AtomicUsize,
+    /// Why the store does not work, for the status.
     problem: Mutex<Option<String>>,
+    /// When the write that is under way began.
     writing_since: Mutex<Option<Instant>>,
 }
 

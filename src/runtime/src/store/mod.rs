@@ -1,5 +1,9 @@
 //! Durable storage for a member's records, from which the cluster recovers after all members were
 //! down: a file, Redis, or your own [`Store`].
+//!
+//! At startup, `recovery` reads the store and passes its records to the shards. From then on, each
+//! shard sends its changes through a `shard_link` to the `writer` thread, which alone writes.
+//! Besides the records, a store has a *head*: an entry that names the cluster and its last members.
 
 #[cfg(feature = "server")]
 pub mod config;

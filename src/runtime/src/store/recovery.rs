@@ -1,6 +1,14 @@
 //! Starts a node that has a store: reads it, waits for the other members, collects their reports
 //! and passes the records to the shards (PROTOCOL.md rule 31). Afterwards it keeps the store's head
 //! up to date. The decisions are those of [`callring_proto::cluster::recovery`].
+//!
+//! A stored record may be stale, because its call may have gone on at other members while this node
+//! was down. Each member therefore reports when it was serving, and these reports are the
+//! *evidence* by which each record is assessed. The *head* is the store's entry about the cluster
+//! and its last members.
+//!
+//! In the advertised [`ColdStartState`], `Waits` means that this node is still recovering, `Woke`
+//! that it has loaded its records, and `Over` that it has since served for [`LATE_JOIN`].
 
 use std::io;
 use std::sync::mpsc::SyncSender;
@@ -39,6 +47,7 @@ const REQUEST_RETRY: Duration = Duration::from_millis(50);
 struct Loaded {
     head: Head,
     records: Vec<StoredRecord>,
+    /// The keys of all stored records.
     keys: Vec<CallId>,
     /// Some entries cannot be decoded.
     is_damaged: bool,
@@ -227,7 +236,9 @@ enum ReadTime {
 struct RecoveryContext {
     options: StoreOptions,
     writer: SyncSender<Job>,
+    /// The head as it is to be written next. The writer shares it.
     head: Arc<Mutex<Head>>,
+    /// The periods in which members have served, from which this node's report is made.
     activity: Arc<Mutex<Activity>>,
     views: watch::Receiver<Arc<View>>,
     host: Arc<dyn StoreHost>,
@@ -238,6 +249,7 @@ impl RecoveryContext {
         self.views.borrow().clone()
     }
 
+    /// Retries reading the store until that succeeds or the node stops, and then recovers.
     async fn recover_later(self, cluster: u64) {
         while self.views.has_changed().is_ok() {
             if let Some(loaded) =
@@ -260,6 +272,7 @@ impl RecoveryContext {
         }
 
         let mut changes = Vec::new();
+        // The records of another cluster are deleted, after the writer has archived them.
         if loaded.is_foreign {
             changes.extend(loaded.keys.iter().map(|key| (key.to_bytes(), None)));
         }
@@ -307,6 +320,7 @@ impl RecoveryContext {
             keys: Some(loaded.keys),
             done: Some(done),
         });
+        // The writer's queue may be full, and sending to it blocks.
         drop(spawn_blocking(move || writer.send(start).is_ok()));
         let _ = timeout(PROGRESS_TIMEOUT, attempted).await; // The writer reports its own failures.
 
@@ -319,6 +333,8 @@ impl RecoveryContext {
         }
     }
 
+    /// Waits until the members in the store's head are back, or others already serve, or the
+    /// deadline has passed.
     async fn wait_for_members(&self, last: &LastMembership, deadline: Instant) {
         let mut views = self.views.clone();
         let mut logged_missing = 0;
@@ -359,6 +375,8 @@ impl RecoveryContext {
         self.options.health.set_problem(None);
     }
 
+    /// Requests the report of every live member, retrying for up to [`REPORTS_TIMEOUT`]. A member
+    /// that sends none is recorded as silent.
     async fn collect_evidence(&self, last: &LastMembership) -> Evidence {
         let mut evidence = Evidence::default();
         let deadline = Instant::now() + REPORTS_TIMEOUT;
@@ -414,6 +432,7 @@ impl RecoveryContext {
         log::warn!(%member, ahead_s, "a member's clock differs from this node's; check NTP on both");
     }
 
+    /// Passes records to their shards, and waits until each shard has taken them.
     async fn load(&self, records: Vec<AssessedRecord>, deadline: Instant) {
         let shards = self.host.shards();
         let mut by_shard = vec![Vec::new(); shards.into()];

@@ -1,4 +1,9 @@
 //! A store in Redis, with one hash per member.
+//!
+//! Each record is a field of the hash. Redis can lose acknowledged writes, in a restart or a
+//! failover. Each write therefore adds a numbered field and deletes that of the write before. If
+//! there was nothing to delete, writes were lost, and the error makes the node write all records
+//! again. Each write also renews the hash's expiry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -41,7 +46,7 @@ struct Server {
     /// The readings of the URL's credentials: with percent-escapes decoded, and as written.
     logins: Vec<Login>,
     /// The credentials have no colon. They are a password, or the user for a password file.
-    is_one_word: bool,
+    has_login_without_colon: bool,
     database: u16,
 }
 
@@ -82,11 +87,12 @@ impl Server {
             host: host.trim_matches(['[', ']']).to_owned(),
             port,
             logins,
-            is_one_word: !login.is_empty() && !login.contains(':'),
+            has_login_without_colon: !login.is_empty() && !login.contains(':'),
             database,
         })
     }
 
+    /// Connects with each reading of the credentials in turn, until one is not rejected.
     fn connect(&self, ca: Option<&[u8]>) -> Result<Connection, RedisError> {
         let mut result = Err((ErrorKind::AuthenticationFailed, "no credentials").into());
         for login in &self.logins {
@@ -171,11 +177,14 @@ impl Server {
 
 /// A member's records in a Redis server. It connects on first use.
 pub struct Redis {
+    /// The server in the URL. With Sentinels, its host is the name of the master.
     server: Server,
     sentinels: Vec<Server>,
     password_file: Option<PathBuf>,
     ca_file: Option<PathBuf>,
+    /// The key of this member's hash.
     name: String,
+    /// The open connection and its server, which may be a master that a Sentinel has named.
     connection: Option<(Server, Connection)>,
     /// The numbers of the hash's [`LATEST_WRITE`] fields. A failed write can leave two.
     latest_writes: BTreeSet<u64>,
@@ -281,7 +290,7 @@ impl Redis {
         let mut server = self.server.clone();
 
         if let Some(password) = password {
-            if server.is_one_word {
+            if server.has_login_without_colon {
                 // The default user is tried last, because the word may be an outdated password.
                 let as_user = |(_, word): &Login| (word.clone(), String::new());
                 server
@@ -450,6 +459,7 @@ impl Store for Redis {
                 .arg(EXPIRY.as_secs())
                 .ignore();
 
+            // The replies that are not ignored are those for the earlier writes' fields.
             let deleted: Vec<u8> = self.query(&commands)?;
             self.latest_writes = BTreeSet::from([next]);
             if deleted.contains(&0) {

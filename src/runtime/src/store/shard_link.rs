@@ -1,5 +1,11 @@
 //! Passes a shard's changes to the store's writer. While the writer is slow, only the keys of
 //! changed records are kept, and after [`BACKLOG_MAX`] not even those.
+//!
+//! Most changes are collected for [`BATCH_DELAY`] and sent without waiting. With `ack = "disk"`,
+//! the shard also holds outputs until their changes are durable, and requests one such write at a
+//! time. If that takes longer than [`WRITE_TIMEOUT`], outputs stop waiting for the store.
+//!
+//! In a *resynchronisation*, the writer has the shard send all of its records again.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -31,8 +37,10 @@ const BACKLOG_MAX: Duration = Duration::from_secs(10);
 /// A message to a shard about its store.
 #[derive(Debug)]
 pub(crate) enum StoreInput {
+    /// Gives the shard its link to the writer.
     Attach(StoreLink),
-    /// Records from the store, and for how long they wait for the nodes that they list.
+    /// Records from the store, and for how long they wait for the nodes that they list. The sender
+    /// is dropped once the shard has them.
     Load(Vec<AssessedRecord>, Duration, oneshot::Sender<()>),
     /// The number of a resynchronisation, and this shard's keys in the store.
     Resync(u64, Vec<CallId>),
@@ -44,19 +52,19 @@ pub(crate) struct StoreLink {
     writer: SyncSender<Job>,
     health: Arc<Health>,
     /// Whether `ack` is `"disk"`.
-    waits: bool,
+    is_synchronous: bool,
     /// The write that commits and acks wait for.
     awaited: Option<AwaitedWrite>,
     /// A batch that the writer had no room for, and since when.
     unsent: Option<(Batch, Instant)>,
-    /// A batch has been sent that nothing has waited for.
-    is_behind: bool,
+    /// Whether a batch has been queued since the last durable write, so that the store may lack it.
+    has_unconfirmed_changes: bool,
     /// The resynchronisation under way.
     resync: Option<u64>,
     /// The number of pending records that was last reported to `health`.
     pending: usize,
     /// When changes that nothing waits for are sent next.
-    next: Instant,
+    next_send_at: Instant,
 }
 
 #[derive(Debug)]
@@ -90,24 +98,24 @@ impl StoreInput {
 }
 
 impl StoreLink {
-    pub(super) fn new(writer: SyncSender<Job>, health: Arc<Health>, waits: bool) -> Self {
+    pub(super) fn new(writer: SyncSender<Job>, health: Arc<Health>, is_synchronous: bool) -> Self {
         Self {
             writer,
             health,
-            waits,
+            is_synchronous,
             awaited: None,
             unsent: None,
-            is_behind: false,
+            has_unconfirmed_changes: false,
             resync: None,
             pending: 0,
-            next: Instant::START,
+            next_send_at: Instant::START,
         }
     }
 
     /// When changes are to be sent next, or the awaited write times out.
     pub(crate) fn due(&self, shard: &Shard) -> Option<Instant> {
         let is_pending = self.unsent.is_some() || self.resync.is_some();
-        let next = (is_pending || shard.has_unstored()).then_some(self.next);
+        let next = (is_pending || shard.has_unstored()).then_some(self.next_send_at);
         let timeout = self.awaited.as_ref().map(|write| write.deadline);
         next.into_iter().chain(timeout).min()
     }
@@ -147,16 +155,16 @@ impl StoreLink {
             self.health.set_problem(Some(problem));
         }
 
-        let waits = self.waits && self.health.is_responsive();
+        let waits = self.is_synchronous && self.health.is_responsive();
         if !waits && self.awaited.take().is_some() {
-            self.is_behind = true;
+            self.has_unconfirmed_changes = true;
         }
         shard.wait_for_store(waits, now);
     }
 
     /// Sends the changes that are due, without waiting. Returns whether the shard may have new
     /// outputs, because the store already had what they waited for.
-    pub(crate) fn write(&mut self, number: u16, shard: &mut Shard, now: Instant) -> bool {
+    pub(crate) fn write(&mut self, shard_index: u16, shard: &mut Shard, now: Instant) -> bool {
         let pending = shard.recovery_counts().pending;
         if pending != self.pending {
             self.health.replace_pending(self.pending, pending);
@@ -164,7 +172,7 @@ impl StoreLink {
         }
 
         if let Some(changes) = shard.begin_durable_write(now) {
-            if changes.is_empty() && !self.is_behind {
+            if changes.is_empty() && !self.has_unconfirmed_changes {
                 shard.end_durable_write(now);
                 return true;
             }
@@ -175,16 +183,16 @@ impl StoreLink {
             self.send_unsent(now);
         }
 
-        if now >= self.next {
-            self.send_some(number, shard, now);
+        if now >= self.next_send_at {
+            self.send_some(shard_index, shard, now);
         }
         false
     }
 
     /// Writes the last changes before the shard ends.
-    pub(crate) async fn close(&mut self, number: u16, shard: &mut Shard, now: Instant) {
-        self.queue_unstored(number, shard, usize::MAX, now);
-        let is_needed = self.is_behind || self.awaited.is_some();
+    pub(crate) async fn close(&mut self, shard_index: u16, shard: &mut Shard, now: Instant) {
+        self.queue_unstored(shard_index, shard, usize::MAX, now);
+        let is_needed = self.has_unconfirmed_changes || self.awaited.is_some();
         let written = self.queue_durable(&[], now);
         let is_tracking = self.health.is_tracking();
 
@@ -219,12 +227,12 @@ impl StoreLink {
     ) -> oneshot::Receiver<()> {
         let (durable, written) = oneshot::channel();
         self.queue(changes, now).durable = Some(durable);
-        self.is_behind = false;
+        self.has_unconfirmed_changes = false;
         written
     }
 
     /// Adds the changes of up to `max` calls to the unsent batch.
-    fn queue_unstored(&mut self, number: u16, shard: &mut Shard, max: usize, now: Instant) {
+    fn queue_unstored(&mut self, shard_index: u16, shard: &mut Shard, max: usize, now: Instant) {
         let changes = shard.take_unstored(max, now);
         let completed = if self.resync.is_some() && !shard.has_unstored() {
             self.resync.take()
@@ -236,11 +244,11 @@ impl StoreLink {
             let batch = self.queue(&changes, now);
             if let Some(resync) = completed {
                 batch.completes = Some(ResyncCompletion {
-                    shard: number,
+                    shard: shard_index,
                     resync,
                 });
             }
-            self.is_behind = true;
+            self.has_unconfirmed_changes = true;
         }
     }
 
@@ -256,7 +264,7 @@ impl StoreLink {
                 BATCH_DELAY
             };
             self.unsent = Some((batch, since));
-            self.next = now + pause;
+            self.next_send_at = now + pause;
             if now.since(since) > BACKLOG_MAX {
                 self.health.set_tracking(false);
             }
@@ -265,13 +273,15 @@ impl StoreLink {
     }
 
     /// Sends some of the changes that nothing waits for.
-    fn send_some(&mut self, number: u16, shard: &mut Shard, now: Instant) {
+    fn send_some(&mut self, shard_index: u16, shard: &mut Shard, now: Instant) {
+        // The writer will resynchronise, which sends every record again, so the changes are
+        // dropped.
         if !self.health.is_tracking() {
             shard.take_unstored(SCAN_BATCH, now);
             self.unsent = None;
             self.resync = None;
         } else if self.unsent.is_none() {
-            self.queue_unstored(number, shard, SCAN_BATCH, now);
+            self.queue_unstored(shard_index, shard, SCAN_BATCH, now);
         }
 
         if self.send_unsent(now) {
@@ -280,7 +290,7 @@ impl StoreLink {
             } else {
                 BATCH_DELAY
             };
-            self.next = now + pause;
+            self.next_send_at = now + pause;
         }
     }
 }

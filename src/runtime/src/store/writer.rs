@@ -3,6 +3,10 @@
 //! At the start, and after a failure, it *resynchronises* the store: it passes the stored keys to
 //! the shards, which send every record and a deletion for each obsolete key. Nothing is cleared,
 //! and the head is not marked as current until every shard has finished.
+//!
+//! Otherwise, it combines the batches that are waiting into one write, so that the shards share a
+//! flush. The *head* is the store's entry about the cluster. It has the members and the time up to
+//! which the records are current, and is rewritten every few seconds.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -87,6 +91,7 @@ struct StoreWriter {
     host: Arc<dyn StoreHost>,
     /// The head, apart from `current_at`.
     head: Arc<Mutex<Head>>,
+    /// The head that was last written, and when. `None` makes the next write include the head.
     written_head: Option<(Instant, Head)>,
     /// `None` until the store has been read.
     start: Option<Start>,
@@ -96,6 +101,7 @@ struct StoreWriter {
     incomplete: BTreeSet<u16>,
     /// After a failure, when the next attempt is due.
     retry_at: Option<Instant>,
+    /// The clocks at the last check for a step of the wall clock.
     clocks: ClockReading,
 }
 
@@ -156,11 +162,13 @@ impl StoreWriter {
                 self.on_failure(&error, began);
             }
             if let Some(start) = &mut self.start {
+                // Recovery waits only for the first attempt, whatever its result.
                 start.done = None;
             }
         }
     }
 
+    /// Returns whether the wall clock has jumped since the last call.
     fn has_clock_stepped(&mut self) -> bool {
         let previous = std::mem::replace(&mut self.clocks, ClockReading::now());
         let expected = previous.wall + self.clocks.monotonic.duration_since(previous.monotonic);
@@ -183,6 +191,7 @@ impl StoreWriter {
         }
     }
 
+    /// Writes the batches and, if it is due, the head. Then notifies the shards that wait.
     fn write(&mut self, batches: Vec<Batch>) -> io::Result<()> {
         let mut changes = Vec::new();
         let mut waiting = Vec::new();
@@ -210,6 +219,8 @@ impl StoreWriter {
             let _ = shard.send(()); // The shard may have stopped waiting.
         }
 
+        // Outputs wait for the store again only after a real write has been well within the
+        // timeout.
         if is_complete && !changes.is_empty() && began.elapsed() < WRITE_TIMEOUT / 2 {
             health.set_responsive(true);
         }
@@ -241,6 +252,8 @@ impl StoreWriter {
         Some(change)
     }
 
+    /// Starts a resynchronisation, if the store has been read and no retry is still to be waited
+    /// for. The shards' records arrive later, as ordinary batches.
     fn resynchronise(&mut self) -> io::Result<()> {
         let has_failed = self.retry_at.is_some();
         let is_due = self.retry_at.is_none_or(|at| at <= Instant::now());
@@ -259,6 +272,7 @@ impl StoreWriter {
             match store.archive(kind) {
                 Ok(None) => {}
                 Ok(Some(archive)) => log::info!(archive, "the store's contents were archived"),
+                // Unreadable contents must not be overwritten without a copy.
                 Err(error) if kind == Archive::Unreadable => return Err(error),
                 Err(error) => log::warn!(%error, "the store's previous contents can't be archived"),
             }

@@ -29,7 +29,8 @@ type ServiceOf = dyn Fn(&TaskRun) -> Option<Service> + Send + Sync;
 #[derive(Clone, Default)]
 pub struct Tasks {
     functions: HashMap<String, Arc<Function>>,
-    /// The functions whose errors are not reported under their own name.
+    /// For some functions, the service that their errors are reported under. The default is the
+    /// function's own name.
     services: HashMap<&'static str, Arc<ServiceOf>>,
     /// The functions that are paused and dropped when their call may have another owner.
     fenced: Vec<&'static str>,

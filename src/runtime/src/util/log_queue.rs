@@ -1,5 +1,8 @@
 //! A bounded queue between the threads that log and stderr, so that a reader that has stopped
 //! blocks no thread but the queue's own. Lines that do not fit are dropped and counted.
+//!
+//! Logging threads append to one buffer. The queue's thread swaps that for an empty one and writes
+//! it outside the lock, so many lines share one system call.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +20,9 @@ const PAUSE: Duration = Duration::from_millis(2);
 const BUSY_INTERVAL: Duration = Duration::from_millis(4);
 
 struct State {
+    /// The lines that wait to be written.
     bytes: Vec<u8>,
+    /// True from the first queued line until everything has been written.
     is_writing: bool,
 }
 
@@ -25,7 +30,9 @@ static STATE: Mutex<State> = Mutex::new(State {
     bytes: Vec::new(),
     is_writing: false,
 });
+/// Wakes the queue's thread when a line arrives while it is idle.
 static FILLED: Condvar = Condvar::new();
+/// Wakes the callers of [`flush`] when everything has been written.
 static DRAINED: Condvar = Condvar::new();
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
@@ -67,7 +74,7 @@ pub fn flush(limit: Duration) -> bool {
 /// Copies the queue to stderr, for ever.
 pub fn run() {
     let mut bytes = Vec::new();
-    let mut reported = 0;
+    let mut drops_reported = 0;
     let mut busy = BusyDetector::default();
     busy.record_batch(Instant::now(), BUSY_INTERVAL);
 
@@ -83,15 +90,15 @@ pub fn run() {
 
         if io::stderr().write_all(&bytes).is_err() {
             let lines = bytes.iter().filter(|byte| **byte == b'\n').count();
-            reported += lines as u64; // A report could not be written either.
+            drops_reported += lines as u64; // A report could not be written either.
             DROPPED.fetch_add(lines as u64, Ordering::Relaxed);
         }
         bytes.clear();
         bytes.shrink_to(64 << 10);
 
-        let dropped = lines_dropped() - reported;
+        let dropped = lines_dropped() - drops_reported;
         if dropped > 0 {
-            reported += dropped;
+            drops_reported += dropped;
             tracing::warn!(
                 target: "callring::log",
                 dropped,

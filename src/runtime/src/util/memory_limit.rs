@@ -68,6 +68,7 @@ fn installed() -> u64 {
     let machine = bytes_of(&read("/proc/meminfo".as_ref()), "MemTotal:");
 
     let groups = read("/proc/self/cgroup".as_ref());
+    // The line `0::/PATH` names the group under cgroup v2. The last file below is that of v1.
     let own_group = groups.lines().find_map(|line| line.strip_prefix("0::/"));
     let root = Path::new("/sys/fs/cgroup");
     let group_limits = Path::new(own_group.unwrap_or_default())

@@ -98,6 +98,7 @@ impl MetricsWriter {
         writeln!(self.text, " {value}").expect("writing to a String");
     }
 
+    /// Writes a histogram. `unit` formats its bounds and its sum, for example with [`micros`].
     pub fn histogram(
         &mut self,
         name: &'static str,
@@ -107,6 +108,7 @@ impl MetricsWriter {
     ) {
         self.head(name, help, "histogram");
 
+        // Prometheus buckets are cumulative.
         let mut count = 0;
         for (bound, within) in histogram.bounds.iter().zip(&histogram.counts) {
             count += within;

@@ -183,6 +183,7 @@ pub fn certified_key(
         });
     };
 
+    // Each rotation moves one certificate forward, and keeps the order of the others.
     chain[..=leaf].rotate_right(1);
     for next in 1..chain.len() {
         let Some(issuer) = issuer_among(&chain[next - 1], &chain[next..]) else {

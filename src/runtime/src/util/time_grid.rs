@@ -1,4 +1,7 @@
 //! Aligns periodic timers, so that they expire together and share a wake-up.
+//!
+//! Timers that are started at different moments would each wake the process. Here they expire at
+//! multiples of their period from a common origin instead.
 
 use std::sync::LazyLock;
 use std::time::Duration;

@@ -21,7 +21,9 @@ type SharedTlsConfig = Arc<Mutex<Arc<ServerConfig>>>;
 /// credentials.
 #[derive(Clone, Default)]
 pub struct Access {
+    /// The node's name in lower case, which is accepted as a `Host`.
     name: String,
+    /// The TLS configuration, and the certificate whose names are accepted as a `Host`.
     tls: Option<(SharedTlsConfig, CertificateDer<'static>)>,
     pub tokens: Tokens,
 }

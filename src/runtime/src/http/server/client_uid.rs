@@ -1,5 +1,9 @@
 //! Finds the user that owns the client's end of a loopback connection, with sock_diag(7).
 //! `SO_PEERCRED` does not work for TCP, and /proc/net/tcp lists every SIP connection too.
+//!
+//! The client's socket is on this host too, so the kernel can look it up by the connection's two
+//! addresses and report its owner. The netlink messages are built and read by hand, in the layout
+//! of the C structures.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -16,29 +20,31 @@ const LOOPBACK_INTERFACE: u32 = 1;
 const REQUEST_BYTES: u32 = 72;
 
 /// Offsets in the response, which is an `nlmsghdr` and then an `nlmsgerr` or an `inet_diag_msg`.
-const TYPE_AT: usize = 4;
-const ERRNO_AT: usize = 16;
-const STATE_AT: usize = 17;
-const UID_AT: usize = 80;
-const INODE_AT: usize = 84;
+const TYPE_OFFSET: usize = 4;
+const ERRNO_OFFSET: usize = 16;
+const STATE_OFFSET: usize = 17;
+const UID_OFFSET: usize = 80;
+const INODE_OFFSET: usize = 84;
 const RESPONSE_BYTES: usize = 88;
 
 /// Returns the user ID of the client of an accepted IPv4 connection. It does not block.
 pub(super) fn client_uid(stream: &TcpStream) -> io::Result<u32> {
     let response = exchange(&request(stream.peer_addr()?, stream.local_addr()?)?)?;
     let word = |at: usize| u32::from_ne_bytes(std::array::from_fn(|byte| response[at + byte]));
-    if response[TYPE_AT..].starts_with(&NLMSG_ERROR.to_ne_bytes()) {
-        return Err(io::Error::from_raw_os_error(-word(ERRNO_AT).cast_signed()));
+    if response[TYPE_OFFSET..].starts_with(&NLMSG_ERROR.to_ne_bytes()) {
+        return Err(io::Error::from_raw_os_error(
+            -word(ERRNO_OFFSET).cast_signed(),
+        ));
     }
 
     // The kernel reports a closed socket as root's, and a listener on the same port in place of
     // one that is gone.
-    if word(INODE_AT) == 0 || response[STATE_AT] == TCP_LISTEN {
+    if word(INODE_OFFSET) == 0 || response[STATE_OFFSET] == TCP_LISTEN {
         return Err(io::ErrorKind::NotConnected.into());
     }
     // This fails after a reset, when another user's connection may have taken the client's port.
     stream.peer_addr()?;
-    Ok(word(UID_AT))
+    Ok(word(UID_OFFSET))
 }
 
 /// Builds an `nlmsghdr` and an `inet_diag_req_v2` for the client's socket.

@@ -19,7 +19,8 @@ const LOCAL_MAX: usize = 128;
 /// The number of authenticated API connections that are exempt from the other limits.
 const AUTHENTICATED_MAX: usize = 512;
 
-/// The slots in use, oldest first.
+/// The permits of the open connections, oldest first. A *slot* is one connection's place within the
+/// limits, and is free again once its permit is dropped.
 #[derive(Default)]
 pub struct ConnectionSlots(Vec<Weak<ConnectionPermit>>);
 
@@ -33,6 +34,7 @@ enum Source {
 /// A permit for one connection. Dropping it frees the slot.
 pub struct ConnectionPermit {
     source: Source,
+    /// Whether a request is being handled. An idle connection is evicted first.
     busy: AtomicBool,
     authenticated: AtomicBool,
     /// Whether a download has advanced since this was last read.
@@ -86,9 +88,10 @@ impl ConnectionSlots {
             .clone()
             .filter(|permit| permit.is_authenticated())
             .count();
+        // Authenticated connections count towards no limit, unless there are too many of them.
         let is_exemption_exhausted = authenticated > AUTHENTICATED_MAX;
         let counted = permits.filter(|permit| is_exemption_exhausted || !permit.is_authenticated());
-        let own: Vec<_> = counted
+        let same_source: Vec<_> = counted
             .clone()
             .filter(|permit| permit.source == source)
             .collect();
@@ -97,12 +100,12 @@ impl ConnectionSlots {
             let external = counted
                 .filter(|permit| matches!(permit.source, Source::External(_)))
                 .count();
-            if own.len() >= SOURCE_MAX || (is_external && external >= EXTERNAL_MAX) {
+            if same_source.len() >= SOURCE_MAX || (is_external && external >= EXTERNAL_MAX) {
                 return None;
             }
-        } else if own.len() >= LOCAL_MAX {
+        } else if same_source.len() >= LOCAL_MAX {
             // This is the oldest idle connection, or the oldest if all are busy.
-            let victim = own
+            let victim = same_source
                 .iter()
                 .min_by_key(|permit| permit.busy.load(Ordering::Relaxed))?;
             victim.evicted.notify_one();

@@ -67,7 +67,8 @@ pub async fn accept(
     mut stop: Pin<Box<dyn Future<Output = ()> + Send + '_>>,
 ) {
     let mut slots = ConnectionSlots::default();
-    let (ending, ended) = watch::channel(());
+    // Nothing is sent on this channel. Dropping the sender makes all connections finish.
+    let (stop_sender, stopped) = watch::channel(());
     let mut connections = JoinSet::new();
 
     loop {
@@ -90,7 +91,7 @@ pub async fn accept(
                     .layer(Extension(ClientAddr(remote)))
                     .layer(from_fn_with_state(permit.clone(), mark_busy));
                 let tls = tls().map(TlsAcceptor::from);
-                let ended = ended.clone();
+                let stopped = stopped.clone();
                 let _ = stream.set_nodelay(true); // a failure only adds latency
 
                 let accepted = Accepted {
@@ -101,7 +102,7 @@ pub async fn accept(
                 };
                 connections.spawn_boxed(async move {
                     tokio::select! {
-                        () = serve_connection(name, accepted, app, ended, &permit) => {}
+                        () = serve_connection(name, accepted, app, stopped, &permit) => {}
                         () = permit.evicted() => {}
                     }
                 });
@@ -115,7 +116,7 @@ pub async fn accept(
         }
     }
 
-    drop((listener, ending));
+    drop((listener, stop_sender));
     while connections.join_next().await.is_some() {}
 }
 
@@ -124,7 +125,7 @@ async fn serve_connection(
     name: &str,
     accepted: Accepted,
     app: Router,
-    ended: watch::Receiver<()>,
+    stopped: watch::Receiver<()>,
     permit: &ConnectionPermit,
 ) {
     let Accepted {
@@ -133,11 +134,12 @@ async fn serve_connection(
         local,
         tls,
     } = accepted;
+    // A local client may use plain HTTP even if the server has TLS. Its first byte shows which.
     if let Some(client) = local {
         match timeout(HEAD_TIMEOUT, is_plain(&stream)).await {
             Ok(true) => {
                 let app = app.layer(Extension(client));
-                return serve_http(Box::new(stream), app, ended, Some(permit)).await;
+                return serve_http(Box::new(stream), app, stopped, Some(permit)).await;
             }
             Ok(false) => {}
             Err(_) => return,
@@ -145,10 +147,10 @@ async fn serve_connection(
     }
 
     let Some(tls) = tls else {
-        return serve_http(Box::new(stream), app, ended, Some(permit)).await;
+        return serve_http(Box::new(stream), app, stopped, Some(permit)).await;
     };
     let reason = match timeout(HEAD_TIMEOUT, tls.accept(stream)).await {
-        Ok(Ok(stream)) => return serve_http(Box::new(stream), app, ended, Some(permit)).await,
+        Ok(Ok(stream)) => return serve_http(Box::new(stream), app, stopped, Some(permit)).await,
         Ok(Err(error)) => error.to_string(),
         Err(_) => "timed out".to_owned(),
     };
@@ -156,10 +158,11 @@ async fn serve_connection(
 }
 
 /// Serves HTTP/1.1 until the client disconnects, is too slow, or exceeds the connection lifetime.
+/// The connection also ends, after its current response, when the sender of `stopped` is dropped.
 pub async fn serve_http(
     stream: Box<dyn Stream>,
     app: Router,
-    mut ended: watch::Receiver<()>,
+    mut stopped: watch::Receiver<()>,
     permit: Option<&ConnectionPermit>,
 ) {
     let connection = http1::Builder::new()
@@ -169,7 +172,7 @@ pub async fn serve_http(
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(app))
         .with_upgrades();
 
-    let aged = async {
+    let must_retire = async {
         sleep(MAX_LIFETIME).await;
         !permit.is_some_and(ConnectionPermit::is_authenticated)
     };
@@ -178,18 +181,18 @@ pub async fn serve_http(
         // Any error is the client's: it disconnected, or sent invalid HTTP and got an error
         // response.
         _ = connection.as_mut() => return,
-        true = aged => {
+        true = must_retire => {
             connection.as_mut().graceful_shutdown();
             while permit.is_some_and(ConnectionPermit::take_progress) {
                 tokio::select! {
                     _ = connection.as_mut() => return,
                     () = sleep(DOWNLOAD_STALL) => {}
-                    _ = ended.changed() => break,
+                    _ = stopped.changed() => break,
                 }
             }
         }
         // Completes only when the sender is dropped.
-        _ = ended.changed() => {}
+        _ = stopped.changed() => {}
     }
 
     connection.as_mut().graceful_shutdown();

@@ -60,7 +60,8 @@ pub struct Loopback {
 #[derive(Debug)]
 pub struct Listeners {
     main: TcpListener,
-    /// The address for local clients, with its own socket unless `main` is a wildcard that has it.
+    /// The address for local clients, and its socket. There is no socket if `main` is bound to a
+    /// wildcard address with the same port, and thus receives those connections.
     loopback: Option<(Loopback, Option<TcpListener>)>,
 }
 

@@ -3,6 +3,9 @@
 //! A GET may have no unknown parameter. A POST may have extra fields, such as a script's `reason`,
 //! unless one looks like a mistyped or misplaced parameter: without it, the request would make
 //! another change than the client intends.
+//!
+//! A route takes each of its parameters from [`Params`], and then calls [`Params::finish`], which
+//! checks the fields that are left.
 
 use axum::body::Bytes;
 use axum::extract::rejection::PathRejection;
@@ -102,6 +105,7 @@ impl Params {
         self.query.iter().chain(&self.body).map(|(name, _)| &**name)
     }
 
+    /// Declares `name` as a parameter of the route, and returns its value in the query.
     pub fn take(&mut self, name: &'static str) -> Option<String> {
         self.taken.push(name);
         self.value(name).cloned()

@@ -32,9 +32,13 @@ pub struct Token {
 /// A permission of an API token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
+    /// May receive the application's events and respond to them.
     Work,
+    /// May originate calls.
     Call,
+    /// May send signals to calls.
     Signal,
+    /// May read the state of calls.
     Read,
 }
 
@@ -102,6 +106,7 @@ impl Tokens {
         })
     }
 
+    /// Parses each line with `read`. `shape` describes a valid line, for error messages.
     fn parse_lines(
         text: &str,
         shape: &str,
@@ -149,6 +154,7 @@ impl Tokens {
 
     /// Looks a token up in constant time, which reveals at most the token's length.
     pub fn find(&self, presented: &[u8]) -> Option<&Token> {
+        // Every token is compared, even after a match.
         self.0.iter().fold(None, |found, token| {
             let same = bool::from(token.secret.as_bytes().ct_eq(presented));
             if same { Some(token) } else { found }

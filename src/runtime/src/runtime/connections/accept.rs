@@ -1,5 +1,12 @@
 //! Accepts inbound SIP connections: reads the PROXY header, applies admission control, and performs
 //! the TLS and WebSocket handshakes.
+//!
+//! A connection passes three stages. [`accept`] takes it from the kernel's backlog, but only while
+//! few others wait for a handshake. [`set_up`] finds its source address, obtains a permit for that
+//! source and performs the handshakes. [`run_connection`] then runs it in a new task, so that the
+//! memory of the handshakes is freed.
+//!
+//! While the node is cut off from most members, the listener refuses connections.
 
 use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr};
@@ -53,6 +60,7 @@ pub(super) struct StreamListener {
     pub(super) disconnect_after_s: u32,
     tls: Option<TlsAcceptor>,
     websocket: Option<UpgradePolicy>,
+    /// The load balancers whose connections begin with a PROXY header.
     proxies: Vec<IpAddr>,
 }
 
@@ -178,7 +186,7 @@ async fn accept(
 ) {
     let transport = listener.transport.uri_name();
     let advertise = &*listener.advertise;
-    while let Ok(arrival) = context.pending_accepts.clone().acquire_owned().await {
+    while let Ok(pending_slot) = context.pending_accepts.clone().acquire_owned().await {
         match socket.accept().await {
             Ok((stream, remote)) => {
                 spawn(set_up(
@@ -186,7 +194,7 @@ async fn accept(
                     listener.clone(),
                     stream,
                     remote,
-                    arrival,
+                    pending_slot,
                 ));
             }
             Err(error) => {
@@ -209,7 +217,7 @@ async fn set_up(
     listener: Arc<StreamListener>,
     mut stream: TcpStream,
     peer: SocketAddr,
-    arrival: OwnedSemaphorePermit,
+    pending_slot: OwnedSemaphorePermit,
 ) {
     let Ok(local) = configure_socket(&stream) else {
         return; // already closed
@@ -237,9 +245,11 @@ async fn set_up(
         return record_failure(&context, "full", remote, reason);
     };
 
-    let mut arrival = Some(arrival);
+    let mut pending_slot = Some(pending_slot);
     if !permit.try_serve() {
-        arrival = None;
+        // This connection must wait for others from its source. It gives up its place among the
+        // pending accepts, so that one source cannot block all others.
+        pending_slot = None;
         tokio::select! {
             () = permit.wait() => {}
             _ = permit.close_signal.wait() => return context.counters.failed("full"),
@@ -247,7 +257,7 @@ async fn set_up(
     }
 
     context.handshakes.queue().await;
-    drop(arrival);
+    drop(pending_slot);
 
     let incoming = IncomingConnection {
         context: context.clone(),
@@ -272,6 +282,7 @@ struct IncomingConnection {
     permit: Box<ConnectionPermit>,
     endpoints: Endpoints,
     proxied: bool,
+    /// When the handshakes began, after all waiting.
     started: Instant,
 }
 
@@ -364,6 +375,7 @@ impl IncomingConnection {
 
         let mut received = BytesMut::new();
         let head = loop {
+            // The end of the head may span two reads, so the last three bytes are searched again.
             let searched = received.len().saturating_sub(3);
             match stream.read_buf(&mut received).await {
                 Ok(0) => {
@@ -392,6 +404,7 @@ impl IncomingConnection {
         stream.flush().await.map_err(|error| error.to_string())?;
 
         let mut framing = Framing::websocket(opened?);
+        // Bytes that have followed the upgrade request already belong to the WebSocket.
         if !received.is_empty() {
             framing.push(&received, self.context.clock.now());
         }

@@ -29,16 +29,20 @@ pub(super) struct Admission {
 #[derive(Default)]
 struct AdmissionState {
     limits: SipLimits,
+    /// The number of open connections, known or not.
     open: usize,
-    /// The close signals of unknown connections, oldest first.
+    /// The close signals of unknown connections by permit number, and thus oldest first.
     unknown: BTreeMap<u64, Arc<CloseSignal>>,
-    next: u64,
+    /// The number of the next permit.
+    next_number: u64,
     sources: HashMap<Net, Arc<SourceState>>,
 }
 
 /// The connections from one source address or IPv6 /64.
 struct SourceState {
+    /// Has one permit for each unknown connection of this source that may be served at a time.
     served: Arc<Semaphore>,
+    /// The number of connections that wait for one of those permits.
     waiting: AtomicUsize,
     /// Notified when a connection starts waiting.
     has_waiter: Notify,
@@ -51,6 +55,7 @@ pub(super) struct ConnectionPermit {
     admission: Arc<Admission>,
     address: Net,
     source: Arc<SourceState>,
+    /// The connection's key in [`AdmissionState::unknown`].
     number: u64,
     /// Held while the connection counts towards its source's limit.
     served: Mutex<Option<OwnedSemaphorePermit>>,
@@ -84,8 +89,8 @@ impl Admission {
         }
 
         state.open += 1;
-        let number = state.next;
-        state.next += 1;
+        let number = state.next_number;
+        state.next_number += 1;
         let close_signal = Arc::<CloseSignal>::default();
         state.unknown.insert(number, close_signal.clone());
 
@@ -117,39 +122,38 @@ impl Admission {
 }
 
 impl ConnectionPermit {
-    /// Tries to take one of the source's slots. Returns true if the connection is served
-    /// immediately.
+    /// Starts serving the connection if its source is below its limit, and returns whether it has.
     pub(super) fn try_serve(&self) -> bool {
         let permit = self.source.served.clone().try_acquire_owned().ok();
         let served = permit.is_some();
-        self.serve(permit);
+        self.set_served(permit);
         served
     }
 
-    /// Waits for one of the source's slots.
+    /// Waits until the source is below its limit, and then starts serving the connection.
     pub(super) async fn wait(&self) {
         self.source.waiting.fetch_add(1, Ordering::Relaxed);
         let _guard = WaiterGuard(&self.source.waiting);
         self.source.has_waiter.notify_one();
 
         let permit = self.source.served.clone().acquire_owned().await;
-        self.serve(permit.ok());
+        self.set_served(permit.ok());
         if self.source.waiting.load(Ordering::Relaxed) > 1 {
             self.source.has_waiter.notify_one(); // on behalf of the next waiter
         }
     }
 
-    fn serve(&self, permit: Option<OwnedSemaphorePermit>) {
+    fn set_served(&self, permit: Option<OwnedSemaphorePermit>) {
         *locked(&self.served) = permit;
     }
 
-    /// Marks the connection as known, which releases its source's slot. Returns true the first
-    /// time.
+    /// Marks the connection as known, so that it stops counting towards its source's limit and
+    /// cannot be evicted. Returns true the first time.
     pub(super) fn mark_known(&self) -> bool {
         let is_first = !self.known.swap(true, Ordering::Relaxed);
         if is_first {
             locked(&self.admission.state).unknown.remove(&self.number);
-            self.serve(None);
+            self.set_served(None);
         }
         is_first
     }

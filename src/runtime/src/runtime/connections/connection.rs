@@ -3,6 +3,11 @@
 //!
 //! The shard receives `Opened` first and `Ended` last. To keep idle connections small, they hold no
 //! buffers, and rarely awaited futures are boxed.
+//!
+//! Reading and writing are two futures of one task, and the connection ends when either does.
+//! Reading pauses while the shard has too many of this connection's messages queued. A connection
+//! is *known* once it has carried a registration or a call, and then has higher limits (see
+//! [`super::admission`]).
 
 use std::future::poll_fn;
 use std::io;
@@ -31,18 +36,19 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long reading continues after a quiet (half) close by this node.
 const LINGER: Duration = Duration::from_secs(5);
 /// The maximum number of one connection's messages queued for its shard. Reading then pauses.
-const WAITING_MAX: usize = 8;
+const QUEUED_MESSAGES_MAX: usize = 8;
 /// The size of one read.
 const READ_BYTES: usize = 4 << 10;
 /// The total bytes of incomplete messages across all connections. Unknown connections are closed at
 /// three quarters of it.
-const UNFINISHED_MAX: usize = 64 << 20;
+const UNFINISHED_BYTES_MAX: usize = 64 << 20;
 /// The interval of WebSocket pings. The server sends them because browsers cannot.
 const PING_INTERVAL: Duration = Duration::from_secs(25);
 
 /// One connection's contribution to the total of incomplete bytes, released on drop.
 struct BufferUsage<'a> {
     total: &'a AtomicUsize,
+    /// The bytes that this connection has added to `total`.
     own: usize,
 }
 
@@ -122,7 +128,7 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
     }
 
     let is_websocket = matches!(framing, Framing::WebSocket { .. });
-    let mut reader = pin!(read(context, reading, framing, permit, &flow, &writer));
+    let mut read_task = pin!(read(context, reading, framing, permit, &flow, &writer));
     let now = context.clock.now();
     let registration = context.registry.insert(&flow, permit, now);
     let mut write_task = pin!(write(writing, commands, is_websocket, || {
@@ -133,28 +139,28 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
     }));
 
     let reason = tokio::select! {
-            (reason, last) = &mut reader => {
-                // Still write any final response, and everything queued before it.
-    if let Some(bytes) = last {
-    writer.send_raw(bytes);
-    }
-                writer.finish();
-                let _ = Box::pin(timeout(PROGRESS_TIMEOUT, &mut write_task)).await;
-                reason
+        (reason, final_bytes) = &mut read_task => {
+            // Still write any final response, and everything queued before it.
+            if let Some(bytes) = final_bytes {
+                writer.send_raw(bytes);
             }
-            outcome = &mut write_task => match outcome {
-                WriteOutcome::Broken => FlowEnd::Broken,
-                WriteOutcome::Complete { quietly } => {
-                    if quietly {
-                        let _ = Box::pin(timeout(LINGER, &mut reader)).await;
-                    }
-                    FlowEnd::Ours
+            writer.finish();
+            let _ = Box::pin(timeout(PROGRESS_TIMEOUT, &mut write_task)).await;
+            reason
+        }
+        outcome = &mut write_task => match outcome {
+            WriteOutcome::Broken => FlowEnd::Broken,
+            WriteOutcome::Complete { quietly } => {
+                if quietly {
+                    let _ = Box::pin(timeout(LINGER, &mut read_task)).await;
                 }
-            },
-            reason = permit.close_signal.wait() => reason,
-            () = permit.preempted() => FlowEnd::Ours,
-            () = port.streams.closed() => FlowEnd::Ours,
-        };
+                FlowEnd::Ours
+            }
+        },
+        reason = permit.close_signal.wait() => reason,
+        () = permit.preempted() => FlowEnd::Ours,
+        () = port.streams.closed() => FlowEnd::Ours,
+    };
 
     let flow = flow.clone();
     let _ = Box::pin(port.streams.send(StreamInput::Ended { flow, reason })).await;
@@ -170,8 +176,8 @@ async fn read(
     flow: &Flow,
     writer: &ConnectionWriter,
 ) -> (FlowEnd, Option<Bytes>) {
-    let stalls = context.stall_detector.stalls();
-    let waiting = Arc::new(Semaphore::new(WAITING_MAX));
+    let stalls_at_start = context.stall_detector.stalls();
+    let queue_permits = Arc::new(Semaphore::new(QUEUED_MESSAGES_MAX));
     let mut usage = BufferUsage {
         total: &context.unfinished,
         own: 0,
@@ -197,7 +203,7 @@ async fn read(
                 }
             };
 
-            if context.stall_detector.stalls() != stalls {
+            if context.stall_detector.stalls() != stalls_at_start {
                 return (FlowEnd::Ours, None); // buffered data is stale after a stall
             }
             match item {
@@ -209,7 +215,7 @@ async fn read(
                 }
                 FramedItem::Message(bytes) => {
                     first_message_deadline = None;
-                    if Box::pin(deliver(context, flow, bytes, &waiting))
+                    if Box::pin(deliver(context, flow, bytes, &queue_permits))
                         .await
                         .is_none()
                     {
@@ -220,6 +226,7 @@ async fn read(
         }
 
         let unfinished = framing.unfinished();
+        // Above the limit, only a connection that itself holds an incomplete message is closed.
         if usage.set(unfinished) > buffer_limit(permit) && unfinished > 0 {
             log::warn!(
                 %remote,
@@ -262,9 +269,9 @@ async fn read(
 /// The total of incomplete bytes above which this connection may not buffer any.
 fn buffer_limit(permit: &ConnectionPermit) -> usize {
     if permit.is_known() {
-        UNFINISHED_MAX
+        UNFINISHED_BYTES_MAX
     } else {
-        UNFINISHED_MAX / 4 * 3
+        UNFINISHED_BYTES_MAX / 4 * 3
     }
 }
 
@@ -273,10 +280,10 @@ async fn deliver(
     context: &ConnectionContext,
     flow: &Flow,
     bytes: Bytes,
-    waiting: &Arc<Semaphore>,
+    queue_permits: &Arc<Semaphore>,
 ) -> Option<()> {
     let port = context.port(flow)?;
-    let permit = waiting.clone().acquire_owned().await.ok()?;
+    let permit = queue_permits.clone().acquire_owned().await.ok()?;
     let flow = flow.clone();
     let message = StreamInput::Message {
         flow,
@@ -303,7 +310,8 @@ async fn read_some(
 
 /// How the write side of a connection ended.
 enum WriteOutcome {
-    /// Everything was written and the stream was shut down.
+    /// Everything was written and the stream was shut down. With `quietly`, reading continues for
+    /// [`LINGER`].
     Complete { quietly: bool },
     /// A write failed or timed out.
     Broken,
@@ -334,12 +342,13 @@ async fn write(
             }
         };
 
-        let mut length = 0;
+        // Only queued bytes count against the queue's limit. Frame headers and pings do not.
+        let mut queued_bytes = 0;
         let mut outcome = None;
         for command in batch {
             match command {
                 WriteCommand::Message(bytes) => {
-                    length += bytes.len();
+                    queued_bytes += bytes.len();
                     if is_websocket {
                         let mut framed = Vec::with_capacity(bytes.len() + 10);
                         websocket::encode_frame(&bytes, &mut framed);
@@ -349,7 +358,7 @@ async fn write(
                     }
                 }
                 WriteCommand::Raw(bytes) => {
-                    length += bytes.len();
+                    queued_bytes += bytes.len();
                     buffer.extend_from_slice(&bytes);
                 }
                 WriteCommand::MarkKnown => mark_known(),
@@ -370,7 +379,7 @@ async fn write(
         if Box::pin(write_all(&mut stream, &mut buffer)).await.is_err() {
             return WriteOutcome::Broken;
         }
-        commands.wrote(length);
+        commands.wrote(queued_bytes);
         if let Some(outcome) = outcome {
             let _ = Box::pin(timeout(PROGRESS_TIMEOUT, stream.shutdown())).await;
             return outcome;

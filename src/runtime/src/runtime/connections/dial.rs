@@ -2,6 +2,9 @@
 //!
 //! With TLS, the server's certificate must match the name that was resolved (RFC 5922 7.2), and
 //! this node presents the certificate for its advertised name.
+//!
+//! A shard cannot wait for a connection, so [`Dialer::dial`] returns a write queue at once and
+//! connects in a background task.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -111,7 +114,7 @@ impl Dialer {
                     .fail(flow, "full", "[limits] `connections` is reached")
                     .await;
             };
-            permit.mark_known(); // outbound connections are always known
+            permit.mark_known(); // exempts it from eviction and from the limit per source
             dialer.run(flow, &permit, task_writer, commands).await;
         });
         writer
@@ -162,6 +165,7 @@ impl Dialer {
             return Ok(Box::new(stream));
         }
 
+        // The flow of an outbound connection carries the name that the server must prove.
         let name = flow
             .connection
             .as_ref()
@@ -183,11 +187,14 @@ impl Dialer {
     /// Connects from the listener's address, which the remote end may allow-list. Uses any source
     /// address if that one is not currently assigned to this host.
     async fn connect_tcp(&self, flow: &Flow) -> io::Result<TcpStream> {
-        let own = self
+        let listener_address = self
             .addresses
             .get(usize::from(flow.listener))
             .copied()
-            .filter(|own| !own.ip().is_unspecified() && own.is_ipv4() == flow.remote.is_ipv4());
+            .filter(|listener_address| {
+                !listener_address.ip().is_unspecified()
+                    && listener_address.is_ipv4() == flow.remote.is_ipv4()
+            });
 
         let socket = match flow.remote {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -196,9 +203,9 @@ impl Dialer {
         if let Some(dscp) = self.dscp {
             dscp.mark(&socket)?;
         }
-        if let Some(own) = own {
+        if let Some(listener_address) = listener_address {
             // This fails if the address is not assigned to this host.
-            let _ = socket.bind(SocketAddr::new(own.ip(), 0));
+            let _ = socket.bind(SocketAddr::new(listener_address.ip(), 0));
         }
         socket.connect(flow.remote).await
     }
@@ -206,8 +213,8 @@ impl Dialer {
     /// Returns the TLS connector for `advertise`. Connectors are cached because they hold sessions.
     fn connector(&self, advertise: &Arc<str>) -> Result<TlsConnector, String> {
         let mut connectors = locked(&self.connectors);
-        if let Some(known) = connectors.get(advertise) {
-            return Ok(known.clone());
+        if let Some(cached) = connectors.get(advertise) {
+            return Ok(cached.clone());
         }
 
         let host = advertise

@@ -1,5 +1,9 @@
 //! Splits a connection's bytes into SIP messages, and times out incomplete ones (FLOWS.md F1.3,
 //! F9).
+//!
+//! [`Framing`] hides the difference between a plain stream and a WebSocket, and does no IO. The
+//! caller passes received bytes to [`Framing::push`], and then calls [`Framing::poll`] until it
+//! returns `None`. It closes the connection on an error, or when [`Framing::deadline`] has passed.
 
 use std::time::Duration;
 
@@ -54,6 +58,7 @@ impl Framing {
         }
     }
 
+    /// Adds bytes that were received at `now`.
     pub(super) fn push(&mut self, bytes: &[u8], now: Instant) {
         match self {
             Self::Plain(framer) => framer.push(bytes, now),
@@ -69,11 +74,12 @@ impl Framing {
         }
     }
 
+    /// Returns the next complete item, or `None` if more bytes are needed.
     pub(super) fn poll(&mut self) -> Result<Option<FramedItem>, FramingError> {
         match self {
             Self::Plain(framer) => match framer.poll() {
                 Ok(Some(Framed::Message(bytes))) => Ok(Some(FramedItem::Message(bytes))),
-                // RFC 5626 3.5.1.
+                // The response to a double-CRLF keep-alive is a single CRLF (RFC 5626 3.5.1).
                 Ok(Some(Framed::Ping)) => Ok(Some(FramedItem::Ping(Bytes::from_static(b"\r\n")))),
                 Ok(None) => Ok(None),
                 Err(fault) => Err(FramingError {

@@ -30,6 +30,7 @@ const NICENESS: i32 = 10;
 /// A node's thread pool for TLS handshakes.
 pub(super) struct HandshakePool {
     cores: usize,
+    /// Limits how many handshakes compute at a time. One that waits for the network holds none.
     permits: Arc<Semaphore>,
     /// Started on first use. `None` if the threads could not be created.
     threads: OnceLock<Option<Runtime>>,
@@ -45,7 +46,8 @@ impl HandshakePool {
         }
     }
 
-    /// Waits behind the handshakes that are already in progress.
+    /// Waits behind the handshakes that are already in progress. The semaphore is fair, so taking a
+    /// permit and returning it at once is enough.
     pub(super) async fn queue(&self) {
         drop(self.permits.acquire().await);
     }
@@ -63,6 +65,7 @@ impl HandshakePool {
             None => task.spawn(work),
         };
 
+        // The three failures are the overall limit, an empty set, and a task that has panicked.
         timeout(HANDSHAKE_MAX, task.join_next()).await.ok()??.ok()?
     }
 }
@@ -108,7 +111,8 @@ async fn poll_with_permits<F: Future + Unpin>(
             Poll::Pending => {}
         }
 
-        // Wait until the handshake's IO wakes this task.
+        // Wait until the handshake's IO wakes this task. The poll above has registered the task's
+        // waker, so a future that is pending once and then ready completes at that wake-up.
         let mut woken = Poll::Pending;
         let wakes = poll_fn(|_| std::mem::replace(&mut woken, Poll::Ready(())));
         let since = tokio::time::Instant::now();

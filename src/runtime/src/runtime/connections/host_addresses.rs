@@ -18,6 +18,7 @@ const ROUTE_DELAY: Duration = Duration::from_millis(2);
 /// Returns true if `address` is not assigned to this host. With `ip_nonlocal_bind` it can still be
 /// bound, so this also looks up a route from it. Nothing is sent.
 pub fn is_unassigned(address: IpAddr) -> bool {
+    // Connecting a UDP socket only looks up the route. Port 9 is the discard port.
     let routed = UdpSocket::bind((address, 0)).and_then(|socket| socket.connect((address, 9)));
     let kind = routed.err().map(|error| error.kind());
     matches!(
@@ -88,6 +89,7 @@ async fn listen(notify: &watch::Sender<()>) -> io::Result<()> {
     loop {
         socket.readable().await?;
         sleep(ROUTE_DELAY).await;
+        // Empty the socket, so that a burst of messages causes one notification.
         loop {
             match socket.try_recv(&mut [0]) {
                 Ok(_) => {}

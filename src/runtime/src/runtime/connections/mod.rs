@@ -1,6 +1,11 @@
 //! SIP connections over TCP, TLS and WebSocket (FLOWS.md F1, F9).
 //!
 //! Each connection is a task that runs off the shards' threads. Shards see only complete messages.
+//!
+//! `accept` and `dial` establish connections, and `connection` runs them. Each connection belongs
+//! to one shard, which receives its [`StreamInput`] and writes through a [`ConnectionWriter`].
+//! `admission` limits the number of connections, and `registry` lists them and closes those whose
+//! local address has left this host.
 
 mod accept;
 mod admission;
@@ -87,9 +92,11 @@ struct Endpoints {
 pub(crate) struct ConnectionContext {
     me: MemberId,
     clock: Clock,
+    /// The input queues of the shards, by index.
     ports: Arc<[ShardPort]>,
     admission: Arc<Admission>,
     handshakes: HandshakePool,
+    /// Limits the connections that wait for a handshake to [`PENDING_ACCEPTS`].
     pending_accepts: Arc<Semaphore>,
     stall_detector: StallDetector,
     addresses: AddressWatcher,
@@ -99,7 +106,7 @@ pub(crate) struct ConnectionContext {
     /// How many connections are closed or reset per second to move UAs to other members.
     move_rate: u32,
     /// The number of inbound connections so far.
-    count: AtomicU64,
+    accepted_count: AtomicU64,
     /// The total bytes of incomplete messages.
     unfinished: AtomicUsize,
 }
@@ -119,7 +126,7 @@ impl ConnectionContext {
             registry: registry::ConnectionRegistry::default(),
             readiness: Readiness::default(),
             move_rate: parts.limits.move_rate,
-            count: AtomicU64::new(0),
+            accepted_count: AtomicU64::new(0),
             unfinished: AtomicUsize::new(0),
         }
     }
@@ -150,7 +157,7 @@ impl ConnectionContext {
         proven: TlsIdentity,
     ) -> Flow {
         let count = self
-            .count
+            .accepted_count
             .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let shards = u16::try_from(self.ports.len()).unwrap_or(u16::MAX).max(1);
         let shard = u16::try_from(count % u64::from(shards)).unwrap_or_default();
@@ -159,6 +166,7 @@ impl ConnectionContext {
         let connection = Connection {
             transport: listener.transport,
             life: self.me.incarnation,
+            // The last argument marks the number as that of an accepted connection.
             number: Connection::number(count / u64::from(shards), (shard, shards), true),
             local,
             proxied,
@@ -252,14 +260,16 @@ impl ListenerTasks {
             return Self(Vec::new());
         }
 
-        let delays = pending
+        let disconnect_after_s = pending
             .listeners
             .iter()
             .map(|PendingListener { listener, .. }| (listener.index, listener.disconnect_after_s))
             .collect();
         let shared = context.clone();
         let monitors = spawn(async move {
-            let watching = shared.registry.watch_addresses(&shared.readiness, delays);
+            let watching = shared
+                .registry
+                .watch_addresses(&shared.readiness, disconnect_after_s);
             tokio::join!(
                 shared.stall_detector.run(),
                 shared.addresses.listen(),
@@ -299,8 +309,9 @@ impl Drop for ListenerTasks {
     }
 }
 
-/// Returns true if all other members support connection-oriented flows. Any of them may take over a
-/// call that uses one.
+/// Returns true if all other members support connection-oriented flows, which came with the wire
+/// version [`NAMES_FLOWS`]. Any of them may take over a call that uses one. A member is `known`
+/// once its metadata has arrived.
 fn all_support_connections(view: &View) -> bool {
     view.live()
         .filter(|member| member.id != view.me)

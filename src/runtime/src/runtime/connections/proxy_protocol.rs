@@ -1,5 +1,9 @@
 //! Parses the PROXY protocol v2 header, which a load balancer sends at the start of a connection.
 //! It is read only from configured proxies.
+//!
+//! The header has 16 fixed bytes: the signature, the version and command, the address family and
+//! transport, and the length of the rest. The rest has the source and destination addresses, the
+//! source and destination ports, and optional TLVs.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -10,6 +14,15 @@ const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 /// The size limit for the addresses and TLVs. TLVs are skipped.
 const REST_BYTES_MAX: usize = 2_048;
 
+/// The high nibble of the byte after the signature.
+const VERSION: u8 = 2;
+/// The commands, in the low nibble of that byte.
+const LOCAL: u8 = 0;
+const PROXY: u8 = 1;
+/// The values of the byte with the address family and the transport.
+const TCP_OVER_IPV4: u8 = 0x11;
+const TCP_OVER_IPV6: u8 = 0x21;
+
 /// Reads the header and returns the client's address, or `None` for a LOCAL command such as a
 /// health check.
 pub(super) async fn read_source(
@@ -18,7 +31,7 @@ pub(super) async fn read_source(
     let mut head = [0; 16];
     stream.read_exact(&mut head).await?;
     let (signature, [command, family, high, low]) = split(&head)?;
-    if signature != SIGNATURE || command >> 4 != 2 {
+    if signature != SIGNATURE || command >> 4 != VERSION {
         return Err(invalid("expected a PROXY protocol version 2 header"));
     }
 
@@ -30,9 +43,9 @@ pub(super) async fn read_source(
     stream.read_exact(&mut rest).await?;
 
     match (command & 0xf, family) {
-        (0, _) => Ok(None),
-        (1, 0x11) => parse_ipv4(&rest).map(Some),
-        (1, 0x21) => parse_ipv6(&rest).map(Some),
+        (LOCAL, _) => Ok(None),
+        (PROXY, TCP_OVER_IPV4) => parse_ipv4(&rest).map(Some),
+        (PROXY, TCP_OVER_IPV6) => parse_ipv6(&rest).map(Some),
         _ => Err(invalid("the PROXY header has no TCP source address")),
     }
 }
@@ -44,6 +57,7 @@ fn split(head: &[u8; 16]) -> io::Result<(&[u8; 12], [u8; 4])> {
 }
 
 fn parse_ipv4(rest: &[u8]) -> io::Result<SocketAddr> {
+    // The four bytes in between are the destination address.
     let [a, b, c, d, _, _, _, _, high, low] = *rest.first_chunk().ok_or_else(truncated)?;
     let port = u16::from_be_bytes([high, low]);
     Ok((Ipv4Addr::new(a, b, c, d), port).into())
@@ -51,6 +65,7 @@ fn parse_ipv4(rest: &[u8]) -> io::Result<SocketAddr> {
 
 fn parse_ipv6(rest: &[u8]) -> io::Result<SocketAddr> {
     let address: [u8; 16] = *rest.first_chunk().ok_or_else(truncated)?;
+    // The source port follows the two addresses of 16 bytes.
     let port = rest.get(32..34).and_then(<[u8]>::first_chunk);
     let port = u16::from_be_bytes(*port.ok_or_else(truncated)?);
     Ok((Ipv6Addr::from(address), port).into())

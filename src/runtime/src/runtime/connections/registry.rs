@@ -1,5 +1,10 @@
 //! The registry of established connections, and the tasks that react when a virtual IP leaves or
 //! arrives.
+//!
+//! Each connection adds itself to the registry for as long as it runs. Once a second,
+//! [`ConnectionRegistry::watch_addresses`] goes through the entries, and signals those to close
+//! that can no longer work. In the other direction, [`watch_arrival`] notifies the shards when a
+//! listener's virtual IP has moved to this host.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,9 +26,11 @@ use crate::util::{TimeGrid, locked};
 
 /// How often to check that local addresses are still assigned.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that is ready again after this many checks may be the last survivor.
+/// A node that was cut off for this many checks, and is then ready again, may be the last surviving
+/// member.
 const LAST_SURVIVOR_CHECKS: u32 = 8;
-/// Its virtual IP then returns within this many checks.
+/// The virtual IP of such a node returns within this many checks, so its connections are kept for
+/// that long.
 const ADDRESS_RETURN_CHECKS: u32 = 9;
 /// The interval while waiting for an address to arrive. It is shorter because UAs are waiting.
 const ARRIVAL_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,6 +57,7 @@ impl ConnectionInfo {
 #[derive(Debug)]
 struct Entry {
     flow: Flow,
+    /// Whether the connection has carried a call or is outbound.
     known: AtomicBool,
     since: Instant,
     close_signal: Arc<CloseSignal>,
@@ -95,9 +103,11 @@ impl ConnectionRegistry {
     }
 
     /// Closes inbound connections whose local address has left this host (FLOWS.md F2.3). The
-    /// kernel would keep them open, and accept writes, for 15 minutes. A node that has stepped
-    /// aside closes the other connections instead (PROTOCOL.md rule 39), after the seconds that
-    /// `delays` has for their listener. Runs for as long as it is polled.
+    /// kernel would keep them open, and accept writes, for 15 minutes.
+    ///
+    /// A node that is cut off from most members closes the other connections instead (PROTOCOL.md
+    /// rule 39), after the seconds that `delays` has for their listener. Runs for as long as it is
+    /// polled.
     pub(super) async fn watch_addresses(&self, readiness: &Readiness, delays: BTreeMap<u16, u32>) {
         let mut checks_until_return = 0_u32;
         loop {
@@ -110,9 +120,11 @@ impl ConnectionRegistry {
                 false => checks_until_return.saturating_sub(1),
             };
 
-            // If another node takes the address, it resets these connections.
+            // A node that is or just was cut off may get its address back, so it keeps the
+            // connections. If another node takes the address, that node resets them.
             let may_return = checks_cut_off > 0 || checks_until_return > 0;
-            let mut unassigned = BTreeMap::new();
+            // Each address is looked up only once per check.
+            let mut is_unassigned_by_address = BTreeMap::new();
             for entry in locked(&self.0).values() {
                 let inbound = if entry.flow.is_ours() {
                     None
@@ -121,7 +133,7 @@ impl ConnectionRegistry {
                 };
                 let has_moved = inbound.is_some_and(|connection| {
                     let address = connection.local.ip().to_canonical();
-                    *unassigned
+                    *is_unassigned_by_address
                         .entry(address)
                         .or_insert_with(|| is_unassigned(address))
                 });

@@ -1,5 +1,9 @@
 //! Detects process stalls that outlast a SIP transaction. Data buffered in connections is then
 //! stale, so they are closed instead of read (FLOWS.md F1.4).
+//!
+//! A stall shows as a heartbeat that is overdue. Each connection notes the number of stalls when it
+//! starts, and compares it before it delivers a message. A connection's task may run before the
+//! heartbeat's does, so the number includes a stall that the next tick has yet to count.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,19 +19,19 @@ const TICK: Duration = Duration::from_secs(1);
 /// next tick.
 pub(super) struct StallDetector {
     clock: Clock,
-    /// The time of the last tick, in nanoseconds since the start.
-    last: AtomicU64,
+    /// The time of the latest tick, in nanoseconds since the start.
+    last_tick_ns: AtomicU64,
     /// The number of stalls so far.
     stalls: AtomicU32,
 }
 
 impl StallDetector {
     pub(super) fn new(clock: Clock) -> Self {
-        let last = AtomicU64::new(clock.now().as_nanos());
+        let last_tick_ns = AtomicU64::new(clock.now().as_nanos());
         let stalls = AtomicU32::new(0);
         Self {
             clock,
-            last,
+            last_tick_ns,
             stalls,
         }
     }
@@ -45,7 +49,7 @@ impl StallDetector {
         // In this order, a reader between the two stores sees one stall too many, and closes a
         // connection that must close anyway.
         self.stalls.store(stalls, Ordering::Release);
-        self.last.store(now.as_nanos(), Ordering::Release);
+        self.last_tick_ns.store(now.as_nanos(), Ordering::Release);
     }
 
     /// The number of stalls so far. A connection must close when this changes.
@@ -54,9 +58,9 @@ impl StallDetector {
     }
 
     fn stalls_at(&self, now: Instant) -> u32 {
-        let last = Instant::from_nanos(self.last.load(Ordering::Acquire));
+        let ticked_at = Instant::from_nanos(self.last_tick_ns.load(Ordering::Acquire));
         let stalls = self.stalls.load(Ordering::Acquire);
-        stalls.wrapping_add(u32::from(has_stalled(last + TICK, now)))
+        stalls.wrapping_add(u32::from(has_stalled(ticked_at + TICK, now)))
     }
 }
 

@@ -1,5 +1,8 @@
 //! Statistics on SIP connections. They are updated when a connection opens, becomes known or
 //! closes, and never per message.
+//!
+//! A connection is *known* once it has carried a call, or if it is outbound. The snapshot calls
+//! that `proven`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -47,9 +50,12 @@ pub struct StreamStats {
 
 #[derive(Debug)]
 struct Totals {
+    /// The number of established connections, by transport and by whether they are known.
     open: BTreeMap<(Transport, bool), u64>,
+    /// The number of connection attempts, by outcome.
     handshakes: BTreeMap<&'static str, u64>,
     handshake_us: Histogram,
+    /// The number of closed connections, by reason.
     lost: BTreeMap<&'static str, u64>,
     tickles: u64,
 }
@@ -81,12 +87,12 @@ impl ConnectionCounters {
     }
 
     /// Counts an established connection and its handshake time.
-    pub(super) fn opened(&self, transport: Transport, after: Duration) {
+    pub(super) fn opened(&self, transport: Transport, handshake_time: Duration) {
         let mut totals = locked(&self.0);
         *totals.handshakes.entry("ok").or_default() += 1;
         *totals.open.entry((transport, false)).or_default() += 1;
 
-        let micros = u64::try_from(after.as_micros()).unwrap_or(u64::MAX);
+        let micros = u64::try_from(handshake_time.as_micros()).unwrap_or(u64::MAX);
         let times = &mut totals.handshake_us;
         let bucket = times.bounds.partition_point(|bound| *bound < micros);
         times.counts[bucket] += 1;
@@ -101,9 +107,9 @@ impl ConnectionCounters {
     }
 
     /// Counts a closed connection.
-    pub(super) fn ended(&self, transport: Transport, proven: bool, reason: FlowEnd) {
+    pub(super) fn ended(&self, transport: Transport, is_known: bool, reason: FlowEnd) {
         let mut totals = locked(&self.0);
-        decrement_open(&mut totals, (transport, proven));
+        decrement_open(&mut totals, (transport, is_known));
         *totals.lost.entry(reason.as_str()).or_default() += 1;
     }
 

@@ -32,7 +32,7 @@ const PENDING_MAX: usize = 100_000;
 /// Four numbers spaced evenly over the sequence space.
 const QUARTERS: [u32; 4] = [0, 1 << 30, 2 << 30, 3 << 30];
 /// The length of a TCP header without options.
-const HEADER: usize = 20;
+const HEADER_BYTES: usize = 20;
 
 /// The local and the remote address of a connection.
 type AddressPair = (SocketAddr, SocketAddr);
@@ -43,9 +43,11 @@ pub(crate) struct TcpTickler {
     runtime: Handle,
     counters: Arc<ConnectionCounters>,
     addresses: AddressWatcher,
+    /// The time between two tickles, which limits the rate at which UAs reconnect.
     interval: Duration,
     /// When the next tickle may be sent.
-    next_slot: Arc<Mutex<Instant>>,
+    next_send_at: Arc<Mutex<Instant>>,
+    /// The connections whose tickle is scheduled or under way. Each gets only one task.
     pending: Arc<Mutex<BTreeSet<AddressPair>>>,
     /// Whether the lack of `CAP_NET_RAW` has been logged.
     warned: Arc<AtomicBool>,
@@ -63,7 +65,7 @@ impl TcpTickler {
             counters,
             addresses,
             interval: Duration::from_secs(1) / rate.max(1),
-            next_slot: Arc::new(Mutex::new(Instant::now())),
+            next_send_at: Arc::new(Mutex::new(Instant::now())),
             pending: Arc::default(),
             warned: Arc::default(),
         }
@@ -93,11 +95,11 @@ impl TcpTickler {
 
     /// Reserves a send time. Call it only once the address is here, because waiting for that can
     /// take minutes and may fail.
-    fn reserve_slot(&self) -> Instant {
-        let mut next = locked(&self.next_slot);
-        let slot = Instant::now().max(*next);
-        *next = slot + self.interval;
-        slot
+    fn reserve_send_time(&self) -> Instant {
+        let mut next = locked(&self.next_send_at);
+        let send_at = Instant::now().max(*next);
+        *next = send_at + self.interval;
+        send_at
     }
 
     async fn tickle_when_assigned(&self, local: SocketAddr, remote: SocketAddr) {
@@ -105,7 +107,7 @@ impl TcpTickler {
             return;
         }
 
-        sleep_until(self.reserve_slot()).await;
+        sleep_until(self.reserve_send_time()).await;
         match send_tickle(local, remote) {
             Ok(()) => {
                 log::debug!(%remote, "sent a TCP tickle to reset a dead connection");
@@ -173,10 +175,11 @@ fn send_tickle(local: SocketAddr, remote: SocketAddr) -> io::Result<()> {
 /// A bare ACK (RFC 9293 3.1).
 fn segment(local: SocketAddr, remote: SocketAddr, sequence: u32, acknowledged: u32) -> Vec<u8> {
     const ACK: u8 = 0x10;
+    // The header has five 32-bit words.
     const DATA_OFFSET: u8 = 5 << 4;
 
     let write = |checksum: u16| {
-        let mut header = Vec::with_capacity(HEADER);
+        let mut header = Vec::with_capacity(HEADER_BYTES);
         header.extend(local.port().to_be_bytes());
         header.extend(remote.port().to_be_bytes());
         header.extend(sequence.to_be_bytes());
@@ -233,7 +236,7 @@ mod tests {
         ] {
             let (local, remote): AddressPair = (local.parse().unwrap(), remote.parse().unwrap());
             let segment = segment(local, remote, 1 << 30, 7);
-            assert_eq!(segment.len(), HEADER);
+            assert_eq!(segment.len(), HEADER_BYTES);
             assert_eq!(checksum(local.ip(), remote.ip(), &segment), 0);
         }
     }

@@ -1,7 +1,7 @@
 //! Stateless TLS session tickets that any member can resume (FLOWS.md F7.4).
 //!
 //! When a member dies, all of its UAs reconnect at once, and resumption saves a signature for each.
-//! A ticket holds the session, sealed with the cluster's key.
+//! A ticket holds the session, encrypted with the cluster's key.
 //!
 //! That key is long-lived, so only TLS 1.3 sessions get tickets: they derive new secrets on
 //! resumption, which preserves forward secrecy (RFC 8446 2.2). This relies on where rustls encodes
@@ -45,6 +45,8 @@ impl SessionTickets {
         Self { sealer, context }
     }
 
+    /// Builds a ticket by encrypting the time of issue, as 8 bytes of Unix seconds, and the
+    /// session.
     fn seal(&self, session: &[u8], now: Duration) -> Option<Vec<u8>> {
         let mut random = [0; SALT_BYTES];
         getrandom::fill(&mut random).ok()?;
@@ -56,6 +58,7 @@ impl SessionTickets {
         )
     }
 
+    /// Returns the session in a ticket, unless the ticket is forged or outside its lifetime.
     fn open(&self, ticket: &[u8], now: Duration) -> Option<Vec<u8>> {
         let plain = self.sealer.borrow().open_secret(&self.context, ticket)?;
         let (issued, session) = plain.split_first_chunk::<8>()?;

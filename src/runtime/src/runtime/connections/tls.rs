@@ -25,7 +25,7 @@ use crate::util::validity::{expiry, out_of_date};
 use crate::util::{pem, read_locked, write_locked};
 
 /// The maximum number of names read from a client certificate.
-const NAMES_MAX: usize = 16;
+const CLIENT_NAMES_MAX: usize = 16;
 
 /// A parsed certificate with its matching key.
 #[derive(Debug)]
@@ -40,6 +40,8 @@ struct LoadedCertificate {
 pub(crate) struct SipCertificates(RwLock<Arc<[LoadedCertificate]>>);
 
 impl SipCertificates {
+    /// Loads the certificates at startup. One that is outside its validity period only causes a
+    /// warning, whereas a reload rejects it.
     pub(super) fn read(certificates: &[SipCertificate]) -> Result<Self, StartError> {
         let loaded = read(certificates)?;
         for certificate in loaded.iter() {
@@ -93,7 +95,7 @@ impl SipCertificates {
 
     /// Returns the first certificate valid for one of `names`, tried in order, or else the first
     /// certificate.
-    fn best(&self, names: &[&str]) -> Option<Arc<CertifiedKey>> {
+    fn select(&self, names: &[&str]) -> Option<Arc<CertifiedKey>> {
         let all = self.all();
         let named = names.iter().find_map(|name| find_by_name(&all, name));
         named
@@ -109,7 +111,7 @@ fn read(certificates: &[SipCertificate]) -> Result<Arc<[LoadedCertificate]>, Sta
 fn load(certificate: &SipCertificate) -> Result<LoadedCertificate, StartError> {
     let unusable =
         |reason: String| StartError::Certificate(format!("{}: {reason}", certificate.name));
-    let key = certified(certificate).map_err(unusable)?;
+    let key = certified_key(certificate).map_err(unusable)?;
     let expires =
         expiry(&key.cert).ok_or_else(|| unusable("cannot read its validity dates".into()))?;
 
@@ -138,7 +140,7 @@ fn find_by_name<'a>(
     })
 }
 
-fn certified(certificate: &SipCertificate) -> Result<CertifiedKey, String> {
+fn certified_key(certificate: &SipCertificate) -> Result<CertifiedKey, String> {
     let chain = pem::certificates(&certificate.chain_pem)?;
     let key =
         pem::private_key(&certificate.key_pem).map_err(|text| format!("its key file {text}"))?;
@@ -154,7 +156,7 @@ struct CertificateResolver {
 
 impl ResolvesClientCert for CertificateResolver {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.certificates.best(&[&self.host])
+        self.certificates.select(&[&self.host])
     }
 
     fn has_certs(&self) -> bool {
@@ -165,7 +167,7 @@ impl ResolvesClientCert for CertificateResolver {
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let sni = hello.server_name().unwrap_or_default();
-        self.certificates.best(&[sni, &self.host])
+        self.certificates.select(&[sni, &self.host])
     }
 }
 
@@ -221,6 +223,8 @@ pub(super) fn connector(
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
+/// Builds a verifier that checks a client's certificate if there is one, and also accepts clients
+/// without one.
 fn verifier(
     ca_pem: &[u8],
     provider: &Arc<CryptoProvider>,
@@ -237,5 +241,8 @@ pub(super) fn names(certificate: Option<&[CertificateDer<'static>]>) -> Vec<Stri
     let leaf = certificate.and_then(<[_]>::first);
     let leaf = leaf.and_then(|leaf| webpki::EndEntityCert::try_from(leaf).ok());
     let names = leaf.iter().flat_map(|leaf| leaf.valid_dns_names());
-    names.take(NAMES_MAX).map(str::to_ascii_lowercase).collect()
+    names
+        .take(CLIENT_NAMES_MAX)
+        .map(str::to_ascii_lowercase)
+        .collect()
 }

@@ -1,4 +1,8 @@
 //! Sans-IO WebSocket transport for SIP (RFC 6455, RFC 7118): the upgrade handshake and framing.
+//!
+//! tungstenite expects a socket, so it is given a pair of buffers ([`BufferIo`]). The caller pushes
+//! received bytes in and polls for events. Outgoing SIP messages bypass that state:
+//! [`encode_frame`] frames them, so the reading and the writing side of a connection share nothing.
 
 use std::io;
 

@@ -1,5 +1,9 @@
 //! The non-blocking write queue from a shard to a connection. A client that stops reading is
 //! disconnected once 256 KiB are queued.
+//!
+//! The shard pushes commands through a [`ConnectionWriter`], and the connection's task takes them
+//! in batches from the [`WriteReceiver`]. A close that must not wait behind queued data uses the
+//! separate [`CloseSignal`].
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -13,9 +17,9 @@ use crate::util::locked;
 
 /// The queue's limit in bytes. Above it the connection is closed, because a reliable transport must
 /// not drop single messages.
-const UNWRITTEN_MAX: usize = 256 << 10;
+const UNWRITTEN_BYTES_MAX: usize = 256 << 10;
 /// Above this, the connection is congested. The largest message and many small ones still fit.
-const CONGESTED_ABOVE: usize = 64 << 10;
+const CONGESTED_ABOVE_BYTES: usize = 64 << 10;
 
 /// A command to a connection's write task.
 #[derive(Debug)]
@@ -24,7 +28,7 @@ pub(super) enum WriteCommand {
     Message(Bytes),
     /// Write these bytes without framing, such as a keep-alive response.
     Raw(Bytes),
-    /// Mark the connection as known.
+    /// Mark the connection as having carried a call, which protects it from eviction.
     MarkKnown,
     /// Shut down after writing, without a WebSocket close frame. The read side has already ended.
     Finish,
@@ -64,7 +68,9 @@ struct Queue {
     commands: Vec<WriteCommand>,
     /// The bytes that are queued or being written.
     unwritten: usize,
-    reader: Option<Waker>,
+    /// Wakes the connection's task, if that is waiting for commands.
+    waker: Option<Waker>,
+    /// Whether the [`WriteReceiver`] has been dropped.
     has_ended: bool,
 }
 
@@ -102,7 +108,7 @@ impl ConnectionWriter {
 
     /// Returns true if more is queued than the connection can send promptly.
     pub(crate) fn is_congested(&self) -> bool {
-        locked(&self.queue).unwritten > CONGESTED_ABOVE
+        locked(&self.queue).unwritten > CONGESTED_ABOVE_BYTES
     }
 
     pub(super) fn send_raw(&self, bytes: Bytes) {
@@ -110,10 +116,11 @@ impl ConnectionWriter {
         self.put(WriteCommand::Raw(bytes), length);
     }
 
+    /// Queues a command that writes `length` bytes. Returns false if it will not be executed.
     fn put(&self, command: WriteCommand, length: usize) -> bool {
         let mut queue = locked(&self.queue);
         queue.unwritten = queue.unwritten.saturating_add(length);
-        if queue.unwritten > UNWRITTEN_MAX {
+        if queue.unwritten > UNWRITTEN_BYTES_MAX {
             self.close_signal.end(FlowEnd::Broken);
             return false;
         }
@@ -122,10 +129,10 @@ impl ConnectionWriter {
         }
 
         queue.commands.push(command);
-        let reader = queue.reader.take();
+        let waker = queue.waker.take();
         drop(queue);
-        if let Some(reader) = reader {
-            reader.wake();
+        if let Some(waker) = waker {
+            waker.wake();
         }
         true
     }
@@ -139,7 +146,8 @@ impl ConnectionWriter {
         self.put(WriteCommand::Finish, 0);
     }
 
-    /// Closes the connection after everything queued is written.
+    /// Closes the connection after everything queued is written. With `quietly`, only the sending
+    /// side is closed at first, and reading continues for a while.
     pub(crate) fn close(&self, quietly: bool) {
         self.put(WriteCommand::Close { quietly }, 0);
     }
@@ -156,7 +164,7 @@ impl WriteReceiver {
         poll_fn(|cx| {
             let mut queue = locked(&self.0);
             if queue.commands.is_empty() {
-                queue.reader = Some(cx.waker().clone());
+                queue.waker = Some(cx.waker().clone());
                 return Poll::Pending;
             }
             Poll::Ready(std::mem::take(&mut queue.commands))
@@ -174,7 +182,7 @@ impl Drop for WriteReceiver {
         let mut queue = locked(&self.0);
         queue.has_ended = true;
         queue.commands = Vec::new();
-        queue.reader = None;
+        queue.waker = None;
     }
 }
 
@@ -186,7 +194,7 @@ mod tests {
     async fn full_queue_closes_the_connection() {
         let close_signal = Arc::<CloseSignal>::default();
         let (writer, commands) = write_queue(close_signal.clone());
-        let half = Bytes::from(vec![0; UNWRITTEN_MAX / 2]);
+        let half = Bytes::from(vec![0; UNWRITTEN_BYTES_MAX / 2]);
         assert!(writer.send(half.clone()) && writer.send(half.clone()));
         assert_eq!(commands.take().await.len(), 2);
         commands.wrote(half.len());

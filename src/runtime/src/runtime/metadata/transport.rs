@@ -1,4 +1,9 @@
 //! A rate-limited chitchat transport over the fabric.
+//!
+//! chitchat passes typed envelopes to its transport, and only its own UDP socket can serialise
+//! them. Each message therefore crosses a private pair of loopback sockets. One is chitchat's, and
+//! serves as the codec. The other is a plain socket, where the encoded bytes are read for the
+//! fabric to send, and where bytes from the fabric are written to be decoded.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -25,8 +30,7 @@ const PAIR_TIMEOUT: Duration = Duration::from_millis(100);
 /// slows propagation. Clusters below about 150 members never reach it.
 const BYTES_PER_SECOND: u64 = 256 * 1024;
 
-/// Carries chitchat's messages over fabric links. Only chitchat's own UDP socket can serialise its
-/// envelopes, so each message passes through a private pair of loopback sockets.
+/// Carries chitchat's messages over fabric links.
 pub(super) struct FabricTransport {
     pub(super) fabric: Arc<Fabric>,
     pub(super) inbound: Inbound,
@@ -37,16 +41,16 @@ impl Transport for FabricTransport {
     async fn open(&self, _address: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let codec = UdpSocket::open(loopback).await?;
-        let near = tokio::net::UdpSocket::bind(loopback).await?;
+        let raw = tokio::net::UdpSocket::bind(loopback).await?;
         // Accept datagrams only from the codec socket.
-        near.connect(codec.local_addr()?).await?;
-        let near_address = near.local_addr()?;
+        raw.connect(codec.local_addr()?).await?;
+        let raw_address = raw.local_addr()?;
 
         let clock = Clock::start();
         Ok(Box::new(FabricSocket {
             codec,
-            near,
-            near_address,
+            raw,
+            raw_address,
             inbound: self.inbound.clone().lock_owned().await,
             fabric: self.fabric.clone(),
             scratch: vec![0; usize::from(u16::MAX)],
@@ -93,9 +97,12 @@ impl ByteBudget {
 }
 
 struct FabricSocket {
+    /// chitchat's own socket, which encodes and decodes envelopes.
     codec: UdpSocket,
-    near: tokio::net::UdpSocket,
-    near_address: SocketAddr,
+    /// The other socket of the loopback pair, which reads and writes the encoded bytes.
+    raw: tokio::net::UdpSocket,
+    raw_address: SocketAddr,
+    /// Messages from the fabric. The lock is held until this chitchat instance ends.
     inbound: OwnedMutexGuard<mpsc::Receiver<(SocketAddr, Bytes)>>,
     fabric: Arc<Fabric>,
     scratch: Vec<u8>,
@@ -117,10 +124,10 @@ impl Socket for FabricSocket {
         envelope: ChitchatEnvelope,
     ) -> anyhow::Result<SendOutcome> {
         // Discard what an earlier send has left behind.
-        while self.near.try_recv(&mut self.scratch).is_ok() {}
+        while self.raw.try_recv(&mut self.scratch).is_ok() {}
 
-        let outcome = self.codec.send(self.near_address, envelope).await?;
-        let Ok(received) = timeout(PAIR_TIMEOUT, self.near.recv(&mut self.scratch)).await else {
+        let outcome = self.codec.send(self.raw_address, envelope).await?;
+        let Ok(received) = timeout(PAIR_TIMEOUT, self.raw.recv(&mut self.scratch)).await else {
             return Ok(outcome);
         };
         let length = received.context("private socket")?;
@@ -143,7 +150,7 @@ impl Socket for FabricSocket {
                         // The fabric has closed, and this socket is about to be dropped.
                         return std::future::pending().await;
                     };
-                    if self.near.send(&message).await.is_err() {
+                    if self.raw.send(&message).await.is_err() {
                         continue;
                     }
                     self.decoding = Some(from);
@@ -155,7 +162,7 @@ impl Socket for FabricSocket {
             self.decoding = None;
             match decoded {
                 // Another process on this host sent to the codec socket.
-                Ok(Ok(outcome)) if outcome.from_addr != self.near_address => {
+                Ok(Ok(outcome)) if outcome.from_addr != self.raw_address => {
                     self.decoding = Some(from);
                 }
                 Ok(Ok(outcome)) => {

@@ -2,6 +2,10 @@
 //!
 //! Any member can write any key in chitchat, so each member signs its own state. Once a link has
 //! supplied a member's certificate, only states with a valid signature are accepted.
+//!
+//! Until then, a state is accepted unverified. One node can have several states, from earlier
+//! incarnations or from restarts of chitchat. The later incarnation wins, then a verified state
+//! over an unverified one, and then the higher serial number.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +14,7 @@ use callring_proto::cluster::view::View;
 use chitchat::{ChitchatId, NodeState};
 use rustls::pki_types::CertificateDer;
 
-use super::{generation, member};
+use super::{StateVersions, generation, member};
 use crate::pki::{Signer, is_signed};
 use crate::runtime::quic::RemoteMember;
 
@@ -18,7 +22,7 @@ use crate::runtime::quic::RemoteMember;
 /// keys.
 pub(super) const PROOF: &str = "proof";
 /// Members sign from this wire version on.
-const SIGNS_FROM: u8 = 3;
+const FIRST_SIGNING_VERSION: u8 = 3;
 
 pub(super) type Keys = BTreeMap<String, String>;
 
@@ -28,6 +32,7 @@ pub(super) fn proof(signer: &Signer, incarnation: Incarnation, serial: u64, keys
     format!("{serial} {}", signature.unwrap_or_default())
 }
 
+/// Returns the bytes that a member signs.
 fn statement(incarnation: Incarnation, serial: u64, keys: &Keys) -> Vec<u8> {
     let statement = ("callring metadata", generation(incarnation), serial, keys);
     postcard::to_stdvec(&statement).unwrap_or_default()
@@ -36,6 +41,7 @@ fn statement(incarnation: Incarnation, serial: u64, keys: &Keys) -> Vec<u8> {
 /// One member's accepted keys and values.
 struct MemberKeys {
     incarnation: Incarnation,
+    /// Whether the signature was checked. It is not if the member's certificate is unknown.
     signed: bool,
     serial: u64,
     keys: Keys,
@@ -48,13 +54,14 @@ pub(super) struct VerifiedMetadata {
     certificates: BTreeMap<NodeId, (u32, CertificateDer<'static>)>,
     accepted: BTreeMap<NodeId, MemberKeys>,
     /// The versions at which each chitchat state was last verified.
-    checked: BTreeMap<ChitchatId, (u64, u64)>,
+    checked: BTreeMap<ChitchatId, StateVersions>,
 }
 
 impl VerifiedMetadata {
+    /// Records the member's certificate, and has its states verified again with it.
     pub(super) fn on_link_up(&mut self, remote: &RemoteMember) {
         let MemberId { node, incarnation } = remote.member;
-        if remote.wire >= SIGNS_FROM
+        if remote.wire >= FIRST_SIGNING_VERSION
             && let Some(certificate) = &remote.certificate
         {
             self.certificates
@@ -72,10 +79,10 @@ impl VerifiedMetadata {
         for (id, state) in states {
             let owner = member(id);
             let versions = state.monotonic_property();
-            let known = view
+            let is_in_view = view
                 .node(owner.node)
                 .is_some_and(|info| info.id.incarnation >= owner.incarnation);
-            if known
+            if is_in_view
                 && owner.node != view.me.node
                 && self.checked.insert(id.clone(), versions) != Some(versions)
             {
@@ -84,6 +91,8 @@ impl VerifiedMetadata {
         }
     }
 
+    /// Accepts `state`, unless its signature is wrong or the accepted state of its node outranks
+    /// it.
     fn verify(&mut self, owner: MemberId, state: &NodeState) {
         let keys: Keys = state
             .key_values()
@@ -100,8 +109,12 @@ impl VerifiedMetadata {
             .get(&owner.node)
             .filter(|(boot, _)| *boot == incarnation.boot);
         // The state is forged, or has only partly arrived.
-        if certificate.is_some_and(|(_, by)| {
-            !is_signed(by, &statement(incarnation, serial, &keys), signature)
+        if certificate.is_some_and(|(_, certificate)| {
+            !is_signed(
+                certificate,
+                &statement(incarnation, serial, &keys),
+                signature,
+            )
         }) {
             return;
         }
@@ -116,7 +129,7 @@ impl VerifiedMetadata {
         if self
             .accepted
             .get(&owner.node)
-            .is_none_or(|known| rank(known) <= rank(&entry))
+            .is_none_or(|accepted| rank(accepted) <= rank(&entry))
         {
             self.accepted.insert(owner.node, entry);
         }

@@ -1,6 +1,11 @@
 //! Accepts incoming links: the QUIC handshake and the server side of the hello exchange.
 //!
 //! A client without a valid certificate fails in the handshake, which logs one line.
+//!
+//! The dialling node sends the first message. `WhoAmI` only asks which incarnation number the
+//! sender's name last had, and creates no link. `Hello` requests a link, and the response is
+//! `Welcome` with the link's session number, or `Refused`. Until then, the connection occupies one
+//! of the limited [`HandshakeSlots`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,6 +32,7 @@ pub(super) async fn run(fabric: Arc<Fabric>) {
     while let Some(incoming) = fabric.endpoint.accept().await {
         let source = source(&fabric, &incoming);
         let Some(slot) = slots.acquire(source, fabric.clock.now()) else {
+            // A QUIC Retry makes the client prove its address, after which it may get a slot.
             if incoming.may_retry() {
                 let _ = incoming.retry();
             } else {
@@ -37,6 +43,7 @@ pub(super) async fn run(fabric: Arc<Fabric>) {
 
         let fabric = fabric.clone();
         spawn(async move {
+            // The slot completes if it is evicted in favour of another source.
             let pending = tokio::select! {
                 pending = receive(&fabric, incoming) => pending,
                 _ = slot => None,
@@ -48,6 +55,7 @@ pub(super) async fn run(fabric: Arc<Fabric>) {
     }
 }
 
+/// Classifies a client for the limits on concurrent handshakes.
 fn source(fabric: &Fabric, incoming: &quinn::Incoming) -> HandshakeSource {
     let remote = incoming.remote_address();
     let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
@@ -192,6 +200,7 @@ fn superseded_by(fabric: &Fabric, remote_hello: &Hello) -> Option<Incarnation> {
     (number > own.number).then_some(Incarnation { number, boot: 0 })
 }
 
+/// Checks a hello, and returns this node's own with a new session number.
 fn accept_hello(fabric: &Fabric, name: &str, remote_hello: &Hello) -> Result<Hello, HelloRefusal> {
     let node = NodeId::of(name);
     let mut table = fabric.table();
@@ -203,7 +212,8 @@ fn accept_hello(fabric: &Fabric, name: &str, remote_hello: &Hello) -> Result<Hel
     Ok(own_hello(fabric, incarnation, session, known))
 }
 
-/// Builds this node's hello.
+/// Builds this node's hello. `known` is the highest incarnation number that the other node is known
+/// to have used.
 pub(super) fn own_hello(
     fabric: &Fabric,
     incarnation: Incarnation,

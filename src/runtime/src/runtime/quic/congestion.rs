@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 
 /// The minimum window. At an RTT of 40 ms, it allows 3 MB/s.
-const FLOOR_BYTES: u64 = 128 << 10;
+const MIN_WINDOW_BYTES: u64 = 128 << 10;
 /// The time without an acknowledgement after which the window grows, and its growth per second.
 const OUTAGE_AFTER: Duration = Duration::from_millis(250);
 const OUTAGE_BYTES_PER_SECOND: u64 = 64 << 10;
@@ -89,7 +89,7 @@ impl Controller for MinWindow {
     }
 
     fn window(&self) -> u64 {
-        let window = self.inner.window().max(FLOOR_BYTES);
+        let window = self.inner.window().max(MIN_WINDOW_BYTES);
         match self.unacknowledged_since.map(|since| since.elapsed()) {
             Some(outage) if outage >= OUTAGE_AFTER => {
                 let millis = u64::try_from(outage.as_millis()).unwrap_or(u64::MAX);
@@ -113,7 +113,7 @@ impl Controller for MinWindow {
     }
 
     fn initial_window(&self) -> u64 {
-        self.inner.initial_window().max(FLOOR_BYTES)
+        self.inner.initial_window().max(MIN_WINDOW_BYTES)
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
@@ -130,11 +130,11 @@ mod tests {
         let now = Instant::now();
         let began = now.checked_sub(Duration::from_secs(3)).unwrap();
         let mut link = Arc::new(MinWindowConfig::default()).build(began, 1_232);
-        link.on_end_acks(began, 4 * FLOOR_BYTES, true, None);
+        link.on_end_acks(began, 4 * MIN_WINDOW_BYTES, true, None);
         link.on_sent(began, 1_232, 1);
-        assert!(link.window() >= 4 * FLOOR_BYTES + 3 * OUTAGE_BYTES_PER_SECOND);
+        assert!(link.window() >= 4 * MIN_WINDOW_BYTES + 3 * OUTAGE_BYTES_PER_SECOND);
         link.on_end_acks(now, 0, true, Some(1));
-        assert_eq!(link.window(), FLOOR_BYTES);
+        assert_eq!(link.window(), MIN_WINDOW_BYTES);
     }
 
     #[test]
@@ -144,8 +144,8 @@ mod tests {
         for n in 1..100 {
             let at = now + Duration::from_millis(100 * n);
             link.on_congestion_event(at, at, n % 10 == 0, 1_232);
-            assert!(link.window() >= FLOOR_BYTES);
+            assert!(link.window() >= MIN_WINDOW_BYTES);
         }
-        assert_eq!(link.clone_box().window(), FLOOR_BYTES);
+        assert_eq!(link.clone_box().window(), MIN_WINDOW_BYTES);
     }
 }

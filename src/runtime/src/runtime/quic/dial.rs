@@ -2,6 +2,10 @@
 //! exchange.
 //!
 //! The remote node is identified by its certificate, never by the dialled address.
+//!
+//! Both nodes of a pair may dial at the same time. The hello carries the highest session number
+//! that this node knows, and the accepting side chooses a higher one. A link whose session is not
+//! the highest known is abandoned.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -115,7 +119,7 @@ async fn exchange_hellos(
         let known = table.used_number(node);
         (
             incarnation,
-            own_hello(fabric, incarnation, table.floor(node), known),
+            own_hello(fabric, incarnation, table.highest_session(node), known),
         )
     };
 
@@ -136,7 +140,7 @@ async fn exchange_hellos(
         }
         checked => checked.map_err(HelloError::Rejected)?,
     }
-    if !table.raise_floor(node, remote_hello.session) {
+    if !table.record_session(node, remote_hello.session) {
         return Err(HelloError::AlreadyLinked);
     }
 

@@ -1,5 +1,9 @@
 //! The QUIC endpoint, and the fabric's API for the control task and the node handle.
 //!
+//! The *fabric* is the set of links from this node to the others, one QUIC connection each. The
+//! control task sets the members to link to, and calls the periodic methods here. Dialled and
+//! accepted connections both end in [`Fabric::establish`], which keeps one link per node.
+//!
 //! Shards do not use this API. They send through a `LinkSender`.
 
 use std::collections::BTreeMap;
@@ -85,13 +89,16 @@ pub(crate) struct Fabric {
     pub(super) tls: Mutex<FabricTls>,
     pub(super) name: Arc<str>,
     pub(super) node: NodeId,
+    /// The advertised cluster address.
     pub(super) address: SocketAddr,
     /// The highest wire version to use.
     pub(super) wire_max: u8,
+    /// The input queues of the shards, by index.
     pub(super) ports: Arc<[ShardPort]>,
     pub(super) clock: Clock,
     pub(super) counters: Arc<FabricCounters>,
     pub(super) events: mpsc::Sender<FabricEvent>,
+    /// Received metadata gossip, with the address of its sender.
     metadata: mpsc::Sender<(SocketAddr, Bytes)>,
     link_runtime: Handle,
     /// The runtime for slow work, such as serving other members' requests.
@@ -102,9 +109,13 @@ pub(crate) struct Fabric {
     pub(crate) revoked: watch::Sender<Revocations>,
     /// Held while the revocations are being saved.
     pub(super) save_lock: tokio::sync::Mutex<()>,
+    /// Becomes true when the fabric starts to close.
     closing: watch::Sender<bool>,
+    /// The handler for other members' requests, once one is installed.
     service: RwLock<Option<AdminService>>,
+    /// Produces this node's report for a recovering member. It is set if the node has a store.
     pub(super) reporter: std::sync::OnceLock<crate::store::Reporter>,
+    /// The links and the state of dialling. The lock is never held across an `await`.
     table: Mutex<LinkTable>,
 }
 
@@ -470,6 +481,7 @@ impl Fabric {
             table.links.insert(node, entry)
         };
 
+        // The shards must receive the old link's `Down` before the new link's `Up`.
         if let Some(old) = predecessor {
             link::close(
                 &old.connection,
@@ -489,6 +501,7 @@ impl Fabric {
         };
         link.run().await;
 
+        // A newer link may have replaced the entry, and must then be left alone.
         let mut table = self.table();
         if table
             .links
@@ -508,8 +521,11 @@ pub(super) struct PendingLink {
     pub(super) remote: RemoteMember,
     /// The incarnation that this node sent in its hello.
     pub(super) incarnation: Incarnation,
+    /// Numbers the links between two nodes. Of two links, the higher session wins.
     pub(super) session: u64,
+    /// Whether this node opened the connection.
     pub(super) dialled: bool,
+    /// The stream of the hello exchange, which goes on to carry replication.
     pub(super) streams: (quinn::SendStream, quinn::RecvStream),
 }
 

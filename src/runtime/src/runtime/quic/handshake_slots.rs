@@ -26,6 +26,7 @@ pub(super) enum HandshakeSource {
     Unvalidated,
     /// The address of a current or former member. Nodes dial from their listening port.
     Member(SocketAddr),
+    /// A validated address of no member: its network, and on loopback also its port.
     Other(Net, Option<u16>),
 }
 
@@ -43,6 +44,7 @@ pub(super) type HandshakeSlot = oneshot::Receiver<()>;
 struct OccupiedSlot {
     source: HandshakeSource,
     since: Instant,
+    /// Dropping this evicts the handshake. It is closed once the handshake has released the slot.
     held: oneshot::Sender<()>,
 }
 
@@ -51,6 +53,7 @@ struct OccupiedSlot {
 pub(super) struct HandshakeSlots(Vec<OccupiedSlot>);
 
 impl HandshakeSlots {
+    /// Returns a slot for a new handshake, or `None` if its source is at a limit.
     pub(super) fn acquire(
         &mut self,
         source: HandshakeSource,
@@ -92,11 +95,15 @@ impl HandshakeSlots {
             return true;
         }
 
+        // `max_by_key` returns the last maximum, so reversing selects the oldest slot of the source
+        // with the most.
         let Some((index, heaviest)) = others.rev().max_by_key(|(_, slot)| self.count(slot.source))
         else {
             return false;
         };
         let is_young = now.since(heaviest.since) < EVICTION_GRACE;
+        // The victim's source must have more slots than the newcomer's, and two more while the slot
+        // is young.
         if self.count(heaviest.source) <= self.count(newcomer) + usize::from(is_young) {
             return false;
         }

@@ -1,5 +1,9 @@
 //! The hello exchange on a connection's first stream, which identifies each node's incarnation and
 //! decides whether a link is established.
+//!
+//! An *incarnation* is one run of a node. A hello is rejected if the receiver knows a later
+//! incarnation of the sender, if the two share no wire version, or if the name differs from that in
+//! the certificate. Each message is a fixed-size head, which gives the length, and a body.
 
 use std::time::Duration;
 
@@ -75,10 +79,10 @@ pub(super) async fn read(stream: &mut quinn::RecvStream) -> Result<Greeting, Hel
     .map_err(|_| HelloError::Timeout)?
 }
 
-/// Like [`read`], but rejects incarnation or session numbers so high that node `by` could exhaust
+/// Like [`read`], but rejects incarnation or session numbers so high that `sender` could exhaust
 /// them.
 pub(super) async fn read_from(
-    by: &str,
+    sender: &str,
     stream: &mut quinn::RecvStream,
 ) -> Result<Greeting, HelloError> {
     let greeting = read(stream).await?;
@@ -94,7 +98,7 @@ pub(super) async fn read_from(
 
     if number > ceiling().into() {
         log::warn!(
-            by,
+            by = sender,
             number,
             "rejected a member's hello with an implausibly high number; its private key may be \
              stolen"

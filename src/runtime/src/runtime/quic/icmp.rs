@@ -1,4 +1,8 @@
 //! Reads the ICMP errors of a UDP socket from its error queue (`IP_RECVERR`).
+//!
+//! The kernel normally reports ICMP errors only on a connected socket, and without their source.
+//! The error queue has the destination of the failed datagram and the address that sent the error.
+//! Comparing the two shows whether the member's own host has reported the closed port.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd};

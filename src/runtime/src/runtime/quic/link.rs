@@ -33,9 +33,9 @@ use crate::util::JoinSetExt as _;
 
 /// The capacity of the replication queue. If it fills up, the member is too slow and the link is
 /// closed.
-const REPLICATION_QUEUE: usize = 16_384;
+const REPLICATION_QUEUE_FRAMES: usize = 16_384;
 /// The capacity of the short queue. If it is full, new frames are dropped and the protocol retries.
-const SHORT_QUEUE: usize = 4_096;
+const SHORT_QUEUE_FRAMES: usize = 4_096;
 /// The maximum number of frames per write.
 const FRAMES_PER_WRITE: usize = 256;
 /// The maximum number of bytes per read.
@@ -139,6 +139,8 @@ pub(super) struct Link {
     pub(super) fabric: Arc<Fabric>,
     pub(super) connection: quinn::Connection,
     pub(super) remote: RemoteMember,
+    /// Numbers the links between the two nodes, so that shards can ignore the frames of an earlier
+    /// one.
     pub(super) session: u64,
     pub(super) replication_out: quinn::SendStream,
     pub(super) replication_in: quinn::RecvStream,
@@ -159,8 +161,8 @@ impl Link {
 
         let member = remote.member;
         let counters = fabric.counters.clone();
-        let (replication, replication_queue) = mpsc::channel(REPLICATION_QUEUE);
-        let (short, short_queue) = mpsc::channel(SHORT_QUEUE);
+        let (replication, replication_queue) = mpsc::channel(REPLICATION_QUEUE_FRAMES);
+        let (short, short_queue) = mpsc::channel(SHORT_QUEUE_FRAMES);
         let sender = LinkSender {
             replication,
             short,
@@ -196,6 +198,7 @@ impl Link {
         tasks.spawn_boxed(read_datagrams(fabric.clone(), connection.clone(), member));
         tasks.spawn_boxed(revoke::watch(fabric.clone(), connection.clone()));
 
+        // None of the tasks ends while the link works, so the first to end closes it.
         let end = LinkEnd::from_joined(tasks.join_next().await);
         fabric.check_close_reason(&connection);
         if end.code == CloseCode::Malformed && connection.close_reason().is_none() {
@@ -291,6 +294,7 @@ fn concat_frames(frames: &[Bytes]) -> Bytes {
     }
 }
 
+/// Writes queued frames to the replication stream, which the counters call the *lane*.
 async fn write_replication(
     mut stream: quinn::SendStream,
     mut queue: mpsc::Receiver<Bytes>,
@@ -308,6 +312,7 @@ async fn write_replication(
     LinkEnd::stopping()
 }
 
+/// Writes queued short frames to one unidirectional stream.
 async fn write_short(
     connection: quinn::Connection,
     mut queue: mpsc::Receiver<Bytes>,
@@ -372,6 +377,7 @@ impl FrameDispatcher {
     async fn deliver(&self, buffer: &mut BytesMut, stream: StreamKind) -> Result<u64, LinkEnd> {
         let mut count = 0;
         while let Some((header, bytes)) = wire::split(buffer).map_err(LinkEnd::malformed)? {
+            // `is_lane` is true for the frames that belong on the replication stream.
             if header.is_lane() != (stream == StreamKind::Replication) {
                 return Err(LinkEnd::malformed("a frame on the wrong kind of stream"));
             }
@@ -415,6 +421,7 @@ async fn read_replication(mut stream: quinn::RecvStream, dispatcher: FrameDispat
     }
 }
 
+/// Accepts the remote end's unidirectional streams, and reads each in a task of its own.
 async fn accept_short(connection: quinn::Connection, dispatcher: FrameDispatcher) -> LinkEnd {
     // QUIC's limit on concurrent streams bounds this set.
     let mut readers = JoinSet::new();
@@ -433,6 +440,8 @@ async fn accept_short(connection: quinn::Connection, dispatcher: FrameDispatcher
     }
 }
 
+/// Reads one unidirectional stream. Its first byte says whether it carries short frames or one
+/// chitchat message.
 async fn read_short(
     mut stream: quinn::RecvStream,
     dispatcher: FrameDispatcher,
@@ -475,6 +484,7 @@ async fn read_short(
     }
 }
 
+/// Passes membership datagrams to the control task, and drops them if its queue is full.
 async fn read_datagrams(
     fabric: Arc<Fabric>,
     connection: quinn::Connection,

@@ -2,6 +2,11 @@
 //!
 //! Of two links to the same node, the one with the later incarnation and then the higher session
 //! wins. Both ends compare the same numbers, so they agree.
+//!
+//! A *session* is the number of a link, and rises with each new link between two nodes. The
+//! *wanted* members are the live ones in the current view. Each is dialled until there is a link,
+//! with a back-off per address. The node with the lower ID dials first, so that duplicates are
+//! rare.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -35,6 +40,7 @@ pub(super) struct LinkEntry {
     pub(super) remote: RemoteMember,
     pub(super) session: u64,
     pub(super) connection: quinn::Connection,
+    /// Whether this node opened the connection.
     pub(super) dialled: bool,
     /// Completes after the link has sent `Down` to the shards.
     pub(super) ended: oneshot::Receiver<()>,
@@ -43,11 +49,13 @@ pub(super) struct LinkEntry {
     pub(super) loss: LossWindow,
 }
 
+/// The back-off of one address.
 #[derive(Clone, Copy, Debug, Default)]
 struct DialState {
     in_progress: bool,
+    /// The number of consecutive failed dials.
     failures: u32,
-    /// `None` means immediately.
+    /// The earliest time of the next dial. `None` means immediately.
     not_before: Option<Instant>,
 }
 
@@ -63,13 +71,16 @@ pub(super) struct LinkTable {
     pub(super) displaced: BTreeSet<MemberId>,
     /// When packets last arrived from each member.
     pub(super) last_packets: BTreeMap<MemberId, Instant>,
+    /// The latest known incarnation of each node.
     incarnations: BTreeMap<NodeId, Incarnation>,
     /// Nodes that are reusing an earlier incarnation number, because no seed gave them a higher
     /// one.
     outdated: BTreeSet<NodeId>,
-    session_floors: BTreeMap<NodeId, u64>,
+    /// The highest session number that each node has had with this one.
+    highest_sessions: BTreeMap<NodeId, u64>,
     /// The node that last presented its certificate at each address.
     nodes_by_address: BTreeMap<SocketAddr, NodeId>,
+    /// The members to keep a link to, with their addresses.
     wanted: BTreeMap<MemberId, SocketAddr>,
     dials: BTreeMap<SocketAddr, DialState>,
     /// When the last round of port checks started.
@@ -80,8 +91,11 @@ pub(super) struct LinkTable {
 /// The state of the rate limit on warnings about authentication failures.
 #[derive(Default)]
 struct WarningLimiter {
+    /// The start of the current window.
     since: Option<Instant>,
+    /// The warnings logged in this window.
     written: u32,
+    /// The warnings suppressed since the last one that was logged.
     suppressed: u64,
 }
 
@@ -115,24 +129,27 @@ impl LinkTable {
     }
 
     /// The highest session known with a node.
-    pub(super) fn floor(&self, node: NodeId) -> u64 {
-        self.session_floors.get(&node).copied().unwrap_or_default()
+    pub(super) fn highest_session(&self, node: NodeId) -> u64 {
+        self.highest_sessions
+            .get(&node)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Records a session number. Returns false unless it is higher than all known ones.
-    pub(super) fn raise_floor(&mut self, node: NodeId, session: u64) -> bool {
-        let floor = self.session_floors.entry(node).or_default();
-        let rises = session > *floor;
-        *floor = session.max(*floor);
-        rises
+    pub(super) fn record_session(&mut self, node: NodeId, session: u64) -> bool {
+        let highest = self.highest_sessions.entry(node).or_default();
+        let is_higher = session > *highest;
+        *highest = session.max(*highest);
+        is_higher
     }
 
     /// Chooses a session number above all that either end knows. Its lowest bit identifies the
     /// choosing end, so that simultaneous choices differ.
     pub(super) fn next_session(&mut self, me: NodeId, node: NodeId, theirs: u64) -> u64 {
-        let above = self.floor(node).max(theirs) / 2 + 1;
+        let above = self.highest_session(node).max(theirs) / 2 + 1;
         let session = above.saturating_mul(2) + u64::from(me < node);
-        self.raise_floor(node, session);
+        self.record_session(node, session);
         session
     }
 
@@ -269,15 +286,16 @@ impl LinkTable {
         self.dials.entry(address).or_default().in_progress = true;
     }
 
-    /// Records the result of a dial. `random` adds jitter to the back-off.
+    /// Records the result of a dial. `jitter` is a random number that varies the back-off.
     pub(super) fn end_dial(
         &mut self,
         address: SocketAddr,
         linked: bool,
         now: Instant,
-        random: u32,
+        jitter: u32,
     ) {
-        let is_cut_off = self.is_minority(self.links.len()) && !self.session_floors.is_empty();
+        // A node that has never had a link is still starting, and is not cut off.
+        let is_cut_off = self.is_minority(self.links.len()) && !self.highest_sessions.is_empty();
         let dial = self.dials.entry(address).or_default();
         dial.in_progress = false;
         if linked {
@@ -294,7 +312,7 @@ impl LinkTable {
             .saturating_mul(1 << dial.failures.min(16))
             .min(max);
         dial.failures = dial.failures.saturating_add(1);
-        dial.not_before = Some(now + with_jitter(backoff, random));
+        dial.not_before = Some(now + with_jitter(backoff, jitter));
     }
 
     /// Returns whether this node and `links` others are half of the members or fewer.
@@ -402,14 +420,14 @@ mod tests {
     fn sessions_rise_and_differ() {
         let (low, high) = (NodeId(1), NodeId(2));
         let (mut at_low, mut at_high) = (LinkTable::default(), LinkTable::default());
-        let first = at_low.next_session(low, high, at_high.floor(low));
+        let first = at_low.next_session(low, high, at_high.highest_session(low));
         let other = at_high.next_session(high, low, 0);
         assert_ne!(first, other);
-        at_high.raise_floor(low, first);
-        at_low.raise_floor(high, other);
-        let second = at_high.next_session(high, low, at_low.floor(high));
+        at_high.record_session(low, first);
+        at_low.record_session(high, other);
+        let second = at_high.next_session(high, low, at_low.highest_session(high));
         assert!(second > first.max(other));
-        assert!(!at_high.raise_floor(low, first));
+        assert!(!at_high.record_session(low, first));
     }
 
     /// The back-off is bounded, and the higher node waits for the lower.
@@ -448,7 +466,7 @@ mod tests {
             member_addresses: (1..).map(member).zip(addresses).collect(),
             ..LinkTable::default()
         };
-        table.raise_floor(NodeId(2), 1);
+        table.record_session(NodeId(2), 1);
         let address = table.member_addresses[&member(5)];
         for _ in 0..12 {
             table.end_dial(address, false, Instant::START, u32::MAX);

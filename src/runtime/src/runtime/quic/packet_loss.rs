@@ -1,4 +1,7 @@
 //! Measures the recent packet loss of a link from QUIC's counters, and decides whether it is heavy.
+//!
+//! The loss is the share of lost packets in a sliding window of samples. Two thresholds give the
+//! result hysteresis.
 
 use std::collections::VecDeque;
 
@@ -36,6 +39,7 @@ pub(super) struct LossWindow {
     /// The connection's counters at the latest sample.
     total: Packets,
     samples: VecDeque<Packets>,
+    /// The loss in the window, in packets per million.
     ppm: u64,
     is_heavy: bool,
 }

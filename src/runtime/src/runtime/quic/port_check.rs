@@ -52,7 +52,8 @@ pub(super) async fn watch_links(fabric: Weak<Fabric>, mut closed: mpsc::Receiver
     }
 }
 
-/// Notifies the shards if the member's port is closed.
+/// Notifies the shards if the member's port is closed, or if this or another node now has its
+/// address.
 pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr, member: MemberId) {
     let is_displaced = address == fabric.address || fabric.table().displaced.contains(&member);
     if is_displaced || is_closed_at_host(address).await {

@@ -1,5 +1,9 @@
 //! Reloads the fabric's certificates. Existing links stay up while their certificates remain
 //! trusted.
+//!
+//! New connections use the new configuration at once. Links that the new CAs do not trust are then
+//! closed one at a time, and reconnect with new certificates. Closing all at once would cut the
+//! node off from the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +18,8 @@ use crate::util::{HandleExt as _, locked};
 /// The delay between closing two links, so that each reconnects before the next is closed.
 const CLOSE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Caps the initial delay. In a large cluster some nodes then close links at the same time, but few
-/// per member.
+/// Caps the number of intervals that a node waits before it closes its first link. In a large
+/// cluster some nodes then close links at the same time, but few per member.
 const TURNS_MAX: u32 = 120;
 
 impl Fabric {
@@ -40,7 +44,8 @@ impl Fabric {
     }
 
     async fn close_untrusted_links(self: Arc<Self>) {
-        // All members reload at the same time, so they take turns in the order of their IDs.
+        // All members reload at the same time, so they take turns in the order of their IDs. Each
+        // node with a lower ID gets one interval per link.
         let turns = {
             let links = &self.table().links;
             links.keys().filter(|node| **node < self.node).count() * links.len()

@@ -91,6 +91,7 @@ impl Fabric {
             let node = member.id.node;
             let name = member.name.clone();
             let request = [REQUEST, line.as_bytes()].concat();
+            // A revocation line begins with the name of its node, which gets no request.
             if line.split(' ').next() != Some(&*name) {
                 requests.spawn(async move { (name, fabric.request(node, &request).await) });
             }
@@ -147,6 +148,7 @@ impl Fabric {
             }
             previous_node = node;
 
+            // This stays `None` if the line is not signed by the CA.
             let mut is_new = None;
             self.revoked.send_if_modified(|revoked| {
                 is_new = revoked.add(line, &ca_pem);
@@ -162,6 +164,7 @@ impl Fabric {
         }
     }
 
+    /// Writes the revocations to disk, and returns whether that has succeeded.
     async fn save_revocations(&self) -> bool {
         let _guard = self.save_lock.lock().await;
         let revoked = self.revoked.borrow().clone();

@@ -1,4 +1,8 @@
 //! Request and response RPC between members, with one bidirectional stream per request.
+//!
+//! A request is all the bytes of its stream, so it needs no framing. The response begins with one
+//! byte that says whether the node has a handler. The fabric itself serves revocations and store
+//! reports, which it recognises by their prefix. Other requests go to the [`AdminService`].
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -134,6 +138,7 @@ pub(super) async fn accept(
     }
 }
 
+/// Reads one request from node `from`, and writes its response.
 async fn serve(
     fabric: Arc<Fabric>,
     mut send: quinn::SendStream,

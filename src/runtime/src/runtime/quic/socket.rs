@@ -2,6 +2,9 @@
 //!
 //! A Linux host sends six ICMP errors to an address in a burst, and then one per second. The
 //! packets of a link use those up when a member dies, so a separate probe would get no error.
+//!
+//! With `IP_RECVERR`, such an error makes the next send or receive fail. The socket then reads the
+//! error queue, reports the closed ports and repeats the operation, so quinn never sees the error.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::SocketAddr;
@@ -54,8 +57,9 @@ impl FabricSocket {
         }
     }
 
-    /// Returns the result of an operation, or `None` if it has failed and may be repeated.
-    fn check<T>(&self, result: io::Result<T>) -> Option<io::Result<T>> {
+    /// Returns the result of an operation. If that has failed, reads the error queue instead and
+    /// returns `None`, so that the caller repeats it.
+    fn unless_failed<T>(&self, result: io::Result<T>) -> Option<io::Result<T>> {
         match result {
             Err(error) if error.kind() != ErrorKind::WouldBlock => {
                 self.read_errors();
@@ -77,7 +81,9 @@ impl AsyncUdpSocket for FabricSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         self.io.try_io(Interest::WRITABLE, || {
             for _ in 1..SEND_TRIES {
-                if let Some(result) = self.check(self.state.try_send((&self.io).into(), transmit)) {
+                if let Some(result) =
+                    self.unless_failed(self.state.try_send((&self.io).into(), transmit))
+                {
                     return result;
                 }
             }
@@ -98,7 +104,8 @@ impl AsyncUdpSocket for FabricSocket {
         loop {
             ready!(self.io.poll_recv_ready(cx))?;
             let receive = || self.state.recv((&self.io).into(), buffers, meta);
-            if let Some(Ok(count)) = self.check(self.io.try_io(Interest::READABLE, receive)) {
+            if let Some(Ok(count)) = self.unless_failed(self.io.try_io(Interest::READABLE, receive))
+            {
                 return Poll::Ready(Ok(count));
             }
         }

@@ -24,6 +24,8 @@ impl Fabric {
     }
 
     /// Requests a member's report. Returns `None` if it runs a release without reports.
+    ///
+    /// A member that supports reports but has none yet gives an error, so that the caller retries.
     pub(crate) async fn store_report(
         &self,
         node: NodeId,

@@ -23,7 +23,7 @@ use crate::util::tls::{ChainCheck, Verifier, algorithms, provider, tls13_client,
 pub(super) const ANY_NAME: &str = "member.callring.invalid";
 
 /// The QUIC idle timeout.
-const IDLE_MS: u32 = 8_000;
+const IDLE_TIMEOUT_MS: u32 = 8_000;
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// A UDP payload size that every IPv6 path carries and that fits a membership datagram. It is
 /// fixed, because black-hole detection would reduce it below that.
@@ -38,6 +38,12 @@ const DATAGRAM_BUFFER_BYTES: usize = 64 << 10;
 const UNI_STREAMS_MAX: u32 = 1_024;
 const BIDI_STREAMS_MAX: u32 = 64;
 
+/// The QUIC error codes of TLS alerts begin here (RFC 9001 4.8).
+const CRYPTO_ERROR_BASE: u64 = 0x100;
+/// TLS alerts (RFC 8446 6). The second means that the ALPN, and thus the cluster ID, differs.
+const CERTIFICATE_REQUIRED: u64 = 116;
+const NO_APPLICATION_PROTOCOL: u64 = 120;
+
 /// The fabric's client and server configurations.
 #[derive(Clone, Debug)]
 pub(super) struct FabricTls {
@@ -47,6 +53,7 @@ pub(super) struct FabricTls {
     pub(super) server: quinn::ServerConfig,
     /// The trusted CAs, in PEM.
     pub(super) ca_pem: Vec<u8>,
+    /// Checks the certificates of existing links again after a reload.
     verifier: Arc<Verifier<MemberCheck>>,
 }
 
@@ -145,13 +152,14 @@ fn server(
     Ok(config)
 }
 
+/// Returns the QUIC transport settings of a link.
 pub(super) fn transport() -> quinn::TransportConfig {
     let mut config = quinn::TransportConfig::default();
     let mut acks = quinn::AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(ACK_THRESHOLD.into());
     config
         .ack_frequency_config(Some(acks))
-        .max_idle_timeout(Some(quinn::VarInt::from_u32(IDLE_MS).into()))
+        .max_idle_timeout(Some(quinn::VarInt::from_u32(IDLE_TIMEOUT_MS).into()))
         .keep_alive_interval(Some(KEEP_ALIVE))
         .initial_rtt(Duration::from_millis(2))
         .initial_mtu(MTU_BYTES)
@@ -185,19 +193,19 @@ fn peer_chain(connection: &quinn::Connection) -> Option<Vec<CertificateDer<'stat
 /// Describes a TLS failure at either end, or returns `None` for any other error. Text from the
 /// remote end is never included, so it cannot reach the log.
 pub(super) fn auth_failure(error: &quinn::ConnectionError) -> Option<String> {
-    // RFC 9001 4.8 maps TLS alerts to QUIC error codes. RFC 8446 6 numbers the alerts.
     let alert = |code: quinn::TransportErrorCode| {
         let code = u64::from(code);
-        (0x100..0x200).contains(&code).then(|| code - 0x100)
+        let alerts = CRYPTO_ERROR_BASE..CRYPTO_ERROR_BASE + 0x100;
+        alerts.contains(&code).then(|| code - CRYPTO_ERROR_BASE)
     };
     match error {
         quinn::ConnectionError::TransportError(error) => Some(match alert(error.code)? {
-            116 => "it presented no certificate".into(),
-            120 => "it belongs to a different cluster".into(),
+            CERTIFICATE_REQUIRED => "it presented no certificate".into(),
+            NO_APPLICATION_PROTOCOL => "it belongs to a different cluster".into(),
             _ => error.reason.clone(),
         }),
         quinn::ConnectionError::ConnectionClosed(close) => Some(match alert(close.error_code)? {
-            120 => "it belongs to a different cluster".into(),
+            NO_APPLICATION_PROTOCOL => "it belongs to a different cluster".into(),
             alert => format!("it does not trust this node's certificate (TLS alert {alert})"),
         }),
         _ => None,

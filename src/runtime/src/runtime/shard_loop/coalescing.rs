@@ -3,6 +3,9 @@
 //! Waking a thread and sending a packet to a replica cost more than processing a SIP message. A
 //! busy shard therefore runs once per interval. All messages of that interval share the wake-up,
 //! and their records share one round trip (group commit).
+//!
+//! The shard's thread sleeps for the rest of the interval just before its runtime would wait for
+//! IO. A shard that is not busy never sleeps this way, so light traffic gets no extra delay.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -22,8 +25,11 @@ thread_local! {
 #[derive(Clone, Copy, Debug)]
 struct Coalescer {
     window_start: Instant,
+    /// The SIP messages received since `window_start`.
     messages: usize,
+    /// Whether the previous window had enough messages.
     is_busy: bool,
+    /// When the latest pause ended, or will end.
     woken_at: Instant,
 }
 
@@ -41,6 +47,7 @@ impl Coalescer {
     fn next_pause(&mut self, now: Instant) -> Duration {
         let elapsed = now - self.window_start;
         if elapsed >= WINDOW {
+            // A much longer window means that the thread has been idle in between.
             self.is_busy = self.messages >= BUSY_MESSAGES && elapsed < WINDOW * 2;
             self.window_start = now;
             self.messages = 0;

@@ -1,4 +1,8 @@
 //! The input side of a shard's loop: datagrams, connections, fabric frames and local messages.
+//!
+//! Each `take_*` method passes one source's batch to the shard. On the way, SIP messages go through
+//! admission control, tracing and the capture. A full batch suggests that more input is waiting,
+//! and a shard that stays behind in this way is overloaded.
 
 use std::time::Duration;
 
@@ -12,7 +16,7 @@ use super::coalescing::count_messages;
 use super::outputs::trace;
 use super::overload::OverloadLevel;
 use super::{
-    DATAGRAMS_PER_TURN, DATAGRAMS_TO_BACKLOG, DROPPED_PER_TURN, FabricInput, LocalInput,
+    DATAGRAMS_PER_BACKLOG_TURN, DATAGRAMS_PER_TURN, DROPPED_PER_TURN, FabricInput, LocalInput,
     MemberLink, REQUESTS_MAX, STREAMS_PER_TURN, ShardLoop, ShardMachine, SipSocket, StreamInput,
 };
 use crate::log;
@@ -23,25 +27,28 @@ use crate::util::memory_limit::MemoryMonitor;
 impl<M: ShardMachine> ShardLoop<M> {
     /// Discards queued datagrams and closes all connections after a process stall, because their
     /// contents are stale. Senders retransmit whatever still matters.
-    pub(super) fn discard_stale_input(&mut self, late: Duration) {
-        let forgotten: usize = self.sockets.iter_mut().map(SipSocket::discard).sum();
+    pub(super) fn discard_stale_input(&mut self, stall: Duration) {
+        let discarded: usize = self.sockets.iter_mut().map(SipSocket::discard).sum();
         // Nothing is retransmitted over a connection, so the UA must see it close.
         for (_, writer) in self.streams.drain() {
             writer.end();
         }
 
         log::warn!(
-            ?late,
-            forgotten,
+            late = ?stall,
+            forgotten = discarded,
             "the process stalled; dropping queued SIP datagrams (senders retransmit them) and \
              closing SIP connections"
         );
     }
 
+    /// Processes the inputs from the node's other shards and tasks.
     pub(super) fn take_locals(&mut self, now: Instant) {
         for local in self.local_inputs.drain(..) {
             match local {
                 LocalInput::Input(input) => {
+                    // Only these local inputs are captured. One that another shard has forwarded
+                    // was captured there.
                     if matches!(
                         input,
                         Input::TaskDone { .. } | Input::Resolved { .. } | Input::View(_)
@@ -111,6 +118,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     {
                         continue;
                     }
+                    // A submit frame carries a new call from an edge node.
                     submits +=
                         usize::from(wire::peek(&bytes).is_ok_and(|header| header.is_submit()));
                     Input::Frame {
@@ -155,9 +163,9 @@ impl<M: ShardMachine> ShardLoop<M> {
     }
 
     /// Processes input from connections, ignoring those that this shard has closed. Returns true if
-    /// more may be waiting.
+    /// further input may be waiting.
     pub(super) fn take_streams(&mut self, now: Instant) -> bool {
-        let more = self.stream_inputs.len() == STREAMS_PER_TURN;
+        let is_batch_full = self.stream_inputs.len() == STREAMS_PER_TURN;
         count_messages(self.stream_inputs.len());
         for stream in self.stream_inputs.drain(..) {
             let input = match stream {
@@ -176,6 +184,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     if !number.is_some_and(|number| self.streams.contains_key(&number)) {
                         continue;
                     }
+                    // This lets the connection read its next message.
                     drop(permit);
                     if !self.machine.admits(now, &flow, &bytes) {
                         continue;
@@ -202,14 +211,15 @@ impl<M: ShardMachine> ShardLoop<M> {
             self.recorder.record_input(&input);
             self.machine.handle(now, input);
         }
-        more
+        is_batch_full
     }
 
-    /// Reads and processes datagrams. `more` is true if other inputs are also backlogged.
-    pub(super) fn take_datagrams(&mut self, more: bool, now: Instant) {
-        let mut behind = more;
+    /// Reads and processes datagrams, and then updates the overload level. `has_other_backlog` is
+    /// true if the links or the connections have input left.
+    pub(super) fn take_datagrams(&mut self, has_other_backlog: bool, now: Instant) {
+        let mut behind = has_other_backlog;
         let max = if self.machine.has_backlog() {
-            DATAGRAMS_TO_BACKLOG
+            DATAGRAMS_PER_BACKLOG_TURN
         } else {
             DATAGRAMS_PER_TURN
         };
@@ -266,8 +276,8 @@ impl<M: ShardMachine> ShardLoop<M> {
             behind |= taken == max || dropped == DROPPED_PER_TURN;
         }
 
-        if let Some(late) = stalled_for {
-            self.discard_stale_input(late);
+        if let Some(stall) = stalled_for {
+            self.discard_stale_input(stall);
         }
         self.update_overload(behind, now);
     }
@@ -283,6 +293,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         if let Some(shard) = self.machine.shard() {
             shard.set_behind(level >= OverloadLevel::RejectCalls);
         }
+        // The shard is notified only when the highest level is entered or left.
         if level.max(before) == OverloadLevel::ThrottleSources {
             self.machine.handle(now, Input::Overloaded(level > before));
         }

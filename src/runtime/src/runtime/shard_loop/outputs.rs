@@ -1,4 +1,8 @@
 //! The output side of a shard's loop. It executes each output without blocking.
+//!
+//! Where a destination is full or gone, the output is dropped and counted, and the protocols'
+//! retransmissions make up for it. Work that takes time, such as a task, a DNS query or a new
+//! connection, starts elsewhere and returns its result as an input.
 
 use bytes::Bytes;
 use callring_proto::base::flow::{Connection, Flow};
@@ -47,10 +51,12 @@ impl<M: ShardMachine> ShardLoop<M> {
                 self.recorder.record_sent(&flow, &bytes);
                 match &flow.connection {
                     None => self.send_datagram(&flow, bytes),
-                    Some(connection) => self.write(&flow, connection, bytes),
+                    Some(connection) => self.send_on_connection(&flow, connection, bytes),
                 }
             }
+            // Reset a UA's connection to a failed host, so that the UA reconnects.
             Output::Wake(flow) => self.dialer.tickle(&flow),
+            // The connection has carried a call, which protects it from eviction.
             Output::Known(flow) => self.with_stream(&flow, ConnectionWriter::mark_known),
             Output::Close { flow, quietly } => {
                 self.with_stream(&flow, |writer| writer.close(quietly));
@@ -60,24 +66,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                 shard,
                 input,
                 fresh,
-            } => {
-                let port = self.ports.get(usize::from(shard));
-                debug_assert!(
-                    port.is_some() && shard != self.shard,
-                    "a shard of this node"
-                );
-
-                // Messages that may start a call leave capacity for those of existing calls.
-                let reserve = if fresh { EXISTING_CALL_RESERVE } else { 0 };
-                if let Some(port) = port
-                    && port.local.capacity() > reserve
-                    && port.local.try_send(LocalInput::Input(input)).is_ok()
-                {
-                    self.counters.forwarded.increment();
-                } else {
-                    self.counters.forwards_dropped.increment();
-                }
-            }
+            } => self.forward(shard, input, fresh),
             Output::Task(run) => {
                 if let Some(port) = self.ports.get(usize::from(self.shard)) {
                     self.recorder.task_started(&run);
@@ -117,16 +106,41 @@ impl<M: ShardMachine> ShardLoop<M> {
         }
     }
 
+    /// Passes an input to another shard of this node, or drops it if that shard's queue is full.
+    fn forward(&self, shard: u16, input: Input, may_start_call: bool) {
+        let port = self.ports.get(usize::from(shard));
+        debug_assert!(
+            port.is_some() && shard != self.shard,
+            "a shard of this node"
+        );
+
+        // Messages that may start a call leave capacity for those of existing calls.
+        let reserve = if may_start_call {
+            EXISTING_CALL_RESERVE
+        } else {
+            0
+        };
+        if let Some(port) = port
+            && port.local.capacity() > reserve
+            && port.local.try_send(LocalInput::Input(input)).is_ok()
+        {
+            self.counters.forwarded.increment();
+        } else {
+            self.counters.forwards_dropped.increment();
+        }
+    }
+
     /// Executes the shard's outputs, and passes its changes to the store.
-    pub(super) fn drain(&mut self, now: Instant) {
+    pub(super) fn execute_outputs(&mut self, now: Instant) {
         loop {
             while let Some(output) = self.machine.poll_output(now) {
                 self.execute(output);
             }
 
-            let number = self.shard;
+            let shard_index = self.shard;
             let store = self.store();
-            if !store.is_some_and(|(link, shard)| link.write(number, shard, now)) {
+            // If the store already has what outputs were waiting for, the shard has more of them.
+            if !store.is_some_and(|(link, shard)| link.write(shard_index, shard, now)) {
                 break;
             }
         }
@@ -147,7 +161,9 @@ impl<M: ShardMachine> ShardLoop<M> {
         self.store.as_mut().zip(self.machine.shard())
     }
 
-    fn write(&mut self, flow: &Flow, connection: &Connection, bytes: Bytes) {
+    /// Queues a message on a connection. An outbound connection is opened if it does not exist. The
+    /// shard is notified, with [`Input::Choked`], when the queue becomes congested.
+    fn send_on_connection(&mut self, flow: &Flow, connection: &Connection, bytes: Bytes) {
         let number = connection.number;
         let mut writer = self.streams.get(&number);
         if writer.is_none() && connection.is_ours() {
@@ -198,18 +214,26 @@ impl<M: ShardMachine> ShardLoop<M> {
         }
     }
 
+    /// Sends a datagram from the socket of the flow's listener, or from another socket if only that
+    /// has the destination's address family.
     fn send_datagram(&mut self, flow: &Flow, bytes: Bytes) {
         let listener = self.locals.listener(flow.listener);
-        let named = self
+        let preferred = self
             .sockets
             .iter()
             .position(|socket| socket.belongs_to(listener));
-        debug_assert!(named.is_some(), "a datagram leaves by a listener over UDP");
+        debug_assert!(
+            preferred.is_some(),
+            "a datagram leaves by a listener over UDP"
+        );
 
         // If a listener advertises a host name, the shard does not know its address family.
         let fits = |index: &usize| self.sockets[*index].reaches(flow.remote);
-        let index = named.into_iter().chain(0..self.sockets.len()).find(fits);
-        let Some(socket) = index.or(named).map(|index| &mut self.sockets[index]) else {
+        let index = preferred
+            .into_iter()
+            .chain(0..self.sockets.len())
+            .find(fits);
+        let Some(socket) = index.or(preferred).map(|index| &mut self.sockets[index]) else {
             return;
         };
 
@@ -217,11 +241,13 @@ impl<M: ShardMachine> ShardLoop<M> {
         let datagram = Datagram {
             remote: flow.remote,
             bytes,
-            local: if index == named { local } else { None },
+            local: if index == preferred { local } else { None },
         };
         socket.send(datagram, &self.counters);
     }
 
+    /// Queues a frame on the link to a member: on its replication stream (the *lane*), or else with
+    /// the one-way messages.
     fn send_frame(&mut self, to: MemberId, bytes: Bytes) {
         let Some(MemberLink { sender, .. }) = self.links.get(&to) else {
             self.counters.frames_unrouted.increment();

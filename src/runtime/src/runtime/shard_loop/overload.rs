@@ -1,5 +1,9 @@
 //! Detects overload from the time since a shard's input queues were last empty, which is an upper
 //! bound of their queueing delay.
+//!
+//! A short burst is tolerated: calls are first rejected after [`FIRST_DELAY`]. For a while after
+//! that, the much lower [`TARGET_DELAY`] applies, so that the queues stay short. If the delay grows
+//! in spite of the rejections, the shard also throttles its sources.
 
 use callring_proto::base::time::{Duration, Instant};
 
@@ -28,12 +32,15 @@ pub(super) enum OverloadLevel {
 pub(super) struct OverloadDetector {
     /// Since when every turn has left input unread.
     behind_since: Option<Instant>,
+    /// When the level was last above `None`.
     last_overload: Option<Instant>,
     pub(super) level: OverloadLevel,
 }
 
 impl OverloadDetector {
-    /// Notes whether a turn has left input unread. Returns the level if it has changed.
+    /// Notes whether a turn has left input unread. `is_throttling` is true while the shard still
+    /// limits a source, which lowers the threshold for throttling. Returns the level if it has
+    /// changed.
     pub(super) fn update(
         &mut self,
         is_behind: bool,
