@@ -1,4 +1,12 @@
 //! Mixes the files of a recording into samples, a few seconds at a time.
+//!
+//! A recording can last hours, so it is never held in memory. [`Mixdown`] produces it in blocks,
+//! and does so twice: once to measure it, because a WAV header needs the length, and once to read
+//! it.
+//!
+//! An engine's pcap has several RTP streams with unrelated timestamps. [`PcapMixer`] anchors each
+//! stream at the arrival time of its first packet, places later packets by their timestamps, and
+//! adds up the samples that overlap. A *position* counts samples from the start of the recording.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
@@ -124,13 +132,14 @@ struct PcapMixer<R> {
     current: Option<(PcapReader<R>, Selection)>,
     channels: usize,
     /// The arrival time of the first packet.
-    first: Option<i64>,
+    first_arrival: Option<i64>,
     /// For each source, the position of its timestamp 0.
-    shifts: HashMap<SocketAddr, i64>,
-    /// A packet with its position, while the audio before it is being returned.
+    timestamp_origins: HashMap<SocketAddr, i64>,
+    /// A packet with its position. It lies beyond the current block, so it is added later.
     waiting: Option<(usize, AudioPacket)>,
     /// The position of the first sample in `window`.
-    returned: usize,
+    window_start: usize,
+    /// The sums of the samples that have not been returned yet, with the channels interleaved.
     window: VecDeque<i16>,
 }
 
@@ -140,10 +149,10 @@ impl<R: Read> PcapMixer<R> {
             files,
             current: None,
             channels,
-            first: None,
-            shifts: HashMap::new(),
+            first_arrival: None,
+            timestamp_origins: HashMap::new(),
             waiting: None,
-            returned: 0,
+            window_start: 0,
             window: VecDeque::new(),
         }
     }
@@ -167,19 +176,22 @@ impl<R: Read> PcapMixer<R> {
     /// Returns the position of a packet, unless that is outside of the recording.
     fn position(&mut self, packet: &AudioPacket) -> Option<usize> {
         let timestamp = i64::from(packet.timestamp);
-        let arrival = packet.time - *self.first.get_or_insert(packet.time);
-        let current_shift = arrival - timestamp;
-        let shift = self.shifts.entry(packet.source).or_insert(current_shift);
+        let arrival = packet.time - *self.first_arrival.get_or_insert(packet.time);
+        let origin_by_arrival = arrival - timestamp;
+        let origin = self
+            .timestamp_origins
+            .entry(packet.source)
+            .or_insert(origin_by_arrival);
 
         let drift_max = match packet.kind {
             PacketKind::Prompt => PROMPT_DRIFT_MAX,
             PacketKind::FromSource | PacketKind::ToLine => DRIFT_MAX,
         };
-        if shift.abs_diff(current_shift) > drift_max {
-            *shift = current_shift;
+        if origin.abs_diff(origin_by_arrival) > drift_max {
+            *origin = origin_by_arrival;
         }
 
-        usize::try_from(timestamp + *shift)
+        usize::try_from(timestamp + *origin)
             .ok()
             .filter(|at| *at < SAMPLES_MAX)
     }
@@ -187,10 +199,11 @@ impl<R: Read> PcapMixer<R> {
     /// Adds a packet at this position to the window.
     fn add(&mut self, start: usize, packet: AudioPacket) {
         // The engine's clock has been set back.
-        let Some(start) = start.checked_sub(self.returned) else {
+        let Some(start) = start.checked_sub(self.window_start) else {
             return;
         };
 
+        // In stereo, the left channel has what the sources send, and the right one the rest.
         let channel = usize::from(packet.kind != PacketKind::FromSource) % self.channels;
         let length = (start + packet.samples.len()) * self.channels;
         self.window.resize(self.window.len().max(length), 0);
@@ -204,11 +217,12 @@ impl<R: Read> PcapMixer<R> {
     fn next_block(&mut self) -> io::Result<Option<Vec<i16>>> {
         let length = BLOCK * self.channels;
         loop {
-            let is_early = |waiting: &mut (usize, _)| {
+            // A packet that starts beyond this limit proves that the current block is complete.
+            let may_precede_block_end = |waiting: &mut (usize, _)| {
                 let (start, _) = waiting;
-                *start < self.returned + BLOCK + REORDERING_MAX
+                *start < self.window_start + BLOCK + REORDERING_MAX
             };
-            if let Some((start, packet)) = self.waiting.take_if(is_early) {
+            if let Some((start, packet)) = self.waiting.take_if(may_precede_block_end) {
                 self.add(start, packet);
             } else if self.waiting.is_some() {
                 self.window.resize(self.window.len().max(length), 0);
@@ -221,7 +235,7 @@ impl<R: Read> PcapMixer<R> {
             self.waiting = self.position(&packet).map(|start| (start, packet));
         }
 
-        self.returned += BLOCK;
+        self.window_start += BLOCK;
         let block = Vec::from_iter(self.window.drain(..length.min(self.window.len())));
         Ok(Some(block).filter(|block| !block.is_empty()))
     }

@@ -1,4 +1,8 @@
 //! Reads the G.711 packets of an engine's pcap file, which may still be growing or be cut short.
+//!
+//! The file has every packet that the engine has received for a call, in any codec. A
+//! [`Selection`] picks the streams of one recording by their addresses. The *inner end* of a line
+//! is the side on which the engine converts that line's audio to G.711 (see `media::lines`).
 
 use std::io::{self, ErrorKind, Read};
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +12,18 @@ use callring_twiml::Track;
 use super::pcm::{self, RATE};
 
 const FILE_HEADER: usize = 24;
+/// The offset of the link type in the file header.
+const LINK_TYPE_AT: usize = 20;
+/// The link type that an engine writes with `--recording-format=eth`. Otherwise records are raw IP.
+const LINK_TYPE_ETHERNET: u32 = 1;
+const ETHERNET_HEADER: usize = 14;
+
 const RECORD_HEADER: usize = 16;
+/// The offsets of the arrival time and of the packet's length in a record header.
+const SECONDS_AT: usize = 0;
+const MICROS_AT: usize = 4;
+const LENGTH_AT: usize = 8;
+const MICROS_PER_SAMPLE: u32 = 1_000_000 / RATE;
 
 /// The packets that belong to a recording.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -52,7 +67,10 @@ impl Selection {
     pub(crate) fn of_track(mut self, track: Track) -> Self {
         match track {
             Track::Both => {}
-            Track::Inbound => (self.line, self.prompts) = (None, Vec::new()),
+            Track::Inbound => {
+                self.line = None;
+                self.prompts = Vec::new();
+            }
             Track::Outbound => self.sources.clear(),
         }
         self
@@ -84,7 +102,7 @@ pub(crate) struct AudioPacket {
 pub(crate) struct PcapReader<R> {
     pub(crate) file: R,
     /// The length of the link layer's header.
-    link: usize,
+    link_header: usize,
     /// The offset of the first record that has not been read completely.
     pub(crate) offset: u64,
     record: Vec<u8>,
@@ -94,10 +112,11 @@ impl<R: Read> PcapReader<R> {
     pub(crate) fn new(mut file: R) -> io::Result<Self> {
         let mut header = [0; FILE_HEADER];
         fill(&mut file, &mut header)?;
+        let is_ethernet = word(&header, LINK_TYPE_AT) == LINK_TYPE_ETHERNET;
 
         Ok(Self {
             file,
-            link: if word(&header, 20) == 1 { 14 } else { 0 }, // --recording-format=eth
+            link_header: if is_ethernet { ETHERNET_HEADER } else { 0 },
             offset: FILE_HEADER as u64,
             record: Vec::new(),
         })
@@ -106,23 +125,24 @@ impl<R: Read> PcapReader<R> {
     /// Returns the next packet that is selected, or `None` at the end.
     pub(crate) fn next_from(&mut self, selection: &Selection) -> io::Result<Option<AudioPacket>> {
         let mut head = [0; RECORD_HEADER];
-        while fill(&mut self.file, &mut head)? && word(&head, 8) <= u16::MAX.into() {
-            self.record.resize(word(&head, 8) as usize, 0);
+        while fill(&mut self.file, &mut head)? && word(&head, LENGTH_AT) <= u16::MAX.into() {
+            self.record.resize(word(&head, LENGTH_AT) as usize, 0);
             if !fill(&mut self.file, &mut self.record)? {
                 break;
             }
             self.offset += (RECORD_HEADER + self.record.len()) as u64;
 
-            let packet = self.record.get(self.link..).and_then(decode_packet);
+            let packet = self.record.get(self.link_header..).and_then(decode_packet);
             if let Some(packet) = packet
                 && let Some(kind) = selection.kind(packet.source, packet.destination)
             {
-                let seconds = word(&head, 0);
-                let micros = word(&head, 4);
+                let seconds = word(&head, SECONDS_AT);
+                let micros = word(&head, MICROS_AT);
                 return Ok(Some(AudioPacket {
                     source: packet.source,
                     kind,
-                    time: i64::from(seconds) * i64::from(RATE) + i64::from(micros / 125),
+                    time: i64::from(seconds) * i64::from(RATE)
+                        + i64::from(micros / MICROS_PER_SAMPLE),
                     timestamp: packet.timestamp,
                     samples: packet.payload.iter().copied().map(packet.decode).collect(),
                 }));
@@ -161,6 +181,7 @@ struct RawPacket<'a> {
 
 /// Parses an IP packet. Returns `None` unless it has RTP with G.711.
 fn decode_packet(ip: &[u8]) -> Option<RawPacket<'_>> {
+    // The source and destination addresses, and what follows the IPv4 or IPv6 header.
     let (hosts, udp): ([IpAddr; 2], _) = match ip.first()? >> 4 {
         4 => (
             [at::<4>(ip, 12)?, at(ip, 16)?].map(From::from),
@@ -177,6 +198,7 @@ fn decode_packet(ip: &[u8]) -> Option<RawPacket<'_>> {
     let [source, destination] =
         [0, 1].map(|end| (hosts[end], u16::from_be_bytes(ports[end])).into());
 
+    // The fixed RTP header (RFC 3550 5.1). Payload type 0 is PCMU, and 8 is PCMA.
     let [flags, kind] = at(rtp, 0)?;
     let decode = match kind & 0x7f {
         0 => pcm::from_ulaw,

@@ -33,15 +33,18 @@ pub(crate) fn wav_header(bytes: u64, channels: u8) -> Vec<u8> {
 pub(crate) fn wav_header_at(rate: u32, bytes: u64, channels: u8) -> Vec<u8> {
     let length = u32::try_from(bytes).unwrap_or(u32::MAX);
 
+    // The RIFF length counts the 36 bytes of header that follow it.
     let mut header = b"RIFF".to_vec();
     header.extend(length.saturating_add(36).to_le_bytes());
 
+    // A `fmt ` chunk of 16 bytes for PCM: channels, samples and bytes per second, bytes per frame.
     header.extend(b"WAVEfmt \x10\0\0\0\x01\0");
     header.extend([channels, 0]);
     let rates = [rate, rate * 2 * u32::from(channels)];
     header.extend(rates.into_iter().flat_map(u32::to_le_bytes));
     header.extend([2 * channels, 0]);
 
+    // 16 bits per sample end that chunk.
     header.extend(b"\x10\0data");
     header.extend(length.to_le_bytes());
     header

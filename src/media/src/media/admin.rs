@@ -1,5 +1,9 @@
-//! The admin routes of media servers and conference rooms. Every media query carries the drain
-//! flags, so a member that missed a change catches up.
+//! The admin routes of media servers and conference rooms.
+//!
+//! Each member monitors the engines itself, so the status of an engine is combined from the
+//! [`EngineReport`]s of all members. A report also carries the operator's drain setting with a
+//! version number. Every exchange of reports merges those, so a member that missed a change catches
+//! up at the next query or gossip round.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -154,16 +158,16 @@ pub async fn list(cluster: &impl MediaCluster) -> MediaEnginesResponse {
         );
     }
 
-    let to_row = |own: EngineReport| {
+    let to_row = |local: EngineReport| {
         let all = || {
             reports
                 .iter()
-                .filter(|(_, report)| report.engine == own.engine)
+                .filter(|(_, report)| report.engine == local.engine)
         };
         let has = |capacity| all().any(|(_, report)| report.capacity == capacity);
         let state = if !all().any(|(_, report)| report.up) {
             "dead"
-        } else if own.drain.draining || has(Capacity::Zero) {
+        } else if local.drain.draining || has(Capacity::Zero) {
             "draining"
         } else if has(Capacity::Full) {
             "full"
@@ -173,9 +177,9 @@ pub async fn list(cluster: &impl MediaCluster) -> MediaEnginesResponse {
 
         let failing = all().filter(|(_, report)| !(report.up && report.connected));
         MediaEngine {
-            engine: own.engine.clone(),
+            engine: local.engine.clone(),
             state: state.to_owned(),
-            draining: own.drain.draining,
+            draining: local.drain.draining,
             calls: all()
                 .map(|(_, report)| report.calls)
                 .fold(0, u64::saturating_add),

@@ -1,9 +1,11 @@
 //! Forwards DTMF digits from the media engine to calls.
 //!
-//! The engine reports each digit to every member. The owner signals the call at once. A member with
-//! a replica does so a moment later, which makes it take over if the owner has failed. All members
-//! send the digits in order and with the same marks, so the call accepts each once. Digits are
-//! never logged.
+//! The engine reports each digit to every member over TCP. The owner signals the call at once. A
+//! member with a replica does so a moment later, which makes it take over if the owner has failed.
+//!
+//! A call may thus get one digit from several members. Each digit therefore has a *mark*, a hash of
+//! the engine's report that all members compute alike. All members send the digits in order, and
+//! the call accepts each mark once. Digits are never logged.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -36,18 +38,20 @@ const DIGITS_MAX: usize = 60;
 /// The delay before a non-owner signals the call, before a retry, and before reconnecting.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The ping interval on the TCP connection.
-const PING: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The connection is closed after this many pings without a response.
 const UNANSWERED_PINGS_MAX: u32 = 10;
 /// Larger than any message on this connection.
 const MESSAGE_MAX: usize = 65_536;
 
+/// One digit that the UA of a line has sent.
 #[derive(Clone, Copy, Debug)]
 struct DtmfEvent {
     line: LineId,
     digit: char,
     mark: DigitMark,
-    at: Instant,
+    received_at: Instant,
+    /// Whether the call has accepted it. It is still kept, so that an equal digit gets a new mark.
     delivered: bool,
 }
 
@@ -62,6 +66,7 @@ struct CallDigits {
 #[derive(Debug, Default)]
 pub(super) struct DtmfBuffer {
     calls: Mutex<HashMap<CallId, CallDigits>>,
+    /// The number of digits that the engine has reported, for the metrics.
     pub(super) received: AtomicU64,
 }
 
@@ -94,7 +99,7 @@ impl DtmfBuffer {
                 line,
                 digit,
                 mark,
-                at: Instant::now(),
+                received_at: Instant::now(),
                 delivered: false,
             });
         }
@@ -116,7 +121,9 @@ impl DtmfBuffer {
     fn next_pending(&self, call: CallId) -> Option<DtmfEvent> {
         let mut calls = locked(&self.calls);
         let digits = calls.get_mut(&call)?;
-        digits.events.retain(|press| press.at.elapsed() < DIGIT_TTL);
+        digits
+            .events
+            .retain(|press| press.received_at.elapsed() < DIGIT_TTL);
         let next = digits.events.iter().find(|press| !press.delivered).copied();
         digits.forwarding = next.is_some();
         next
@@ -124,7 +131,9 @@ impl DtmfBuffer {
 
     fn expire(&self) {
         locked(&self.calls).retain(|_, digits| {
-            digits.events.retain(|press| press.at.elapsed() < DIGIT_TTL);
+            digits
+                .events
+                .retain(|press| press.received_at.elapsed() < DIGIT_TTL);
             digits.forwarding || !digits.events.is_empty()
         });
     }
@@ -134,25 +143,29 @@ impl DtmfBuffer {
 /// owner.
 async fn forward_digits(engine: Arc<Engine>, node: Node, call: CallId) {
     let is_own = || locked(&engine.own_calls).contains(&call);
-    let mut has_record = is_own();
-    if !has_record {
+    let mut has_call_record = is_own();
+    // The owner gets a head start.
+    if !has_call_record {
         sleep(RETRY_DELAY).await;
     }
 
+    // A member without the call's record looks for it again once per ping interval.
     let mut checked_at = None;
     let mut receipt = None::<Receipt>;
     while let Some(press) = engine.dtmf.next_pending(call) {
-        if !has_record && checked_at.is_none_or(|at: Instant| at.elapsed() > PING) {
-            has_record = role_for(&node, call).await != CallRole::Absent;
+        if !has_call_record && checked_at.is_none_or(|at: Instant| at.elapsed() > PING_INTERVAL) {
+            has_call_record = role_for(&node, call).await != CallRole::Absent;
             checked_at = Some(Instant::now());
         }
 
-        if has_record || is_own() {
+        if has_call_record || is_own() {
             receipt.take_if(|receipt| receipt.mark != press.mark);
             let receipt =
                 receipt.get_or_insert_with(|| Receipt::new(engine.clone(), call, press.mark));
             let digit = MediaEvent::Key(press.line, press.digit, press.mark);
-            let result = receipt.signal(&node, &digit, press.at.elapsed()).await;
+            let result = receipt
+                .signal(&node, &digit, press.received_at.elapsed())
+                .await;
             if result.is_ok() || is_call_gone(&result) {
                 engine.dtmf.acknowledge(call, press.mark);
                 continue;
@@ -168,7 +181,7 @@ pub(super) async fn listen(engine: Arc<Engine>, node: Node) {
         let mut current = engine.ng_tcp.subscribe();
         let address = *current.borrow();
         if !address.ip().is_unspecified()
-            && let Ok(Ok(stream)) = timeout(PING, TcpStream::connect(address)).await
+            && let Ok(Ok(stream)) = timeout(PING_INTERVAL, TcpStream::connect(address)).await
         {
             let ended = tokio::select! {
                 ended = read_events(stream, &engine, &node) => ended,
@@ -189,7 +202,7 @@ pub(super) async fn listen(engine: Arc<Engine>, node: Node) {
 
 async fn read_events(mut stream: TcpStream, engine: &Arc<Engine>, node: &Node) -> io::Result<()> {
     let mut buffer = Vec::with_capacity(4_096);
-    let mut pings = interval(PING);
+    let mut pings = interval(PING_INTERVAL);
     let mut unanswered = 0;
     pings.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 

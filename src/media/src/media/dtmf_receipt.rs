@@ -1,8 +1,12 @@
 //! Keeps a member without the majority from acting on a DTMF digit that the majority handles.
 //!
 //! The engine reports each digit to all members, so a digit does not show that its call needs this
-//! one. A member with the majority therefore leaves a *receipt* at the engine: it sends a `ping`
-//! whose cookie names the digit. The engine replays the `pong` to any command with that cookie.
+//! member. During a partition, the engine is also the only thing that both sides reach.
+//!
+//! A member with the majority therefore leaves a *receipt* at the engine: it sends a `ping` whose
+//! cookie names the digit. The engine caches responses by cookie, so it replays the `pong` to any
+//! later command with that cookie. A member without the majority waits for [`RECEIPT_TIME`], sends
+//! another command with the cookie, and signals the call itself only if it gets no `pong`.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -28,7 +32,7 @@ pub(super) struct Receipt {
     engine: Arc<Engine>,
     call: CallId,
     pub(super) mark: DigitMark,
-    /// Whether this member has left it, in which case it proves nothing.
+    /// Whether this member has left the receipt. A `pong` then proves nothing about other members.
     is_own: bool,
 }
 
@@ -72,6 +76,7 @@ impl Receipt {
         let mut signal = pin!(node.signal(self.call, [Signal::WITH_MAJORITY, &body].concat()));
 
         match timeout(REJECTION_TIME, &mut signal).await {
+            // This member lacks the majority, and the majority has had time to leave a receipt.
             Ok(Err(SignalError::NoOwner)) if age >= RECEIPT_TIME => {}
             Ok(Err(error @ (SignalError::NoOwner | SignalError::NoCall))) => return Err(error),
             Ok(result) => {

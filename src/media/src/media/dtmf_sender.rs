@@ -27,8 +27,10 @@ const END_PACKETS: usize = 3;
 const PAUSE_PACKETS: u16 = 6;
 /// The level in -dBm0.
 const VOLUME: u8 = 10;
-/// The marker bit of an RTP header, and the end bit of an event.
-const FLAG: u8 = 0x80;
+/// The marker bit in the second byte of an RTP header. It is set at the start of an event.
+const MARKER_BIT: u8 = 0x80;
+/// The bit in the second byte of an event that is set at its end.
+const END_BIT: u8 = 0x80;
 
 /// The RTP stream in which a line's digits are sent.
 pub(super) struct DigitStream<'a> {
@@ -61,22 +63,24 @@ impl DtmfSender {
         let count = duration_ms.min(TONE_MS_MAX).div_ceil(PACKET_MS);
 
         let start = Instant::now();
-        let first = (wall().as_millis() as u32).wrapping_mul(RATE / 1_000);
-        let timestamp = |packets: u16| first.wrapping_add(u32::from(packets * PACKET_SAMPLES));
+        let first_timestamp = (wall().as_millis() as u32).wrapping_mul(RATE / 1_000);
+        let timestamp =
+            |packets: u16| first_timestamp.wrapping_add(u32::from(packets * PACKET_SAMPLES));
         let due = |packets: u16| start + Duration::from_millis((packets * PACKET_MS).into());
 
-        self.0.send(&stream.silence(first)).await?;
+        self.0.send(&stream.silence(first_timestamp)).await?;
         for packet in 1..=count {
             sleep_until(due(packet)).await;
 
             let is_last = packet == count;
-            let marker = if packet == 1 { FLAG } else { 0 };
+            let marker = if packet == 1 { MARKER_BIT } else { 0 };
             let [high, low] = (packet * PACKET_SAMPLES).to_be_bytes();
-            let end = if is_last { FLAG } else { 0 };
+            let end = if is_last { END_BIT } else { 0 };
             let event = [code, end | VOLUME, high, low];
 
             let copies = if is_last { END_PACKETS } else { 1 };
             for _ in 0..copies {
+                // All packets of an event have the timestamp of its start.
                 let kind = marker | stream.event_payload_type;
                 self.0
                     .send(&stream.packet(kind, timestamp(1), &event))

@@ -1,5 +1,11 @@
 //! The configured media engines (rtpengine) as this member sees them, and the selection of an
 //! engine for a call.
+//!
+//! An [`Engine`] has the connections to one engine, and the state that its background tasks share
+//! with the calls. [`Engines::watch`] starts those tasks.
+//!
+//! Calls are placed by rendezvous hashing of the call key and the engine's ID. Members that agree
+//! on the state of the engines therefore select the same one, without any coordination.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
@@ -118,21 +124,27 @@ pub struct Engine {
     /// The current address of `ng_tcp`.
     pub(super) ng_tcp: Sender<SocketAddr>,
     pub(super) capacity: Sender<Capacity>,
+    /// Limits the commands in flight to [`COMMANDS_MAX`].
     permits: Semaphore,
+    /// Whether the engine responds to pings. Pending requests fail when this becomes false.
     pub(super) up: Sender<bool>,
+    /// Whether the TCP connection for DTMF events is established.
     pub(super) connected: AtomicBool,
     /// Notified when the engine may have lost all its calls.
     pub(super) alarm: Notify,
     drain: Mutex<Drain>,
     /// The calls for which this member has sent commands to the engine.
     pub(super) own_calls: Mutex<BTreeSet<CallId>>,
-    /// Those among them that are signalled when their callee stops sending media.
+    /// Those of `own_calls` that are signalled when their callee stops sending media.
     pub(super) monitored: Mutex<BTreeSet<CallId>>,
     /// The calls of all members, from the engine's last listing.
     pub(super) listed: Mutex<HashSet<CallId>>,
     pub(super) dtmf: DtmfBuffer,
+    /// The tasks that send the remaining parts of long prompts.
     pub(super) feeds: Feeds,
+    /// The pacing and the size of the datagrams with those parts.
     pub(super) segments: SegmentPath,
+    /// The counters for [`EngineReport`]: `deaths`, `swept` and `refused`.
     pub(super) deaths: AtomicU64,
     pub(super) swept: AtomicU64,
     rejected: AtomicU64,
@@ -397,6 +409,8 @@ impl Engines {
 
     /// Returns whether a better engine is available for this one's calls.
     pub(super) fn should_evacuate(&self, engine: &Engine) -> bool {
+        // An engine that is down loses its calls to any that is up. One that is draining loses them
+        // only to an engine that accepts calls and has capacity.
         let rank = (engine.is_up(), engine.accepts_calls());
         self.0
             .iter()

@@ -1,5 +1,11 @@
 //! Checks that a media engine is up and still has its calls, and signals the calls that it has
-//! lost, at a limited rate.
+//! lost.
+//!
+//! [`ping_loop`] decides whether the engine is up. [`monitor_calls`] signals [`MediaEvent::Lost`]
+//! to all calls of an engine that has failed, is draining or may have restarted. Otherwise it
+//! checks a few calls in each round. The signal is harmless to a call whose session is intact,
+//! since the call checks that itself before it moves. Signals are sent at a limited rate, because
+//! one failure affects every call on the engine.
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind};
@@ -23,7 +29,7 @@ use crate::log;
 use crate::node::Node;
 use crate::util::JoinSetExt as _;
 
-const PING: Duration = Duration::from_millis(200);
+const PING_INTERVAL: Duration = Duration::from_millis(200);
 /// An engine is declared down after this many missed pings in a row.
 const MISSES_MAX: u8 = 3;
 /// How often the engine's call list is compared with ours.
@@ -51,7 +57,12 @@ pub(crate) async fn ping_once(to: SocketAddr, cookie: &str) -> io::Result<()> {
     // Retransmit: if the engine dies after receiving a ping, that ping causes no ICMP error.
     loop {
         socket.send(&ping).await?;
-        if let Ok(ready) = timeout(PING, socket.ready(Interest::READABLE | Interest::ERROR)).await {
+        if let Ok(ready) = timeout(
+            PING_INTERVAL,
+            socket.ready(Interest::READABLE | Interest::ERROR),
+        )
+        .await
+        {
             ready?;
             return socket.take_error()?.map_or(Ok(()), Err);
         }
@@ -63,7 +74,7 @@ pub(crate) async fn ping_once(to: SocketAddr, cookie: &str) -> io::Result<()> {
 /// streams can use them all up.
 async fn tcp_refusal(engine: &Engine) -> io::Error {
     loop {
-        sleep(PING).await;
+        sleep(PING_INTERVAL).await;
         if !engine.is_connected()
             && let Err(error) = TcpStream::connect(engine.resolved_config().ng_tcp).await
             && error.kind() == ErrorKind::ConnectionRefused
@@ -78,6 +89,7 @@ pub(super) async fn ping_loop(engine: Arc<Engine>) {
     let address = engine.config.name();
     let ping_timeout = engine.config.dead / 3;
     let mut missed: u8 = if engine.is_up() { 0 } else { MISSES_MAX };
+    // A closed TCP port means a failure only for an engine that had the port open before.
     let mut had_tcp = false;
 
     loop {
@@ -99,7 +111,9 @@ pub(super) async fn ping_loop(engine: Arc<Engine>) {
                 had_tcp = has_tcp;
                 0
             }
+            // A closed port is conclusive, so the engine is down at once.
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => MISSES_MAX,
+            // A response to any other command shows that the engine is alive.
             _ if engine.ng.responses.load(Relaxed) != responses => 0,
             // A stall of our own does not count as a miss.
             _ if began.elapsed() > ping_timeout * 3 / 2 => missed,
@@ -118,15 +132,17 @@ pub(super) async fn ping_loop(engine: Arc<Engine>) {
             }
         }
 
-        sleep_until(began + PING.min(ping_timeout)).await;
+        sleep_until(began + PING_INTERVAL.min(ping_timeout)).await;
     }
 }
 
 /// This member's role for a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallRole {
+    /// This member owns the call.
     Owner,
     Replica,
+    /// This member has no record of the call.
     Absent,
     /// The call's shard is too busy to respond.
     Unknown,
@@ -156,6 +172,7 @@ pub(super) fn is_call_gone(result: &Result<(), SignalError>) -> bool {
 
 /// Signals the calls that must move to another engine, repeatedly until they have moved.
 pub(super) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: Node) {
+    // The index in `own_calls` of the calls that the current round checks.
     let mut offset = 0;
     loop {
         let alarmed = timeout(CHECK_INTERVAL, engine.alarm.notified())
@@ -205,6 +222,7 @@ pub(super) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: N
 
 /// Lists this cluster's calls on the engine, as many as fit in a datagram.
 pub(super) async fn list(engine: &Engine) -> Option<HashSet<CallId>> {
+    // Each entry has the prefix, 32 digits of the call key and the framing of bencode.
     let limit = ng::DATAGRAM_MAX / (engine.prefix.len() + 48).max(64);
     let command = json!({"command": "list", "limit": limit});
     let response = engine

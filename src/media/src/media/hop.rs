@@ -1,4 +1,5 @@
 //! An extra pair of tags on the engine, through which a line's inner end exchanges its media.
+//! The terms *line*, *tag* and *inner end* are explained in [`lines`](super::lines).
 //!
 //! A line gets such a hop in these cases:
 //! - It is bridged to a line with another payload type for telephone-event, which the hop converts.
@@ -7,8 +8,10 @@
 //!   which unlike a UA's tag always has plain G.711 and is never renegotiated.
 //! - It sends to a stream during a recording, because the engine records only what it receives.
 //!
-//! A hop also connects a bot that has followed a line into a room to that line's seat, so that
-//! members need no RTP between them.
+//! A hop also connects a bot that has followed a line into a room to that line's *seat*, which is
+//! its stream at the room's host. Members then need no RTP between them.
+//!
+//! A hop is never modified. [`Hops::update`] deletes it and creates another if its plan changes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -31,6 +34,9 @@ pub(super) struct Tap {
     pub(super) target: SocketAddr,
 }
 
+/// The number of a hop's own tags. Those of its taps have the indexes that follow.
+const SIDES: usize = 2;
+
 /// Stands for the sender in a [`Tap`] of the audio that a line gets from its stream.
 pub(super) const STREAM_SIDE: LineId = 0;
 
@@ -42,10 +48,12 @@ pub(super) struct HopPlan {
     pub(super) lines: [LineId; 2],
     /// The address to which each side sends.
     pub(super) targets: [SocketAddr; 2],
+    /// The payload type of telephone-event on each side.
     pub(super) payload_types: [u8; 2],
     pub(super) taps: Vec<Tap>,
 }
 
+/// A hop that exists on the engine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Hop {
     /// The prefix of its tags.
@@ -96,7 +104,7 @@ impl Hop {
         });
         session.ask("answer", answer).await?;
 
-        for (tap, index) in self.plan.taps.iter().zip(2..) {
+        for (tap, index) in self.plan.taps.iter().zip(SIDES..) {
             let tags = json!({"from-tag": self.tag(self.side_of(tap)), "to-tag": self.tag(index)});
             let mut answer = tags.clone();
 
@@ -113,7 +121,7 @@ impl Hop {
             session.ask("subscribe answer", answer).await?;
         }
 
-        for index in 0..2 + self.plan.taps.len() {
+        for index in 0..SIDES + self.plan.taps.len() {
             self.addresses
                 .push(session.local_address(&self.tag(index)).await?);
         }
@@ -121,7 +129,7 @@ impl Hop {
     }
 
     async fn delete(self, session: &mut EngineSession<'_>) -> Result<(), MediaError> {
-        for (tap, index) in self.plan.taps.iter().zip(2..) {
+        for (tap, index) in self.plan.taps.iter().zip(SIDES..) {
             let tags = json!({"from-tag": self.tag(self.side_of(tap)), "to-tag": self.tag(index)});
             session.ask("unsubscribe", tags).await?;
             session
@@ -140,6 +148,7 @@ impl Hop {
 /// The telephone-event payload types of a call's inner ends, and their hops.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Hops {
+    /// It has only the lines that do not use [`DEFAULT_PAYLOAD_TYPE`].
     payload_types: BTreeMap<LineId, u8>,
     hops: Vec<Hop>,
 }
@@ -190,7 +199,7 @@ impl Hops {
     pub(super) fn tap_source(&self, tap: Tap) -> Option<SocketAddr> {
         self.hops.iter().find_map(|hop| {
             let at = hop.plan.taps.iter().position(|other| *other == tap)?;
-            hop.addresses.get(2 + at).copied()
+            hop.addresses.get(SIDES + at).copied()
         })
     }
 
@@ -203,17 +212,17 @@ impl Hops {
         lines: [LineId; 2],
         wanted: Option<HopPlan>,
     ) -> Result<bool, MediaError> {
-        let is_theirs = |hop: &Hop| lines.iter().any(|line| hop.plan.lines.contains(line));
+        let involves_lines = |hop: &Hop| lines.iter().any(|line| hop.plan.lines.contains(line));
         let current = self
             .hops
             .iter()
-            .filter(|hop| is_theirs(hop))
+            .filter(|hop| involves_lines(hop))
             .map(|hop| &hop.plan);
         if current.eq(&wanted) {
             return Ok(false);
         }
 
-        while let Some(at) = self.hops.iter().position(is_theirs) {
+        while let Some(at) = self.hops.iter().position(involves_lines) {
             match self.hops.remove(at).delete(session).await {
                 // A previous owner may have deleted it under other cookies.
                 Ok(()) | Err(MediaError::Refused(_)) => {}

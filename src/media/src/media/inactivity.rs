@@ -1,4 +1,7 @@
 //! Signals a relayed call whose callee has stopped sending RTP, so that it probes its server.
+//!
+//! This task queries the engine for the time of each side's last packet. It compares the two sides
+//! with each other, so the engine's clock need not agree with this node's.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -38,7 +41,8 @@ fn stopped_at(response: &Value) -> Option<u64> {
 /// Queries the engine's monitored calls in turn. Each silence is signalled once, so a call on hold
 /// causes one probe.
 pub(super) async fn monitor(engine: Arc<Engine>, node: Node) {
-    let mut after = Unbounded;
+    let mut cursor = Unbounded;
+    // For each call, the time of the last packet before the silence that has been signalled.
     let mut signalled = BTreeMap::new();
 
     loop {
@@ -50,12 +54,13 @@ pub(super) async fn monitor(engine: Arc<Engine>, node: Node) {
             monitored.retain(|key| own.contains(key));
             signalled.retain(|key, _| monitored.contains(key));
             monitored
-                .range((after, Unbounded))
+                .range((cursor, Unbounded))
                 .take(CALLS_PER_ROUND)
                 .copied()
                 .collect()
         };
-        after = calls
+        // A round that is not full has reached the last call, so the next starts at the first.
+        cursor = calls
             .get(CALLS_PER_ROUND - 1)
             .map_or(Unbounded, |key| Excluded(*key));
 

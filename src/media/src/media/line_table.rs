@@ -1,4 +1,11 @@
 //! The state of a call's lines on its engine, and where the audio of each must go.
+//!
+//! This file sends no commands. It derives the wanted destinations, hops and routes from the table,
+//! and [`lines`](super::lines), which explains *line* and *inner end*, applies them to the engine.
+//!
+//! A *stream* is an RTP socket at some member, which leads to a bot, a speech recogniser or a
+//! conference room. A line has at most one main stream, and can have listen-only ones beside it.
+//! Streams are identified by a [`LineId`] too: by default, that of the line to which they belong.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -46,6 +53,14 @@ pub(super) struct LineState {
     pub(super) open_filters: [bool; 3],
 }
 
+/// The line to which this node is sending a DTMF digit.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DigitSource {
+    pub(super) line: LineId,
+    /// The address from which this node sends.
+    pub(super) address: SocketAddr,
+}
+
 /// The lines that exist on the engine.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LineTable {
@@ -56,13 +71,14 @@ pub(super) struct LineTable {
     /// for a new fingerprint, and an engine that has lost a call still has the same certificate.
     pub(super) has_other_digest: bool,
     pub(super) hops: Hops,
+    /// The attached streams, by ID.
     pub(super) streams: BTreeMap<LineId, StreamEnd>,
     /// How each stream is connected, unless it is the main stream of the line with its ID.
     pub(super) attachments: BTreeMap<LineId, Attachment>,
     pub(super) prompt_copies: BTreeMap<LineId, PromptCopy>,
     pub(super) is_recording: bool,
-    /// The line to which this node is sending a digit, and the address from which it sends.
-    pub(super) digit_source: Option<(LineId, SocketAddr)>,
+    /// Set while this node sends a digit. The line's inner end then exchanges RTP with this node.
+    pub(super) digit_source: Option<DigitSource>,
     /// The destinations that another owner has replaced, each with its replacement.
     pub(super) replaced: BTreeMap<SocketAddr, SocketAddr>,
 }
@@ -94,6 +110,7 @@ impl LineTable {
         self.has_other_digest = is_same_engine && !self.has_other_digest;
     }
 
+    /// Returns the line's `a=crypto` line for the next engine.
     pub(super) fn key(&self, line: LineId) -> Option<String> {
         self.lines.get(&line)?.key.clone()
     }
@@ -105,15 +122,16 @@ impl LineTable {
     /// Parses a UA's offer, preferring the codec that needs the least transcoding.
     pub(super) fn parse_offer(&self, offer: &str) -> Result<EndpointSdp, MediaError> {
         let law = self.law() as u8;
+        // The payload types of PCMU and PCMA are 0 and 8, so `law ^ 8` is the other one.
         EndpointSdp::parse(offer, &[law, law ^ 8])
     }
 
     /// Returns the address to which the line's inner end sends.
     pub(super) fn destination(&self, line: LineId) -> SocketAddr {
-        if let Some((to, source)) = self.digit_source
-            && to == line
+        if let Some(source) = self.digit_source
+            && source.line == line
         {
-            return source;
+            return source.address;
         }
         let Some(state) = self.lines.get(&line).filter(|state| state.mode.is_some()) else {
             return DISCARD_ADDR;
@@ -127,6 +145,8 @@ impl LineTable {
                 .map_or(DISCARD_ADDR, |partner| partner.inner),
             (None, None) => self
                 .main_stream(line)
+                // An inner end without a destination sends to itself, where a filter blocks the
+                // media.
                 .map_or(state.inner, |stream| stream.address),
         }
     }
@@ -267,18 +287,21 @@ impl LineTable {
 
         let bot_hop = self.bot_hop_addresses(line);
         route.sources = match (role, state.partner) {
+            // A bot in a room exchanges RTP only with its hop.
             (StreamRole::RoomBot, _) => {
                 route.sources[0] = bot_hop.map(|[towards_bot, _]| towards_bot);
                 return route;
             }
+            // The main stream of an unbridged line receives from the inner end, or from its hop.
             (StreamRole::Main, None) => [
                 Some(
                     self.hops
                         .addresses(line)
-                        .map_or(state.inner, |both| both[1]),
+                        .map_or(state.inner, |[_, other_side]| other_side),
                 ),
                 bot_hop.map(|[_, towards_seat]| towards_seat),
             ],
+            // Any other stream gets a tap of each direction.
             (_, partner) => [line, partner.unwrap_or(STREAM_SIDE)].map(|sender| {
                 self.hops.tap_source(Tap {
                     sender,

@@ -1,9 +1,12 @@
 //! The rtpengine commands that create, bridge and separate the lines of a call.
 //!
-//! Each line is a pair of tags: the UA, and an inner end that uses plain G.711 with
+//! A *line* is the audio connection to one UA. rtpengine names each party of a session by a *tag*,
+//! and each line is a pair of tags: the UA, and an *inner end* that uses plain G.711 with
 //! telephone-event, whatever the UA's codec. An inner end sends to the inner end of the line that
-//! it is bridged to, to its audio stream, or else to itself, where the media is blocked. A
-//! recording therefore contains every UA in G.711.
+//! it is bridged to, to its audio stream, or else to itself, where the media is blocked. Bridging
+//! thus changes only where inner ends send, and a recording contains every UA in G.711.
+//!
+//! The methods change the [`LineTable`], and then send the commands that make the engine match it.
 
 use std::net::SocketAddr;
 
@@ -13,12 +16,12 @@ use serde_json::{Value, json};
 use super::dtmf::UA_TAG;
 use super::dtmf_sender::{DigitStream, DtmfSender};
 use super::hop::{DEFAULT_PAYLOAD_TYPE, HopPlan};
-use super::line_table::{AttachedStream, LineState, LineTable};
+use super::line_table::{AttachedStream, DigitSource, LineState, LineTable};
 use super::prompt::player;
 use super::prompt_copy::{self, PromptCopy};
 use super::sdp::{
-    EndpointSdp, INNER_FLAGS, OfferParams, SdpLayout, StreamMode, build_sdp, event_payload_type,
-    inner_sdp, with_new_key,
+    EndpointSdp, INNER_FLAGS, Law, OfferParams, SdpLayout, StreamMode, build_sdp,
+    event_payload_type, inner_sdp, with_new_key,
 };
 use super::{DISCARD_ADDR, EngineSession, MediaError, hash};
 
@@ -28,6 +31,7 @@ const SAME_PORTS: &str = "port latching";
 const STRICT: &str = "strict source";
 /// The filters that can be set between an inner end and its UA.
 const FILTERS: [&str; 3] = ["silence media", "block DTMF", "block media"];
+/// The parts of an SDP in which the engine must put its own address.
 const OWN_ADDRESS: [&str; 2] = ["origin", "session-connection"];
 
 pub(super) fn ua_tag(line: LineId) -> String {
@@ -58,8 +62,13 @@ impl Lines<'_> {
             .ok_or_else(|| MediaError::Refused("the leg has no audio".into()))
     }
 
+    /// Queries the address at which the engine receives from the line's inner end.
     async fn inner_end(&self, line: LineId) -> Result<SocketAddr, MediaError> {
         self.session.local_address(&inner_tag(line)).await
+    }
+    /// Returns whether the line exists on the engine.
+    fn has_line(&self, line: LineId) -> bool {
+        self.table.lines.contains_key(&line)
     }
 
     /// Opens or closes a filter for the packets that the engine receives from this tag.
@@ -137,7 +146,8 @@ impl Lines<'_> {
         Ok(state)
     }
 
-    /// Returns whether each of the [`FILTERS`] of this line must be open.
+    /// Returns whether each of the [`FILTERS`] of this line must be open, in their order. An open
+    /// filter lets the audio, the digits or all packets pass to the UA.
     fn wanted_filters(&self, line: LineId, state: &LineState) -> [bool; 3] {
         let receives = state.mode.is_some_and(|mode| mode.listens);
 
@@ -156,7 +166,10 @@ impl Lines<'_> {
             ];
         }
 
-        let is_sending_digit = self.table.digit_source.is_some_and(|(to, _)| to == line);
+        let is_sending_digit = self
+            .table
+            .digit_source
+            .is_some_and(|source| source.line == line);
         let source = if receives {
             self.table.source(line)
         } else {
@@ -386,13 +399,14 @@ impl Lines<'_> {
         line: LineId,
         sdp: EndpointSdp,
     ) -> Result<String, MediaError> {
+        // The first UA selects the variant of G.711 for all inner ends.
         if self.table.is_empty() {
-            self.table.is_alaw = sdp.payload_types.contains(&8);
+            self.table.is_alaw = sdp.payload_types.contains(&(Law::Pcma as u8));
         }
 
         let is_reoffer = self.line_mut(line).is_ok_and(|state| state.mode.is_some());
         let events = self.negotiate_events(line, &sdp, is_reoffer).await?;
-        if self.line_mut(line).is_err() {
+        if !self.has_line(line) {
             // The engine knows the inner end's tag only after an answer.
             self.answer_from_inner(line, sdp.mode, events).await?;
         }
@@ -443,7 +457,7 @@ impl Lines<'_> {
         media_profile: MediaProfile,
         is_v6: bool,
     ) -> Result<String, MediaError> {
-        if self.line_mut(line).is_ok()
+        if self.has_line(line)
             && let Some(current) = self.connect_inner(line).await?["sdp"].as_str()
         {
             return Ok(self.line_mut(line)?.layout.offer(current));
@@ -477,7 +491,7 @@ impl Lines<'_> {
 
         // rtpengine 10.5 tags the UA at once. Later engines wait for its answer, and would start
         // another branch if a repeated offer had the unknown tag.
-        if self.line_mut(line).is_err() {
+        if !self.has_line(line) {
             offer["to-tag"] = ua_tag(line).into();
         }
         if let Some(key) = &params.key {
@@ -531,6 +545,7 @@ impl Lines<'_> {
         self.answer(line, sdp).await.map(drop)
     }
 
+    /// Connects two lines, so that each UA receives the other's audio.
     pub(super) async fn bridge(&mut self, one: LineId, other: LineId) -> Result<(), MediaError> {
         // Neither line changes unless both exist.
         self.line_mut(other)?;
@@ -540,6 +555,7 @@ impl Lines<'_> {
         self.reconnect_pair(one, other).await
     }
 
+    /// Ends the bridge between two lines.
     pub(super) async fn separate(&mut self, one: LineId, other: LineId) -> Result<(), MediaError> {
         // Neither line changes unless both exist.
         self.line_mut(other)?;
@@ -591,7 +607,10 @@ impl Lines<'_> {
 
         // A successor that repeats the step has another address.
         self.session.vary_cookies(source);
-        self.table.digit_source = Some((line, source));
+        self.table.digit_source = Some(DigitSource {
+            line,
+            address: source,
+        });
         self.connect_inner(line).await?;
         self.set_filters().await?;
 
@@ -609,6 +628,7 @@ impl Lines<'_> {
         sent.map_err(failed)
     }
 
+    /// Stops the line's prompt, and its copy for a recording.
     pub(super) async fn stop(&mut self, line: LineId) -> Result<(), MediaError> {
         self.stop_tag(&ua_tag(line)).await?;
         self.set_copied(line, false).await
@@ -644,6 +664,7 @@ impl Lines<'_> {
         Ok(())
     }
 
+    /// Deletes the line from the engine, with its hops and its copy of prompts.
     pub(super) async fn remove(&mut self, line: LineId) -> Result<(), MediaError> {
         // Streams with an ID of their own outlast the line, and continue on their party's next.
         if let Some(plan) = self.table.wanted_bot_hop(line) {

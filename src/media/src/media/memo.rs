@@ -1,5 +1,9 @@
 //! The state of a call's media session between two steps, and its stored form.
 //!
+//! A *step* is one media operation of a call, such as an answer or a prompt. It runs as a task
+//! without state of its own, so that a successor can repeat it. The *memo* is the state that a step
+//! returns to the call, and that the call passes to the next step.
+//!
 //! The steps work with a [`Memo`]. Its bytes in the call's record have three parts: [`StoredBase`],
 //! [`StoredSection`] and tagged extension fields. Members of other releases read them, so the first
 //! two are frozen, and anything new needs a tag.

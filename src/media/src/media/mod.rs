@@ -1,5 +1,11 @@
 //! Media. Engines (rtpengine) exchange RTP with the endpoints, and this module controls them over
 //! the ng protocol. In `stream`, a node exchanges RTP with an engine.
+//!
+//! - `engines`, `ng`, `health` and `capacity` connect to the engines and monitor them.
+//! - `task` executes one media operation of a call, which is called a *step*. `memo` is the state
+//!   between steps, and `session` sends the commands of one.
+//! - `lines` connects the UAs of a call that plays or collects audio. `relay` serves calls that
+//!   only pass their media through an engine.
 
 pub mod admin;
 mod bencode;

@@ -1,5 +1,9 @@
 //! The rtpengine ng protocol over UDP. TCP is not used because the engine accepts no long commands
-//! there. The engine replays its response for a known cookie, so retransmission is safe.
+//! there.
+//!
+//! Each command begins with a *cookie*, which the response repeats. The engine replays its response
+//! for a cookie that it has seen, so retransmission is safe. A request registers its cookie, and
+//! [`NgClient::listen`] hands each response to the requests that wait for that cookie.
 
 use std::collections::HashMap;
 use std::io;
@@ -30,19 +34,35 @@ pub(super) async fn socket(to: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::bind((any, 0)).await
 }
 
+/// The engine's address, and a socket of that address family.
+#[derive(Clone, Debug)]
+struct Peer {
+    address: SocketAddr,
+    socket: Arc<UdpSocket>,
+}
+
+impl Peer {
+    async fn open(address: SocketAddr) -> io::Result<Self> {
+        let socket = socket(address).await?.into();
+        Ok(Self { address, socket })
+    }
+}
+
 /// The ng protocol client for one engine.
 #[derive(Debug)]
 pub(super) struct NgClient {
-    /// The engine's address, and a socket of that address family.
-    peer: watch::Sender<(SocketAddr, Arc<UdpSocket>)>,
+    /// It is replaced when the engine's host name resolves to another address.
+    peer: watch::Sender<Peer>,
+    /// The channel for the response to each pending cookie. Several requests may share a cookie.
     waiting: Mutex<HashMap<String, watch::Sender<Option<Value>>>>,
-    cookies: AtomicU64,
+    /// The next cookie. It starts at random, so that no response to another process is replayed.
+    next_cookie: AtomicU64,
     min_round_trip: Mutex<Option<Duration>>,
     /// The number of responses received, of any kind.
     pub(super) responses: AtomicU64,
 }
 
-/// Removes a cookie from the pending table when dropped.
+/// Removes a cookie from the pending table when the last request that waits for it is dropped.
 struct PendingGuard<'a> {
     client: &'a NgClient,
     cookie: &'a str,
@@ -65,21 +85,20 @@ impl NgClient {
     pub(super) async fn open(to: SocketAddr) -> io::Result<Self> {
         let first = getrandom::u64().map_err(|reason| io::Error::other(reason.to_string()))?;
         Ok(Self {
-            peer: watch::Sender::new((to, socket(to).await?.into())),
+            peer: watch::Sender::new(Peer::open(to).await?),
             waiting: Mutex::default(),
-            cookies: first.into(),
+            next_cookie: first.into(),
             min_round_trip: Mutex::default(),
             responses: AtomicU64::default(),
         })
     }
 
     pub(super) fn address(&self) -> SocketAddr {
-        self.peer.borrow().0
+        self.peer.borrow().address
     }
 
     pub(super) async fn set_address(&self, to: SocketAddr) -> io::Result<()> {
-        let socket = socket(to).await?;
-        self.peer.send_replace((to, socket.into()));
+        self.peer.send_replace(Peer::open(to).await?);
         *locked(&self.min_round_trip) = None;
         Ok(())
     }
@@ -91,7 +110,7 @@ impl NgClient {
 
     /// Returns an unused cookie.
     pub(super) fn new_cookie(&self) -> String {
-        format!("{:x}", self.cookies.fetch_add(1, Ordering::Relaxed))
+        format!("{:x}", self.next_cookie.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Sends a command and retransmits it until a response arrives.
@@ -128,8 +147,8 @@ impl NgClient {
         let mut retransmit_after = RETRANSMIT;
         loop {
             // A send error is treated as packet loss.
-            let (to, socket) = self.peer.borrow().clone();
-            let _ = socket.send_to(message, to).await;
+            let peer = self.peer.borrow().clone();
+            let _ = peer.socket.send_to(message, peer.address).await;
             if let Ok(Ok(response)) =
                 timeout(retransmit_after, pending.response.wait_for(Option::is_some)).await
             {
@@ -144,7 +163,7 @@ impl NgClient {
         let mut buffer = vec![0; DATAGRAM_MAX];
         let mut peer = self.peer.subscribe();
         loop {
-            let (to, socket) = peer.borrow_and_update().clone();
+            let Peer { address, socket } = peer.borrow_and_update().clone();
             let received = tokio::select! {
                 received = socket.recv_from(&mut buffer) => received,
                 _ = peer.changed() => continue,
@@ -154,7 +173,7 @@ impl NgClient {
                 continue;
             };
 
-            if from == to
+            if from == address
                 && let Some((cookie, response, _)) = bencode::read(&buffer[..length])
             {
                 self.responses.fetch_add(1, Ordering::Relaxed);

@@ -45,11 +45,13 @@ pub(super) async fn sweep(engine: Arc<Engine>, node: Node) {
 /// responsible, or if the result would be unreliable.
 async fn find_orphans(engine: &Engine, node: &Node) -> Option<HashSet<CallId>> {
     let view = node.view();
-    let first = view
+    // The member at the engine's position on the hash ring is responsible.
+    let responsible = view
         .places(u64::from(engine.id()) << 32, 1)
         .first()
         .copied();
-    if first.is_some_and(|first| first != view.me) || !reaches_all_members(node).await {
+    let is_for_other_member = responsible.is_some_and(|member| member != view.me);
+    if is_for_other_member || !reaches_all_members(node).await {
         return None;
     }
 

@@ -1,11 +1,15 @@
 //! Checks that the media engines respond, that they can serve a call, and that their recordings are
 //! accessible.
+//!
+//! Each engine gets a test call without SIP, made with the code that real calls use. It bridges two
+//! lines, records them if an application needs recordings, and sends a digit over RTP to see
+//! whether the engine reports it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_apps::media_commands::MediaProfile;
+use callring_apps::media_commands::{LineId, MediaProfile};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
@@ -28,6 +32,9 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The telephone-event payload type of the test call's endpoints.
 const EVENTS: u8 = 101;
+/// The lines of the test call.
+const CALLER: LineId = 1;
+const CALLEE: LineId = 2;
 
 /// Checks each engine. `records` is true if an application receives recordings.
 pub async fn check(engines: &[EngineConfig], records: bool) -> Vec<Finding> {
@@ -128,7 +135,7 @@ async fn test_call(
 async fn set_up(engine: &Arc<Engine>, lines: &mut Lines<'_>) -> Result<(), MediaError> {
     let sdp = |law| EndpointSdp::parse(&inner_sdp(DISCARD_ADDR, law, &[EVENTS], "a=sendrecv"), &[]);
 
-    let answer = lines.answer(1, sdp(Law::Pcmu)?).await?;
+    let answer = lines.answer(CALLER, sdp(Law::Pcmu)?).await?;
     if event_payload_type(&answer) != Some(EVENTS) {
         let reason = "the media engine's answer lacks the offered telephone-event";
         return Err(MediaError::Refused(reason.into()));
@@ -136,14 +143,14 @@ async fn set_up(engine: &Arc<Engine>, lines: &mut Lines<'_>) -> Result<(), Media
 
     // From 12.5, the engine can crash if `stop media` arrives as it reads the end of a prompt. The
     // repetitions take 32 s, which exceeds `CALL_TIMEOUT`.
-    let player = Player::new(engine.clone(), &mut lines.session, ua_tag(1), |_| {});
+    let player = Player::new(engine.clone(), &mut lines.session, ua_tag(CALLER), |_| {});
     player.start_loop(AudioFile::silence(100), 32_000).await?;
-    lines.stop(1).await?;
+    lines.stop(CALLER).await?;
 
-    lines.offer(2, MediaProfile::Rtp, false).await?;
-    lines.accept(2, sdp(Law::Pcma)?).await?;
-    lines.bridge(1, 2).await?;
-    lines.hide(1, true).await
+    lines.offer(CALLEE, MediaProfile::Rtp, false).await?;
+    lines.accept(CALLEE, sdp(Law::Pcma)?).await?;
+    lines.bridge(CALLER, CALLEE).await?;
+    lines.hide(CALLER, true).await
 }
 
 /// Makes an empty recording, and deletes it.
@@ -163,7 +170,7 @@ async fn check_recording(lines: &mut Lines<'_>) -> Result<(), Problem> {
 
 /// Sends a digit as the caller, and waits for the engine's report.
 async fn check_dtmf(session: &EngineSession<'_>, reports: &mut TcpStream) -> Result<(), Problem> {
-    let to = session.local_address(&ua_tag(1)).await?;
+    let to = session.local_address(&ua_tag(CALLER)).await?;
     let socket = ng::socket(to).await.map_err(|error| warning(&error))?;
 
     let is_reported = tokio::select! {
@@ -171,7 +178,7 @@ async fn check_dtmf(session: &EngineSession<'_>, reports: &mut TcpStream) -> Res
         is_reported = read_report(session, reports) => is_reported,
     };
 
-    let stream = session.query_stream(&ua_tag(1)).await?;
+    let stream = session.query_stream(&ua_tag(CALLER)).await?;
     if !is_reported && stream["stats"]["packets"].as_u64() <= Some(0) {
         return Err(warning(&format!(
             "RTP from this node does not reach {to}, so DTMF reports are not checked and the \
@@ -192,6 +199,7 @@ async fn send_digits(socket: &UdpSocket, to: SocketAddr) {
     for sequence in 0..100_u16 {
         let (payload_type, payload) = match sequence % 2 {
             0 => (Law::Pcmu as u8, &[0xff; 160][..]),
+            // RFC 4733 2.3: event 5, the end bit with volume 10, and a duration of 800 samples.
             _ => (EVENTS, &[5, 0x8a, 3, 32][..]),
         };
 

@@ -1,5 +1,12 @@
-//! Delivers recordings: mixes the engine's pcaps from `recording_dir` into a WAV, posts it to the
-//! application, and deletes those that no other recording needs.
+//! Delivers recordings.
+//!
+//! An engine writes a call's packets to a pcap file, which members read through `recording_dir`. A
+//! [`RecordingFile`] locates that file and lists the addresses of the streams in it. The call keeps
+//! it as a string, called its *place*.
+//!
+//! When a recording ends, [`RecordingUploader`] mixes its pcaps into a WAV file, posts that to the
+//! application, and deletes the pcaps that no other recording needs. A successor may repeat the
+//! task, so a missing pcap means that the recording has been delivered.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -200,6 +207,7 @@ impl RecordingFile {
             }
             result.is_ok()
         } else {
+            // The engine does not respond, but a previous owner may have renamed the file.
             let found = timeout(LOOKUP_TIME, spawn_blocking(move || to.exists())).await;
             matches!(found, Ok(Ok(true)))
         };
@@ -273,12 +281,13 @@ pub(super) fn remove(pcap: &Path) -> io::Result<()> {
 pub(super) struct RecordingUploader {
     engines: Engines,
     apps: Arc<RemoteApps>,
+    /// Has one permit for each MiB of [`MEMORY_MB`].
     memory: Semaphore,
 }
 
 /// Identifies one uploaded file.
 #[derive(Clone, Copy)]
-struct Part<'a> {
+struct Upload<'a> {
     /// Its idempotency key.
     key: &'a str,
     /// The ID of the conference that it records.
@@ -287,7 +296,7 @@ struct Part<'a> {
     index: u32,
 }
 
-impl<'a> Part<'a> {
+impl<'a> Upload<'a> {
     const fn of_call(key: &'a str) -> Self {
         Self {
             key,
@@ -306,6 +315,8 @@ impl RecordingUploader {
         }
     }
 
+    /// Delivers one recording. Returns its duration in milliseconds, or 0 for a room's recording
+    /// and for one that was already delivered.
     pub(super) async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
         let (delivery, source) = RecordingDelivery::decode_with_source(&run.task.payload)?;
         if let Some(ids) = delivery.place.strip_prefix(ROOM_SCHEME) {
@@ -338,6 +349,7 @@ impl RecordingUploader {
                 return Ok(postcard::to_stdvec(&0_u32)?);
             };
 
+            // `paused_files` has one bit for each file.
             let is_paused = source.paused_files >> index & 1 == 1;
             if !is_paused {
                 let selection = recording.selection(line, source.has_prompts);
@@ -356,7 +368,7 @@ impl RecordingUploader {
         let last = pcaps.last().map(PathBuf::as_path);
         let id = format!("{}-{}", run.key, delivery.number);
         if app.config.settings.recordings || !source.is_transcribed {
-            self.post(&run, &delivery, Part::of_call(&id), &audio, last)
+            self.post(&run, &delivery, Upload::of_call(&id), &audio, last)
                 .await?;
         }
 
@@ -369,6 +381,7 @@ impl RecordingUploader {
                 .map_err(|error| format!("cannot save audio beside {}: {error}", pcap.display()))?;
         }
 
+        // The last `kept` files also belong to another recording.
         pcaps.truncate(pcaps.len().saturating_sub(source.kept));
         let removed = spawn_blocking(move || pcaps.iter().try_for_each(|pcap| remove(pcap)));
         if let Err(error) = removed.await? {
@@ -425,12 +438,13 @@ impl RecordingUploader {
                 0 => format!("{id}-{start_ms}"),
                 _ => format!("{id}-{start_ms}-{index}"),
             };
-            let part = Part {
+            let upload = Upload {
                 key: &key,
                 conference: Some(&id),
                 index,
             };
-            self.post(run, delivery, part, &audio, Some(&path)).await?;
+            self.post(run, delivery, upload, &audio, Some(&path))
+                .await?;
 
             if let Err(error) = spawn_blocking(move || files.remove()).await? {
                 log::warn!(key = %run.key, %error, "cannot delete a delivered recording");
@@ -439,25 +453,25 @@ impl RecordingUploader {
         Ok(())
     }
 
-    /// Uploads one part. If the server rejects its size, the WAV file is saved next to `pcap`.
+    /// Uploads one file. If the server rejects its size, the WAV file is saved next to `pcap`.
     async fn post(
         &self,
         run: &TaskRun,
         delivery: &RecordingDelivery,
-        part: Part<'_>,
+        upload: Upload<'_>,
         audio: &Mixdown,
         pcap: Option<&Path>,
     ) -> Result<(), BoxError> {
         let app = self.app(delivery)?;
-        let id = part.key;
-        let conference = part.conference;
+        let id = upload.key;
+        let conference = upload.conference;
 
         if let Some(twiml) = &app.twiml {
             let hasher = app.sid_hasher(&self.apps).await;
             return match conference {
                 Some(id) => {
                     twiml
-                        .put_room_recording(&hasher, &delivery.name, id, part.index, audio)
+                        .put_room_recording(&hasher, &delivery.name, id, upload.index, audio)
                         .await
                 }
                 None => {
@@ -468,7 +482,7 @@ impl RecordingUploader {
             };
         }
 
-        // The buffer can have twice the size of its content.
+        // One permit for each 512 KiB, because the buffer can have twice the size of its content.
         let mb = u32::try_from(audio.bytes >> 19).unwrap_or(MEMORY_MB);
         let _permit = self.memory.acquire_many(mb.clamp(1, MEMORY_MB)).await;
         let wav = audio.wav().await?;

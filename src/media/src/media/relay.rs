@@ -1,5 +1,9 @@
 //! The task of relayed calls: passes one UA's SDP through the engine and returns the SDP for the
 //! other. Codecs are not changed.
+//!
+//! A relay *session* is a pair of tags on an engine, one for the caller and one for a callee. A
+//! call has several when it forks or is transferred. The task has no state of its own: the call
+//! keeps a [`RelayMemo`] for each session, and passes it with each request.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -33,6 +37,7 @@ const DEFAULT_SUITE: &str = "AES_CM_128_HMAC_SHA1_80";
 #[derive(Clone, Copy)]
 struct RelayMemo {
     engine: EngineId,
+    /// The number of the request that created the session. It is part of the callee's tag.
     pair: u32,
     /// It is `None` for a session that release 3bb3eee has created. That release ignores it.
     branch: Option<Branch>,
@@ -256,6 +261,7 @@ async fn execute(
     let engine = engines.by_id(memo.engine).ok_or(MediaError::Lost)?;
     let operation = &request.deed;
 
+    // `Attend` checks that the session is intact, and this one does not exist yet.
     if *operation == RelayOp::Attend && request.memo.is_empty() {
         return Ok(StepResult::Nothing);
     }
@@ -384,6 +390,8 @@ fn answer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo) -> Va
 
 /// Returns towards whom the engine uses ICE lite, so that the browser is always the controlling
 /// agent. With full ICE, restarting one stream causes a role conflict that stops the others.
+///
+/// `backward` is the engine's name for the offerer's side, and `forward` for the recipient's.
 fn ice_lite(offer: &RelayedSdp, recipient: Option<&LegProfile>) -> Option<&'static str> {
     let backward = offer.is_browsers() && !offer.description.contains("\na=ice-lite");
     let forward = offer.to_browser && !recipient.is_some_and(|profile| profile.is_ice_lite);
@@ -435,6 +443,7 @@ fn offer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo) -> Val
         fields["SDES"] = json!(["off"]);
     } else if keys == Some(KeyExchange::Sdes) || !sdp.description.contains("\na=fingerprint:") {
         fields["DTLS"] = "off".into();
+        // Disable every suite that the engine would add, except the one that the recipient uses.
         let kept = profile
             .and_then(|profile| profile.suite.as_deref())
             .unwrap_or(DEFAULT_SUITE);

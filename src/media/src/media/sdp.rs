@@ -41,6 +41,9 @@ const SUITES: [&str; 2] = [" AES_CM_128_HMAC_SHA1_80 ", " AES_CM_128_HMAC_SHA1_3
 const DEFAULT_EVENTS: &str = "telephone-event/8000";
 /// The size limit for an [`SdpLayout`], which is stored in the call's record.
 const LAYOUT_MAX: usize = 512;
+/// Only this many streams of an SDP, and payload types of a stream, are examined.
+const STREAMS_MAX: usize = 15;
+const FORMATS_MAX: usize = 64;
 
 /// The ng flags for SDP whose address is on the engine itself. The engine keeps its ports, sends
 /// only to that address and accepts packets only from it. `asymmetric` cannot replace the last
@@ -68,8 +71,11 @@ impl Law {
 /// The parts of a UA's SDP around its audio stream that ours must mirror (RFC 3264 6).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SdpLayout {
+    /// The SDP that rejects the streams before the audio stream.
     before: String,
+    /// The same for the streams after it.
     after: String,
+    /// The audio stream's `a=mid`, and whether that is in a BUNDLE group.
     mid: Option<String>,
     is_bundled: bool,
     /// Many UAs offer telephone-event at 8 kHz beside a codec with another clock rate. The engine
@@ -81,6 +87,7 @@ pub(super) struct SdpLayout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StreamMode {
     sends: bool,
+    /// Whether the UA receives audio, which it does not while it has the call on hold.
     pub(super) listens: bool,
     /// Whether it sends DTMF as RFC 4733 events rather than in-band tones.
     pub(super) has_events: bool,
@@ -96,6 +103,7 @@ impl StreamMode {
 /// The parameters for making an offer to a UA.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OfferParams {
+    /// The transport protocol of the `m=` line, such as `RTP/AVP`.
     pub(super) profile: String,
     /// The payload types of the `m=` line, followed by their attributes.
     pub(super) formats: String,
@@ -109,6 +117,8 @@ pub(super) struct OfferParams {
 }
 
 impl OfferParams {
+    /// Returns the parameters for a UA whose codecs are unknown. `law` is the payload type of the
+    /// preferred variant of G.711, and `law ^ 8` is that of the other.
     pub(super) fn default_for(profile: &str, law: u8) -> Self {
         let is_web = profile.starts_with("UDP/TLS/");
         Self {
@@ -197,7 +207,7 @@ fn select_payload_types(stream: &Stream, preferred: &[u8]) -> Option<(Vec<u8>, O
     let listed: Vec<u8> = stream
         .formats
         .iter()
-        .take(64)
+        .take(FORMATS_MAX)
         .filter_map(|word| word.parse().ok())
         .collect();
     let maps_to = |number: u8, name: &str| {
@@ -209,14 +219,14 @@ fn select_payload_types(stream: &Stream, preferred: &[u8]) -> Option<(Vec<u8>, O
         .iter()
         .filter(|number| listed.contains(number))
         .chain(&listed);
-    let known = candidates.filter_map(|&number| {
+    let supported = candidates.filter_map(|&number| {
         let (name, _) = CODECS
             .iter()
             .find(|(name, fixed)| *fixed == Some(number) || maps_to(number, name))?;
         Some((number, *name))
     });
     // AMR is the last resort, because Debian's engines can only decode it.
-    let (codec, name) = known.min_by_key(|(_, name)| name.starts_with("AMR"))?;
+    let (codec, name) = supported.min_by_key(|(_, name)| name.starts_with("AMR"))?;
 
     let events = format!("telephone-event/{}", name.split('/').nth(1)?);
     let named = |name: &str| listed.iter().copied().find(|number| maps_to(*number, name));
@@ -276,7 +286,8 @@ impl EndpointSdp {
     /// `preferred` that the UA lists, or else the UA's own first choice.
     pub(super) fn parse(text: &str, preferred: &[u8]) -> Result<Self, MediaError> {
         let sdp = Description::parse(text);
-        let found = (0..sdp.streams.len().min(15)).find_map(|at| Self::of(&sdp, at, preferred));
+        let found =
+            (0..sdp.streams.len().min(STREAMS_MAX)).find_map(|at| Self::of(&sdp, at, preferred));
         found.ok_or_else(|| {
             MediaError::Refused("the endpoint's SDP has no supported audio stream".into())
         })
@@ -293,6 +304,7 @@ impl EndpointSdp {
         let profile = &*stream.protocol;
         let (payload_types, events_as) = select_payload_types(stream, preferred)?;
         let events = events_as.as_deref().unwrap_or(DEFAULT_EVENTS);
+        // The stream's lines come first, so that they override those of the session.
         let lines = Vec::from_iter(
             stream
                 .lines
@@ -329,6 +341,7 @@ impl EndpointSdp {
             has_events: payload_types.len() > 1,
         };
 
+        // Build the reduced SDP, with only the attributes of the features that are in use.
         let mut text = build_sdp(targets[0], profile, &params.formats);
         for line in lines.iter().filter_map(|line| line.strip_prefix("a=")) {
             let name = line

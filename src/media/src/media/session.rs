@@ -1,5 +1,9 @@
-//! The commands of one step of one call on its engine. Their cookies are deterministic, so a
-//! successor that repeats the step does not execute anything twice.
+//! The commands of one step of one call on its engine. A *step* is one media operation, such as an
+//! answer or a prompt.
+//!
+//! A successor repeats a step that the previous owner has not completed. The cookies of the
+//! commands are therefore derived from the call, the step and the command's position in it. The
+//! engine replays its response to a cookie that it has seen, so nothing is executed twice.
 
 use std::net::SocketAddr;
 
@@ -28,6 +32,7 @@ pub enum MediaError {
 pub struct EngineSession<'a> {
     pub(super) engine: &'a Engine,
     pub(super) key: CallId,
+    /// The common prefix of the step's cookies.
     cookie: String,
     commands_sent: u32,
 }

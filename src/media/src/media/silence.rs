@@ -1,4 +1,8 @@
 //! Measures the silence at the end of a recording, by reading what the engine adds to its pcap.
+//!
+//! Each measurement reads only the packets since the previous one. If none of them has sound, the
+//! silence grows by the time that has passed on this node, so it also grows while no packet
+//! arrives.
 
 use std::collections::HashMap;
 use std::fs::File;

@@ -1,5 +1,12 @@
 //! The task that executes a call's [`MediaRequest`]: selects the engine, runs the step and updates
 //! the session state for the next one.
+//!
+//! A *step* is one media operation, such as an answer or a prompt. The session state, or [`Memo`],
+//! arrives with the request and returns with the response, so any owner of the call can run the
+//! next step or repeat this one.
+//!
+//! If the engine has failed or is full, the step's changes are discarded and the call gets
+//! [`StepResult::Lost`]. It then requests a move, which rebuilds its lines on another engine.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -129,32 +136,21 @@ impl MediaRunner {
             Ok(result) => (result, job.memo),
             Err(MediaError::Refused(reason)) => (StepResult::Refused(reason), job.memo),
             Err(MediaError::Lost) => {
-                // The call now fails its pending offers, and then tries all engines again.
+                // After a failed move, the call fails its pending offers, and then tries all
+                // engines again.
                 let is_move = matches!(request.step, MediaStep::Move(_));
-                let full_engines = if is_move {
+                before.full_engines = if is_move {
                     Vec::new()
                 } else {
                     job.memo.full_engines
                 };
-                (
-                    StepResult::Lost,
-                    Memo {
-                        full_engines,
-                        ..before
-                    },
-                )
+                (StepResult::Lost, before)
             }
             // The call responds with a move, which skips this engine.
             Err(MediaError::Full(_)) => {
-                let mut full_engines = job.memo.full_engines;
-                full_engines.extend(job.memo.engine);
-                (
-                    StepResult::Lost,
-                    Memo {
-                        full_engines,
-                        ..before
-                    },
-                )
+                before.full_engines = job.memo.full_engines;
+                before.full_engines.extend(job.memo.engine);
+                (StepResult::Lost, before)
             }
         };
 
@@ -284,6 +280,7 @@ impl<'a> StepRun<'a> {
                 }
                 self.memo = Memo::default();
             }
+            // The call checks its session, and names the last digit that it has received.
             MediaStep::Attend(mark) => {
                 if let Some((engine, mark)) = self.engine().zip(mark) {
                     engine.dtmf.acknowledge(self.run.key, mark);
@@ -332,6 +329,7 @@ impl<'a> StepRun<'a> {
         let prompts = &self.runner.streams.prompts;
         let options = &self.options;
         let result = match loading::for_step(prompts, app, self.run.key, name, options).await {
+            // The prompt is still loading.
             Ok(None) => return Ok(StepResult::Nothing),
             Ok(Some(audio)) => self.start_prompt(line, name, audio).await,
             Err(reason) => Err(MediaError::Refused(reason)),
@@ -400,6 +398,7 @@ impl<'a> StepRun<'a> {
         let began = tokio::time::Instant::now();
         self.checked_lines().await?.restore().await?;
 
+        // A prompt of one segment is already at the engine, and needs no feed.
         for prompt in &self.options.playing {
             if !self.memo.segmented_lines.contains(&prompt.line) {
                 continue;
@@ -537,7 +536,7 @@ impl<'a> StepRun<'a> {
     /// Moves the call to the first engine that accepts it, unless it can stay on its current one.
     async fn move_engine(
         &mut self,
-        sessions: &[(LineId, String)],
+        ua_sdps: &[(LineId, String)],
     ) -> Result<StepResult, MediaError> {
         let engines = &self.runner.engines;
         let key = self.run.key;
@@ -566,7 +565,7 @@ impl<'a> StepRun<'a> {
                 return Ok(StepResult::Nothing);
             }
 
-            match self.rebuild_on(new, sessions).await {
+            match self.rebuild_on(new, ua_sdps).await {
                 Err(MediaError::Full(_)) => {}
                 result => return result,
             }
@@ -579,7 +578,7 @@ impl<'a> StepRun<'a> {
     async fn rebuild_on(
         &mut self,
         new: &'a Engine,
-        sessions: &[(LineId, String)],
+        ua_sdps: &[(LineId, String)],
     ) -> Result<StepResult, MediaError> {
         let old = self.engine();
 
@@ -594,7 +593,7 @@ impl<'a> StepRun<'a> {
         };
 
         let mut offers = Vec::new();
-        for (line, text) in sessions {
+        for (line, text) in ua_sdps {
             if let Ok(mut sdp) = lines.table.parse_offer(text) {
                 sdp.params.key = self.memo.table.key(*line);
                 offers.push((*line, lines.first_offer(*line, sdp.params).await?));

@@ -1,4 +1,8 @@
 //! Transcribes the audio that an upload has saved in `recording_dir`, one part in each task.
+//!
+//! Long audio is cut at a quiet moment, so that no word is split. Each task returns the offset of
+//! the next part, which the call passes to the next task. A last task without an offset deletes the
+//! file.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};

@@ -1,5 +1,8 @@
 //! Shares workers and event watchers between members, by one-way messages that are sent in order
-//! and in batches over the fabric.
+//! and in batches over the links between nodes.
+//!
+//! A *worker* is a process of an application that connects to one member by WebSocket, and handles
+//! the events of any member's calls. A *watcher* is a client that only observes those events.
 //!
 //! Any message may be lost: events are retried, and each member re-advertises its workers and
 //! watchers periodically. Gossip is not used because it would take seconds to report a lost worker.
@@ -38,16 +41,31 @@ pub(super) const SLOT_WAIT: Duration = Duration::from_millis(100);
 const QUEUE_MAX: usize = 2_048;
 const BATCH_BYTES: usize = 128 * 1024;
 
-/// A message between members. Each variant starts with the application's name. Numbers are worker
-/// IDs.
+/// A message between members. `app` is the application's name, and `worker` is a worker's ID. The
+/// encoding depends on the order of the variants and of their fields.
 #[derive(Serialize, Deserialize)]
 pub(super) enum SyncMessage {
-    /// The sender's workers, and whether it has watchers.
-    Has(String, BTreeMap<u64, WorkerCapacity>, bool),
-    Lend(String, u64, WorkerJob),
-    Back(String, u64, EventKey, Option<AttemptOutcome>),
-    /// An event for watchers.
-    Seen(String, String),
+    /// Replaces all that the receiver knows of the sender's workers and watchers.
+    Advertise {
+        app: String,
+        capacities: BTreeMap<u64, WorkerCapacity>,
+        has_watchers: bool,
+    },
+    /// An event for one of the receiver's workers.
+    Job {
+        app: String,
+        worker: u64,
+        job: WorkerJob,
+    },
+    /// The outcome of a `Job`. `attempt` is `None` if the event was not sent to the worker.
+    JobResult {
+        app: String,
+        worker: u64,
+        key: EventKey,
+        attempt: Option<AttemptOutcome>,
+    },
+    /// An event for the receiver's watchers.
+    WatchedEvent { app: String, text: String },
 }
 
 /// The outgoing queues to the other members.
@@ -87,7 +105,8 @@ impl ClusterSync {
         });
 
         // Events for watchers may use only half of the queue.
-        if matches!(message, SyncMessage::Seen(..)) && outbox.capacity() < QUEUE_MAX / 2 {
+        if matches!(message, SyncMessage::WatchedEvent { .. }) && outbox.capacity() < QUEUE_MAX / 2
+        {
             return false;
         }
         outbox.try_send(bytes).is_ok()
@@ -154,7 +173,11 @@ impl RemoteApps {
                 let has_watchers = app.watchers.count() > 0;
                 let is_active = has_watchers || !capacities.is_empty();
                 if std::mem::replace(was_active, is_active) || is_active {
-                    let message = SyncMessage::Has((*name).into(), capacities, has_watchers);
+                    let message = SyncMessage::Advertise {
+                        app: (*name).into(),
+                        capacities,
+                        has_watchers,
+                    };
                     for member in &others {
                         members.send(*member, &message);
                     }
@@ -188,7 +211,11 @@ impl RemoteApps {
 
     fn on_message(self: &Arc<Self>, from: NodeId, message: SyncMessage) -> Option<()> {
         match message {
-            SyncMessage::Has(app, capacities, has_watchers) => {
+            SyncMessage::Advertise {
+                app,
+                capacities,
+                has_watchers,
+            } => {
                 let app = self.app(&app)?;
                 let advertisement = Advertisement {
                     received_at: Instant::now(),
@@ -197,13 +224,20 @@ impl RemoteApps {
                 locked(&app.advertisements).insert(from, advertisement);
                 app.pool.set_remote_workers(from, capacities);
             }
-            SyncMessage::Lend(app, worker, job) => {
+            SyncMessage::Job { app, worker, job } => {
                 spawn(self.clone().relay(from, app, worker, job));
             }
-            SyncMessage::Back(app, worker, key, attempt) => {
+            SyncMessage::JobResult {
+                app,
+                worker,
+                key,
+                attempt,
+            } => {
                 self.app(&app)?.pool.complete(worker, &key, attempt);
             }
-            SyncMessage::Seen(app, text) => self.app(&app)?.watchers.broadcast(&text.into()),
+            SyncMessage::WatchedEvent { app, text } => {
+                self.app(&app)?.watchers.broadcast(&text.into());
+            }
         }
         Some(())
     }
@@ -229,7 +263,14 @@ impl RemoteApps {
             lease.await.ok()??.send(job, &self.members).await
         };
         let attempt = attempt.await;
-        self.members
-            .send(from, &SyncMessage::Back(app, worker, key, attempt));
+        self.members.send(
+            from,
+            &SyncMessage::JobResult {
+                app,
+                worker,
+                key,
+                attempt,
+            },
+        );
     }
 }

@@ -1,5 +1,10 @@
 //! A concurrency limit (bulkhead) for each event destination, so that a slow or dead one cannot
-//! starve the others. An event that is not admitted waits in its call's record.
+//! starve the others.
+//!
+//! A *run* is one execution of the task that delivers a call's event, with its retries. A call has
+//! at most one, and a new run cancels the previous one. There are two limits: a run must be
+//! admitted, and each of its requests needs a permit. An event that is not admitted waits in its
+//! call's record, except that of a new call, which is rejected.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -45,23 +50,36 @@ struct LimitState {
     /// The retry histories of events between two runs, by event `id`. Losing one only costs a few
     /// extra attempts.
     histories: HashMap<String, RetryHistory>,
+    /// The time of the latest retry that has been scheduled for an event that was not admitted.
     last_retry: Option<Instant>,
 }
 
 /// The next unused `try` of a call's event. A run takes it over from the run that it replaces,
 /// whose count never reaches the call's record.
+///
+/// The event's number is in the upper 32 bits, so the count of a later event always exceeds that of
+/// an earlier one.
 #[derive(Clone, Default)]
 pub(super) struct NextTry(Arc<AtomicU64>);
 
 impl NextTry {
     /// Raises the value for the event number `n` to at least `tries`, and returns it.
     pub(super) fn raise(&self, n: u32, tries: u32) -> u32 {
-        let first = u64::from(n) << 32;
+        let event_base = u64::from(n) << 32;
         let before = self
             .0
-            .fetch_max(first | u64::from(tries), Ordering::Relaxed);
-        u32::try_from(before.saturating_sub(first)).map_or(tries, |known| known.max(tries))
+            .fetch_max(event_base | u64::from(tries), Ordering::Relaxed);
+        u32::try_from(before.saturating_sub(event_base)).map_or(tries, |known| known.max(tries))
     }
+}
+
+/// The work that one destination has.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Load {
+    /// The requests that await a response.
+    pub(super) in_flight: usize,
+    /// The admitted runs that have no such request.
+    pub(super) waiting: usize,
 }
 
 /// Admission for one delivery run. Dropping it releases the capacity.
@@ -149,13 +167,11 @@ impl ConcurrencyLimit {
         histories.insert(id.to_owned(), history);
     }
 
-    /// Returns the number of requests in flight and of waiting runs.
-    pub(super) fn load(&self) -> (usize, usize) {
+    /// Returns the current gauges.
+    pub(super) fn load(&self) -> Load {
         let in_flight = self.max_in_flight - self.permits.available_permits();
-        (
-            in_flight,
-            locked(&self.state).runs.len().saturating_sub(in_flight),
-        )
+        let waiting = locked(&self.state).runs.len().saturating_sub(in_flight);
+        Load { in_flight, waiting }
     }
 }
 
@@ -163,6 +179,7 @@ impl Drop for RunPermit<'_> {
     fn drop(&mut self) {
         self.replaced.close();
         let runs = &mut locked(&self.limit.state).runs;
+        // The entry may belong to a run that has replaced this one, whose channel is still open.
         if runs
             .get(&self.call)
             .is_some_and(|run| run.cancel.is_closed())
@@ -194,7 +211,13 @@ mod tests {
         assert_eq!(permits.map(|all| all.len()), [512, 1_280, 640, 320]);
         assert_eq!(
             (capacity.available_permits(), limits[1].load()),
-            (RUNS_MAX, (0, 0))
+            (
+                RUNS_MAX,
+                Load {
+                    in_flight: 0,
+                    waiting: 0
+                }
+            )
         );
     }
 

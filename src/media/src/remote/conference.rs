@@ -42,6 +42,7 @@ pub(super) struct RawRoom {
     pin_prompt: Option<Sourced<String>>,
 }
 
+/// Validates one command. The error has only the reason, without the place in the command.
 fn check_command(command: &Value) -> Result<(), String> {
     let checked = check_commands(&json!([command]).to_string());
     checked.map_err(|reason| reason.splitn(3, ": ").last().unwrap_or_default().to_owned())
@@ -137,6 +138,7 @@ impl RoomConfig {
         now_s: u64,
     ) -> Option<Result<Value, String>> {
         let dialled = || Uri::parse(event["uri"].as_str()?).ok()?.user_text();
+        // The room is the configured one, that of a PIN entry in progress, or the dialled user.
         let named = self.options["name"]
             .as_str()
             .or(event["state"]["room"].as_str());

@@ -1,5 +1,9 @@
 //! The runtime tasks of webhook applications: delivering one event with retries, and sending a
 //! signal to another call. They keep no durable state, because the call's record holds the event.
+//!
+//! A *run* of the delivery task makes attempts for a limited time, by HTTP or to workers. It ends
+//! with the application's response, with a permanent failure ([`DeliveryOutcome::Bug`]), or with
+//! [`DeliveryOutcome::Later`], after which the call starts another run.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -37,12 +41,14 @@ pub(super) struct DeliveryRun<'a> {
     pub(super) call: CallId,
     pub(super) delivery: &'a EventDelivery,
     pub(super) history: RetryHistory,
+    /// The number of attempts so far, which the next request carries as `try`.
     pub(super) tries: u32,
     next_try: NextTry,
     is_outdated: Arc<AtomicBool>,
     began: Instant,
 }
 
+/// Runs the task [`DELIVER_EVENT`](callring_apps::remote::task_payloads::DELIVER_EVENT).
 pub(super) async fn deliver_event(
     apps: Arc<RemoteApps>,
     task: TaskRun,
@@ -52,6 +58,7 @@ pub(super) async fn deliver_event(
     drop(task);
 
     let app = apps.app(&delivery.app).ok_or("no such application")?;
+    // The event `over` is the CDR, which may have a destination of its own.
     let cdr = if delivery.event == "over" {
         app.cdr.as_ref()
     } else {
@@ -61,16 +68,18 @@ pub(super) async fn deliver_event(
     let is_new = delivery.event == "incoming" && delivery.tries == 0;
 
     let (outcome, tries) = match destination.limit.admit(call, is_new, &apps.capacity) {
+        // The node responds itself, so the limit does not apply.
         _ if cdr.is_none() && app.config.is_agent() => (
             Box::pin(super::agent::respond(&apps, app, call, &delivery)).await,
             1,
         ),
-        Ok(mut permit) if let (None, Some(twiml)) = (cdr, &app.twiml) => tokio::select! {
-        outcome = Box::pin(twiml.respond(&apps, app, call, &delivery)) => {
-        (outcome, delivery.tries + 1)
+        Ok(mut permit) if let (None, Some(twiml)) = (cdr, &app.twiml) => {
+            let outcome = tokio::select! {
+                outcome = Box::pin(twiml.respond(&apps, app, call, &delivery)) => outcome,
+                _ = &mut permit.replaced => return Err("superseded by a newer request".into()),
+            };
+            (outcome, delivery.tries + 1)
         }
-        _ = &mut permit.replaced => return Err("superseded by a newer request".into()),
-        },
         Ok(mut permit) => {
             let mut run = DeliveryRun {
                 apps: &apps,
@@ -165,6 +174,8 @@ impl DeliveryRun<'_> {
     pub(super) fn body(&self) -> String {
         self.next_try
             .raise(self.delivery.n, self.tries.saturating_add(1));
+
+        // The field `try` is inserted after the opening brace of the event's JSON.
         let fields = self.delivery.body.get(1..).unwrap_or_default();
         format!(r#"{{"try":{},{fields}"#, self.tries)
     }
@@ -197,7 +208,7 @@ impl DeliveryRun<'_> {
             }
             // This is routine while the application is upgraded.
             AttemptOutcome::Failed(FailureKind::Misdirected, _) => {}
-            AttemptOutcome::Failed(_, reason) | AttemptOutcome::Bug(reason) => {
+            AttemptOutcome::Failed(_, reason) | AttemptOutcome::PermanentFailure(reason) => {
                 errors.report(&service, Some(self.call), &error.unwrap_or(reason));
             }
         }
@@ -205,27 +216,28 @@ impl DeliveryRun<'_> {
 
     /// Makes attempts until the event has an outcome, or the time of this run is over.
     async fn deliver(&mut self) -> DeliveryOutcome {
-        let end = self.began + Duration::from_millis(self.delivery.span_ms.into());
-        let urls = self.destination.endpoints.count();
+        let deadline = self.began + Duration::from_millis(self.delivery.span_ms.into());
+        let url_count = self.destination.endpoints.count();
         let mut has_broken = false;
         loop {
             if self.is_outdated() {
                 return DeliveryOutcome::Later(0);
             }
 
-            let pauses = (0..urls.max(1)).map(|endpoint| self.history.at(endpoint).retry_at);
+            // Wait for the first endpoint whose backoff ends. All workers together are endpoint 0.
+            let pauses = (0..url_count.max(1)).map(|endpoint| self.history.at(endpoint).retry_at);
             let now = Instant::now();
             let next = pauses.min().flatten().unwrap_or(now).max(now);
-            if next >= end {
+            if next >= deadline {
                 return DeliveryOutcome::Later(millis(next - now));
             }
             if next > now {
                 sleep_until(next).await;
             }
 
-            let attempt = match urls {
-                0 => self.by_worker(end).await,
-                _ => self.by_url(end).await,
+            let attempt = match url_count {
+                0 => self.by_worker(deadline).await,
+                _ => self.by_url(deadline).await,
             };
             let Some((attempt, began)) = attempt else {
                 continue;
@@ -235,14 +247,14 @@ impl DeliveryRun<'_> {
             locked(&self.app.delivery_counters).record_attempt(&attempt, began.elapsed());
             match attempt {
                 AttemptOutcome::Answered(text) => return DeliveryOutcome::Answered(text),
-                AttemptOutcome::Bug(reason) => return DeliveryOutcome::Bug(reason),
+                AttemptOutcome::PermanentFailure(reason) => return DeliveryOutcome::Bug(reason),
                 AttemptOutcome::Failed(_, reason) if self.history.strikes >= STRIKES => {
                     return DeliveryOutcome::Bug(format!(
                         "{reason}, {STRIKES} times while other calls succeed"
                     ));
                 }
                 // Some servers close the connection of a failed handler. A restart does so once.
-                AttemptOutcome::Failed(FailureKind::Broke, reason)
+                AttemptOutcome::Failed(FailureKind::ConnectionBroken, reason)
                     if !self.app.config.retries_errors =>
                 {
                     if std::mem::replace(&mut has_broken, true) {
@@ -256,10 +268,10 @@ impl DeliveryRun<'_> {
 
     /// Makes one attempt by HTTP. Returns its outcome and start time, or `None` if nothing was
     /// sent.
-    async fn by_url(&mut self, end: Instant) -> Option<(AttemptOutcome, Instant)> {
+    async fn by_url(&mut self, deadline: Instant) -> Option<(AttemptOutcome, Instant)> {
         let Destination { limit, endpoints } = self.destination;
         let acquire = endpoints.acquire(&self.history, &limit.permits);
-        let (endpoint, _permit) = timeout_at(end, acquire).await.ok()??;
+        let (endpoint, _permit) = timeout_at(deadline, acquire).await.ok()??;
         if self.is_outdated() {
             return None;
         }
@@ -269,7 +281,7 @@ impl DeliveryRun<'_> {
     }
 
     /// Like `by_url`, with a worker.
-    async fn by_worker(&mut self, end: Instant) -> Option<(AttemptOutcome, Instant)> {
+    async fn by_worker(&mut self, deadline: Instant) -> Option<(AttemptOutcome, Instant)> {
         let pool = &self.app.pool;
         let settings = &self.app.config.settings;
         let app = settings.name;
@@ -285,7 +297,7 @@ impl DeliveryRun<'_> {
 
         // Lease first, so that an event whose state version no worker supports does not hold a
         // permit.
-        let Ok(lease) = timeout_at(end, pool.lease(criteria)).await else {
+        let Ok(lease) = timeout_at(deadline, pool.lease(criteria)).await else {
             let error = match version {
                 Some(version) => format!("none is free that supports state_version {version}"),
                 None => "none is connected and free".to_owned(),
@@ -297,7 +309,7 @@ impl DeliveryRun<'_> {
 
         let lease = lease?;
         let permits = &self.destination.limit.permits;
-        let _permit = timeout_at(end, permits.acquire()).await.ok()?;
+        let _permit = timeout_at(deadline, permits.acquire()).await.ok()?;
         if self.is_outdated() {
             return None;
         }
@@ -318,8 +330,9 @@ impl DeliveryRun<'_> {
         self.history.avoid_worker = Some(worker);
         let now = Instant::now();
         locked(&self.app.workers_health).record(self.call, &mut self.history, &attempt, began, now);
+        // After a disconnection or a timeout, the retry needs no backoff.
         if let AttemptOutcome::Failed(fault, _) = &attempt
-            && !matches!(fault, FailureKind::Gone | FailureKind::Late)
+            && !matches!(fault, FailureKind::NotRunning | FailureKind::Timeout)
         {
             self.history.back_off(0, Duration::ZERO, now);
         }
@@ -328,6 +341,7 @@ impl DeliveryRun<'_> {
     }
 }
 
+/// Runs the task [`SEND_SIGNAL`](callring_apps::remote::task_payloads::SEND_SIGNAL).
 pub(super) async fn send_signal(apps: Arc<RemoteApps>, task: TaskRun) -> Result<Vec<u8>, BoxError> {
     let CallToCallSignal { to, word: signal } = postcard::from_bytes(&task.task.payload)?;
     let node = apps.members.node().ok_or("this node is starting")?;

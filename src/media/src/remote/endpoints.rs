@@ -1,4 +1,7 @@
 //! Delivers events by HTTP: selects the next webhook URL and classifies its response.
+//!
+//! In this file, an *endpoint* is the index of a URL. Two things can make one unavailable: its
+//! [`CircuitBreaker`], which all events share, and the backoff in one event's [`RetryHistory`].
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -28,6 +31,7 @@ struct HandlerFailed;
 /// Equivalent webhook URLs, in order of preference.
 pub(super) struct Endpoints {
     urls: Vec<Url>,
+    /// The circuit breaker of each URL.
     health: Mutex<Vec<CircuitBreaker>>,
     /// Events queue here while no URL is up, so that each probe comes from a different call.
     queue: tokio::sync::Mutex<()>,
@@ -69,6 +73,7 @@ impl Endpoints {
             }
             drop(permit);
 
+            // Only the first event in the queue polls. Another also wakes up when its backoff ends.
             let pauses = (0..self.count()).filter_map(|endpoint| history.at(endpoint).retry_at);
             match pauses.filter(|end| *end > now).min() {
                 _ if turn.is_some() => sleep(POLL_INTERVAL).await,
@@ -131,7 +136,7 @@ impl Endpoints {
             }
             Ok(Err(failed)) => Ok(classify_failure(&failed)),
             Err(_) => Ok(AttemptOutcome::Failed(
-                FailureKind::Late,
+                FailureKind::Timeout,
                 "no response within timeout_ms".into(),
             )),
         };
@@ -141,7 +146,7 @@ impl Endpoints {
                 attempt
             }
             // The call skips this event, and reports that itself.
-            Err(failed @ HandlerFailed) => AttemptOutcome::Bug(failed.to_string()),
+            Err(failed @ HandlerFailed) => AttemptOutcome::PermanentFailure(failed.to_string()),
         };
 
         let now = Instant::now();
@@ -172,22 +177,22 @@ fn classify_response(response: &Response<Bytes>) -> AttemptOutcome {
     match response.status().as_u16() {
         200..300 => match String::from_utf8(response.body().to_vec()) {
             Ok(text) => AttemptOutcome::Answered(text),
-            Err(_) => AttemptOutcome::Bug("the response is not UTF-8".into()),
+            Err(_) => AttemptOutcome::PermanentFailure("the response is not UTF-8".into()),
         },
         421 => AttemptOutcome::Failed(FailureKind::Misdirected, reason()),
         // 408 means that the server did not receive the whole request (RFC 9110 15.5.9).
-        408 | 429 | 503 => AttemptOutcome::Failed(FailureKind::Away, reason()),
-        500.. => AttemptOutcome::Failed(FailureKind::Erred, reason()),
-        _ => AttemptOutcome::Bug(reason()),
+        408 | 429 | 503 => AttemptOutcome::Failed(FailureKind::Unavailable, reason()),
+        500.. => AttemptOutcome::Failed(FailureKind::ErrorResponse, reason()),
+        _ => AttemptOutcome::PermanentFailure(reason()),
     }
 }
 
 fn classify_failure(failed: &HttpError) -> AttemptOutcome {
     let reason = failed.to_string();
     match failed {
-        HttpError::Refused => AttemptOutcome::Failed(FailureKind::Gone, reason),
-        HttpError::Unreached(_) => AttemptOutcome::Failed(FailureKind::Away, reason),
-        HttpError::Broken(_) => AttemptOutcome::Failed(FailureKind::Broke, reason),
-        HttpError::TooLarge(_) => AttemptOutcome::Bug(reason),
+        HttpError::Refused => AttemptOutcome::Failed(FailureKind::NotRunning, reason),
+        HttpError::Unreached(_) => AttemptOutcome::Failed(FailureKind::Unavailable, reason),
+        HttpError::Broken(_) => AttemptOutcome::Failed(FailureKind::ConnectionBroken, reason),
+        HttpError::TooLarge(_) => AttemptOutcome::PermanentFailure(reason),
     }
 }

@@ -1,5 +1,12 @@
 //! A circuit breaker for webhook endpoints, which distinguishes an outage from an event that the
 //! application cannot handle. It does no IO: attempt outcomes and times are passed in.
+//!
+//! The breaker opens when [`FAILED_CALLS_MAX`] different calls fail in a row. It then admits one
+//! probe per interval, and closes at the first response.
+//!
+//! An event that keeps failing while later attempts of other events succeed is itself the cause.
+//! Each such failure is a *strike* against the event, and does not count against the endpoint.
+//! After [`STRIKES`] of them, the event fails permanently.
 
 use std::time::Duration;
 
@@ -25,7 +32,7 @@ const BACKOFF_MS: [u64; 4] = [50, 100, 200, 250];
 pub(super) enum AttemptOutcome {
     Answered(String),
     /// A permanent failure that a retry would not fix, with its reason.
-    Bug(String),
+    PermanentFailure(String),
     /// A retryable failure. The reason is for the log and contains nothing of the event or
     /// response.
     Failed(FailureKind, String),
@@ -35,16 +42,17 @@ pub(super) enum AttemptOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum FailureKind {
     /// The program is not running: the connection was refused or the worker disconnected.
-    Gone,
+    NotRunning,
     /// The application is unreachable or temporarily unavailable.
-    Away,
+    Unavailable,
     /// The application does not support this state version.
     Misdirected,
-    /// This and the next two (broken connection, error response, timeout) may be caused by the
-    /// event.
-    Broke,
-    Erred,
-    Late,
+    /// The connection broke before the response. The event may have caused that.
+    ConnectionBroken,
+    /// The application has responded with an error. The event may have caused that.
+    ErrorResponse,
+    /// No response has arrived in time. The event may have caused that.
+    Timeout,
 }
 
 /// The circuit breaker of one URL, or of all workers together.
@@ -73,7 +81,8 @@ pub(super) struct EndpointHistory {
 pub(super) struct RetryHistory {
     endpoints: Vec<EndpointHistory>,
     /// The event's first failure since the last outage.
-    since: Option<Instant>,
+    first_failure_at: Option<Instant>,
+    /// Its failures since then while other events have succeeded.
     pub(super) strikes: u32,
     /// The worker at which it failed last.
     pub(super) avoid_worker: Option<u64>,
@@ -105,10 +114,12 @@ impl CircuitBreaker {
         self.probe.is_none()
     }
 
+    /// Returns whether an attempt may start: the breaker is closed, or a probe is due.
     pub(super) fn admits(&self, now: Instant) -> bool {
         self.probe.is_none_or(|probe| probe <= now)
     }
 
+    /// Notes that an attempt starts. If that is a probe, the next is due after the interval.
     pub(super) fn begin(&mut self, now: Instant) {
         self.probe = self.probe.map(|_| now + PROBE_INTERVAL);
     }
@@ -136,13 +147,14 @@ impl CircuitBreaker {
 
         let may_be_caused_by_event = matches!(
             fault,
-            FailureKind::Broke | FailureKind::Erred | FailureKind::Late
+            FailureKind::ConnectionBroken | FailureKind::ErrorResponse | FailureKind::Timeout
         );
         if may_be_caused_by_event {
-            if history.since.is_none() || self.last_down >= history.since {
-                history.since = Some(now);
+            // Failures before an outage do not count against the event.
+            if history.first_failure_at.is_none() || self.last_down >= history.first_failure_at {
+                history.first_failure_at = Some(now);
                 history.strikes = 0;
-            } else if self.last_success > history.since {
+            } else if self.last_success > history.first_failure_at {
                 // Count its first failure too. A few such events must not open the breaker for all
                 // others.
                 history.strikes = history.strikes.max(1) + 1;
@@ -154,7 +166,7 @@ impl CircuitBreaker {
             self.failed.push(call);
             if self.failed.len() == FAILED_CALLS_MAX {
                 // Connections that all break at once indicate that the program has exited.
-                let pause = if fault == FailureKind::Broke {
+                let pause = if fault == FailureKind::ConnectionBroken {
                     FAST_PROBE_INTERVAL
                 } else {
                     PROBE_INTERVAL
@@ -164,7 +176,7 @@ impl CircuitBreaker {
             }
         }
 
-        if fault == FailureKind::Gone {
+        if fault == FailureKind::NotRunning {
             self.probe = self.probe.map(|probe| probe.min(now + FAST_PROBE_INTERVAL));
             self.last_down = Some(now);
         }
@@ -184,11 +196,11 @@ mod tests {
             now += Duration::from_millis(1);
             let failed = |fault| AttemptOutcome::Failed(fault, String::new());
             let attempt = match word[1] {
-                b'g' => failed(FailureKind::Gone),
-                b'a' => failed(FailureKind::Away),
+                b'g' => failed(FailureKind::NotRunning),
+                b'a' => failed(FailureKind::Unavailable),
                 b'm' => failed(FailureKind::Misdirected),
-                b'b' => failed(FailureKind::Broke),
-                b'e' => failed(FailureKind::Erred),
+                b'b' => failed(FailureKind::ConnectionBroken),
+                b'e' => failed(FailureKind::ErrorResponse),
                 _ => AttemptOutcome::Answered(String::new()),
             };
             let number = word[0] - b'0';

@@ -88,6 +88,7 @@ async fn send(
 
 #[derive(Default)]
 struct Path {
+    /// The member that forwards requests, or `None` for the direct link.
     witness: Option<NodeId>,
     is_searching: bool,
 }
@@ -99,6 +100,7 @@ async fn search(node: Node, to: NodeId, path: watch::Sender<Path>) {
     let members = view.live().map(|member| member.id.node);
     let mut witnesses = Vec::from_iter(members.filter(|id| ![to, view.me.node].contains(id)));
     let shuffle = getrandom::u64().unwrap_or_default();
+    // The current witness comes first, and the others follow in random order.
     witnesses.sort_by_key(|id| (Some(*id) != current, id.0 ^ shuffle));
     witnesses.truncate(WITNESSES_MAX);
 

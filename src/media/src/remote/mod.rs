@@ -1,5 +1,9 @@
 //! Delivers call events to webhook applications, by HTTP or to WebSocket workers on any member.
 //! Only the built-in `agent`, `conference` and `twiml` interpret events.
+//!
+//! `deliver` runs the attempts for one event within a `concurrency_limit`. It sends them to the
+//! URLs in `endpoints`, or to a worker from the `pool`, and `health` judges their outcomes.
+//! `cluster_sync` lets every member use the workers that are connected to the others.
 
 mod agent;
 mod bot_url;
@@ -71,9 +75,11 @@ const RESPONSE_BYTES_MAX: usize = 48 * 1024;
 /// A node's webhook applications, and the delivery of events to them.
 pub struct RemoteApps {
     apps: BTreeMap<&'static str, Arc<RemoteApp>>,
+    /// The queues of messages about workers and watchers to the other members.
     members: ClusterSync,
     /// The node-wide capacity for delivery runs.
     capacity: Semaphore,
+    /// Limits the signals that calls send to each other.
     signals: ConcurrencyLimit,
     stream_capacity: OnceLock<Weak<dyn StreamCapacity>>,
 }
@@ -93,12 +99,15 @@ pub struct RemoteApp {
     pub outlet: WebhookClient,
     pub(crate) errors: ServiceErrors,
     pub twiml: Option<Twiml>,
+    /// The destination of all events, except those for `cdr`.
     events: Destination,
-    /// Separate, so that an outage of the billing system causes no calls to be rejected.
+    /// The destination of CDRs. It is separate, so that an outage of the billing system causes no
+    /// calls to be rejected.
     cdr: Option<Destination>,
     pool: WorkerPool,
     workers_health: Mutex<CircuitBreaker>,
     pub(crate) watchers: Watchers,
+    /// What each other member has last advertised about this application.
     advertisements: Mutex<Advertisements>,
     delivery_counters: Mutex<DeliveryCounters>,
     pins: PinTally,
@@ -207,9 +216,9 @@ impl RemoteApp {
         };
 
         for destination in self.cdr.iter().chain([&self.events]) {
-            let (in_flight, waiting) = destination.limit.load();
-            stats.in_flight += in_flight;
-            stats.waiting += waiting;
+            let load = destination.limit.load();
+            stats.in_flight += load.in_flight;
+            stats.waiting += load.waiting;
             stats.urls_down += destination.endpoints.down();
         }
         stats

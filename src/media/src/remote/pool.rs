@@ -1,5 +1,12 @@
 //! One application's pool of WebSocket workers on all members: their free slots, the events that
 //! wait for one, and the jobs in flight.
+//!
+//! A worker advertises its *slots*, which is the number of events that it handles at once. An event
+//! takes a [`Lease`] on one slot, and is then sent as a *job*.
+//!
+//! Each member counts only its own leases, so several may lease the same slot of a remote worker.
+//! The member to which that worker is connected decides: it takes a lease of its own for each
+//! forwarded job, and reports the worker as full if it gets none.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -37,9 +44,11 @@ pub(super) struct WorkerCapacity {
 #[derive(Serialize, Deserialize)]
 pub(super) struct WorkerJob {
     pub(super) key: EventKey,
+    /// The version of the call's application state, which the worker must support.
     pub(super) version: Option<String>,
     pub(super) body: String,
     pub(super) timeout: Duration,
+    /// For how long the event has already waited. The worker's member queues it accordingly.
     pub(super) waited: Duration,
     /// Whether it may wait for the slot at another member, because all eligible workers were busy.
     pub(super) queues: bool,
@@ -48,7 +57,9 @@ pub(super) struct WorkerJob {
 /// The criteria by which a worker is selected for an event.
 pub(super) struct WorkerCriteria {
     pub(super) version: Option<String>,
+    /// The worker at which the event has just failed.
     pub(super) avoid_worker: Option<u64>,
+    /// If set, only this local worker is eligible, because another member has selected it.
     pub(super) only: Option<u64>,
     /// When the event started waiting. The oldest is served first, regardless of its member.
     pub(super) since: Instant,
@@ -63,6 +74,7 @@ enum WorkerRoute {
 struct PoolWorker {
     route: WorkerRoute,
     capacity: WorkerCapacity,
+    /// The number of its slots that this member has leased.
     leases: usize,
     /// The jobs in flight. A result of `None` means that the job was not sent to the worker.
     jobs: HashMap<EventKey, oneshot::Sender<Option<AttemptOutcome>>>,
@@ -117,6 +129,7 @@ impl PoolWorker {
 #[derive(Default)]
 struct PoolState {
     workers: BTreeMap<u64, PoolWorker>,
+    /// The events without a lease, oldest first.
     waiting: VecDeque<(WorkerCriteria, oneshot::Sender<Lease>)>,
 }
 
@@ -140,6 +153,8 @@ impl PoolState {
         let free =
             eligible.filter(|(id, worker)| worker.is_free() && suspicion(**id, worker) == least);
 
+        // Prefer a worker without a recent failure, then a local one, then one that was not full,
+        // and then the least loaded and the least recently used.
         let best = free.min_by_key(|(_, worker)| {
             let failed_at = worker.failed_at.filter(|at| at.elapsed() < FAILURE_PENALTY);
             (
@@ -165,6 +180,7 @@ pub(super) struct WorkerPool {
 pub(super) struct Lease {
     pool: WorkerPool,
     pub(super) worker: u64,
+    /// The event that has been sent under this lease.
     key: Option<EventKey>,
 }
 
@@ -314,20 +330,25 @@ impl Lease {
                 time_limit += 3 * SLOT_WAIT; // That member's timeout should fire first.
                 members.send(
                     member,
-                    &SyncMessage::Lend(self.pool.app.into(), self.worker, job),
+                    &SyncMessage::Job {
+                        app: self.pool.app.into(),
+                        worker: self.worker,
+                        job,
+                    },
                 )
             }
         };
 
         if !is_sent {
             return Some(AttemptOutcome::Failed(
-                FailureKind::Away,
+                FailureKind::Unavailable,
                 "the queue to the worker is full".into(),
             ));
         }
 
         let attempt = match timeout(time_limit, result).await {
             Ok(Ok(Some(attempt))) => attempt,
+            // The worker's member has found no free slot.
             Ok(Ok(None)) => {
                 let full_at = Some(Instant::now());
                 self.pool
@@ -335,15 +356,15 @@ impl Lease {
                 return None;
             }
             Ok(Err(_)) => {
-                AttemptOutcome::Failed(FailureKind::Gone, "the worker disconnected".into())
+                AttemptOutcome::Failed(FailureKind::NotRunning, "the worker disconnected".into())
             }
             Err(_) => {
-                AttemptOutcome::Failed(FailureKind::Late, "no response within timeout_ms".into())
+                AttemptOutcome::Failed(FailureKind::Timeout, "no response within timeout_ms".into())
             }
         };
 
         let timed_out_at =
-            matches!(attempt, AttemptOutcome::Failed(FailureKind::Late, _)).then(Instant::now);
+            matches!(attempt, AttemptOutcome::Failed(FailureKind::Timeout, _)).then(Instant::now);
         let failed_at = matches!(attempt, AttemptOutcome::Failed(..)).then(Instant::now);
         self.pool.with(self.worker, |worker| {
             worker.timed_out_at = timed_out_at;

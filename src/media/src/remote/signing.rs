@@ -26,6 +26,7 @@ struct Secret {
     standard: Key,
     /// The key for `X-Twilio-Signature`.
     twilio: Key,
+    /// The secret as written, which is also the password of the REST API.
     line: String,
 }
 

@@ -9,8 +9,9 @@ use super::health::{AttemptOutcome, FailureKind};
 
 #[derive(Clone, Debug, Default)]
 pub struct DeliveryCounters {
-    /// Counts by outcome.
+    /// The attempts, by outcome.
     pub tries: BTreeMap<&'static str, u64>,
+    /// The results of delivery runs, by outcome.
     pub events: BTreeMap<&'static str, u64>,
     /// The total duration of the successful attempts.
     pub(crate) response_time: Duration,
@@ -31,6 +32,7 @@ pub(crate) struct SpeechCounters {
 pub(crate) struct ConnectionCounters {
     /// The first connections of streams.
     pub(crate) new: u64,
+    /// Those after the loss of a bot's connection.
     pub(crate) bot_lost: u64,
     /// Those after the loss of a stream's host.
     pub(crate) node_lost: u64,
@@ -42,6 +44,7 @@ pub(crate) struct StreamCounters {
     pub(crate) open: usize,
     pub(crate) connections: ConnectionCounters,
     pub(crate) failed: usize,
+    /// The messages from bots that were invalid or exceeded the queue.
     pub(crate) ignored: usize,
     pub(crate) rooms: usize,
     /// They are among the `open` streams.
@@ -70,11 +73,14 @@ impl DeliveryCounters {
                 self.response_time += duration;
                 "answered"
             }
-            AttemptOutcome::Bug(_) => "bug",
-            AttemptOutcome::Failed(FailureKind::Gone | FailureKind::Away, _) => "away",
-            AttemptOutcome::Failed(FailureKind::Broke | FailureKind::Erred, _) => "failed",
+            AttemptOutcome::PermanentFailure(_) => "bug",
+            AttemptOutcome::Failed(FailureKind::NotRunning | FailureKind::Unavailable, _) => "away",
+            AttemptOutcome::Failed(
+                FailureKind::ConnectionBroken | FailureKind::ErrorResponse,
+                _,
+            ) => "failed",
             AttemptOutcome::Failed(FailureKind::Misdirected, _) => "misdirected",
-            AttemptOutcome::Failed(FailureKind::Late, _) => "late",
+            AttemptOutcome::Failed(FailureKind::Timeout, _) => "late",
         };
         *self.tries.entry(outcome).or_default() += 1;
     }

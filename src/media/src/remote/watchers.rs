@@ -74,7 +74,10 @@ impl RemoteApps {
             let text = format!("id: {call}/{}\ndata: {}\n\n", delivery.n, app.shown(&data));
             app.watchers.broadcast(&text.clone().into());
 
-            let message = SyncMessage::Seen(delivery.app.clone(), text);
+            let message = SyncMessage::WatchedEvent {
+                app: delivery.app.clone(),
+                text,
+            };
             for member in members {
                 self.members.send(member, &message);
             }

@@ -1,5 +1,9 @@
 //! The WebSocket connection of one worker, after the handshake. It sends events, and receives
 //! capacity advertisements and responses.
+//!
+//! The WebSocket library is synchronous, so it works on memory buffers, and
+//! `WorkerConnection::run` moves the bytes between those and the socket. While the worker does not
+//! read, that loop first stops taking events, and then stops reading.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +31,7 @@ const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 /// The read size, and the amount of unwritten data above which no event is added.
 const BUFFER_BYTES: usize = 16 * 1024;
 /// The ping interval, and how many pings may go unanswered.
-const PING: Duration = Duration::from_secs(5);
+const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PINGS_MAX: u32 = 6;
 /// The time allowed for writing the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -49,9 +53,12 @@ struct WorkerMessage {
 /// Returns the outcome of a worker's response with this text and this `error` field.
 fn classify(text: &str, error: Option<IgnoredAny>) -> AttemptOutcome {
     if error.is_some() {
-        AttemptOutcome::Failed(FailureKind::Erred, "the worker returned an error".into())
+        AttemptOutcome::Failed(
+            FailureKind::ErrorResponse,
+            "the worker returned an error".into(),
+        )
     } else if text.len() > RESPONSE_BYTES_MAX {
-        AttemptOutcome::Bug(format!(
+        AttemptOutcome::PermanentFailure(format!(
             "the response is larger than {RESPONSE_BYTES_MAX} bytes"
         ))
     } else {
@@ -119,17 +126,17 @@ impl WorkerConnection {
     async fn run(&mut self, stream: impl AsyncRead + AsyncWrite) -> &'static str {
         const BROKEN: &str = "connection lost";
         let (mut reader, mut writer) = split(stream);
-        let mut ping = interval_at(Instant::now() + PING, PING);
+        let mut ping = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
         ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut pings = 0;
+        let mut unanswered_pings = 0;
         let mut unflushed = false;
 
         loop {
             let BufferIo { incoming, outgoing } = self.socket.get_mut();
             incoming.reserve(BUFFER_BYTES);
-            let waiting = outgoing.len();
+            let unwritten = outgoing.len();
             let write = async {
-                match waiting {
+                match unwritten {
                     0 => writer.flush().await.map(|()| 0),
                     _ => writer.write(outgoing).await,
                 }
@@ -137,28 +144,28 @@ impl WorkerConnection {
 
             tokio::select! {
                 // Stop reading from a worker that does not read, or `stale` replies would pile up.
-                read = reader.read_buf(incoming), if waiting < MESSAGE_BYTES_MAX => {
-                    pings = 0;
+                read = reader.read_buf(incoming), if unwritten < MESSAGE_BYTES_MAX => {
+                    unanswered_pings = 0;
                     let read = read.ok().filter(|count| *count > 0).ok_or(BROKEN);
                     if let Err(reason) = read.and_then(|_| self.read()) {
                         return reason;
                     }
                 }
-                written = write, if waiting > 0 || unflushed => match written {
-                    Ok(count) if count > 0 || waiting == 0 => {
+                written = write, if unwritten > 0 || unflushed => match written {
+                    Ok(count) if count > 0 || unwritten == 0 => {
                         self.socket.get_mut().outgoing.drain(..count);
                         unflushed = count > 0;
                     }
                     _ => return BROKEN,
                 },
-                Some(event) = self.events.recv(), if waiting < BUFFER_BYTES => {
+                Some(event) = self.events.recv(), if unwritten < BUFFER_BYTES => {
                     self.send(event.into());
                 }
                 _ = ping.tick() => {
-                    if pings == PINGS_MAX {
+                    if unanswered_pings == PINGS_MAX {
                         return "the worker does not respond to pings";
                     }
-                    pings += 1;
+                    unanswered_pings += 1;
                     self.send(Message::Ping(Vec::new().into()));
                 }
             }

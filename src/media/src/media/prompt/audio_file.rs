@@ -37,6 +37,7 @@ impl AudioFile {
     /// Converts a file, which is CPU-intensive. An MP3 file is given up once `is_wanted` returns
     /// false. The error is a human-readable message.
     pub(super) fn convert(file: &Bytes, is_wanted: &dyn Fn() -> bool) -> Result<Self, String> {
+        // An MP3 file begins with an ID3 tag, or with the 11 sync bits of a frame.
         if file.starts_with(b"ID3") || matches!(file[..], [0xff, 0xe0..=0xff, ..]) {
             return Self::from_mp3(file, is_wanted);
         }
@@ -173,6 +174,7 @@ fn id3_length(file: &[u8]) -> usize {
     let [b'I', b'D', b'3', _, _, _, a, b, c, d, ..] = *file else {
         return 0;
     };
+    // The header has 10 bytes. It ends with the size of the rest, in 7 bits per byte.
     let add = |size: usize, byte: u8| size << 7 | usize::from(byte & 0x7f);
     10 + [a, b, c, d].into_iter().fold(0, add)
 }

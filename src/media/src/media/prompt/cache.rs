@@ -1,5 +1,12 @@
-//! Caches converted prompts. One that its server does not let be reused is loaded for each call,
-//! and is kept only until that call plays it.
+//! Caches converted prompts, so that calls share one download and one conversion.
+//!
+//! A prompt normally has one *shared* entry for each application, and concurrent requests wait for
+//! the same load. An expired entry is loaded again, with its entity tag. If the file is unchanged,
+//! the previous conversion is kept.
+//!
+//! A server can forbid reuse with `Cache-Control`. Such a prompt is loaded for each call into the
+//! call's *own* entry, whose [`Key`] includes the call. That entry is kept only until the call
+//! plays it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -77,6 +84,7 @@ impl Prompt {
             max_age,
         } = source;
         match (file, previous) {
+            // The server has responded with 304, so the previous conversion is still valid.
             (None, Some(previous)) => Ok(Self {
                 max_age: max_age.or(previous.max_age),
                 ..previous
@@ -138,7 +146,9 @@ impl Key {
 
 struct Entry {
     load: Load,
+    /// After this time, the next request loads the prompt again.
     expires_at: Instant,
+    /// The time of the last request, by which entries are evicted.
     used_at: Instant,
     /// Whether it has been sent to an engine.
     is_played: bool,
@@ -159,7 +169,7 @@ impl Entry {
         self.load.get()?.as_ref().ok()
     }
 
-    fn with(prompt: &Prompt, expires_at: Instant) -> Self {
+    fn loaded(prompt: &Prompt, expires_at: Instant) -> Self {
         Self {
             load: Arc::new(OnceCell::new_with(Some(Ok(prompt.clone())))),
             expires_at,
@@ -217,17 +227,21 @@ impl Entries {
         // A prompt with a short `max_age` gets two entries: the shared one expires with that age,
         // and the call's own lasts until the call plays it.
         match prompt.max_age.filter(|max_age| *max_age < FILE_TTL) {
+            // A configured file belongs to no call, and needs no second entry.
             _ if key == own && own.call.is_none() => {}
             Some(max_age) if key == own => {
                 self.0
-                    .insert(key.shared(), Entry::with(prompt, now + max_age));
+                    .insert(key.shared(), Entry::loaded(prompt, now + max_age));
             }
             Some(max_age) => {
                 entry.expires_at = now + max_age;
-                self.0.insert(own.clone(), Entry::with(prompt, expires_at));
+                self.0
+                    .insert(own.clone(), Entry::loaded(prompt, expires_at));
             }
+            // The server now permits reuse, so other calls may share this load.
             None if key == own => {
-                self.0.insert(key.shared(), Entry::with(prompt, expires_at));
+                self.0
+                    .insert(key.shared(), Entry::loaded(prompt, expires_at));
             }
             None => {}
         }
@@ -272,15 +286,15 @@ impl PromptCache {
         };
 
         let own = own_key(app, call, name);
-        let shown = display_name(&app.config, name);
+        let log_name = display_name(&app.config, name);
         let key = locked(&self.entries).select(&own);
-        let prompt = self.get_or_load(&key, &own, &shown, &source).await?;
+        let prompt = self.get_or_load(&key, &own, &log_name, &source).await?;
 
         if key == own || prompt.is_reusable() {
             Ok(prompt)
         } else {
             // The request may have been that of another call.
-            self.get_or_load(&own, &own, &shown, &source).await
+            self.get_or_load(&own, &own, &log_name, &source).await
         }
     }
 
@@ -338,12 +352,12 @@ impl PromptCache {
         let key = entries.select(&own_key(app, call, name));
         entries.load(&key, now);
 
-        let is_limited = |prompt: &Prompt| {
+        let has_short_max_age = |prompt: &Prompt| {
             key.call.is_none() && prompt.max_age.is_some_and(|age| age < FILE_TTL)
         };
         if let Some(entry) = entries.0.get_mut(&key)
             && !entry.is_played
-            && !entry.prompt().is_some_and(is_limited)
+            && !entry.prompt().is_some_and(has_short_max_age)
         {
             entry.expires_at = entry.expires_at.max(now + delay + FILE_TTL);
         }
@@ -369,7 +383,7 @@ impl PromptCache {
         &self,
         key: &Key,
         own: &Key,
-        shown: &str,
+        log_name: &str,
         source: &impl Fn(Option<String>) -> F,
     ) -> Result<Prompt, String> {
         let (current, previous) = locked(&self.entries).load(key, Instant::now());
@@ -385,7 +399,7 @@ impl PromptCache {
                 ))
             });
 
-            let prompt = converted.map_err(|error| format!("{shown}: {error}"))?;
+            let prompt = converted.map_err(|error| format!("{log_name}: {error}"))?;
             locked(&self.entries).on_loaded(key, own, &prompt);
             Ok(prompt)
         };

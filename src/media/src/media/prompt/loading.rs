@@ -1,4 +1,8 @@
 //! Loads prompts in the background, so that no media step waits for a slow server.
+//!
+//! A step waits only [`STEP_WAIT`] for its prompt. If that is not enough, the load continues and
+//! the call waits for it in a separate task, [`await_any`]. A step also starts loading the prompts
+//! that follow its own.
 
 use std::sync::Arc;
 use std::time::Duration;

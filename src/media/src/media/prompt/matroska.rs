@@ -3,6 +3,7 @@
 
 use crate::audio::pcm::RATE;
 
+// The IDs of the elements (RFC 9559 5.1).
 const EBML: u32 = 0x1a45_dfa3;
 const DOC_TYPE: u32 = 0x4282;
 const SEGMENT: u32 = 0x1853_8067;
@@ -27,10 +28,13 @@ const AUDIO_TRACK: u8 = 2;
 const KEYFRAME: u8 = 0x80;
 const NANOS_PER_MS: u32 = 1_000_000;
 
+/// Encodes an EBML element: its ID, its size and its body, which consists of `parts`.
 fn element(id: u32, parts: &[&[u8]]) -> Vec<u8> {
     let body = parts.concat();
     let id = &id.to_be_bytes()[id.leading_zeros() as usize / 8..];
 
+    // The size is a variable-size integer of two or four bytes, whose first set bit gives its
+    // width.
     match body.len() {
         size @ ..0x3fff => [id, &(0x4000 | size as u16).to_be_bytes(), &body].concat(),
         size => [id, &(0x1000_0000 | size as u32).to_be_bytes(), &body].concat(),
@@ -41,6 +45,7 @@ fn element(id: u32, parts: &[&[u8]]) -> Vec<u8> {
 #[derive(Default)]
 pub(super) struct MatroskaWriter {
     blocks: Vec<u8>,
+    /// The number of samples so far, from which each block gets its timestamp in milliseconds.
     samples: u32,
 }
 

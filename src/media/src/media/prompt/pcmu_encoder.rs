@@ -1,4 +1,8 @@
 //! Converts mono audio at any sample rate to 8 kHz PCMU, block by block.
+//!
+//! An output sample usually lies between two input samples. It is computed from the input around it
+//! with a low-pass filter, which also removes the frequencies that 8 kHz cannot represent. The
+//! filter is precomputed for [`PHASES`] offsets between two input samples.
 
 use std::f64::consts::PI;
 
@@ -86,6 +90,8 @@ impl PcmuEncoder {
 
         let [rate, output_rate, phases] = [self.rate, RATE, PHASES].map(u64::from);
         loop {
+            // The next output sample lies at `position / output_rate` in the input. The quotient
+            // selects the input samples, and the remainder the phase.
             let position = self.output.len() as u64 * rate;
             let start = (position / output_rate - self.discarded) as usize;
             let taps = &self.filters[(position % output_rate * phases / output_rate) as usize];

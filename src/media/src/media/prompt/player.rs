@@ -1,5 +1,8 @@
-//! Plays a prompt on an engine. A media step sends the first segment, and a *feed* sends the others
-//! from the background.
+//! Plays a prompt on an engine.
+//!
+//! The audio is sent inside `play media` commands, so a long prompt is cut into
+//! [`Segment`]s of one datagram each. The media step sends the first. A background task, called a
+//! *feed*, sends each of the others when the engine is about to need it.
 //!
 //! Each start or stop of a prompt gives the endpoint's tag a new label on the engine, and a feed
 //! ends when it finds another label. That fences an owner that was replaced while it was cut off or
@@ -64,11 +67,14 @@ pub(in crate::media) struct Player {
     engine: Arc<Engine>,
     key: CallId,
     tag: String,
+    /// The label that this prompt gives the tag.
     label: String,
     /// The cookie and the fields of the next `play media`.
     cookie: String,
     command: Value,
+    /// If set, the feed ends when this node no longer owns the call.
     node: Option<Node>,
+    /// Gets the error that ends a feed.
     report: Box<dyn Fn(&MediaError) + Send + Sync>,
 }
 
@@ -77,20 +83,21 @@ struct Schedule {
     audio: AudioFile,
     /// When the prompt ends.
     end: Instant,
-    /// The first frame of the next segment, and when the engine needs it.
-    next: u32,
+    /// The first frame of the next segment.
+    next_frame: u32,
+    /// When the engine needs that segment.
     due: Instant,
 }
 
 impl Schedule {
-    /// Returns the schedule of a prompt whose frame `next` is due at `due`.
-    fn new(audio: AudioFile, next: u32, due: Instant) -> Self {
-        let remaining_ms = audio.duration_ms().saturating_sub(next * FRAME_MS);
+    /// Returns the schedule of a prompt whose frame `next_frame` is due at `due`.
+    fn new(audio: AudioFile, next_frame: u32, due: Instant) -> Self {
+        let remaining_ms = audio.duration_ms().saturating_sub(next_frame * FRAME_MS);
         let end = due + Duration::from_millis(remaining_ms.into());
         Self {
             audio,
             end,
-            next,
+            next_frame,
             due,
         }
     }
@@ -99,10 +106,10 @@ impl Schedule {
     fn skip_to(&mut self, now: Instant) -> bool {
         let pause = Duration::from_millis(BOUNDARY_PAUSE_MS.into());
         let frames = (now.duration_since(self.due + pause).as_millis() as u32).div_ceil(FRAME_MS);
-        self.next += frames;
+        self.next_frame += frames;
         self.due += FRAME * frames;
 
-        self.next * FRAME_MS < self.audio.duration_ms()
+        self.next_frame * FRAME_MS < self.audio.duration_ms()
     }
 
     /// Advances to the `boundary` of a segment that has `started`.
@@ -110,8 +117,9 @@ impl Schedule {
         let remaining_ms = self.audio.duration_ms() - boundary * FRAME_MS;
         let on_time = self.end - Duration::from_millis(remaining_ms.into());
 
-        self.due = on_time.max(started + FRAME * (boundary - self.next) - CATCH_UP);
-        self.next = boundary;
+        // A feed that is late returns to its schedule gradually, by `CATCH_UP` at each boundary.
+        self.due = on_time.max(started + FRAME * (boundary - self.next_frame) - CATCH_UP);
+        self.next_frame = boundary;
     }
 }
 
@@ -209,7 +217,8 @@ impl Player {
         });
     }
 
-    /// Sends a segment once. It keeps its cookie until the engine responds.
+    /// Sends a segment once, and returns when it has started. Returns `None` without a timely
+    /// response. The cookie then stays the same, so that the engine does not play it twice.
     async fn send(&mut self, segment: &Segment) -> Result<Option<Instant>, MediaError> {
         let started =
             sender::send(&self.engine, &self.cookie, &self.command, &segment.file).await?;
@@ -265,7 +274,11 @@ impl Player {
                 return Ok(());
             }
 
-            let segment = Segment::cut(&schedule.audio, schedule.next, self.engine.segments.size());
+            let segment = Segment::cut(
+                &schedule.audio,
+                schedule.next_frame,
+                self.engine.segments.size(),
+            );
             match (self.send(&segment).await, segment.boundary) {
                 (Ok(Some(started)), Some(boundary)) => schedule.advance(started, boundary),
                 (Ok(Some(_)), None) => return Ok(()),
@@ -316,6 +329,7 @@ impl Player {
         };
 
         let tag = &response["tags"][&self.tag];
+        // `send` removes the field once the engine has set the label.
         let has_set_label = self.command.get("set-label").is_none();
         if tag.is_null() || has_set_label && tag["label"] != self.label {
             return Ok(TagState::Replaced);
@@ -359,7 +373,7 @@ mod tests {
         for boundary in (480..=4_800).step_by(240) {
             let now = schedule.due + Duration::from_millis(1);
             assert!(schedule.skip_to(now));
-            assert_eq!(schedule.next, boundary - 240);
+            assert_eq!(schedule.next_frame, boundary - 240);
             schedule.advance(now, boundary);
             assert!(schedule.due > now + FRAME * 239);
         }
@@ -372,7 +386,7 @@ mod tests {
         let mut schedule = Schedule::new(AudioFile::silence(10_000), 240, due);
 
         assert!(schedule.skip_to(due + Duration::from_millis(1_060)));
-        assert_eq!(schedule.next, 290);
+        assert_eq!(schedule.next_frame, 290);
         assert!(!schedule.skip_to(due + Duration::from_secs(6)));
     }
 }

@@ -1,5 +1,10 @@
-//! Sends segments to one engine: paces the large datagrams, and detects a network that drops their
-//! IP fragments.
+//! Sends the segments of prompts to one engine. A *segment* is the part of a prompt that fits into
+//! one `play media` command (see [`segment`](super::segment)).
+//!
+//! A full segment is a datagram of almost 64 kB, which causes two problems:
+//! - An engine's socket buffers only a few of them, so [`send`] paces the segments of all calls.
+//! - It travels as IP fragments, which some networks drop. [`probe_loop`] detects that, and prompts
+//!   are then cut into segments that fit into one IP packet.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -14,13 +19,16 @@ use crate::log;
 use crate::media::ng::DATAGRAM_MAX;
 use crate::media::{Engine, MediaError, bencode};
 
-/// The time for which a full datagram without a response delays the next. By default, an engine's
-/// socket buffers only two or three.
+/// The longest time for which a full datagram holds up the next one. A response ends the wait
+/// early. By default, an engine's socket buffers only two or three full datagrams.
 const SPACING: Duration = Duration::from_millis(5);
+/// After the spacing, a segment counts as lost if it gets no response within this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
-/// A ping is sent three times within this time.
+/// The time limit for a probe, which is a ping. It is sent three times within this time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The shortest time between two tests of the path.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The padding that makes a ping about as large as a full segment.
 const PROBE_BYTES: usize = 64_000;
 
 pub(in crate::media) const FRAGMENTS_DROPPED: &str = "large datagrams do not reach the media \
@@ -30,13 +38,17 @@ pub(in crate::media) const FRAGMENTS_DROPPED: &str = "large datagrams do not rea
 /// The state of the path to one engine.
 #[derive(Debug, Default)]
 pub(in crate::media) struct SegmentPath {
+    /// Held from the sending of a segment until its response or the end of its spacing, so that
+    /// the calls take turns.
     pacing: Mutex<()>,
+    /// The result of the latest test of the path.
     drops_fragments: AtomicBool,
     /// Notified when a segment gets no response.
     loss: Notify,
 }
 
 impl SegmentPath {
+    /// Returns the size of the segments that reach the engine.
     pub(super) fn size(&self) -> SegmentSize {
         if self.drops_fragments.load(Relaxed) {
             SegmentSize::UNFRAGMENTED
@@ -46,8 +58,11 @@ impl SegmentPath {
     }
 }
 
-/// Sends a command with a file once. Returns when the segment has started, by the clock on which
-/// it was sent, or `None` without a timely response.
+/// Sends a command that carries a segment's `file`, without retransmitting it.
+///
+/// Returns the time at which the segment has started, or `None` if the engine has not responded in
+/// time. One round trip is subtracted from that time, so that a command which is sent at a later
+/// time reaches the engine equally much later in the audio.
 pub(super) async fn send(
     engine: &Engine,
     cookie: &str,
@@ -59,9 +74,12 @@ pub(super) async fn send(
     let request = engine.result_of(engine.ng.exchange(cookie, &message));
     let mut request = std::pin::pin!(request);
 
+    // The response shows that the engine has read the datagram, so the next may follow at once.
     let turn = engine.segments.pacing.lock().await;
     let mut response = timeout(spacing, &mut request).await;
     drop(turn);
+
+    // The rest of the wait holds up no other segment.
     if response.is_err() {
         response = timeout(RESPONSE_TIMEOUT, request).await;
     }
@@ -73,6 +91,7 @@ pub(super) async fn send(
     result.map(|_| Some(Instant::now() - engine.ng.min_round_trip()))
 }
 
+/// Returns whether the engine responds to a ping with this many bytes of padding.
 async fn responds(engine: &Engine, padding: usize) -> bool {
     let ping = json!({"command": "ping", "padding": " ".repeat(padding)});
     let cookie = engine.ng.new_cookie();

@@ -198,7 +198,7 @@ async fn download(
     let redirects_max = app.twiml.as_ref().map_or(0, |_| REDIRECTS_MAX);
     let mut name = name.to_owned();
     let mut redirects = 0;
-    let mut shortest = None;
+    let mut shortest_max_age = None;
     loop {
         let (url, login) = parse_url(app, &name)?;
         let authorization = login.as_deref().map(basic_authorization);
@@ -217,7 +217,8 @@ async fn download(
             .get_with(&url, &Vec::from_iter(headers), PROMPT_MAX)
             .await?;
 
-        shortest = shortest.into_iter().chain(max_age(&response)).min();
+        // The strictest limit along the chain of redirects applies.
+        shortest_max_age = shortest_max_age.into_iter().chain(max_age(&response)).min();
         let header = |name| response.headers().get(name)?.to_str().ok();
         let source = Source {
             file: None,
@@ -226,7 +227,7 @@ async fn download(
             } else {
                 header(ETAG).map(str::to_owned)
             },
-            max_age: shortest,
+            max_age: shortest_max_age,
         };
 
         match (response.status().as_u16(), header(LOCATION)) {
@@ -254,6 +255,7 @@ fn ringing() -> Bytes {
     wav(&samples.repeat(4)).into()
 }
 
+/// Reads a file in `dir`. Neither `..` nor a symbolic link may lead out of that directory.
 fn read(dir: &Path, name: &str) -> Result<Bytes, BoxError> {
     const OUTSIDE: &str = "not a file inside the `sounds` directory";
     let is_plain = Path::new(name)

@@ -26,11 +26,13 @@ fn bytes<const N: usize>(data: &[u8], offset: usize) -> Option<[u8; N]> {
 
 /// Returns the contents of the first chunk with this name.
 fn chunk(file: &[u8], name: [u8; 4]) -> Option<&[u8]> {
+    // The chunks follow the RIFF header. Each has a name of four bytes, a length and a body.
     let mut rest = file.get(12..)?;
     loop {
         let length = u32::from_le_bytes(bytes(rest, 4)?) as usize;
         let body = &rest[8..];
         if rest[..4] == name {
+            // A streamed file has a length of 0, or one that is too large.
             return Some(match body.get(..length) {
                 Some(contents) if length > 0 => contents,
                 _ => body,
@@ -47,6 +49,8 @@ impl<'a> Wav<'a> {
     pub(super) fn parse(file: &'a [u8]) -> Option<Self> {
         let header = chunk(file, *b"fmt ")?;
         let word = |offset| bytes(header, offset).map(u16::from_le_bytes);
+
+        // The offsets are those of `WAVEFORMATEX`. An extensible file has its real format at 24.
         Some(Self {
             format: word(if word(0)? == EXTENSIBLE { 24 } else { 0 })?,
             channels: word(2).filter(|channels| *channels > 0)?.into(),

@@ -22,17 +22,18 @@ fn sends_to(session: &Value, port: u16) -> bool {
 
 /// Returns whether the call's session certainly sends nothing to `port`.
 pub(super) async fn has_detached(engines: &Engines, call: CallId, port: u16) -> bool {
+    // A call has its session on one engine. If that is found, the other engines need not respond.
     let mut has_session = false;
-    let mut is_complete = true;
+    let mut have_all_responded = true;
     for engine in engines.0.iter() {
         let query = engine.request_uncached(call, json!({"command": "query"}));
         match timeout(QUERY_TIMEOUT, query).await {
             Ok(Ok(session)) if sends_to(&session, port) => return false,
             Ok(Ok(_)) => has_session = true,
             Ok(Err(MediaError::Lost)) if engine.is_up() => {}
-            _ => is_complete = false,
+            _ => have_all_responded = false,
         }
     }
 
-    has_session || is_complete
+    has_session || have_all_responded
 }

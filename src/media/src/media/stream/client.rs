@@ -1,4 +1,11 @@
 //! The owner's side of a stream: selects its host, sends requests to it and detects its failure.
+//!
+//! The *host* is the member that has the stream's sockets. It is usually the call's owner, but the
+//! stream stays there when the call moves. A random *token* identifies the stream at its host.
+//!
+//! [`HostMonitor`] polls each host that has streams of this member's calls. A host has failed if it
+//! replies to no request for [`SILENT_INTERVALS`], or if its port is closed. The calls of its
+//! streams are then signalled, so that they open them again.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -66,14 +73,22 @@ struct LastRequest {
     has_replied: bool,
 }
 
+#[derive(Clone, Copy)]
+struct LastReply {
+    at: Instant,
+    /// This member's incarnation when it sent the request.
+    requested_as: MemberId,
+}
+
 /// This member's knowledge of the hosts of its calls' streams.
 #[derive(Default)]
 pub(super) struct HostMonitor {
     /// A task checks each host that has an entry.
     streams: Mutex<HashMap<NodeId, Monitored>>,
+    /// The most recent request to each host.
     last: Mutex<HashMap<NodeId, LastRequest>>,
-    /// When any member last replied, and this member's incarnation at that request.
-    last_reply: Mutex<Option<(Instant, MemberId)>>,
+    /// The most recent reply from any member.
+    last_reply: Mutex<Option<LastReply>>,
 }
 
 /// Returns the time that a reply of `host` can spend on the links of a third member.
@@ -111,7 +126,8 @@ impl HostMonitor {
 
     /// Returns whether this member has taken a new incarnation since a recent reply.
     fn has_reconnected(&self, me: MemberId) -> bool {
-        locked(&self.last_reply).is_some_and(|(at, then)| then != me && at.elapsed() < FAILED_FOR)
+        locked(&self.last_reply)
+            .is_some_and(|reply| reply.requested_as != me && reply.at.elapsed() < FAILED_FOR)
     }
 
     /// Sends a request to another member. Returns `None` if that has failed.
@@ -123,18 +139,20 @@ impl HostMonitor {
         request: Bytes,
     ) -> Option<Bytes> {
         let before = node.view();
-        let known = before
+        let host_info = before
             .node(host)
             .filter(|member| member.state != MemberState::Left)?;
-        let address = known.cluster_addr;
+        let address = host_info.cluster_addr;
         let has_replied = self.has_replied(host, FAILED_FOR);
-        if !known.state.is_live() && !has_replied {
+        // A host that the view has as down is still asked for as long as it replies.
+        if !host_info.state.is_live() && !has_replied {
             return None;
         }
         if self.has_failed(host) {
             return None;
         }
 
+        // The reply races against two ways of detecting a failure.
         let reply = async {
             loop {
                 match paths.query(node, host, request.clone()).await {
@@ -144,27 +162,7 @@ impl HostMonitor {
             }
         };
 
-        let silence = async {
-            let mut silent = 0;
-            let mut limit = SILENT_INTERVALS;
-            while silent < limit {
-                let view = node.view();
-                let has_changed = [known.id, before.me]
-                    .iter()
-                    .any(|member| view.is_gone(*member));
-                if has_changed || self.has_reconnected(view.me) {
-                    limit = MERGE_INTERVALS;
-                }
-
-                sleep(INTERVAL).await;
-                silent = if self.has_replied(host, INTERVAL) {
-                    0
-                } else {
-                    silent + 1
-                };
-            }
-            sleep(indirect_delay(node, host)).await;
-        };
+        let silence = self.await_silence(node, host, [host_info.id, before.me]);
 
         let is_closed = async {
             sleep(INTERVAL / 2).await;
@@ -185,19 +183,51 @@ impl HostMonitor {
             true = is_closed => None,
         };
 
-        if reply.is_some() {
-            *locked(&self.last_reply) = Some((Instant::now(), before.me));
+        self.record_result(host, before.me, reply.is_some());
+        reply
+    }
+
+    /// Returns once `host` has replied to no request for too long. `incarnations` are those of the
+    /// host and of this member when the request began.
+    async fn await_silence(&self, node: &Node, host: NodeId, incarnations: [MemberId; 2]) {
+        let mut silent = 0;
+        let mut limit = SILENT_INTERVALS;
+        while silent < limit {
+            let view = node.view();
+            let has_changed = incarnations.iter().any(|member| view.is_gone(*member));
+            if has_changed || self.has_reconnected(view.me) {
+                limit = MERGE_INTERVALS;
+            }
+
+            sleep(INTERVAL).await;
+            silent = if self.has_replied(host, INTERVAL) {
+                0
+            } else {
+                silent + 1
+            };
         }
+
+        sleep(indirect_delay(node, host)).await;
+    }
+
+    /// Records the end of a request that this member has sent as the incarnation `requested_as`.
+    fn record_result(&self, host: NodeId, requested_as: MemberId, has_replied: bool) {
+        if has_replied {
+            *locked(&self.last_reply) = Some(LastReply {
+                at: Instant::now(),
+                requested_as,
+            });
+        }
+
         let mut last = locked(&self.last);
         last.retain(|_, request| request.at.elapsed() < FAILED_FOR);
         last.insert(
             host,
             LastRequest {
                 at: Instant::now(),
-                has_replied: reply.is_some(),
+                has_replied,
             },
         );
-        reply
     }
 }
 
@@ -247,6 +277,7 @@ fn candidates(node: &Node, call: CallId) -> Vec<NodeId> {
         view.live()
             .filter(|member| member.takes_calls() || member.id == view.me),
     );
+    // Draining members come last. This member precedes the others, whose order varies by call.
     hosts.dyn_sort_by_key(|member| {
         (
             member.meta.draining,
@@ -384,6 +415,7 @@ impl StreamHandle {
             .remove(&self.token)
     }
 
+    /// Signals the stream's call that the stream is lost, and retries in the background.
     fn report_loss(self, streams: &Streams) {
         let owner = self.stop_monitoring(streams);
         let (Some(StreamOwner { call, line }), Some(node)) = (owner, streams.apps.node().cloned())

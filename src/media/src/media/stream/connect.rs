@@ -1,4 +1,8 @@
 //! Connects to the first of a stream's bots that accepts, also before the stream is opened.
+//!
+//! A call can connect to its bot before it is answered. That *early* connection waits here until
+//! the call's stream takes it. The streams of a node also share which URLs have just failed, and
+//! try those last.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -25,24 +29,29 @@ const EARLY_MAX: Duration = Duration::from_secs(10);
 const AVOID_FOR: Duration = Duration::from_secs(10);
 const AVOIDED_MAX: usize = 1_024;
 
+/// A connection that was made before its call was answered.
+struct EarlyConnection {
+    connection: Connection,
+    url: String,
+}
+
 /// What the streams of a node share about bots.
 #[derive(Default)]
 pub(super) struct Bots {
-    /// The connections that were made before their calls were answered, each with its URL.
-    early: Mutex<HashMap<CallId, (Connection, String)>>,
+    early: Mutex<HashMap<CallId, EarlyConnection>>,
     /// When each URL of each application last failed.
     failures: Mutex<HashMap<(&'static str, String), Instant>>,
 }
 
 /// The call for which a connection is made.
 #[derive(Clone, Copy)]
-pub(super) struct Caller<'a> {
+pub(super) struct ConnectContext<'a> {
     bots: &'a Bots,
     app: &'a RemoteApp,
     call: CallId,
 }
 
-impl<'a> Caller<'a> {
+impl<'a> ConnectContext<'a> {
     pub(super) fn of(stream: &'a HostedStream) -> Self {
         Self {
             bots: &stream.bots,
@@ -61,8 +70,8 @@ impl Bots {
 }
 
 /// Reports that a bot has failed, and avoids its URL for [`AVOID_FOR`].
-pub(super) fn report_failure(caller: Caller<'_>, url: &BotUrl, error: &str) {
-    let Caller { bots, app, call } = caller;
+pub(super) fn report_failure(context: ConnectContext<'_>, url: &BotUrl, error: &str) {
+    let ConnectContext { bots, app, call } = context;
 
     let mut failures = locked(&bots.failures);
     failures.retain(|_, at| at.elapsed() < AVOID_FOR);
@@ -75,15 +84,15 @@ pub(super) fn report_failure(caller: Caller<'_>, url: &BotUrl, error: &str) {
     app.errors.report(&service, Some(call), &error);
 }
 
-/// Tries each URL once, from the one at `first`, but none after `end`. Returns the connection and
-/// the index of its URL.
+/// Tries each URL once, from the one at `first`, but none after `deadline`. Returns the connection
+/// and the index of its URL.
 async fn try_each(
-    caller: Caller<'_>,
+    context: ConnectContext<'_>,
     urls: &[BotUrl],
     first: usize,
-    end: Instant,
+    deadline: Instant,
 ) -> Result<(Connection, usize), String> {
-    let Caller { bots, app, .. } = caller;
+    let ConnectContext { bots, app, .. } = context;
     let mut order = Vec::from_iter((first..).map(|at| at % urls.len()).take(urls.len()));
     order.sort_by_cached_key(|index| bots.is_avoided(app, &urls[*index]));
 
@@ -99,12 +108,12 @@ async fn try_each(
                 return Ok((connection, index));
             }
             Err(error) => {
-                report_failure(caller, url, &error);
+                report_failure(context, url, &error);
                 last_error = format!("{url}: {error}");
             }
         }
 
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             break;
         }
     }
@@ -120,16 +129,16 @@ pub(super) async fn connect(
     let app = &*stream.app;
     let call = stream.new.call;
     let early = locked(&stream.bots.early).remove(&call);
-    if let Some((connection, url)) = early
+    if let Some(EarlyConnection { connection, url }) = early
         && let Some(index) = stream.urls.iter().position(|known| known.text == url)
     {
         return Ok((connection, index));
     }
 
-    let end = Instant::now() + app.config.settings.patience;
+    let deadline = Instant::now() + app.config.settings.patience;
     loop {
-        match try_each(Caller::of(stream), &stream.urls, first, end).await {
-            Err(_) if Instant::now() < end => sleep(RETRY_DELAY).await,
+        match try_each(ConnectContext::of(stream), &stream.urls, first, deadline).await {
+            Err(_) if Instant::now() < deadline => sleep(RETRY_DELAY).await,
             result => {
                 return result
                     .map_err(|error| format!("no bot was reachable within patience_s; {error}"));
@@ -147,26 +156,29 @@ pub(in crate::media) async fn connect_early(
     let app = streams.apps.app(&name).ok_or("no such application")?;
     let call = run.key;
 
-    let end = Instant::now() + app.config.settings.patience;
+    let deadline = Instant::now() + app.config.settings.patience;
     let connect = async {
         let urls = app.config.stream_urls(&urls)?;
-        let caller = Caller {
+        let context = ConnectContext {
             bots: &streams.bots,
             app,
             call,
         };
-        let (connection, index) = try_each(caller, &urls, 0, end).await.map_err(|error| {
-            locked(&app.stream_counters).failed += 1;
-            format!("no bot was reachable; {error}")
-        })?;
+        let (connection, index) = try_each(context, &urls, 0, deadline)
+            .await
+            .map_err(|error| {
+                locked(&app.stream_counters).failed += 1;
+                format!("no bot was reachable; {error}")
+            })?;
 
-        locked(&streams.bots.early).insert(call, (connection, urls[index].text.clone()));
+        let url = urls[index].text.clone();
+        locked(&streams.bots.early).insert(call, EarlyConnection { connection, url });
         let bots = streams.bots.clone();
         spawn(async move {
             sleep(EARLY_MAX).await;
             let unused = locked(&bots.early).remove(&call);
-            if let Some((connection, _)) = unused {
-                connection.close(CloseCode::Away).await;
+            if let Some(early) = unused {
+                early.connection.close(CloseCode::Away).await;
             }
         });
         Ok::<(), String>(())

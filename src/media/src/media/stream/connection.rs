@@ -1,4 +1,8 @@
 //! One WebSocket connection to a bot: the upgrade, pings, and the limits on both directions.
+//!
+//! The WebSocket library is synchronous, so it works on memory buffers, and this file moves the
+//! bytes between those and the socket. Time is counted in the stream's *ticks* of 20 ms. Each tick
+//! adds to the budget of bytes that may be read, which keeps one bot from occupying the thread.
 
 use std::future::poll_fn;
 use std::io::ErrorKind;
@@ -20,6 +24,7 @@ use crate::remote::{RemoteApp, WebhookClient};
 use crate::util::{BufferIo, Stream};
 
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// The space that is reserved for one read from the socket.
 const READ_BYTES: usize = 2_048;
 /// The WebSocket library clears this much memory at each attempt to read. A `media` message fits.
 const PARSE_BYTES: usize = 512;
@@ -33,6 +38,7 @@ const UNSENT_BYTES_MAX: usize = 1 << 20;
 const FAILURE_CODES: [u16; 11] = [
     1001, 1002, 1003, 1006, 1007, 1009, 1010, 1011, 1012, 1013, 1014,
 ];
+/// The time that a bot gets to handle `stop`.
 const STOP_DELAY: Duration = Duration::from_millis(250);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -52,7 +58,9 @@ impl<E: std::error::Error> From<E> for Disconnect {
 }
 
 pub(super) struct Connection {
+    /// The TCP or TLS connection.
     stream: Box<dyn Stream>,
+    /// The WebSocket protocol, which reads from and writes to memory.
     socket: WebSocket<BufferIo>,
     /// The bytes that may still be read.
     budget: usize,
@@ -161,6 +169,7 @@ impl Connection {
         let _ = self.socket.send(message.into()); // Writing to the buffer cannot fail.
     }
 
+    /// Refills the budget, sends a ping if one is due, and checks that the bot is responsive.
     pub(super) fn on_tick(&mut self) -> Result<(), Disconnect> {
         self.budget = (self.budget + BYTES_PER_TICK).min(MESSAGE_BYTES_MAX);
         self.idle_ticks += 1;
@@ -214,6 +223,7 @@ impl Connection {
 
             self.idle_ticks = 0;
             match self.socket.read() {
+                // The buffer has no complete message.
                 Err(Error::Io(_)) => self.has_input = false,
                 Err(Error::Capacity(_)) => {
                     return Poll::Ready(Err(Disconnect::Failed(

@@ -1,4 +1,10 @@
 //! The streams that this member hosts, and the requests with which their calls control them.
+//!
+//! A stream stays at its host when its call moves to another owner, so the owner addresses it by a
+//! random *token* in a [`HostRequest`]. A request never waits for the stream's task. It changes the
+//! stream's [`SharedState`], which the task reads at its next tick.
+//!
+//! Updates carry a version, so that one from a former owner cannot undo one from its successor.
 
 use std::collections::HashMap;
 use std::io;
@@ -71,10 +77,14 @@ pub(crate) struct StreamUpdate {
 /// A request to a host. The numbers are tokens, and the addresses are those of the engine.
 #[derive(Serialize, Deserialize)]
 pub(super) enum HostRequest {
+    /// Opens a stream, unless a repeated request has already done so.
     Open(NewStream, SocketAddr),
+    /// Asks for the address at which this engine reaches the stream.
     Locate(u64, SocketAddr),
     Update(u64, Box<StreamUpdate>),
+    /// Ends a stream.
     Close(u64),
+    /// Asks which of these streams the host does not have.
     Check(Vec<u64>),
     /// Asks how many more streams of this application the member accepts.
     Capacity(String),
@@ -138,13 +148,15 @@ pub struct StreamRow {
 pub(super) struct SharedState {
     pub(super) status: StreamStatus,
     pub(super) report: StreamReport,
+    /// A new route that the task has not applied yet.
     pub(super) route: Option<Route>,
+    /// The DTMF digits that the task has not passed on yet.
     pub(super) digits: String,
     /// The `collect` that the status belongs to.
     pub(super) speech: SpeechOptions,
     /// Whether the last update has reported a failed engine.
     pub(super) lacks_engine: bool,
-    /// Whether any update has done so since the last tick.
+    /// Whether any update has done so since the last tick. The last audio must then be sent again.
     pub(super) must_rewind: bool,
     /// Set when the call no longer uses the stream.
     pub(super) release: Option<Release>,
@@ -156,10 +168,12 @@ pub(super) struct SharedState {
     is_attached: bool,
 }
 
+/// The streams of a host, by token. Their tasks own them, and each removes itself when dropped.
 type Table = Arc<Mutex<HashMap<u64, Weak<HostedStream>>>>;
 
 /// A stream at its host. It is listed for as long as its task runs.
 pub(super) struct HostedStream {
+    /// The parameters with which it was opened.
     pub(super) new: NewStream,
     pub(super) app: Arc<RemoteApp>,
     pub(super) bots: Arc<Bots>,
@@ -169,6 +183,7 @@ pub(super) struct HostedStream {
     pub(super) node_queues: Arc<AtomicUsize>,
     pub(super) node: Node,
     engines: Engines,
+    /// The port of its RTP socket.
     port: u16,
     table: Table,
 }
@@ -191,6 +206,7 @@ fn bind_for(engine: SocketAddr) -> io::Result<UdpSocket> {
 impl HostedStream {
     /// Returns the source address of its packets to the engine.
     pub(super) fn address_towards(&self, engine: SocketAddr) -> io::Result<SocketAddr> {
+        // Connecting a UDP socket sends nothing, but makes the kernel select the source address.
         let socket = bind_for(engine)?;
         socket.connect(engine)?;
         Ok(SocketAddr::new(socket.local_addr()?.ip(), self.port))
@@ -313,6 +329,7 @@ impl HostedStream {
 pub struct Host {
     table: Table,
     threads: Mutex<Threads>,
+    /// The bytes in the queues of all streams.
     queues: Arc<AtomicUsize>,
 }
 

@@ -47,6 +47,7 @@ pub struct Streams {
     bots: Arc<Bots>,
     rooms: RoomHost,
     engines: Engines,
+    /// Lets a method that has only `&self` start a task.
     me: Weak<Self>,
 }
 

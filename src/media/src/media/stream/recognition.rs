@@ -1,5 +1,8 @@
-//! Runs a leg's listener of speech at its host: finds the utterances in its RTP, and sends them to
-//! the recogniser (SIP.md S12.1).
+//! Runs the stream that recognises a leg's speech, at its host (SIP.md S12.1).
+//!
+//! The [`Endpointer`] finds where each utterance in the RTP begins and ends. This task sends a
+//! finished utterance to the recogniser, and reports the transcript to the call. The stream can
+//! serve several `collect` commands in turn, which [`SpeechOptions::number`] tells apart.
 
 use std::convert::Infallible;
 use std::net::UdpSocket;
@@ -18,8 +21,8 @@ use crate::util::locked;
 
 /// After this many utterances without text, the result is an empty transcript.
 const BLANKS_MAX: u32 = 3;
-/// After a longer stall of this node, in ms, the socket may have dropped audio.
-const STALL_MAX: u64 = 1_500;
+/// After a longer stall of this node, the socket may have dropped audio.
+const STALL_MAX_MS: u64 = 1_500;
 /// The most packets that one tick reads, so that a flood cannot block the thread.
 const PACKETS_MAX: usize = 256;
 
@@ -31,8 +34,11 @@ pub(super) struct RecognitionTask {
     route: Route,
     endpointer: Endpointer,
     reporter: Reporter,
+    /// The request to the recogniser that is in progress.
     request: Option<BoxFuture<'static, Result<Transcript, String>>>,
+    /// The utterances of the current `collect` in which the recogniser has found no text.
     blanks: u32,
+    /// Whether the current `collect` has its result.
     is_done: bool,
     last_tick_at: u64,
     last_packet_at: u64,
@@ -130,6 +136,7 @@ impl RecognitionTask {
         if let Some(route) = state.route.take() {
             self.route = route;
         }
+        // The call has started another `collect`.
         if state.speech.number != self.options.number {
             self.options.clone_from(&state.speech);
             self.endpointer.set_pause(self.options.pause_ms);
@@ -183,7 +190,7 @@ impl RecognitionTask {
         if self.is_done {
             return;
         }
-        if now > self.last_tick_at + STALL_MAX {
+        if now > self.last_tick_at + STALL_MAX_MS {
             self.endpointer.settle();
         }
 

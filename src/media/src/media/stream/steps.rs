@@ -1,5 +1,10 @@
 //! The media steps of audio streams: they attach a stream at its host to a line on the engine, and
 //! keep the host's route up to date.
+//!
+//! A stream has two ends that fail independently: its socket at the host, and its line on the
+//! engine. [`StreamSteps::ensure`] therefore repairs whichever is missing. The *route* gives the
+//! host the engine's addresses for that line. A stream is *replaced* if another owner, on the other
+//! side of a partition, has attached a different one to the line.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -72,7 +77,7 @@ impl StreamSteps<'_> {
             line: id,
             token: getrandom::u64().map_err(|error| error.to_string())?,
             spec: wanted.spec.clone(),
-            resumes: self.streams.get(&id).map(|known| known.url.clone()),
+            resumes: self.streams.get(&id).map(|stored| stored.url.clone()),
             speech: options.speech.clone(),
         };
 
@@ -102,11 +107,11 @@ impl StreamSteps<'_> {
     ) -> Result<HostStatus, MediaError> {
         let attachment = options.attachment.unwrap_or(Attachment::main(id));
         let line = attachment.line;
-        let known = self.streams.get(&id).cloned();
+        let stored = self.streams.get(&id).cloned();
         let engine = lines.inner_address(line)?;
-        let is_replaced = known.is_some() && wanted.reclaims && lines.is_replaced(line).await?;
-        let kept = match &known {
-            Some(known) if !is_replaced => Some(known.handle),
+        let is_replaced = stored.is_some() && wanted.reclaims && lines.is_replaced(line).await?;
+        let kept = match &stored {
+            Some(stored) if !is_replaced => Some(stored.handle),
             _ => None,
         };
 
@@ -117,16 +122,16 @@ impl StreamSteps<'_> {
         };
 
         if kept != Some(handle) {
-            if known.is_some() {
+            if stored.is_some() {
                 self.forget_replaced(&lines, line).await?;
             }
-            if let Some(previous) = &known
+            if let Some(previous) = &stored
                 && options.participant.is_some()
             {
                 previous.handle.close(self.hosts, Release::Superseded);
             }
 
-            let url = known.map(|known| known.url).unwrap_or_default();
+            let url = stored.map(|stored| stored.url).unwrap_or_default();
             let route = Route::default();
             self.streams.insert(id, StoredStream { handle, url, route });
         }
@@ -170,6 +175,7 @@ impl StreamSteps<'_> {
         let ids = Vec::from_iter(lines.table.streams_of(line).map(|(id, _)| id));
         if ids.len() > 1 && lines.is_replaced(line).await? {
             for (_, stream) in self.streams.iter_mut().filter(|(id, _)| ids.contains(id)) {
+                // No stream has this token, so its host reports it as missing.
                 stream.handle.token = 0;
             }
         }

@@ -1,5 +1,10 @@
 //! Runs one stream at its host: moves audio between the RTP socket and a bot, and connects to the
 //! next bot when that one fails.
+//!
+//! The bot protocol and the audio queue are in [`Session`], which does no IO. The task must serve
+//! the RTP socket and its ticks in every phase, also while it has no bot, so each wait goes through
+//! [`StreamTask::next_input`]. That returns a [`Release`] as its error once the call no longer uses
+//! the stream, which ends the task.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -20,7 +25,7 @@ use tokio::time::{Instant, sleep};
 use tungstenite::Message;
 use tungstenite::protocol::frame::coding::CloseCode;
 
-use super::connect::{Caller, RETRY_DELAY, connect, report_failure};
+use super::connect::{ConnectContext, RETRY_DELAY, connect, report_failure};
 use super::connection::{Connection, Disconnect, is_accepting};
 use super::host::HostedStream;
 use super::reporter::Reporter;
@@ -38,10 +43,10 @@ const EXIT_TIME: Duration = Duration::from_millis(100);
 const LOSSES_MAX: u32 = 10;
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// The limit on the bytes that one stream has queued: ten minutes.
-const QUEUE_MAX: usize = 4_800_000;
-/// That limit while all the node's queues together exceed `NODE_QUEUES_MAX`: ten seconds.
-const REDUCED_QUEUE_MAX: usize = 80_000;
-const NODE_QUEUES_MAX: usize = 128 << 20;
+const QUEUE_BYTES_MAX: usize = 4_800_000;
+/// That limit while all the node's queues together exceed `NODE_QUEUE_BYTES_MAX`: ten seconds.
+const REDUCED_QUEUE_BYTES_MAX: usize = 80_000;
+const NODE_QUEUE_BYTES_MAX: usize = 128 << 20;
 /// The number of different errors that are reported for the messages of one stream.
 const ERRORS_MAX: usize = 8;
 
@@ -59,6 +64,7 @@ pub(super) struct StreamTask {
     ticks: Ticks,
     /// This stream's part of the node's queued bytes.
     queued: usize,
+    /// The errors in the bot's messages that have been reported.
     errors: Vec<String>,
 }
 
@@ -97,6 +103,7 @@ impl StreamTask {
             locked(&self.stream.state).report.has_ended = true;
             self.reporter.state.on_report();
         }
+        // The audio that the bot has already sent is played to its end.
         while self.session.is_playing() {
             self.next_input().await?;
         }
@@ -105,6 +112,8 @@ impl StreamTask {
             locked(&self.stream.app.stream_counters).failed += 1;
         }
         self.set_phase(end);
+
+        // The call fetches the last phase, and then releases the stream.
         loop {
             self.next_input().await?;
         }
@@ -153,7 +162,7 @@ impl StreamTask {
 
             let error = match end? {
                 Disconnect::Normal => return Ok(StreamPhase::Closed),
-                Disconnect::Dropped if self.has_bot_returned(url, was_dropped).await? => {
+                Disconnect::Dropped if self.is_deliberate_end(url, was_dropped).await? => {
                     return Ok(StreamPhase::Closed);
                 }
                 Disconnect::Dropped => {
@@ -167,7 +176,7 @@ impl StreamTask {
             };
 
             self.session.on_disconnected(false);
-            report_failure(Caller::of(&stream), url, &error);
+            report_failure(ConnectContext::of(&stream), url, &error);
             losses = if began.elapsed() < STABLE_AFTER {
                 losses + 1
             } else {
@@ -179,6 +188,7 @@ impl StreamTask {
             }
 
             self.set_phase(StreamPhase::Connecting);
+            // The first two losses are retried at once.
             self.wait_for(sleep(RETRY_DELAY * losses.saturating_sub(2)))
                 .await?;
             first = index + 1;
@@ -187,13 +197,19 @@ impl StreamTask {
 
     /// Returns whether a connection without a close frame counts as ended on purpose. `was_dropped`
     /// is whether the previous one had none either.
-    async fn has_bot_returned(&mut self, url: &BotUrl, was_dropped: bool) -> Result<bool, Release> {
+    async fn is_deliberate_end(
+        &mut self,
+        url: &BotUrl,
+        was_dropped: bool,
+    ) -> Result<bool, Release> {
         let app = self.stream.app.clone();
         match app.config.streams.on_disconnect {
             OnDisconnect::End => {}
             OnDisconnect::ResumeOnce if was_dropped => {}
             OnDisconnect::ResumeOnce | OnDisconnect::Resume => return Ok(false),
         }
+
+        // A server that still accepts connections has not crashed, so its handler has returned.
         let mut check = pin!(async {
             sleep(EXIT_TIME).await;
             Box::pin(is_accepting(&app, url)).await
@@ -222,20 +238,21 @@ impl StreamTask {
         }
     }
 
+    /// Counts a new connection, and starts the bot protocol on it.
     fn on_connected(&mut self, url: &BotUrl) {
         let app = &self.stream.app;
         let new = &self.stream.new;
-        let number = {
+        let connection_number = {
             let status = &mut locked(&self.stream.state).status;
             status.url = url.to_string();
             status.connections += 1;
             status.connections
         };
 
-        let is_resumed = number > 1 || new.resumes.is_some();
+        let is_resumed = connection_number > 1 || new.resumes.is_some();
         {
             let connections = &mut locked(&app.stream_counters).connections;
-            if number > 1 {
+            if connection_number > 1 {
                 connections.bot_lost += 1;
             } else if is_resumed {
                 connections.node_lost += 1;
@@ -256,7 +273,8 @@ impl StreamTask {
             .map_or(0, |name| leg_number(name));
         let stream_sid = parameters.remove(STREAM_SID_PARAMETER);
         let start = Start {
-            stream_sid: stream_sid.unwrap_or_else(|| format!("MZ{:016x}{number:016x}", new.token)),
+            stream_sid: stream_sid
+                .unwrap_or_else(|| format!("MZ{:016x}{connection_number:016x}", new.token)),
             call_sid: call_sid(&new.call.to_string(), leg),
             account_sid: twiml.map_or_else(
                 || default_account_sid(&new.app),
@@ -285,14 +303,14 @@ impl StreamTask {
         loop {
             self.pass_messages(connection);
             let result = tokio::select! {
-            input = self.next_input() => match input? {
-            Input::Tick => connection.on_tick(),
-            Input::Packet => Ok(()),
-            },
-            message = connection.receive() => {
-            message.map(|message| self.on_message(&message, url))
-            }
-                        };
+                input = self.next_input() => match input? {
+                    Input::Tick => connection.on_tick(),
+                    Input::Packet => Ok(()),
+                },
+                message = connection.receive() => {
+                    message.map(|message| self.on_message(&message, url))
+                }
+            };
             if let Err(end) = result {
                 return Ok(end);
             }
@@ -306,11 +324,11 @@ impl StreamTask {
     }
 
     fn on_message(&mut self, message: &Message, url: &BotUrl) {
-        let is_node_full = self.stream.node_queues.load(Relaxed) > NODE_QUEUES_MAX;
+        let is_node_full = self.stream.node_queues.load(Relaxed) > NODE_QUEUE_BYTES_MAX;
         let queue_max = if is_node_full {
-            REDUCED_QUEUE_MAX
+            REDUCED_QUEUE_BYTES_MAX
         } else {
-            QUEUE_MAX
+            QUEUE_BYTES_MAX
         };
         let result = match message {
             Message::Text(text) => self.session.on_message(text, queue_max),
@@ -394,6 +412,7 @@ impl StreamTask {
         self.reporter.on_tick(now)
     }
 
+    /// Updates this stream's part of the node's queued bytes. A decrease wraps around twice.
     fn set_queued(&mut self, bytes: usize) {
         let change = bytes.wrapping_sub(std::mem::replace(&mut self.queued, bytes));
         self.stream.node_queues.fetch_add(change, Relaxed);

@@ -1,8 +1,9 @@
 //! Prompts a caller for the PIN, and checks it within the limits that all calls share.
 //!
-//! The buckets are in a shared record. A right and a wrong PIN take the same steps: a read, a
-//! conditional write and any wait. The caller gets the result only after them, so neither parallel
-//! calls nor an early hangup yield a guess that is not counted.
+//! The rate limits are token buckets in a *shared record*, which all calls read and write through
+//! the `shared` command. A right and a wrong PIN take the same steps: a read, a conditional write
+//! and any wait. The caller gets the result only after them, so neither parallel calls nor an early
+//! hangup yield a guess that is not counted.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -113,6 +114,7 @@ impl PinEntry<'_> {
         read_buckets(&state)
     }
 
+    /// Handles the result of a read or a conditional write of the shared record.
     fn on_buckets(&self, mut state: EntryState) -> Value {
         if let Some(error) = self.event["error"].as_str() {
             let app = self.app;

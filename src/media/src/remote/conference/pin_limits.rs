@@ -20,7 +20,9 @@ pub(super) const REFILL_MAX_S: u64 = 900;
 
 struct Limit {
     scope: &'static str,
+    /// The wrong PINs that a full bucket allows at once.
     burst: u64,
+    /// The time in which the bucket regains one attempt.
     interval_s: u64,
     /// How long a caller may wait for an attempt. In a scope with unrelated callers, waiting slows
     /// a guesser without locking the others out.
@@ -146,6 +148,7 @@ impl PinBuckets {
         let mut wait_s = 0;
         for Bucket { key, limit } in caller.buckets(room) {
             let refill_s = self.0.get(&key).and_then(|at| Self::refill_s(*at, now_s));
+            // An attempt is available once the bucket lacks no more than `burst - 1` of them.
             let burst_s = (limit.burst - 1) * limit.interval_s;
             let next_s = refill_s.unwrap_or_default().saturating_sub(burst_s);
             if next_s > limit.wait_max_s {

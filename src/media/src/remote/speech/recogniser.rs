@@ -22,7 +22,7 @@ const RESPONSE_MAX: usize = 1 << 20;
 /// Few recordings are transcribed at once, so that the server stays available to callers.
 const RECORDINGS_MAX: usize = 4;
 /// The seconds between the attempts for a recording.
-const RETRY_DELAYS: [u64; 6] = [1, 4, 10, 15, 15, 15];
+const RETRY_DELAYS_S: [u64; 6] = [1, 4, 10, 15, 15, 15];
 
 /// What recognisers write for sounds other than speech.
 static MARKER: LazyLock<Regex> = LazyLock::new(|| {
@@ -250,7 +250,8 @@ impl RemoteApp {
         clip: Clip,
     ) -> Result<Transcript, SpeechError> {
         let config = &self.config.speech;
-        let mut delays = RETRY_DELAYS.into_iter();
+        let mut delays = RETRY_DELAYS_S.into_iter();
+        // The time limit grows by the duration of the audio.
         let limit = config.stt_timeout + Duration::from_secs(clip.samples.len() as u64) / RATE;
         loop {
             let permit = self.recogniser.recordings.acquire().await;

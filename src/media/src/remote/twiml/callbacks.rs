@@ -11,9 +11,9 @@ use crate::log;
 use crate::remote::RemoteApps;
 
 /// For how many ms a callback is retried that has never been sent.
-const CALLBACK_TIME: u64 = 300_000;
+const CALLBACK_TIME_MS: u64 = 300_000;
 /// For how many ms a callback of release 0.1.1 waits for its recording.
-const UPLOAD_TIME: u64 = 60_000;
+const UPLOAD_TIME_MS: u64 = 60_000;
 
 /// The parameters that a recording has once it is stored, each with its field.
 const RECORDING_PARAMS: [(&str, &str); 4] = [
@@ -32,7 +32,7 @@ impl Twiml {
         mut request: Request,
     ) -> Result<Option<Request>, BoxError> {
         let recording = self.storage()?.await_recording(sid).await?;
-        if recording.is_none() && !queued.after_uploads && now() < queued.at + UPLOAD_TIME {
+        if recording.is_none() && !queued.after_uploads && now() < queued.at + UPLOAD_TIME_MS {
             return Err("the recording is not stored yet".into());
         }
 
@@ -90,12 +90,15 @@ pub(in crate::remote) async fn send_callback(
     };
 
     match send(app, Some(run.key), &request, &queued.token).await {
-        Err(error) if is_unsent(&error) && now() < queued.at + CALLBACK_TIME => Err(error.into()),
+        Err(error) if is_unsent(&error) && now() < queued.at + CALLBACK_TIME_MS => {
+            Err(error.into())
+        }
         Err(error) if is_unsent(&error) => {
             let message = "dropping a callback that has failed for five minutes";
             log::warn!(key = %run.key, %error, "{message}");
             Ok(Vec::new())
         }
+        // A request that may have reached the application is not repeated, whatever its outcome.
         _ => Ok(Vec::new()),
     }
 }

@@ -53,6 +53,7 @@ pub struct Twiml {
 /// Computes the secret half of a recording's SID.
 type SidHasher<'a> = &'a (dyn Fn(&str) -> u64 + Sync);
 
+/// Returns the Unix time in milliseconds.
 fn now() -> u64 {
     wall().as_millis() as u64
 }
@@ -74,6 +75,7 @@ fn reply_of(response: Response<Bytes>) -> Reply {
     }
 }
 
+/// Returns whether the request has certainly not reached the server, so that a retry is safe.
 const fn is_unsent(error: &HttpError) -> bool {
     matches!(error, HttpError::Refused | HttpError::Unreached(_))
 }
@@ -99,17 +101,21 @@ async fn send(
     )
     .await;
 
+    // The kind matters only if there is an error.
     let (kind, error) = match &result {
-        Ok(Ok(response)) if response.status().as_u16() < 400 => (FailureKind::Erred, None),
+        Ok(Ok(response)) if response.status().as_u16() < 400 => (FailureKind::ErrorResponse, None),
         Ok(Ok(response)) => {
             let quoted = response
                 .clone()
                 .map(|body| app.quotable(&body).to_vec().into());
-            (FailureKind::Erred, Some(describe_response(&url, &quoted)))
+            (
+                FailureKind::ErrorResponse,
+                Some(describe_response(&url, &quoted)),
+            )
         }
-        Ok(Err(error)) if is_unsent(error) => (FailureKind::Gone, Some(error.to_string())),
-        Ok(Err(error)) => (FailureKind::Broke, Some(error.to_string())),
-        Err(_) => (FailureKind::Late, Some(timed_out.to_string())),
+        Ok(Err(error)) if is_unsent(error) => (FailureKind::NotRunning, Some(error.to_string())),
+        Ok(Err(error)) => (FailureKind::ConnectionBroken, Some(error.to_string())),
+        Err(_) => (FailureKind::Timeout, Some(timed_out.to_string())),
     };
 
     // Paths may have IDs, so only the server is a service.

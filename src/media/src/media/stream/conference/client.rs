@@ -1,5 +1,12 @@
-//! Finds the host of a room: the first member, in an order that all compute alike, that serves it.
-//! A room that no member serves goes to the first that accepts it.
+//! Finds the host of a room for the calls that enter or leave it.
+//!
+//! No member keeps a directory of rooms. Instead, all members rank the possible hosts of a room
+//! alike, and the host is the first that *serves* it, which means that calls have lately used its
+//! seats there. A *seat* is one leg's place in a room. A room that no member serves goes to the
+//! first that accepts it.
+//!
+//! A room can end up at two members, as after a partition. [`rebalance`] then moves the
+//! participants to the member that ranks first.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -90,6 +97,7 @@ async fn probe(streams: &Streams, candidate: Candidate, app: &str, room: &str) -
                 keeps_rooms: true,
             });
         }
+        // Release 0.1.1 does not know `Locate`, so it gets the older request below.
         HostReply::Refused(_) => {}
         _ => return None,
     }
@@ -283,6 +291,7 @@ struct ExitReplies {
 
 /// Reports an exit to the members in order, up to one that serves the room and knows the outcome.
 /// A previous host may still have a copy of the room, and may rank before the present one.
+/// A member whose copy is [`Presence::Stale`] is asked only if `trusts_stale` is true.
 async fn report_exit(
     streams: &Streams,
     node: &Node,
@@ -311,6 +320,7 @@ async fn report_exit(
                     outcome = Some(ids);
                     break;
                 }
+                // A reply that the room has ended takes precedence over one that it continues.
                 outcome = outcome.filter(|known| !known.is_empty()).or(Some(ids));
             }
             reply => is_complete &= reply.is_some(),
@@ -336,6 +346,7 @@ pub(in crate::media) async fn leave(
         ask_all(&streams, RoomRequest::End(name.clone(), exit.state.id)).await;
     }
 
+    // If no member knows the outcome, the room may be moving, so its next host is awaited.
     for waits in 0..=EXIT_WAITS_MAX {
         let ExitReplies {
             outcome,

@@ -1,4 +1,11 @@
 //! Lists and controls the rooms of the whole cluster, for the API and the admin interface.
+//!
+//! No member keeps a directory of rooms, so each request asks all members. A room that is moving
+//! has participants at two hosts, and each host reports its *part*. A room whose host has just
+//! failed is at no member until its participants have reached the next, and [`list_complete`] waits
+//! for that.
+//!
+//! An action on one participant is signalled to its call. An action on a room goes to its hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -212,6 +219,7 @@ pub async fn list(streams: &Arc<Streams>, query: &RoomQuery) -> ConferencesRespo
         .conferences
         .dyn_sort_by(|left, right| (&left.app, &left.name).cmp(&(&right.app, &right.name)));
 
+    // Add the members that a partition hides, and those that have just failed.
     coverage::add_separated(node, &view, &mut response.unreachable).await;
     for member in coverage::recently_active(node, REHOST_TIME) {
         let has_left = view
@@ -234,12 +242,13 @@ fn add_missed(rooms: &mut Vec<Conference>, earlier: Vec<Conference>) {
     let key = |room: &Conference| (room.app.clone(), room.name.clone());
     let leg = |seat: &ConferenceParticipant| (seat.call.clone(), seat.leg.clone());
     let indexes = BTreeMap::from_iter(rooms.iter().map(key).zip(0_usize..));
-    let seated = BTreeSet::from_iter(rooms.iter().flat_map(|room| &room.participants).map(leg));
+    let listed_legs =
+        BTreeSet::from_iter(rooms.iter().flat_map(|room| &room.participants).map(leg));
 
     for mut room in earlier {
         if let Some(&index) = indexes.get(&key(&room)) {
             room.participants
-                .retain(|seat| !seated.contains(&leg(seat)));
+                .retain(|seat| !listed_legs.contains(&leg(seat)));
             rooms[index].size += room.participants.len();
             rooms[index].participants.extend(room.participants);
         } else {
@@ -259,6 +268,7 @@ pub async fn list_complete(
         .ok_or_else(|| unavailable("the node is starting"))?;
 
     let deadline = Instant::now() + 2 * REHOST_TIME;
+    // A list that is requested from this time on has the legs that were looking for a new host.
     let mut settled_at = Instant::now();
     loop {
         let asked_at = Instant::now();

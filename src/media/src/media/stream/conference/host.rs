@@ -1,4 +1,9 @@
 //! The conference rooms that this member hosts, and the requests that concern them.
+//!
+//! The rules of a room are in [`Rooms`], which does no IO. This file keeps that state behind a
+//! lock, applies the requests of all members to it, and starts one [`RoomTask`] for each room. A
+//! *seat* is one leg's place in a room. It is also a stream of this host, and has that stream's
+//! token.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::control::{Conference, RoomQuery};
-use super::member::Member;
+use super::seat_io::SeatIo;
 use super::task::RoomTask;
 use crate::media::stream::Streams;
 use crate::media::stream::host::{HostReply, NewStream};
@@ -37,12 +42,16 @@ pub(in crate::media::stream) struct Join {
 /// A request about a room. A pair of strings is the application's name and the room's.
 #[derive(Serialize, Deserialize)]
 pub(in crate::media::stream) enum RoomRequest {
+    /// Asks for a seat.
     /// The token is that of a seat to keep. The flag is whether the sender knows of a drain.
     Join(Box<Join>, Option<u64>, bool),
     /// Like `Locate`, from or to release 0.1.1.
     Probe((String, String), bool),
+    /// Removes a call's leg, and asks whether the room has ended with it.
     Leave(CallId, Exit),
+    /// Ends the conference with this ID.
     End((String, String), u64),
+    /// Plays these prompts to the room.
     Play((String, String), Vec<String>),
     /// Lists the rooms of one application or all. With a name, it lists their participants too.
     List(Option<String>, Option<String>),
@@ -50,6 +59,7 @@ pub(in crate::media::stream) enum RoomRequest {
     JoinRinging(Box<Join>, Option<u64>, bool),
     /// Asks whether the member would accept the room and has it, with the flag of `Join`.
     Locate((String, String), bool),
+    /// Starts, pauses, resumes or stops the room's recording.
     Record((String, String), RecordingChange),
     /// Ends the conference with this ID if it has only ringing legs.
     EndRinging((String, String), u64),
@@ -63,6 +73,7 @@ pub(in crate::media::stream) enum Presence {
     Absent,
     /// It has seats, but no call has used them lately.
     Stale,
+    /// It has seats that calls are using.
     Served,
 }
 
@@ -73,6 +84,7 @@ pub(in crate::media::stream) enum RoomReply {
     Full,
     /// Whether the member serves the room.
     Accepts(bool),
+    /// The room's IDs if it has ended with the exit, none if it has not, or `None` if unknown.
     Outcome(Option<Vec<u64>>),
     /// Whether the request had an effect.
     Done(bool),
@@ -80,11 +92,18 @@ pub(in crate::media::stream) enum RoomReply {
     Located(Presence),
 }
 
+/// The running task of a room.
+pub(super) struct TaskHandle {
+    /// Passes each new seat to the task.
+    arrivals: mpsc::UnboundedSender<SeatIo>,
+    thread: Thread,
+}
+
 #[derive(Default)]
 pub(super) struct RoomTable {
     pub(super) rooms: Rooms,
-    /// The task of each room that has participants, and its thread.
-    pub(super) tasks: BTreeMap<RoomKey, (mpsc::UnboundedSender<Member>, Thread)>,
+    /// The task of each room that has participants.
+    pub(super) tasks: BTreeMap<RoomKey, TaskHandle>,
 }
 
 pub(in crate::media::stream) struct RoomHost {
@@ -108,6 +127,7 @@ impl RoomHost {
         }
     }
 
+    /// Returns the time for [`Rooms`], in milliseconds since this host started.
     pub(super) fn now(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
@@ -127,6 +147,7 @@ impl RoomHost {
         };
 
         HostReply::Room(match request {
+            // A draining node refuses rooms, unless the sender knows of the drain and still asks.
             RoomRequest::Join(_, _, false)
             | RoomRequest::JoinRinging(_, _, false)
             | RoomRequest::Probe(_, false)
@@ -269,19 +290,24 @@ impl RoomHost {
             Err(reason) => return Err(io::Error::other(reason)),
         };
 
-        let (task, room_thread) = table.tasks.entry(key.clone()).or_insert_with(|| {
+        let task = table.tasks.entry(key.clone()).or_insert_with(|| {
             let (sender, arrivals) = mpsc::unbounded_channel();
             if let Some(streams) = streams.me.upgrade() {
                 thread
                     .runtime
                     .spawn_boxed(RoomTask::new(streams, app, key, arrivals).run(thread.schedule));
             }
-            (sender, thread.clone())
+            TaskHandle {
+                arrivals: sender,
+                thread: thread.clone(),
+            }
         });
 
-        thread.clone_from(room_thread);
+        // The seat counts towards the load of the room's thread, which may have been chosen
+        // earlier.
+        thread.clone_from(&task.thread);
         // The send cannot fail, because a task removes its entry before it ends.
-        let _ = task.send(Member::new(stream, socket, thread));
+        let _ = task.arrivals.send(SeatIo::new(stream, socket, thread));
         Ok(RoomReply::Seated(new.token, address))
     }
 }

@@ -6,7 +6,7 @@
 pub(super) mod client;
 pub mod control;
 pub(super) mod host;
-mod member;
 pub(in crate::media) mod recording;
 mod roster;
+mod seat_io;
 mod task;

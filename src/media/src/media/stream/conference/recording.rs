@@ -26,11 +26,11 @@ const SAMPLES_PER_MS: usize = RATE as usize / 1_000;
 /// Silence in PCMU.
 const SILENCE: u8 = 0xff;
 /// The samples that are written at once, and that the death of a host loses: 200 ms.
-const CHUNK: usize = 200 * SAMPLES_PER_MS;
+const CHUNK_SAMPLES: usize = 200 * SAMPLES_PER_MS;
 /// The chunks that may wait for the disk: 30 s.
 const QUEUE_MAX: usize = 150;
 /// Another file is started if the audio is this many ms behind the clock, as after a stall.
-const DRIFT_MAX: u64 = 500;
+const DRIFT_MAX_MS: u64 = 500;
 /// A host that was replaced drops its room within this time.
 const RELEASE_TIME: Duration = Duration::from_secs(10);
 
@@ -67,8 +67,10 @@ pub(super) struct RecordingId {
 
 /// Passes a room's audio to a task that writes it, so that a slow disk does not delay the mixer.
 pub(super) struct RoomRecorder {
+    /// The samples that have not been queued yet.
     chunk: Vec<u8>,
     queue: mpsc::Sender<Chunk>,
+    /// The number of samples so far. Those beyond [`SAMPLES_MAX`] are dropped.
     samples: usize,
     index: u32,
     pub(super) is_paused: bool,
@@ -95,7 +97,7 @@ fn append(stem: &Path, position: Option<Position>, chunk: &Chunk) -> io::Result<
 
     // The other side of a partition may have uploaded and deleted the file.
     let (mut file, mut position) = if let Some(position) = position
-        && chunk.end_ms.abs_diff(position.end_ms + length_ms) <= DRIFT_MAX
+        && chunk.end_ms.abs_diff(position.end_ms + length_ms) <= DRIFT_MAX_MS
         && let Ok(file) = File::options().append(true).open(&position.path)
     {
         (file, position)
@@ -202,7 +204,7 @@ impl RoomRecorder {
             self.chunk.extend(frame.iter().map(recorded));
         }
 
-        if self.chunk.len() >= CHUNK {
+        if self.chunk.len() >= CHUNK_SAMPLES {
             self.flush();
         }
     }

@@ -65,7 +65,9 @@ impl SeatMix {
     }
 }
 
+/// The state of a room as its task needs it.
 pub(super) struct Roster {
+    /// The seats, by token.
     pub(super) seats: BTreeMap<u64, SeatMix>,
     pub(super) is_mixed: bool,
     /// The recording that is running or paused.
@@ -76,8 +78,9 @@ pub(super) struct Roster {
 
 impl Roster {
     pub(super) fn of(room: &Room) -> Self {
-        let is_open = room.is_mixed() && room.state.recording_phase() != RecordingPhase::Stopped;
-        let first = if is_open {
+        let has_recording =
+            room.is_mixed() && room.state.recording_phase() != RecordingPhase::Stopped;
+        let first_participant = if has_recording {
             room.participants().next()
         } else {
             None
@@ -91,7 +94,7 @@ impl Roster {
                 .collect(),
             is_mixed: room.is_mixed(),
             is_recording: room.is_recording(),
-            recording: first.map(|(_, seat)| RecordingId {
+            recording: first_participant.map(|(_, seat)| RecordingId {
                 room: room.state.id,
                 index: room.state.recording.finished,
                 call: seat.call,

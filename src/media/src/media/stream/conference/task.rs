@@ -1,7 +1,11 @@
 //! Runs one room at its host: reads the participants' sockets, mixes and sends every 20 ms.
 //!
-//! Each participant has its own socket, so a flood fills only its own buffer. The sockets are read
-//! at the tick, which needs no wake-up per packet.
+//! The room's state is in the host's table, where requests change it. At each tick, the task takes
+//! those changes under the table's lock, and then works on its own copy. A *seat* is one leg's
+//! place in the room, and a *slot* is the number of a 20 ms frame.
+//!
+//! Each seat has its own socket, so a flood fills only its own buffer. The sockets are read at the
+//! tick, which needs no wake-up per packet.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -13,9 +17,9 @@ use callring_stream::{Audience, FRAME_MS, Mixer};
 use tokio::sync::mpsc;
 
 use super::client::rebalance;
-use super::member::Member;
 use super::recording::RoomRecorder;
 use super::roster::{Roster, bot_channel_id, mixer_audience};
+use super::seat_io::SeatIo;
 use crate::audio::pcm::{RATE, tone};
 use crate::media::prompt::display_name;
 use crate::media::stream::Streams;
@@ -38,12 +42,21 @@ struct Queued<T> {
     content: T,
 }
 
+/// What has changed in a room since the last tick.
+struct RoomChanges {
+    effects: RoomEffects,
+    /// It is `None` if the seats and their mix are unchanged.
+    roster: Option<Roster>,
+}
+
 pub(super) struct RoomTask {
     streams: Arc<Streams>,
     app: Arc<RemoteApp>,
     key: RoomKey,
-    arrivals: mpsc::UnboundedReceiver<Member>,
-    members: BTreeMap<u64, Member>,
+    /// The seats that the host has created since the last tick.
+    arrivals: mpsc::UnboundedReceiver<SeatIo>,
+    /// The seats, by token.
+    seats: BTreeMap<u64, SeatIo>,
     mixer: Mixer,
     /// Whether the room has started, or has had a prompt.
     has_audio: bool,
@@ -91,14 +104,14 @@ impl RoomTask {
         streams: Arc<Streams>,
         app: Arc<RemoteApp>,
         key: RoomKey,
-        arrivals: mpsc::UnboundedReceiver<Member>,
+        arrivals: mpsc::UnboundedReceiver<SeatIo>,
     ) -> Self {
         Self {
             streams,
             app,
             key,
             arrivals,
-            members: BTreeMap::new(),
+            seats: BTreeMap::new(),
             mixer: Mixer::default(),
             has_audio: false,
             has_ringing: false,
@@ -128,8 +141,8 @@ impl RoomTask {
                 never = &mut rebalancing => match never {},
             }
 
-            let effects = self.update();
-            if self.members.is_empty() && self.arrivals.is_closed() {
+            let effects = self.apply_changes();
+            if self.seats.is_empty() && self.arrivals.is_closed() {
                 break;
             }
 
@@ -142,6 +155,7 @@ impl RoomTask {
 
             let slot = ticks.now() / FRAME_MS;
             self.receive();
+            // After a stall, the most recent of the missed frames are sent at once.
             let first_slot = next_slot.max(slot.saturating_sub(BURST_MAX - 1));
             for due in first_slot..=slot {
                 self.send(due);
@@ -152,19 +166,39 @@ impl RoomTask {
         locked(&self.app.stream_counters).rooms -= 1;
     }
 
-    /// Applies the changes of the room since the last tick.
-    fn update(&mut self) -> RoomEffects {
+    /// Applies the changes of the room since the last tick. Returns its effects, whose prompts are
+    /// not queued yet.
+    fn apply_changes(&mut self) -> RoomEffects {
+        let RoomChanges { effects, roster } = self.take_changes();
+
+        if let Some(roster) = roster {
+            self.set_roster(&roster);
+        }
+        if effects.signals {
+            self.seats.values_mut().for_each(SeatIo::signal_call);
+        }
+        self.play_tones(&effects);
+
+        effects
+    }
+
+    /// Takes the new seats and the room's changes. If the room has no seat left, it also
+    /// unregisters this task. One hold of the lock covers both, so no seat is sent to a task that
+    /// ends.
+    fn take_changes(&mut self) -> RoomChanges {
         // The clock is read first, so that a stall in between cannot make the use look recent.
         let now = self.streams.rooms.now();
-        let unused_for = self.members.values().map(Member::unused_for).min();
+        let unused_for = self.seats.values().map(SeatIo::unused_for).min();
 
         let mut table = locked(&self.streams.rooms.table);
-        while let Ok(member) = self.arrivals.try_recv() {
-            self.members.insert(member.token(), member);
+        while let Ok(seat) = self.arrivals.try_recv() {
+            self.seats.insert(seat.token(), seat);
         }
 
-        let mut removed = Room::default();
-        let room = table.rooms.get(&self.key).unwrap_or(&mut removed);
+        // A room that has been removed from the table is treated as an empty one, which closes the
+        // remaining seats and ends the task.
+        let mut empty_room = Room::default();
+        let room = table.rooms.get(&self.key).unwrap_or(&mut empty_room);
         if let Some(unused_for) = unused_for {
             room.on_use(now.saturating_sub(unused_for));
         }
@@ -173,17 +207,15 @@ impl RoomTask {
         let is_empty = room.seats.is_empty();
         let roster = (effects.has_changed || is_empty).then(|| Roster::of(room));
         if is_empty {
+            // This drops the sender of `arrivals`, which lets `run` return.
             table.tasks.remove(&self.key);
         }
-        drop(table);
 
-        if let Some(roster) = roster {
-            self.set_roster(&roster);
-        }
-        if effects.signals {
-            self.members.values_mut().for_each(Member::signal_call);
-        }
+        RoomChanges { effects, roster }
+    }
 
+    /// Plays the tones that announce an entry or an exit.
+    fn play_tones(&mut self, effects: &RoomEffects) {
         let public = effects.tone.map(|is_entry| (is_entry, RoomAudience::Room));
         for &(is_entry, audience) in public.iter().chain(&effects.private_tones) {
             let [low, high] = TONE_HZ;
@@ -191,9 +223,9 @@ impl RoomTask {
             let samples = order.map(|hz| tone(hz, RATE / 10)).concat();
             self.mixer.play_tone_to(mixer_audience(audience), &samples);
         }
-        effects
     }
 
+    /// Passes the room's new prompts to the task that loads them.
     fn queue_prompts(&mut self, effects: RoomEffects, lists: &mpsc::Sender<Queued<Vec<String>>>) {
         let public = effects
             .prompts
@@ -217,17 +249,19 @@ impl RoomTask {
             .prompt_failed(call, "a room", &"too many prompts are waiting in the room");
     }
 
+    /// Updates the mix of each seat, closes the seats that have left, and starts or stops the
+    /// recorder.
     fn set_roster(&mut self, roster: &Roster) {
         let streams = &*self.streams;
         let mixer = &mut self.mixer;
         self.has_audio |= roster.is_mixed;
         self.has_ringing = roster.has_ringing();
 
-        self.members.retain(|token, member| {
+        self.seats.retain(|token, seat| {
             let mix = roster.seats.get(token);
             match mix {
-                Some(mix) => member.set_mix(streams, mixer, mix),
-                None => member.close(streams, mixer),
+                Some(mix) => seat.set_mix(streams, mixer, mix),
+                None => seat.close(streams, mixer),
             }
             mix.is_some()
         });
@@ -244,16 +278,16 @@ impl RoomTask {
         }
     }
 
-    /// Reads each member's packets into the mixer, and passes on its digits.
+    /// Reads each seat's packets into the mixer, and passes on its digits.
     fn receive(&mut self) {
-        for (token, member) in &mut self.members {
-            if let Err(release) = member.on_tick(&mut self.mixer) {
+        for (token, seat) in &mut self.seats {
+            if let Err(release) = seat.on_tick(&mut self.mixer) {
                 self.streams.host.release(&self.streams, *token, release);
             }
         }
 
-        for (token, member) in &self.members {
-            let digits = member.take_digits();
+        for (token, seat) in &self.seats {
+            let digits = seat.take_digits();
             if digits.is_empty() {
                 continue;
             }
@@ -270,14 +304,14 @@ impl RoomTask {
         }
     }
 
-    /// Mixes one frame, and sends it to the members and the recorder.
+    /// Mixes one frame, and sends it to the seats and the recorder.
     fn send(&mut self, slot: u64) {
-        let members = &self.members;
+        let seats = &self.seats;
         let has_audio = self.has_audio || self.has_ringing;
         let frame = self.mixer.mix(slot, |id, to, packet| {
-            let socket = match members.get(&id) {
-                Some(member) => member.leg_socket(has_audio),
-                None => members.get(&bot_channel_id(id)).map(Member::bot_socket),
+            let socket = match seats.get(&id) {
+                Some(seat) => seat.leg_socket(has_audio),
+                None => seats.get(&bot_channel_id(id)).map(SeatIo::bot_socket),
             };
             if let Some(socket) = socket {
                 // The call detects a failed engine itself.

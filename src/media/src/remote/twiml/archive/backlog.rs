@@ -25,6 +25,7 @@ const WAITING_MAX: usize = 50_000;
 pub(super) struct Backlog {
     /// The JSON of each resource. A task runs as long as there is any.
     waiting: Mutex<VecDeque<String>>,
+    /// Whether the last write has failed. New resources then join the queue without an attempt.
     is_failing: AtomicBool,
 }
 
@@ -60,6 +61,7 @@ impl Archive {
     async fn put_waiting(&self) -> bool {
         let backlog = &self.backlog;
         let began = Instant::now();
+        // A failing storage is probed with one resource at a time.
         let count = if backlog.is_failing.load(Relaxed) {
             1
         } else {

@@ -1,5 +1,8 @@
 //! Lists an account's resources, newest first, at the cost of one listing per 1,000.
 //!
+//! A storage can list keys only in ascending order, and reading each resource would take one
+//! request each. The index therefore has the order and the listed fields in the keys themselves.
+//!
 //! Each resource has an empty object `index/ACCOUNT/KIND/TIME.SID.FIELD.FIELD…`. `TIME` counts the
 //! seconds from its creation until the year 2286, with a slash after the fifth of its ten digits.
 //! The fields are those of [`Kind::fields`]. They are left out if the name would be too long for a
@@ -17,6 +20,9 @@ use super::{Archive, key_of};
 
 /// The Unix time from which `TIME` counts back.
 const TIME_MAX: u64 = 9_999_999_999;
+/// The digits of `TIME`, and the characters of a SID.
+const TIME_DIGITS: usize = 10;
+const SID_LENGTH: usize = 34;
 /// The longest name of a file, and of a segment of a key in some stores.
 const NAME_MAX: usize = 255;
 /// The listings after which a query returns what it has found, unless it needs more keys than that.
@@ -32,6 +38,7 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// Returns the kind that a SID's two letters name. Any other SID is taken for a recording's.
     pub(super) fn of(sid: &str) -> Self {
         match sid.get(..2) {
             Some("CA") => Self::Call,
@@ -104,8 +111,9 @@ impl Position {
     /// Reads what [`fmt::Display`] has written.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let (time, sid) = text.split_at_checked(10)?;
-        let is_sid = sid.len() == 34 && sid.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        let (time, sid) = text.split_at_checked(TIME_DIGITS)?;
+        let is_sid =
+            sid.len() == SID_LENGTH && sid.bytes().all(|byte| byte.is_ascii_alphanumeric());
         is_sid.then_some(Self {
             time: Reverse(TIME_MAX - time.parse::<u64>().ok()?),
             sid: sid.to_owned(),
@@ -134,6 +142,7 @@ pub struct Query<'a> {
     pub oldest: u64,
     /// It ends once it has at least this many.
     pub count: usize,
+    /// Only the resources for which this returns true are listed.
     pub selects: &'a (dyn Fn(&Value) -> bool + Sync),
 }
 
@@ -193,8 +202,8 @@ fn decode(field: &str, encoded: &str) -> Option<Value> {
 /// A key of the index.
 struct Entry {
     position: Position,
-    /// The resource's own fields, unless they were left out.
-    own: Option<Value>,
+    /// The fields of the resource that are encoded in the key, unless they were left out.
+    indexed_fields: Option<Value>,
 }
 
 impl Entry {
@@ -204,13 +213,17 @@ impl Entry {
         let time = parts.next()?.replace('/', "");
         let position = Position::parse(&(time + parts.next()?))?;
 
-        let mut own = None;
+        let mut indexed_fields = None;
         for (field, encoded) in kind.fields().split_whitespace().zip(parts) {
             let created =
                 || json!({"sid": position.sid, "date_created": date(position.time.0 * 1_000)});
-            own.get_or_insert_with(created)[field] = decode(field, encoded).unwrap_or_default();
+            indexed_fields.get_or_insert_with(created)[field] =
+                decode(field, encoded).unwrap_or_default();
         }
-        Some(Self { position, own })
+        Some(Self {
+            position,
+            indexed_fields,
+        })
     }
 }
 
@@ -246,20 +259,24 @@ impl Archive {
     /// Returns the resources of these entries, except those that have been deleted.
     async fn resources_of(&self, kind: Kind, entries: Vec<Entry>) -> Result<Vec<Value>> {
         let mut resources = Vec::new();
-        let mut missing = Vec::new();
-        for Entry { position, own } in entries {
-            let Some(mut own) = own else {
-                missing.push(key_of(&position.sid, "json"));
+        let mut to_read = Vec::new();
+        for Entry {
+            position,
+            indexed_fields,
+        } in entries
+        {
+            let Some(mut indexed_fields) = indexed_fields else {
+                to_read.push(key_of(&position.sid, "json"));
                 continue;
             };
             // Indexing adds each field that the name lacks, as null.
             for field in kind.fields().split_whitespace() {
-                own[field] = own[field].take();
+                indexed_fields[field] = indexed_fields[field].take();
             }
-            resources.push(complete_resource(&self.account_sid, own));
+            resources.push(complete_resource(&self.account_sid, indexed_fields));
         }
 
-        resources.extend(self.read_all(missing).await?);
+        resources.extend(self.read_all(to_read).await?);
         Ok(resources)
     }
 

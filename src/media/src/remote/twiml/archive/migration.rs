@@ -1,8 +1,9 @@
 //! Adds what release 0.1.1 has stored to the index, which that release does not write.
 //!
-//! The names in `index/ACCOUNT/progress/` mark the keys up to which that is done. The objects are
-//! empty, so that a write that fails or crosses another member's cannot make them unreadable.
-//! They are removed while such a member is in the cluster, and the work is repeated after that.
+//! The names in `index/ACCOUNT/progress/` are *marks*: each is a key up to which that is done. The
+//! objects are empty, so that a write that fails or crosses another member's cannot make them
+//! unreadable. While a member of that release is in the cluster, it stores more resources. The
+//! marks are then removed, and the work is repeated once the member has gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +48,8 @@ impl Archive {
         self.storage.put(&key, Bytes::new()).await
     }
 
-    /// Adds all resources to the index. If `is_final`, it continues where any member has stopped.
+    /// Adds all resources to the index. `is_final` means that no member of release 0.1.1 is live.
+    /// The work then continues where any member has stopped, and leaves marks.
     pub(super) async fn migrate(&self, is_final: bool) -> Result<()> {
         let mut after = String::new();
         if is_final {
@@ -64,6 +66,7 @@ impl Archive {
         let mut count = 0;
         for kind in [Kind::Call, Kind::Recording] {
             let directory = kind.directory();
+            // Skip a directory that precedes the mark, and start a later one at its beginning.
             if !after.starts_with(directory) {
                 if after.as_str() > directory {
                     continue;
@@ -103,13 +106,13 @@ impl Archive {
     /// Keeps the index complete while the releases of the members change.
     pub(crate) async fn maintain_index(self: Arc<Self>, node: Node) {
         let mut views = node.watch_view();
-        let has_earlier = || {
+        let has_unindexed_member = || {
             let view = node.view();
             view.live().any(|member| is_unindexed(&member.meta.version))
         };
 
         loop {
-            let was_mixed = has_earlier();
+            let was_mixed = has_unindexed_member();
             if let Err(error) = self.migrate(!was_mixed).await {
                 self.report(&error);
                 sleep(RETRY_INTERVAL).await;
@@ -117,7 +120,7 @@ impl Archive {
             }
             self.is_indexed.send_replace(true);
 
-            while has_earlier() == was_mixed {
+            while has_unindexed_member() == was_mixed {
                 if views.changed().await.is_err() {
                     return;
                 }

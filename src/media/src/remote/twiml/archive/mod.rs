@@ -91,8 +91,8 @@ impl Archive {
             |error| log::warn!(file = key, %error, "ignoring a damaged file in `storage`"),
         );
 
-        let is_own = |resource: &Value| resource["account_sid"] == self.account_sid;
-        let own = resource.ok().filter(is_own);
+        let is_in_account = |resource: &Value| resource["account_sid"] == self.account_sid;
+        let own = resource.ok().filter(is_in_account);
         Ok(own.map(|resource| complete_resource(&self.account_sid, resource)))
     }
 

@@ -1,4 +1,9 @@
 //! Stores, finds, serves and deletes recordings. No audio is held in memory.
+//!
+//! A recording can be uploaded in several *parts*. All but the last are stored below `parts/SID/`.
+//! The last joins them into one WAV file, writes the resource and deletes the parts. The resource
+//! is written after the audio, so its presence shows a repeated upload that only the cleanup is
+//! left.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,6 +24,7 @@ use crate::util::wall;
 /// The pauses between the reads of a recording that is about to be stored. An application gets its
 /// URL before that.
 const POLL_MS: [u64; 7] = [100, 200, 400, 800, 1_000, 1_500, 2_000];
+/// The extension of the empty object whose name has the start time of a part.
 const START: &str = ".start";
 
 /// One part of a recording.
@@ -133,7 +139,7 @@ impl Archive {
         let start = starts.fold(now.saturating_sub(ms), u64::min);
         let owner = |kind| Some(last.owner).filter(|owner| is_sid(owner, kind));
 
-        let own = json!({
+        let fields = json!({
             "sid": last.sid,
             "call_sid": owner("CA"),
             "conference_sid": owner("CF"),
@@ -145,7 +151,8 @@ impl Archive {
             "start_time": date(start),
             "date_created": date(now),
         });
-        self.put(&complete_resource(&self.account_sid, own)).await
+        self.put(&complete_resource(&self.account_sid, fields))
+            .await
     }
 
     /// Returns a recording's resource, and waits for one that is about to be stored.

@@ -45,6 +45,7 @@ fn region_in(host: &str) -> Option<&str> {
     Some(label.trim_start_matches("s3-")).filter(|region| *region != "s3")
 }
 
+/// Returns each way in which the URL can name a bucket, or `None` if there is none.
 fn locations(text: &str, region: Option<&str>) -> Option<Vec<Location>> {
     let mut origin = url::Url::parse(text).ok()?;
     let path = origin.path().to_owned();

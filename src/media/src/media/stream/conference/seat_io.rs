@@ -1,4 +1,10 @@
-//! One seat in a room's task: its socket, its bot and its signals to the call.
+//! The IO of one seat in a room's task: its socket, its bot and its signals to the call.
+//!
+//! A *seat* is one leg's place in a room. It has one channel in the mixer for the leg, and a second
+//! if the leg has brought a bot. There are two kinds of bots:
+//! - A *following* bot was connected before the leg entered. Its RTP comes from the engine, to the
+//!   seat's socket.
+//! - A *hosted* bot is connected by the room's host, and exchanges RTP with it over loopback.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -31,17 +37,25 @@ struct HostedBot {
     route: Route,
 }
 
+/// A hosted bot that the seat has requested.
+struct RequestedBot {
+    /// Its [`RoomBot::number`].
+    number: u32,
+    /// It is `None` if its stream could not be opened.
+    opened: Option<HostedBot>,
+}
+
 /// A participant's socket and signalling.
-pub(super) struct Member {
+pub(super) struct SeatIo {
     stream: Arc<HostedStream>,
     socket: UdpSocket,
     reporter: Reporter,
     opened: Instant,
     route: Route,
     mix: SeatMix,
+    /// When the leg's last packet arrived, in milliseconds since `opened`.
     last_packet_at: u64,
-    /// The number of its hosted bot, and the bot unless its stream could not be opened.
-    bot: Option<(u32, Option<HostedBot>)>,
+    bot: Option<RequestedBot>,
     /// Counts towards its thread's load.
     _thread: Thread,
 }
@@ -78,7 +92,7 @@ fn following_route(seat: &Route) -> Route {
     }
 }
 
-impl Member {
+impl SeatIo {
     pub(super) fn new(stream: Arc<HostedStream>, socket: UdpSocket, thread: Thread) -> Self {
         locked(&stream.app.stream_counters).participants += 1;
         Self {
@@ -127,11 +141,11 @@ impl Member {
     }
 
     fn hosted_bot(&self) -> Option<&HostedBot> {
-        let (_, bot) = self.bot.as_ref()?;
-        bot.as_ref()
+        self.bot.as_ref()?.opened.as_ref()
     }
 
     pub(super) fn set_mix(&mut self, streams: &Streams, mixer: &mut Mixer, mix: &SeatMix) {
+        // The metric does not count a leg that is still ringing.
         let was_ringing = self.mix.ringing.is_some();
         if was_ringing != mix.ringing.is_some() {
             let mut counters = locked(&self.stream.app.stream_counters);
@@ -170,6 +184,7 @@ impl Member {
         mixer.remove_channel(bot_channel_id(self.token()));
     }
 
+    /// Applies a new route and reads the sockets. An error means that the seat must be released.
     pub(super) fn on_tick(&mut self, mixer: &mut Mixer) -> Result<(), Release> {
         let token = self.token();
         let now = self.now();
@@ -244,13 +259,13 @@ impl Member {
     }
 
     fn close_hosted_bot(&mut self, streams: &Streams, release: Release) {
-        if let Some((_, Some(bot))) = self.bot.take() {
+        if let Some(bot) = self.bot.take().and_then(|bot| bot.opened) {
             streams.host.release(streams, bot.token, release);
         }
     }
 
     fn set_hosted_bot(&mut self, streams: &Streams, mixer: &mut Mixer, wanted: Option<&RoomBot>) {
-        if self.bot.as_ref().map(|(number, _)| *number) == wanted.map(|bot| bot.number) {
+        if self.bot.as_ref().map(|bot| bot.number) == wanted.map(|bot| bot.number) {
             return;
         }
 
@@ -265,13 +280,16 @@ impl Member {
                 Err(error) => (None, Err(format!("cannot open the stream: {error}"))),
             };
             locked(&self.stream.state).bot = Some((bot.number, stream));
-            self.bot = Some((bot.number, hosted));
+            self.bot = Some(RequestedBot {
+                number: bot.number,
+                opened: hosted,
+            });
             self.signal_call();
         }
     }
 }
 
-impl Drop for Member {
+impl Drop for SeatIo {
     fn drop(&mut self) {
         if self.mix.ringing.is_none() {
             locked(&self.stream.app.stream_counters).participants -= 1;
