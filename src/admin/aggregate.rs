@@ -41,16 +41,16 @@ fn add_outcomes(sum: &mut OutcomeSummary, part: &OutcomeSummary) {
         let same_sink = sum
             .cdr_sinks
             .iter_mut()
-            .find(|known| known.sink == sink.sink);
-        let Some(known) = same_sink else {
+            .find(|total| total.sink == sink.sink);
+        let Some(total) = same_sink else {
             sum.cdr_sinks.push(sink.clone());
             continue;
         };
 
-        known.pending += sink.pending;
-        known.delivered_total += sink.delivered_total;
-        known.dropped_total += sink.dropped_total;
-        known.error = known.error.take().or_else(|| sink.error.clone());
+        total.pending += sink.pending;
+        total.delivered_total += sink.delivered_total;
+        total.dropped_total += sink.dropped_total;
+        total.error = total.error.take().or_else(|| sink.error.clone());
     }
 }
 
@@ -114,14 +114,17 @@ fn add(sum: &mut Summary, part: &Summary) {
     } = part;
 
     add_numbers! { sum;
-    calls_owned calls_replica under_replicated in_setup uncovered in_minority births held
-    transactions connections_left registrations registrations_uncovered names_merged_total
-    degraded_total takeovers_total claimed_total adopted_total invited_total
-    handed_over_total repaired_total gaps_total claims_refused_total relayed_total
-    submitted_total resubmitted_total births_ended_total fenced_total frames_bad_total
-    gate_released_total out_of_memory shared_records shared_uncovered subscriptions ownerless }
+        calls_owned calls_replica under_replicated in_setup uncovered in_minority births held
+        transactions connections_left registrations registrations_uncovered names_merged_total
+        degraded_total takeovers_total claimed_total adopted_total invited_total
+        handed_over_total repaired_total gaps_total claims_refused_total relayed_total
+        submitted_total resubmitted_total births_ended_total fenced_total frames_bad_total
+        gate_released_total out_of_memory shared_records shared_uncovered subscriptions ownerless
+    }
 
+    // The time since a record last changed its owner is that of the most recent change.
     sum.yielded_ms = sum.yielded_ms.into_iter().chain(*yielded_ms).min();
+    // Whether any part has a successor that could take over its records.
     sum.has_heirs |= has_heirs;
 
     add_with! { add_labelled, sum; sip_in sip_out sip_rejected auth registers duty_runs }
@@ -151,11 +154,12 @@ fn add_round_trips(sum: &mut Vec<(MemberId, u64)>, part: &[(MemberId, u64)]) {
     }
 }
 
+/// Adds the peers that `sum` already has by name, and appends the others in their order.
 fn add_peers(sum: &mut Vec<PeerSummary>, part: &[PeerSummary]) {
     let mut part_by_name = HashMap::<_, _>::from_iter(part.iter().map(|peer| (&*peer.name, peer)));
-    for known in &mut *sum {
-        if let Some(peer) = part_by_name.remove(&*known.name) {
-            add_peer(known, peer);
+    for total in &mut *sum {
+        if let Some(peer) = part_by_name.remove(&*total.name) {
+            add_peer(total, peer);
         }
     }
 
@@ -178,6 +182,7 @@ fn add_peer(sum: &mut PeerSummary, part: &PeerSummary) {
     sum.answered_ms = answered.min();
 }
 
+/// Adds counters by label. `sum` stays sorted by label.
 fn add_labelled(sum: &mut Vec<(String, u64)>, part: &[(String, u64)]) {
     for (label, count) in part {
         match sum.binary_search_by(|(known, _)| known.cmp(label)) {

@@ -42,10 +42,10 @@ pub(super) fn with_registrations(peers: Vec<Peer>, duties: &[DutySummary]) -> Ve
             _ => "registering",
         };
 
-        // Two members run the duty while it moves.
-        let known = states.entry(&duty.name).or_insert(state);
+        // Two members run the duty while it moves, and a valid registration on either one counts.
+        let reported = states.entry(&duty.name).or_insert(state);
         if is_registered(duty) {
-            *known = state;
+            *reported = state;
         }
     }
 

@@ -1,4 +1,8 @@
 //! Derives the problems that `callring status` and the metrics report from the cluster's state.
+//!
+//! The admin handler gathers the members' replies into [`Observations`]. Each check reads them and
+//! adds a [`Finding`] for every problem, with a verdict and advice for the operator. The worst
+//! verdict is that of the cluster. The checks do no I/O.
 
 mod nodes;
 mod report;
@@ -43,13 +47,13 @@ pub(super) struct Observations<'a> {
     /// Members whose users file differs from this node's.
     pub(crate) other_users: &'a [String],
     /// Members whose store fails, and why.
-    pub(crate) stores: &'a [(String, String)],
+    pub(crate) store_problems: &'a [(String, String)],
     /// Stored records that are neither restored nor dropped yet, over all members.
     pub(crate) store_pending: usize,
     /// Members that rejected the issuer's keys, and why.
-    pub(crate) keys: &'a [(String, String)],
+    pub(crate) key_problems: &'a [(String, String)],
     /// Members that cannot deliver CDRs, and why.
-    pub(crate) cdrs: &'a [(String, String)],
+    pub(crate) cdr_problems: &'a [(String, String)],
     /// The summary of each member that has responded, by name.
     pub(crate) nodes: &'a [(String, &'a NodeSummary)],
     /// The failing services of each member.
@@ -72,7 +76,7 @@ pub(super) struct Observations<'a> {
     pub(crate) uncovered: u64,
     /// Whether this member can reach too few members to act for the cluster.
     pub(crate) in_minority: bool,
-    /// Whether it has stepped aside for that reason.
+    /// Whether it has stopped serving SIP for that reason.
     pub(crate) is_cut_off: bool,
     /// Whether this member has no memory left for new calls.
     pub(crate) out_of_memory: bool,
@@ -105,7 +109,7 @@ pub(super) fn diagnose(observed: &Observations<'_>) -> Vec<Finding> {
         check_keys(observed, &mut report);
         check_revoked(observed, &mut report);
         check_draining(observed, &mut report);
-        check_intake(observed, &mut report);
+        check_admission_weights(observed, &mut report);
         check_replication(observed, &mut report);
         check_consistency(observed, &mut report);
     } else {
@@ -185,7 +189,7 @@ fn check_media_engines(observed: &Observations<'_>, report: &mut Report) {
 }
 
 fn check_cdr_sinks(observed: &Observations<'_>, report: &mut Report) {
-    for (member, problem) in observed.cdrs {
+    for (member, problem) in observed.cdr_problems {
         report.degraded("cdr_sink_failing", member, format!("{member}: {problem}"));
     }
 }
@@ -357,14 +361,17 @@ fn check_packet_loss(observed: &Observations<'_>, report: &mut Report) {
 fn check_stores(observed: &Observations<'_>, report: &mut Report) {
     let is_holder = |member: &&Member| is_live(member) && member.role == "member";
     let holders = observed.members.iter().filter(is_holder).count();
-    let (verdict, effect) = match observed.stores.len() >= observed.copies.min(holders) {
+
+    // With that many failing stores, all copies of a call may be on members whose store fails.
+    let may_affect_all_copies = observed.store_problems.len() >= observed.copies.min(holders);
+    let (verdict, effect) = match may_affect_all_copies {
         true => (Verdict::Critical, "a power cut would lose calls"),
         false => (
             Verdict::Degraded,
             "a power cut would leave fewer stored copies",
         ),
     };
-    for (name, reason) in observed.stores {
+    for (name, reason) in observed.store_problems {
         let text = format!("the store of {name} is failing, so {effect}: {reason}");
         report.add(verdict, "store_failing", name, text);
     }
@@ -380,7 +387,7 @@ fn check_stores(observed: &Observations<'_>, report: &mut Report) {
 }
 
 fn check_keys(observed: &Observations<'_>, report: &mut Report) {
-    for (name, reason) in observed.keys {
+    for (name, reason) in observed.key_problems {
         report.critical("keys_rejected", name, format!("{name}: {reason}"));
     }
 
@@ -443,8 +450,9 @@ fn check_draining(observed: &Observations<'_>, report: &mut Report) {
     }
 }
 
-/// Reports the members that accept less than their share of new calls for a while.
-fn check_intake(observed: &Observations<'_>, report: &mut Report) {
+/// Reports the members that temporarily accept less than their share of new calls. `intake` is a
+/// member's admission weight, in percent of that share.
+fn check_admission_weights(observed: &Observations<'_>, report: &mut Report) {
     for member in observed.members.iter().filter(|member| is_live(member)) {
         let name = &member.name;
         match member.intake {
@@ -527,6 +535,7 @@ fn check_replication(observed: &Observations<'_>, report: &mut Report) {
     }
 }
 
+/// Reports the members whose settings, users or version differ from this node's.
 fn check_consistency(observed: &Observations<'_>, report: &mut Report) {
     let live = Vec::from_iter(observed.members.iter().filter(|member| is_live(member)));
     let Some(me) = live.iter().find(|member| member.name == observed.me) else {
@@ -534,9 +543,9 @@ fn check_consistency(observed: &Observations<'_>, report: &mut Report) {
     };
 
     // A member whose metadata has not arrived yet has an empty version.
-    let known = || live.iter().filter(|member| !member.version.is_empty());
+    let with_metadata = || live.iter().filter(|member| !member.version.is_empty());
     let names = |differs: &dyn Fn(&Member) -> bool| -> String {
-        let names: Vec<&str> = known()
+        let names: Vec<&str> = with_metadata()
             .filter(|member| differs(member))
             .map(|member| member.name.as_str())
             .collect();

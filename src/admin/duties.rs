@@ -37,7 +37,8 @@ pub(super) async fn list(State(handler): State<AdminHandler>) -> Json<DutiesResp
         );
     }
 
-    // A row without an owner is dropped if another row has the same name.
+    // Owned rows sort first, so an unowned task is listed only if no member reports that it owns
+    // it.
     duties.sort_by_cached_key(|duty| (duty.name.clone(), duty.owner.is_none()));
     duties.dedup_by(|next, first| next.name == first.name && next.owner.is_none());
 

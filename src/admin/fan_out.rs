@@ -54,30 +54,51 @@ const SHARD_TIMED_OUT: &str = "a shard did not respond";
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum MemberQuery {
+    /// The member's counters and problems.
     Summary,
     Calls(CallFilter),
+    /// The details of one call, if the member owns it or holds a replica.
     Call(CallId),
     Settings,
+    /// The TCP, TLS and WebSocket connections.
     Flows(FlowFilter),
+    /// The registered users, or their subscriptions.
     Users(UserFilter),
+    /// The sources of SIP traffic, up to this many.
     Sources(usize),
+    /// Exchanges the reports on the media servers, which spreads their drain flags.
     Media(Vec<EngineReport>),
-    Find(TraceFilter),
-    Entries(EntryQuery),
+    /// The ring positions of the traced calls that match.
+    #[serde(rename = "find")]
+    FindTraces(TraceFilter),
+    #[serde(rename = "entries")]
+    TraceEntries(EntryQuery),
+    /// The latest failed calls and rejected requests, up to this many of each.
     Failures(usize),
-    Follow(TraceFilter, TraceRules),
-    Keep(Vec<Entry>),
-    Keys(Box<CredentialBundle>),
+    /// Traces the selected calls for the duration of one lease.
+    #[serde(rename = "follow")]
+    FollowTrace(TraceFilter, TraceRules),
+    /// Stores copies of the sender's trace entries.
+    #[serde(rename = "keep")]
+    StoreTraceEntries(Vec<Entry>),
+    /// Installs certificates and keys from the issuer.
+    #[serde(rename = "keys")]
+    InstallKeys(Box<CredentialBundle>),
+    /// The next batch of captured events.
     Capture(Poll),
+    /// Removes the dead member with this name from the majority.
     Forget(String),
     ClusterKey,
     /// The service errors of the calls at these ring positions.
     CallErrors(Vec<u64>),
+    /// The audio streams that the member hosts.
     Streams,
     Reload,
     /// Registers with this peer now, if the member is responsible for that.
     Register(String),
-    Yielded,
+    /// How long ago one of the member's records last moved to another owner.
+    #[serde(rename = "yielded")]
+    LastOwnerChange,
 }
 
 impl MemberQuery {
@@ -117,9 +138,12 @@ pub(super) enum MemberReply {
     Users(Vec<UserSummary>),
     Sources(Vec<SourcesSummary>),
     Media(Vec<EngineReport>),
-    Found(Vec<(u64, u64)>),
+    /// The ring position of each matching call, and its start time in microseconds.
+    #[serde(rename = "found")]
+    FoundTraces(Vec<(u64, u64)>),
     /// The entries, whether more exist, and the member's wall-clock time in microseconds.
-    Entries(Vec<Entry>, bool, u64),
+    #[serde(rename = "entries")]
+    TraceEntries(Vec<Entry>, bool, u64),
     Failures(Vec<Failure>),
     CallErrors(Vec<(u64, CallError)>),
     Streams(Vec<(CallId, StreamRow)>),
@@ -129,7 +153,8 @@ pub(super) enum MemberReply {
     /// Whether the member has started to register.
     Registering(bool),
     /// The member, and the milliseconds since one of its records last moved to another owner.
-    Yielded(MemberId, Option<u32>),
+    #[serde(rename = "yielded")]
+    LastOwnerChange(MemberId, Option<u32>),
     Done,
     Error(String),
 }
@@ -146,15 +171,20 @@ macro_rules! content_of {
 pub(super) use content_of;
 
 /// Sends admin queries to all members, and serves the queries that they send.
+///
+/// The features in a `OnceLock` start after the handler has been cloned, and all clones see them.
 #[derive(Clone)]
 pub(super) struct FanOut {
     pub(super) node_api: Arc<dyn NodeApi>,
     pub(super) media: Arc<OnceLock<Engines>>,
+    /// The node's audio streams, and the remote applications that they belong to.
     pub(super) streams: Option<Arc<Streams>>,
     pub(super) tracer: Arc<OnceLock<Arc<Tracer>>>,
     pub(super) keyring: Arc<OnceLock<Arc<Keyring>>>,
     pub(super) capture: Arc<CaptureSlot>,
+    /// The number of shards, and so of the responses that a local request should get.
     shards: usize,
+    /// The effective settings, without secrets. A reload replaces them.
     pub(super) settings: Arc<Mutex<Vec<Setting>>>,
     pub(super) reloads: SharedReloadState,
     /// The addresses of the SIP listeners that have the cluster's scope.
@@ -181,6 +211,15 @@ fn virtual_ips(settings: &[Setting]) -> impl Iterator<Item = IpAddr> {
         let address: SocketAddr = value("listen")?.split('/').nth(2)?.parse().ok()?;
         Some(address.ip()).filter(|ip| !ip.is_unspecified())
     })
+}
+
+/// Returns the IP address of each SIP listener, and whether this host has it.
+fn sip_addresses(node: &Node) -> Vec<(IpAddr, bool)> {
+    node.sip_addrs()
+        .iter()
+        .map(|(address, _)| address.ip())
+        .map(|ip| (ip, ip.is_unspecified() || !is_unassigned(ip)))
+        .collect()
 }
 
 impl FanOut {
@@ -222,7 +261,7 @@ impl FanOut {
     }
 
     /// Sends a request to this node's shards, and returns what `pick` takes from their responses.
-    pub(super) async fn ask<T>(
+    pub(super) async fn query_shards<T>(
         &self,
         request: ControlRequest,
         pick: fn(ControlResponse) -> Option<T>,
@@ -234,7 +273,7 @@ impl FanOut {
     /// Returns the sum over this node's shards.
     pub(super) async fn local_summary(&self) -> NodeSummary {
         let summaries: Vec<_> = self
-            .ask(
+            .query_shards(
                 ControlRequest::Summary,
                 content_of!(ControlResponse::Summary),
             )
@@ -259,9 +298,9 @@ impl FanOut {
                 .map(Node::link_losses)
                 .unwrap_or_default(),
             has_equal_settings: false,
-            has_yielded: false,
+            has_moved_record: false,
             down: down.map(|member| member.name.to_string()).collect(),
-            shards_mute: self.shards.saturating_sub(summaries.len()),
+            unresponsive_shards: self.shards.saturating_sub(summaries.len()),
             summary: total(summaries.iter().map(|summary| &**summary)),
             store_problem: store.and_then(Health::problem),
             has_store: store.is_some(),
@@ -276,7 +315,7 @@ impl FanOut {
                 .get()
                 .and_then(|keyring| keyring.rotation_waits_for()),
             failing_services: self.service_errors().failing(),
-            failed_reload: reloads.failed.map(str::to_owned),
+            failed_reload: reloads.failed.map(|scope| scope.description().to_owned()),
             restart_pending: reloads.restart_pending.clone(),
             passwords: reloads.passwords.clone(),
             virtual_ips: self.virtual_ips.to_vec(),
@@ -286,13 +325,7 @@ impl FanOut {
                 .get()
                 .map(|keyring| keyring.expiries())
                 .unwrap_or_default(),
-            sip_addresses: self.node_api.node().map(|node| {
-                node.sip_addrs()
-                    .iter()
-                    .map(|(address, _)| address.ip())
-                    .map(|ip| (ip, ip.is_unspecified() || !is_unassigned(ip)))
-                    .collect()
-            }),
+            sip_addresses: self.node_api.node().map(sip_addresses),
         }
     }
 
@@ -317,34 +350,34 @@ impl FanOut {
                 self.list(request, pick, MemberReply::Users).await
             }
             MemberQuery::Call(key) => self.local_call(key).await,
-            MemberQuery::Yielded => self.last_yield().await,
+            MemberQuery::LastOwnerChange => self.last_owner_change().await,
             MemberQuery::Sources(limit) => {
                 let request = ControlRequest::Sources(limit);
-                let shards = self.ask(request, content_of!(ControlResponse::Sources));
+                let shards = self.query_shards(request, content_of!(ControlResponse::Sources));
                 MemberReply::Sources(shards.await.collect())
             }
             MemberQuery::Media(remote) => MemberReply::Media(self.merge_media_reports(&remote)),
-            MemberQuery::Find(filter) => {
-                self.with_tracer(|tracer| MemberReply::Found(tracer.find(&filter)))
+            MemberQuery::FindTraces(filter) => {
+                self.with_tracer(|tracer| MemberReply::FoundTraces(tracer.find(&filter)))
             }
-            MemberQuery::Entries(wanted) => self.with_tracer(|tracer| {
+            MemberQuery::TraceEntries(wanted) => self.with_tracer(|tracer| {
                 let (entries, more) = tracer.entries(&wanted);
-                MemberReply::Entries(entries, more, now_us())
+                MemberReply::TraceEntries(entries, more, now_us())
             }),
             MemberQuery::Failures(limit) => {
                 self.with_tracer(|tracer| MemberReply::Failures(tracer.failures(limit)))
             }
-            MemberQuery::Follow(filter, rules) => {
+            MemberQuery::FollowTrace(filter, rules) => {
                 self.with_tracer(|tracer| match tracer.lease(filter, rules) {
                     true => MemberReply::Done,
                     false => MemberReply::Error("too many traces are being followed".into()),
                 })
             }
-            MemberQuery::Keep(entries) => self.with_tracer(|tracer| {
+            MemberQuery::StoreTraceEntries(entries) => self.with_tracer(|tracer| {
                 tracer.keep(entries);
                 MemberReply::Done
             }),
-            MemberQuery::Keys(bundle) => match self.keyring.get() {
+            MemberQuery::InstallKeys(bundle) => match self.keyring.get() {
                 Some(keyring) => {
                     let installed = keyring.install(*bundle).await;
                     installed.map_or_else(MemberReply::Error, |()| MemberReply::Done)
@@ -378,7 +411,7 @@ impl FanOut {
         pick: fn(ControlResponse) -> Option<Vec<T>>,
         reply: fn(Vec<T>) -> MemberReply,
     ) -> MemberReply {
-        let lists = Vec::from_iter(self.ask(request, pick).await);
+        let lists = Vec::from_iter(self.query_shards(request, pick).await);
         if lists.len() < self.shards {
             return MemberReply::Error(SHARD_TIMED_OUT.into());
         }
@@ -388,7 +421,9 @@ impl FanOut {
 
     async fn local_call(&self, key: CallId) -> MemberReply {
         let request = ControlRequest::Call(key);
-        let mut details = self.ask(request, content_of!(ControlResponse::Call)).await;
+        let mut details = self
+            .query_shards(request, content_of!(ControlResponse::Call))
+            .await;
         match details.next() {
             Some(detail) => MemberReply::Call(detail),
             None => MemberReply::Error(SHARD_TIMED_OUT.into()),
@@ -396,13 +431,13 @@ impl FanOut {
     }
 
     /// Returns how long ago a record of this node last moved to another owner.
-    async fn last_yield(&self) -> MemberReply {
+    async fn last_owner_change(&self) -> MemberReply {
         let request = ControlRequest::Coverage(Vec::new());
         let shards = self
-            .ask(request, content_of!(ControlResponse::Coverage))
+            .query_shards(request, content_of!(ControlResponse::Coverage))
             .await;
         let ago_ms = shards.filter_map(|shard| shard.yielded_ms).min();
-        MemberReply::Yielded(self.node_api.view().me, ago_ms)
+        MemberReply::LastOwnerChange(self.node_api.view().me, ago_ms)
     }
 
     fn local_flows(&self, filter: &FlowFilter) -> Vec<Flow> {
@@ -457,7 +492,7 @@ impl FanOut {
         };
 
         let settings = || locked(&self.settings).clone();
-        match self.capture.poll((node, settings), poll).await {
+        match self.capture.poll(node, settings, poll).await {
             Some(batch) => MemberReply::Batch(batch),
             None => MemberReply::Error(capture::admin::BUSY.into()),
         }
@@ -485,16 +520,18 @@ impl FanOut {
         let replies = self.query_all(MemberQuery::Summary).await;
         let mut summaries = replies.select(content_of!(MemberReply::Summary));
 
+        // A record that has moved during the query may be counted twice, or not at all.
         for node in summaries.by_node.values_mut() {
             let is_recent = |ago_ms| u128::from(ago_ms) <= began.elapsed().as_millis();
-            node.has_yielded = node.summary.yielded_ms.is_some_and(is_recent);
+            node.has_moved_record = node.summary.yielded_ms.is_some_and(is_recent);
         }
 
         self.compare_settings(&mut summaries).await;
         Summaries(summaries)
     }
 
-    /// Compares the settings of the members that run another build and have another hash.
+    /// Sets `has_equal_settings`. Another build may hash the same settings differently, so the
+    /// settings themselves are compared for the members that differ in both version and hash.
     async fn compare_settings(&self, summaries: &mut Replies<Box<NodeSummary>>) {
         let view = summaries.view.clone();
         let Some(own) = view.node(view.me.node).map(|me| &me.meta) else {
@@ -592,6 +629,7 @@ impl FanOut {
             }
         }
 
+        // A partition also hides records: those of members that are down only in this node's view.
         if is_listing && let Some(node) = self.node_api.node() {
             coverage::add_separated(node, &view, &mut unreachable).await;
         }

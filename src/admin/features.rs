@@ -1,4 +1,7 @@
-//! Gives the features the cluster operations that they need, as queries to the members.
+//! Implements the cluster operations of the registrar, media, capture, trace and PKI modules.
+//!
+//! Each of those modules declares a trait with the operations that it needs, so that it does not
+//! depend on the admin handler. Most operations send one [`MemberQuery`] and unwrap the replies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -109,14 +112,24 @@ impl TraceCluster for AdminHandler {
     }
 
     async fn find(&self, filter: TraceFilter) -> Replies<Vec<(u64, u64)>> {
-        let replies = self.fan_out.query_all(MemberQuery::Find(filter)).await;
-        replies.select(content_of!(MemberReply::Found))
+        let replies = self
+            .fan_out
+            .query_all(MemberQuery::FindTraces(filter))
+            .await;
+        replies.select(content_of!(MemberReply::FoundTraces))
     }
 
     async fn entries(&self, query: EntryQuery) -> Replies<MemberEntries> {
-        let replies = self.fan_out.query_all(MemberQuery::Entries(query)).await;
+        let replies = self
+            .fan_out
+            .query_all(MemberQuery::TraceEntries(query))
+            .await;
         replies.select(|reply| match reply {
-            MemberReply::Entries(entries, more, now_us) => Some((entries, more, now_us)),
+            MemberReply::TraceEntries(entries, more, now_us) => Some(MemberEntries {
+                entries,
+                more,
+                now_us,
+            }),
             _ => None,
         })
     }
@@ -133,13 +146,13 @@ impl TraceCluster for AdminHandler {
     }
 
     async fn lease(&self, filter: TraceFilter, rules: TraceRules) -> Replies<bool> {
-        let query = MemberQuery::Follow(filter, rules);
+        let query = MemberQuery::FollowTrace(filter, rules);
         let replies = self.fan_out.query_all(query).await;
         replies.select(|reply| Some(matches!(reply, MemberReply::Done)))
     }
 
     async fn keep(&self, member: NodeId, entries: Vec<Entry>, time_limit: Duration) {
-        let query = MemberQuery::Keep(entries);
+        let query = MemberQuery::StoreTraceEntries(entries);
         let _ = self.fan_out.query_one(member, &query, time_limit).await;
     }
 }
@@ -152,7 +165,7 @@ impl IssuerCluster for AdminHandler {
 
     async fn install(&self, member: NodeId, bundle: CredentialBundle) -> Result<(), String> {
         let fan_out = &self.fan_out;
-        let query = MemberQuery::Keys(Box::new(bundle));
+        let query = MemberQuery::InstallKeys(Box::new(bundle));
         let reply = match member == fan_out.node_api.view().me.node {
             true => fan_out.query_local(query).await,
             false => fan_out.query_one(member, &query, ISSUER_TIMEOUT).await?,

@@ -1,7 +1,12 @@
 //! Collects a list of calls or users from all members, also while its records change owners.
 //!
-//! Each member lists the records that it owns. If one fails to reply, or yields a record meanwhile,
-//! a second round adds the replicas of its records, and those that have arrived at a new owner.
+//! Normally each member lists only the records that it owns. That misses a record whose owner does
+//! not reply, and one that moves from a member that is asked late to one that was asked early.
+//!
+//! A query therefore names its `listing_owners`: the members that are relied on to list their own
+//! records. Each member also lists the replicas that it holds for any other owner. The first round
+//! names all live members. If one of them then fails to reply, restarts or loses a record to
+//! another owner, a second round leaves it out, so that the replicas of its records are listed.
 
 use callring_proto::base::ids::{MemberId, NodeId};
 use callring_proto::base::sort::DynSort as _;
@@ -10,8 +15,8 @@ use tokio::time::Instant;
 use super::fan_out::{FanOut, MemberQuery, MemberReply};
 use crate::node::replies::Replies;
 
-/// Returns each member's entries, with duplicates. `query` builds the query, given the value of
-/// the filter's `listing_owners`.
+/// Returns each member's entries. A record may appear several times, so the caller must keep its
+/// newest version. `query` builds the query for the given `listing_owners`.
 pub(super) async fn collect<T>(
     fan_out: &FanOut,
     query: impl Fn(Option<Vec<MemberId>>) -> MemberQuery,
@@ -24,24 +29,13 @@ pub(super) async fn collect<T>(
         .await
         .select(pick);
 
-    // A member is steady if it has neither restarted nor yielded a record since the first round.
-    let yields = fan_out
-        .query_except(MemberQuery::Yielded, &list.unreachable)
-        .await;
-    let elapsed_ms = began.elapsed().as_millis();
-    let is_steady = |member: &MemberId| match yields.by_node.get(&member.node) {
-        Some(MemberReply::Yielded(id, ago_ms)) => {
-            id == member && ago_ms.is_none_or(|ago| u128::from(ago) > elapsed_ms)
-        }
-        _ => false,
-    };
-    let steady = Vec::from_iter(live.iter().copied().filter(is_steady));
-    if steady == live && list.unreachable.is_empty() {
+    let stable = stable_owners(fan_out, &live, &list.unreachable, began).await;
+    if stable == live && list.unreachable.is_empty() {
         return list;
     }
 
     let has_replied = |node: NodeId| list.by_node.contains_key(&node);
-    let owners = steady
+    let owners = stable
         .into_iter()
         .filter(|member| has_replied(member.node))
         .collect();
@@ -57,4 +51,26 @@ pub(super) async fn collect<T>(
     list.unreachable.dyn_sort();
     list.unreachable.dedup();
     list
+}
+
+/// Returns the `members` that have kept all of their records since `began`: they still reply, have
+/// the same incarnation, and have lost no record to another owner.
+async fn stable_owners(
+    fan_out: &FanOut,
+    members: &[MemberId],
+    unreachable: &[String],
+    began: Instant,
+) -> Vec<MemberId> {
+    let replies = fan_out
+        .query_except(MemberQuery::LastOwnerChange, unreachable)
+        .await;
+    let elapsed_ms = began.elapsed().as_millis();
+
+    let is_stable = |member: &MemberId| match replies.by_node.get(&member.node) {
+        Some(MemberReply::LastOwnerChange(id, ago_ms)) => {
+            id == member && ago_ms.is_none_or(|ago| u128::from(ago) > elapsed_ms)
+        }
+        _ => false,
+    };
+    members.iter().copied().filter(is_stable).collect()
 }

@@ -1,4 +1,4 @@
-//! Reloads this node or all members, and keeps what the status needs to know of the reloads.
+//! Reloads this node or all members, and records the results that `callring status` reports.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,12 +14,32 @@ use crate::http::server::{JsonResult, Params, conflict};
 use crate::node::Node;
 use crate::util::{blocking, locked};
 
+/// The files that a reload reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReloadScope {
+    /// The configuration file and all files that it names, on request.
+    Configuration,
+    /// Only the certificates, secrets and users, automatically when they change.
+    WatchedFiles,
+}
+
+impl ReloadScope {
+    /// Returns the words that follow "could not reload" in the status.
+    pub(super) const fn description(self) -> &'static str {
+        match self {
+            Self::Configuration => "its configuration",
+            Self::WatchedFiles => "its certificates, secrets or users",
+        }
+    }
+}
+
 /// How this node reloads, and the results of its reloads.
 #[derive(Default)]
 pub(crate) struct ReloadState {
+    /// `None` if the node does not support reloading.
     pub(super) reload: Option<Reload>,
-    /// What the last reload has rejected.
-    pub(super) failed: Option<&'static str>,
+    /// The scope of the reload that has failed, until one of at least that scope succeeds.
+    pub(super) failed: Option<ReloadScope>,
     /// The changed settings that take effect only after a restart.
     pub(super) restart_pending: Vec<String>,
     /// A keyed hash of the password in use for each peer.
@@ -36,7 +56,7 @@ impl FanOut {
         };
 
         let outcome = reload();
-        locked(&self.reloads).failed = outcome.is_err().then_some("its configuration");
+        locked(&self.reloads).failed = outcome.is_err().then_some(ReloadScope::Configuration);
         let outcome = outcome?;
 
         locked(&self.reloads)

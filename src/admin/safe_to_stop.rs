@@ -1,5 +1,9 @@
 //! Decides whether stopping a node, even by SIGKILL, would lose an answered call, or registrations
 //! that another member could hold.
+//!
+//! A record is *uncovered* if no other live member has its latest state. An uncovered answered call
+//! always makes stopping unsafe. Uncovered registrations and shared records do so only if they can
+//! still get a replica. Other losses, such as calls in setup, are only listed as notes.
 
 use super::diagnosis::pluralize;
 
@@ -8,7 +12,7 @@ use super::diagnosis::pluralize;
 pub(crate) struct StateAtRisk {
     /// Whether the node is in a cluster.
     pub(crate) clustered: bool,
-    /// Whether the node has stepped aside.
+    /// Whether the node has stopped serving SIP, because it cannot reach a majority.
     pub(crate) is_cut_off: bool,
     /// Other live members.
     pub(crate) others: usize,

@@ -1,5 +1,11 @@
 //! The admin handler: queries this node and every live member, and merges their replies into the
 //! responses of `api`.
+//!
+//! No member has the state of the whole cluster, so each response is assembled on demand through
+//! [`FanOut`]. A member that does not reply in time fails no request: the response names it as
+//! `unreachable`. Several members may report the same call, as its owner or as replicas, and the
+//! copy with the highest epoch and version is used. Drains and `safe_to_stop` concern only this
+//! node, and query only its own shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +34,7 @@ use super::fan_out::{FanOut, MemberQuery, MemberReply, content_of};
 use super::metrics::MetricsSnapshot;
 use super::node_api::NodeApi;
 use super::record_list;
+use super::reload::ReloadScope;
 use super::safe_to_stop::{self, Assessment, StateAtRisk};
 use super::summaries::Summaries;
 use super::watchers::Watchers;
@@ -96,8 +103,10 @@ pub struct AdminHandler {
     pub(super) fan_out: FanOut,
     info: Arc<NodeInfo>,
     started: Instant,
-    /// The result of the last health check.
+    /// The result of the last health check. The lock is held during a check, so that concurrent
+    /// probes share one query of the shards.
     health: Arc<Mutex<Option<HealthCheck>>>,
+    /// The clients of `GET /v1/watch`.
     pub(super) watchers: Arc<Watchers>,
     pub(super) route_tester: Option<RouteTester>,
 }
@@ -139,16 +148,20 @@ impl AdminHandler {
         }
     }
 
+    /// Adds the node's audio streams and remote applications. The service for other members holds a
+    /// clone of the fan-out, so it is installed again.
     pub(crate) fn with_streams(mut self, node: &Node, streams: Arc<Streams>) -> Self {
         self.fan_out.streams = Some(streams);
         self.serve_members(node);
         self
     }
 
+    /// Installs the service that handles the requests of other members.
     fn serve_members(&self, node: &Node) {
         let fan_out = self.fan_out.clone();
         node.set_admin_service(Arc::new(move |sender, request| {
-            // Requests for the remote applications are passed on unparsed.
+            // The same channel carries the requests of remote applications and their audio streams.
+            // `Streams` recognises and serves those. All others are admin queries.
             if let Some(streams) = &fan_out.streams
                 && let Some(response) = streams.serve(sender, &request)
             {
@@ -197,12 +210,10 @@ impl AdminHandler {
 
     /// Records the result of an automatic reload, which does not read the configuration file.
     pub(crate) fn on_files_reloaded(&self, has_failed: bool) {
-        const FILES: &str = "its certificates, secrets or users";
-
-        // A failed reload of the configuration file stays reported.
         let failed = &mut locked(&self.fan_out.reloads).failed;
-        if failed.is_none_or(|subject| subject == FILES) {
-            *failed = has_failed.then_some(FILES);
+        // A failed reload of the configuration file stays reported.
+        if *failed != Some(ReloadScope::Configuration) {
+            *failed = has_failed.then_some(ReloadScope::WatchedFiles);
         }
     }
 
@@ -254,21 +265,21 @@ impl AdminHandler {
             silent: &silent,
             lossy_links: &replies.lossy_links(),
             other_users: &names(view, replies.with_other_users(own.summary.users_hash)),
-            stores: &replies.problems(|node| node.store_problem.as_ref()),
+            store_problems: &replies.problems(|node| node.store_problem.as_ref()),
             store_pending: replies
                 .by_node
                 .values()
                 .map(|node| node.store_pending)
                 .sum(),
             streams: &replies.streams(),
-            keys: &replies.problems(|node| node.keys_problem.as_ref()),
+            key_problems: &replies.problems(|node| node.keys_problem.as_ref()),
             nodes: &replies.named(),
-            cdrs: &replies.cdr_problems(),
+            cdr_problems: &replies.cdr_problems(),
             services: &replies.failing_services(),
             rotations: &replies.problems(|node| node.rotation_waits_for.as_ref()),
             peers: &replies.peers(),
             duties: &sum.duties,
-            unresponsive_shards: own.shards_mute,
+            unresponsive_shards: own.unresponsive_shards,
             is_cut_off: self.is_cut_off(),
             copies: self.info.copies,
             under_replicated: sum.under_replicated,
@@ -384,6 +395,7 @@ impl AdminHandler {
 
         calls.dyn_sort_by_key(|call| (call.age_s, call.key));
 
+        // A member that has filled its list may have more calls than it has sent.
         let more = calls.len() > limit || (calls.len() == limit && is_any_list_full);
         calls.truncate(limit);
 
@@ -427,6 +439,8 @@ impl AdminHandler {
         let view = details.view;
         let unreachable = details.unreachable;
 
+        // The most authoritative copy comes first: the latest epoch, then the owner's, then the
+        // latest version.
         let mut found = Vec::from_iter(details.by_node);
         found.dyn_sort_by_key(|(_, detail)| {
             let summary = &detail.summary;
@@ -444,17 +458,17 @@ impl AdminHandler {
             })
             .collect();
 
-        let Some((_, best)) = found.into_iter().next() else {
+        let Some((_, latest)) = found.into_iter().next() else {
             return Err(unreachable);
         };
 
-        let mut timers = best.timers;
+        let mut timers = latest.timers;
         timers.dyn_sort_by_key(|(_, left_ms)| *left_ms);
         let timers = timers
             .into_iter()
             .map(|(id, left_ms)| Timer { id, left_ms })
             .collect();
-        let tasks = best
+        let tasks = latest
             .tasks
             .into_iter()
             .map(|(number, name)| Task { number, name })
@@ -463,13 +477,13 @@ impl AdminHandler {
         Ok(CallResponse {
             timers,
             tasks,
-            call: call_row(&view, &best.summary, streams.remove(&key)),
-            degraded: best.summary.degraded,
-            user: best.user,
-            dialogs: best.legs,
-            app_state: best.app_state,
-            held: best.held,
-            record_bytes: best.record_bytes,
+            call: call_row(&view, &latest.summary, streams.remove(&key)),
+            degraded: latest.summary.degraded,
+            user: latest.user,
+            dialogs: latest.legs,
+            app_state: latest.app_state,
+            held: latest.held,
+            record_bytes: latest.record_bytes,
             copies,
             unreachable,
         })
@@ -530,7 +544,7 @@ impl AdminHandler {
     pub async fn signal(&self, key: CallId, body: Bytes) -> Result<(), SignalError> {
         let request = ControlRequest::Signal { key, body };
         let pick = content_of!(ControlResponse::Signal);
-        let result = self.fan_out.ask(request, pick).await.next();
+        let result = self.fan_out.query_shards(request, pick).await.next();
         result.unwrap_or(Err(SignalError::Mute))
     }
 
@@ -557,7 +571,7 @@ impl AdminHandler {
             },
             registrations_left: own.summary.registrations_left(),
             streams_left: self.fan_out.local_streams().len(),
-            shards_mute: own.shards_mute,
+            shards_mute: own.unresponsive_shards,
             stop_timeout_s: self.info.stop_timeout.as_secs(),
         }
     }
@@ -573,6 +587,7 @@ impl AdminHandler {
     pub async fn safe_to_stop(&self) -> SafeToStop {
         let view = self.fan_out.node_api.view();
         let own = self.fan_out.local_summary().await;
+        let has_successor = own.summary.has_heirs;
 
         let Assessment {
             safe,
@@ -582,13 +597,13 @@ impl AdminHandler {
             clustered: !self.info.cluster.is_empty(),
             is_cut_off: self.is_cut_off(),
             others: view.live().filter(|member| member.id != view.me).count(),
-            unresponsive_shards: own.shards_mute,
+            unresponsive_shards: own.unresponsive_shards,
             owned: own.summary.calls_owned,
             in_setup: own.summary.in_setup,
             uncovered: own.summary.uncovered,
             users_uncovered: own.summary.registrations_uncovered,
             shared_uncovered: own.summary.shared_uncovered,
-            can_replicate: own.summary.has_heirs,
+            can_replicate: has_successor,
             has_store: own.has_store,
             store_failing: own.store_problem.is_some(),
         });
@@ -630,7 +645,7 @@ impl AdminHandler {
         MetricsSnapshot {
             version: self.info.version.clone(),
             uptime_s: self.started.elapsed().as_secs(),
-            unresponsive_shards: own.shards_mute,
+            unresponsive_shards: own.unresponsive_shards,
             draining: self.is_draining(),
             members: states.map(|state| (state, count(state))).into(),
             problems,
@@ -663,7 +678,7 @@ impl AdminHandler {
             return check.unresponsive_shards;
         }
 
-        let unresponsive_shards = self.fan_out.local_summary().await.shards_mute;
+        let unresponsive_shards = self.fan_out.local_summary().await.unresponsive_shards;
         *last = Some(HealthCheck {
             checked_at: time::Instant::now(),
             unresponsive_shards,

@@ -36,6 +36,7 @@ fn source_rows(shards: impl Iterator<Item = SourcesSummary>) -> Vec<Source> {
         bans.extend(shard.bans.into_iter().map(|ban| (ban.net, ban)));
     }
 
+    // A ban has a row even without traffic, and also marks every source within its network.
     for ban in bans.into_values() {
         by_network.entry(ban.net).or_default();
         for (_, row) in by_network
@@ -70,6 +71,7 @@ pub(super) async fn list(
     let limit = params.limit(SOURCES_MAX)?;
     params.finish()?;
 
+    // One more than the limit shows whether the list is truncated.
     let query = MemberQuery::Sources(limit + 1);
     let replies = handler.fan_out.query_all(query).await;
     let replies = replies.select(content_of!(MemberReply::Sources));
@@ -112,7 +114,7 @@ async fn ban_for(handler: &AdminHandler, mut params: Params, seconds: u32) -> Js
 
     let request = ControlRequest::Ban { net, seconds };
     let pick = content_of!(ControlResponse::Banned);
-    let (status, text) = match handler.fan_out.ask(request, pick).await.next() {
+    let (status, text) = match handler.fan_out.query_shards(request, pick).await.next() {
         Some(true) => {
             let done = json!({ "source": net.to_string(), "banned_s": seconds });
             return Ok(Json(done));

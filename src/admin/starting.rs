@@ -1,4 +1,8 @@
 //! The admin interface of a node that is still starting, which can take minutes with a store.
+//!
+//! The real router needs a running node, but probes and operators need a response before that. A
+//! temporary server therefore accepts connections on the same socket. It holds each request for a
+//! moment, and passes it to the real router if the start finishes in that time.
 
 use std::io;
 use std::sync::Arc;
@@ -25,10 +29,11 @@ use crate::store::Health;
 use crate::util::spawn;
 
 /// A request waits this long for the start to finish. The CLI gives up after 2 s.
-const WAIT: Duration = Duration::from_millis(1_500);
+const START_WAIT: Duration = Duration::from_millis(1_500);
 
 /// Serves `/healthz`, and rejects other requests with 503 and the reason.
 pub(crate) struct Starting {
+    /// Receives the real router when the node has started.
     started: watch::Sender<Option<Router>>,
     access: Access,
 }
@@ -86,7 +91,7 @@ async fn respond(
         _ => {}
     }
 
-    let app = timeout(WAIT, async {
+    let app = timeout(START_WAIT, async {
         started.wait_for(Option::is_some).await.ok()?.clone()
     });
     if let Ok(Some(app)) = app.await {

@@ -19,19 +19,23 @@ use crate::service_errors::FailingService;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct NodeSummary {
     pub(super) summary: Summary,
-    pub(super) shards_mute: usize,
+    /// The number of shards that did not respond, and are missing from `summary`.
+    #[serde(rename = "shards_mute")]
+    pub(super) unresponsive_shards: usize,
     /// Bytes sent to each member over the current link.
     #[serde(default)]
     pub(super) sent_bytes: BTreeMap<String, u64>,
     /// The recent packet loss of its links.
     #[serde(default)]
     pub(super) link_losses: Vec<LinkLoss>,
-    /// It runs another build, whose hash of the shared settings differs although they are equal.
+    /// Whether its shared settings equal this node's, although its build gives them another hash.
+    /// The querying member sets this.
     #[serde(skip)]
     pub(super) has_equal_settings: bool,
-    /// One of its records has moved to another owner while the members were counting.
+    /// Whether one of its records has moved to another owner while the members were counting. The
+    /// querying member sets this.
     #[serde(skip)]
-    pub(super) has_yielded: bool,
+    pub(super) has_moved_record: bool,
     /// The names of the members that are down in its view.
     #[serde(default)]
     pub(super) down: Vec<String>,
@@ -62,7 +66,7 @@ pub(super) struct NodeSummary {
     /// The address of each SIP listener, and whether its host has it. Earlier releases omit this.
     #[serde(default)]
     pub(super) sip_addresses: Option<Vec<(IpAddr, bool)>>,
-    /// Those of them whose listeners have the cluster's scope.
+    /// The addresses of the SIP listeners that have the cluster's scope.
     #[serde(default)]
     pub(super) virtual_ips: Vec<IpAddr>,
     /// The changed settings that take effect only after its restart.
@@ -74,7 +78,7 @@ pub(super) struct NodeSummary {
     /// The seconds until each SIP certificate expires, by file name.
     #[serde(default)]
     pub(super) sip_certificates: Vec<(String, i64)>,
-    /// The same for its own certificate and the CA's, named `node` and `ca`.
+    /// The seconds until its own certificate and the CA's expire, named `node` and `ca`.
     #[serde(default)]
     pub(super) cluster_certificates: Vec<(String, i64)>,
 }
@@ -117,7 +121,9 @@ impl Summaries {
     pub(super) fn is_complete(&self) -> bool {
         self.unreachable.is_empty()
             && self.by_node.values().all(|node| {
-                node.shards_mute == 0 && node.summary.ownerless == 0 && !node.has_yielded
+                node.unresponsive_shards == 0
+                    && node.summary.ownerless == 0
+                    && !node.has_moved_record
             })
     }
 

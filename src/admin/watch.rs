@@ -24,18 +24,25 @@ struct Change {
     state: &'static str,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct MemberStatus {
+    incarnation: u32,
+    state: &'static str,
+}
+
 /// The recent membership changes since this node started, for an operator who opens the page after
 /// an incident.
 #[derive(Default)]
 struct Timeline {
-    /// The incarnation and state of each member in the last recorded view.
-    known: BTreeMap<String, (u32, &'static str)>,
+    /// Each member in the last recorded view, by name.
+    last_seen: BTreeMap<String, MemberStatus>,
+    /// The changes, newest first.
     changes: VecDeque<Change>,
 }
 
 impl Timeline {
     fn record(&mut self, view: &View) {
-        let before = std::mem::take(&mut self.known);
+        let before = std::mem::take(&mut self.last_seen);
         for member in view.members() {
             let state = match member.state {
                 MemberState::Alive if member.meta.draining => "draining",
@@ -43,11 +50,13 @@ impl Timeline {
             };
             let name = member.name.to_string();
             let incarnation = member.id.incarnation.number;
-            self.known.insert(name.clone(), (incarnation, state));
+            let status = MemberStatus { incarnation, state };
+            self.last_seen.insert(name.clone(), status);
 
             let state = match before.get(&name) {
-                Some(known) if *known == (incarnation, state) => continue,
-                Some((previous, _)) if *previous != incarnation && state == "alive" => "back",
+                Some(previous) if *previous == status => continue,
+                // The member has restarted.
+                Some(previous) if previous.incarnation != incarnation && state == "alive" => "back",
                 _ => state,
             };
             self.changes.push_front(Change {

@@ -1,5 +1,8 @@
-//! The API routes that originate and signal calls, deduplicated by `Idempotency-Key`. After a 503
-//! the outcome is unknown, and the client may retry on any member.
+//! The API routes that originate and signal calls.
+//!
+//! After a 503 the outcome of a request is unknown, and the client may retry it on any member. A
+//! retry with the same `Idempotency-Key` neither starts a second call nor repeats a signal. A
+//! request without that header gets a random key, and so is never taken for a retry.
 
 use axum::body::Bytes;
 use axum::extract::State;
@@ -102,8 +105,8 @@ pub(super) async fn signal(
         body,
     };
     let mut error = SignalError::NoCall;
-    // There are several candidates only without tokens. The call rejects all but its own
-    // application.
+    // A client without a token may address all applications. The call rejects the signal as
+    // forbidden unless it names the call's own application, so each is tried in turn.
     for app in apps {
         envelope.app = app.config.settings.name.to_owned();
         error = match api.node.signal(key, json!(envelope).to_string()).await {

@@ -15,6 +15,7 @@ use crate::media::stream::conference::control::{self, Control, RoomQuery};
 
 type Client = Extension<ApiClient>;
 
+/// Returns the name of the application whose rooms the client addresses, as a room query takes it.
 fn app_of(api: &Api, client: &ApiClient, right: Right) -> Result<Option<String>, HttpError> {
     let app = client.app(&api.apps, None, right)?;
     Ok(Some(app.config.settings.name.to_owned()))

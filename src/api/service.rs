@@ -18,13 +18,15 @@ use crate::util::spawn;
 /// The event delivery and API listener of a node's remote applications.
 pub(crate) struct Remotes {
     pub(crate) apps: Arc<RemoteApps>,
+    /// The API's tokens and certificate. A reload replaces them for the running listener.
     access: watch::Sender<Access>,
+    /// The bound `[api]` socket, until [`Self::serve`] takes it.
     listener: Option<TcpListener>,
 }
 
 /// Allows TLS 1.2 if there is a TwiML application. Twilio's API accepts that version, and the
 /// runtimes of some of its applications have nothing later.
-fn for_apps(access: Access, apps: &RemoteApps) -> Access {
+fn with_tls12_for_twiml(access: Access, apps: &RemoteApps) -> Access {
     match apps.apps().any(|app| app.twiml.is_some()) {
         true => access.with_tls12(),
         false => access,
@@ -47,7 +49,7 @@ impl Remotes {
 
         let apps = RemoteApps::of_node(configs, tasks)?;
         Ok(Self {
-            access: watch::Sender::new(for_apps(access()?, &apps)),
+            access: watch::Sender::new(with_tls12_for_twiml(access()?, &apps)),
             apps,
             listener,
         })
@@ -73,10 +75,11 @@ impl Remotes {
 
     /// Rereads the secrets, and returns a closure that applies them and `access`. Nothing changes
     /// until it is called.
-    pub(crate) fn read(&self, access: Access) -> Result<impl FnOnce(), String> {
+    pub(crate) fn prepare_reload(&self, access: Access) -> Result<impl FnOnce(), String> {
         let apply_secrets = self.apps.read_secrets()?;
         Ok(move || {
-            self.access.send_replace(for_apps(access, &self.apps));
+            self.access
+                .send_replace(with_tls12_for_twiml(access, &self.apps));
             apply_secrets();
         })
     }

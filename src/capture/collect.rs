@@ -1,5 +1,10 @@
 //! Merges the members' batches into one capture: corrects clock offsets, applies the size limit,
 //! and masks the result. Does no I/O and reads no clock.
+//!
+//! The members' clocks differ, but a member reads its clock between the sending of a poll and the
+//! arrival of the response. Whenever its time lies outside that interval, its offset is corrected
+//! just enough to fit, and all its events are shifted by that offset. Masking happens only at the
+//! end, because a user's pseudonym depends on all URIs in which the user occurs.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -14,10 +19,11 @@ use super::{mask_config, mask_json, sip};
 /// The collector's state for one member.
 #[derive(Debug, Default)]
 struct MemberProgress {
-    /// The number of its last batch.
+    /// The number of its last batch, which the next poll acknowledges.
     number: u64,
-    /// The time of its last response.
+    /// The time of its last response, by the collector's clock.
     at_us: u64,
+    /// Whether the last poll got no batch from it.
     is_silent: bool,
     /// A lower bound on how far its clock is behind the collector's.
     behind_us: i64,
@@ -33,9 +39,9 @@ pub struct Collector {
     /// If not empty, only calls with one of these in a message are kept.
     numbers: Vec<String>,
     /// The ring positions of the calls in which one of `numbers` has occurred.
-    wanted: HashSet<u64>,
+    selected_calls: HashSet<u64>,
     members: BTreeMap<String, MemberProgress>,
-    lines: Vec<CaptureEvent>,
+    events: Vec<CaptureEvent>,
     /// The time at which the first poll was sent.
     began_us: Option<u64>,
     /// The time at which the latest response arrived.
@@ -84,15 +90,16 @@ impl Collector {
         self.began_us.get_or_insert(sent_us);
         self.ended_us = received_us;
 
-        let mut lines = Vec::new();
+        let mut events = Vec::new();
         let mut add = |member: &str, at_us, kind| {
-            lines.push(CaptureEvent {
+            events.push(CaptureEvent {
                 at_us,
                 member: member.to_owned(),
                 what: kind,
             });
         };
 
+        // Record which members have stopped responding, and which respond again.
         for (name, progress) in &mut self.members {
             let is_silent = !batches.iter().any(|batch| batch.member == *name);
             if is_silent && !progress.is_silent {
@@ -110,31 +117,35 @@ impl Collector {
             progress.at_us = reported_us.clamp(sent_us, received_us);
             progress.behind_us = progress.at_us.wrapping_sub(batch.now_us).cast_signed();
             progress.number = batch.number;
-            for line in batch.lines {
-                let at_us = line.at_us.saturating_add_signed(progress.behind_us);
-                add(&batch.member, at_us, line.what);
+            for event in batch.lines {
+                let at_us = event.at_us.saturating_add_signed(progress.behind_us);
+                add(&batch.member, at_us, event.what);
             }
         }
 
-        lines.dyn_sort_by_key(|line| line.at_us);
-        for line in lines {
-            self.keep(line);
+        events.dyn_sort_by_key(|event| event.at_us);
+        for event in events {
+            self.keep(event);
         }
     }
 
-    fn keep(&mut self, line: CaptureEvent) {
-        if !self.is_wanted(&line.what) || self.is_full() {
+    /// Adds an event to the capture, unless the filter or the size limit excludes it.
+    fn keep(&mut self, event: CaptureEvent) {
+        if !self.is_wanted(&event.what) || self.is_full() {
             return;
         }
 
-        let Some(bytes_left) = self.bytes_left.checked_sub(line.what.approx_size()) else {
-            self.full_us = Some(line.at_us);
+        let Some(bytes_left) = self.bytes_left.checked_sub(event.what.approx_size()) else {
+            self.full_us = Some(event.at_us);
             return;
         };
         self.bytes_left = bytes_left;
-        self.lines.push(line);
+        self.events.push(event);
     }
 
+    /// Applies the filter by `numbers`. An event that contains one selects its call, whose later
+    /// events are then kept too. Events that concern no call, other than SIP messages, are always
+    /// kept.
     fn is_wanted(&mut self, kind: &CaptureEventKind) -> bool {
         let position = kind.position();
         let is_sip = matches!(kind, CaptureEventKind::Sip { .. });
@@ -144,19 +155,19 @@ impl Collector {
 
         let is_mentioned = |number: &String| kind.text().contains(number.as_str());
         if self.numbers.iter().any(is_mentioned) {
-            self.wanted.extend(position);
+            self.selected_calls.extend(position);
             return true;
         }
-        position.is_some_and(|position| self.wanted.contains(&position))
+        position.is_some_and(|position| self.selected_calls.contains(&position))
     }
 
     /// Masks and returns the capture. `key` must be random, and discarded afterwards.
     #[must_use]
     pub fn finish(mut self, key: [u8; 16]) -> Capture {
         let began_us = self.began_us.unwrap_or_default();
-        self.lines.dyn_sort_by_key(|line| line.at_us);
+        self.events.dyn_sort_by_key(|event| event.at_us);
 
-        let members = self.lines.iter().filter_map(|line| match &line.what {
+        let members = self.events.iter().filter_map(|event| match &event.what {
             CaptureEventKind::Member(member) => Some(&member.settings),
             _ => None,
         });
@@ -164,15 +175,15 @@ impl Collector {
         if mask.has_patterns() {
             // A user is masked identically everywhere, so all URIs with that user must be known
             // first.
-            for line in &self.lines {
-                mask_event(&mut mask, &mut line.what.clone());
+            for event in &self.events {
+                mask_event(&mut mask, &mut event.what.clone());
             }
         }
         mask.stop_learning();
 
-        for line in &mut self.lines {
-            line.at_us = line.at_us.saturating_sub(began_us);
-            mask_event(&mut mask, &mut line.what);
+        for event in &mut self.events {
+            event.at_us = event.at_us.saturating_sub(began_us);
+            mask_event(&mut mask, &mut event.what);
         }
 
         Capture {
@@ -180,7 +191,7 @@ impl Collector {
                 .full_us
                 .unwrap_or(self.ended_us)
                 .saturating_sub(began_us),
-            lines: self.lines,
+            lines: self.events,
         }
     }
 }
@@ -192,12 +203,12 @@ fn mask_event(mask: &mut Mask, kind: &mut CaptureEventKind) {
             let settings = std::mem::take(&mut member.settings);
             member.config = mask_config::config(mask, settings);
         }
-        CaptureEventKind::Sip { text, .. } => sip::message(mask, text),
+        CaptureEventKind::Sip { text, .. } => sip::mask_message(mask, text),
         CaptureEventKind::Task {
             function, outcome, ..
-        } => mask_json::outcome(mask, function, outcome),
+        } => mask_json::mask_outcome(mask, function, outcome),
         CaptureEventKind::Signal { body, .. } | CaptureEventKind::Order { body, .. } => {
-            mask_json::text(mask, body);
+            mask_json::mask_text(mask, body);
         }
         CaptureEventKind::Says(_)
         | CaptureEventKind::Stood(_)

@@ -113,6 +113,9 @@ pub enum CaptureEventKind {
 }
 
 /// Returns the ring position of the call that a message belongs to, on any leg.
+///
+/// callring encodes the call key in its own tags and branches, from which `sealer` recovers it. A
+/// message without any of them is placed by the hash of its Call-ID.
 #[must_use]
 pub fn position_of(sealer: &Sealer, message: &Message) -> u64 {
     let id = message.call_id().as_bytes();
@@ -205,6 +208,7 @@ impl CaptureEventKind {
 
     /// Returns the approximate size in the file, in bytes.
     pub(super) fn approx_size(&self) -> usize {
-        self.text().len() + 320
+        const JSON_OVERHEAD_BYTES: usize = 320;
+        self.text().len() + JSON_OVERHEAD_BYTES
     }
 }

@@ -1,8 +1,13 @@
 //! Pseudonymises names, numbers and identifiers while preserving their format: length, digits,
 //! letters and equality.
 //!
-//! Hosts and known SIP keywords are kept, as is the part of a user that route patterns need to
-//! match as before. Anything not known to be harmless is masked.
+//! Hosts and known SIP keywords are kept. Anything not known to be harmless is masked, by replacing
+//! each letter and digit through a keyed permutation, so equal values stay equal.
+//!
+//! A replay must route each call as the original did, so a masked user must match the same route
+//! patterns as the real one. That takes two passes over the capture. The learning pass collects the
+//! URIs in which each user occurs. The second pass masks the user, and leaves those bytes unmasked
+//! without which a pattern would give another result for one of these URIs.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hasher as _;
@@ -19,16 +24,18 @@ const SAFE_PARAMETERS: &str = "algorithm boundary cause charset duration expires
     qop realm received refresher reg-id retry-after rport stale transport";
 const SCHEMES: &str = "registered sip sips tel";
 /// The branch's magic cookie (RFC 3261 8.1.1.7).
-const COOKIE: &[u8] = b"z9hG4bK";
+const BRANCH_COOKIE: &[u8] = b"z9hG4bK";
 /// The longest parameter name. Anything longer is more likely to be user data.
-const NAME_MAX: usize = 24;
+const NAME_BYTES_MAX: usize = 24;
 /// The shortest word in a pattern that may be a secret token.
-const TOKEN_MIN: usize = 6;
+const TOKEN_BYTES_MIN: usize = 6;
 /// The maximum number of URIs per user that are tested against the route patterns.
 const CONTEXTS_MAX: usize = 16;
 /// Longer values are masked regardless of routes, because each byte costs a match against every
 /// pattern.
-const FITTED_MAX: usize = 256;
+const MATCH_PRESERVING_BYTES_MAX: usize = 256;
+/// The length of a percent-escape, such as `%3B`.
+const ESCAPE_BYTES: usize = 3;
 
 /// Whether `word` is in the space-separated `list`, ignoring case.
 pub(super) fn is_among(list: &str, word: &[u8]) -> bool {
@@ -64,16 +71,30 @@ struct FieldPattern {
     masked: Regex,
 }
 
+/// The text before and after a user in one URI.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct UriContext {
+    before: String,
+    after: String,
+}
+
+#[derive(Debug)]
+enum Pass {
+    /// URIs are collected, and users stay unmasked.
+    Learning,
+    /// Users are masked. The map caches the masked form of each.
+    Masking(HashMap<Vec<u8>, Vec<u8>>),
+}
+
 /// A keyed, format-preserving pseudonymiser for SIP text.
 #[derive(Debug)]
 pub(super) struct Mask {
     key: [u8; 16],
     addresses: Vec<Regex>,
     fields: Vec<FieldPattern>,
-    /// For each user, the text before and after it in the URIs seen so far.
-    contexts: HashMap<Vec<u8>, BTreeSet<(String, String)>>,
-    /// The cache of masked users; `None` during the learning pass.
-    users: Option<HashMap<Vec<u8>, Vec<u8>>>,
+    /// For each user, the URIs in which the learning pass has seen it.
+    contexts: HashMap<Vec<u8>, BTreeSet<UriContext>>,
+    pass: Pass,
 }
 
 impl Mask {
@@ -85,7 +106,7 @@ impl Mask {
             addresses: patterns.addresses,
             fields: Vec::new(),
             contexts: HashMap::new(),
-            users: None,
+            pass: Pass::Learning,
         };
 
         for (name, plain) in patterns.fields {
@@ -113,11 +134,12 @@ impl Mask {
 
         let mut at = 0;
         while let Some(&byte) = pattern.get(at) {
-            let word = span(&pattern[at..], |byte| byte.is_ascii_alphanumeric());
-            if is_literal || word >= TOKEN_MIN {
-                self.word(&mut pattern[at..at + word]);
+            let word_length = span(&pattern[at..], |byte| byte.is_ascii_alphanumeric());
+            if is_literal || word_length >= TOKEN_BYTES_MIN {
+                self.word(&mut pattern[at..at + word_length]);
             }
-            at += if byte == b'\\' { 2 } else { word.max(1) };
+            // A backslash and the character after it are regex syntax, such as `\d`.
+            at += if byte == b'\\' { 2 } else { word_length.max(1) };
         }
     }
 
@@ -126,7 +148,7 @@ impl Mask {
     }
 
     pub(super) fn stop_learning(&mut self) {
-        self.users = Some(HashMap::new());
+        self.pass = Pass::Masking(HashMap::new());
     }
 
     /// Permutes each letter and digit, keyed on all the bytes after it, so that a number stripped
@@ -160,7 +182,7 @@ impl Mask {
             let escaped = unescape(&user[at..]);
             plain.push(escaped.unwrap_or(byte));
             offsets.push(at);
-            at += if escaped.is_some() { 3 } else { 1 };
+            at += if escaped.is_some() { ESCAPE_BYTES } else { 1 };
         }
 
         if !is_among(SAFE_WORDS, &plain) {
@@ -168,7 +190,9 @@ impl Mask {
         }
         for (byte, at) in plain.into_iter().zip(offsets) {
             match unescape(&user[at..]) {
-                Some(_) => masked[at..at + 3].copy_from_slice(format!("%{byte:02X}").as_bytes()),
+                Some(_) => {
+                    masked[at..at + ESCAPE_BYTES].copy_from_slice(format!("%{byte:02X}").as_bytes())
+                }
                 None => masked[at] = byte,
             }
         }
@@ -178,11 +202,11 @@ impl Mask {
 
     /// Masks a user name or telephone number.
     pub(super) fn user(&mut self, user: &mut [u8]) {
-        let Some(users) = &self.users else {
+        let Pass::Masking(users) = &self.pass else {
             return;
         };
-        if let Some(known) = users.get(&*user) {
-            return user.copy_from_slice(known);
+        if let Some(cached) = users.get(&*user) {
+            return user.copy_from_slice(cached);
         }
 
         let mut masked = self.shuffle_escaped(user);
@@ -190,7 +214,7 @@ impl Mask {
         let match_results = |user: &[u8]| {
             let user = String::from_utf8_lossy(user);
             let mut results = Vec::new();
-            for (before, after) in contexts.into_iter().flatten() {
+            for UriContext { before, after } in contexts.into_iter().flatten() {
                 let uri = format!("{before}{user}{after}");
                 results.extend(self.addresses.iter().map(|pattern| pattern.is_match(&uri)));
             }
@@ -198,7 +222,7 @@ impl Mask {
         };
         preserve_matches(user, &match_results(user), &mut masked, match_results);
 
-        if let Some(users) = &mut self.users {
+        if let Pass::Masking(users) = &mut self.pass {
             users.insert(user.to_vec(), masked.clone());
         }
         user.copy_from_slice(&masked);
@@ -236,26 +260,31 @@ impl Mask {
 
         while let Some(&byte) = text.get(at) {
             let rest = &mut text[at..];
-            let word = span(rest, |byte| byte.is_ascii_alphanumeric() || byte >= 0x80);
+            let word_length = span(rest, |byte| byte.is_ascii_alphanumeric() || byte >= 0x80);
             let may_be_parameter = after_separator && !quoted;
             after_separator =
                 matches!(byte, b';' | b',' | b'?' | b'&') || (after_separator && byte <= b' ');
 
-            at += if let Some(escape) = escape(rest) {
-                rest[..3].copy_from_slice(&escape);
+            // Each branch masks one token, and evaluates to its length.
+            at += if let Some(escape) = masked_escape(rest) {
+                rest[..ESCAPE_BYTES].copy_from_slice(&escape);
+                // An escaped semicolon separates parameters too.
                 after_separator = escape.eq_ignore_ascii_case(b"%3B");
-                3
+                ESCAPE_BYTES
             } else if may_be_parameter && let Some(length) = self.parameter(rest) {
                 length
-            } else if word == 0 {
+            } else if word_length == 0 {
                 quoted ^= byte == b'"';
                 1
-            } else if rest.get(word) == Some(&b':') && is_among(SCHEMES, &rest[..word]) {
-                self.address(rest, word + 1)
+            } else if rest.get(word_length) == Some(&b':')
+                && is_among(SCHEMES, &rest[..word_length])
+            {
+                self.address(rest, word_length + 1)
             } else {
-                after_separator = rest[..word].eq_ignore_ascii_case(b"digest");
-                self.word(&mut rest[..word]);
-                word
+                // The parameters of an Authorization header follow its scheme.
+                after_separator = rest[..word_length].eq_ignore_ascii_case(b"digest");
+                self.word(&mut rest[..word_length]);
+                word_length
             };
         }
     }
@@ -263,8 +292,8 @@ impl Mask {
     /// Masks a word unless it is a safe keyword. A branch keeps its magic cookie.
     fn word(&self, word: &mut [u8]) {
         if !is_among(SAFE_WORDS, word) {
-            let kept = if word.starts_with(COOKIE) {
-                COOKIE.len()
+            let kept = if word.starts_with(BRANCH_COOKIE) {
+                BRANCH_COOKIE.len()
             } else {
                 0
             };
@@ -278,14 +307,19 @@ impl Mask {
             byte.is_ascii_alphabetic() || b"+-._".contains(&byte)
         });
         let (name, rest) = text.split_at_mut(name_length);
-        let is_escaped = escape(rest).is_some_and(|escaped| escaped.eq_ignore_ascii_case(b"%3D"));
-        if name.is_empty() || name.len() > NAME_MAX || !(is_escaped || rest.starts_with(b"=")) {
+        // The name is followed by `=`, or by its escaped form.
+        let is_escaped =
+            masked_escape(rest).is_some_and(|escaped| escaped.eq_ignore_ascii_case(b"%3D"));
+        if name.is_empty() || name.len() > NAME_BYTES_MAX || !(is_escaped || rest.starts_with(b"="))
+        {
             return None;
         }
         if is_escaped {
             return Some(name.len());
         }
 
+        // `rest` starts with `=`. The consumed length includes that, and the quotes if there are
+        // any.
         let (value, consumed) = match rest.get(1) {
             Some(b'"') => {
                 let length = span(&rest[2..], |byte| byte != b'"');
@@ -304,6 +338,7 @@ impl Mask {
         } else if is_among("response rspauth", name) {
             value.fill(b'0'); // It would allow offline password guessing.
         } else if !is_among(SAFE_PARAMETERS, name) {
+            // Only `name=` is consumed, so that the caller masks the value as ordinary text.
             return Some(name.len() + 1);
         }
         Some(name.len() + consumed)
@@ -317,15 +352,17 @@ impl Mask {
         let before_at = span(&uri[scheme..], |byte| byte != b'@' && byte != b'?');
         let has_user = uri.get(scheme + before_at) == Some(&b'@');
         let host_at = scheme + if has_user { before_at + 1 } else { 0 };
-        let host = span(&uri[host_at..], |byte| !b";?,".contains(&byte));
+        let host_length = span(&uri[host_at..], |byte| !b";?,".contains(&byte));
         let is_sip = uri[..3].eq_ignore_ascii_case(b"sip");
-        let has_host = (has_user || is_sip) && is_host(&uri[host_at..host_at + host]);
+        let has_host = (has_user || is_sip) && is_host(&uri[host_at..host_at + host_length]);
 
+        // A host is consumed without being masked. Without a host, as in `tel:`, the text is the
+        // user.
         let (userinfo_length, consumed) = match (has_user, has_host) {
-            (true, true) => (before_at, host_at + host),
+            (true, true) => (before_at, host_at + host_length),
             (true, false) => (before_at, host_at),
-            (false, true) => return host_at + host,
-            (false, false) => (host, host_at + host),
+            (false, true) => return host_at + host_length,
+            (false, false) => (host_length, host_at + host_length),
         };
 
         let (before, rest) = uri.split_at_mut(scheme);
@@ -334,11 +371,14 @@ impl Mask {
             blank(password);
         }
 
-        if self.users.is_none() {
+        if matches!(self.pass, Pass::Learning) {
             let contexts = self.contexts.entry(user.to_vec()).or_default();
             if contexts.len() < CONTEXTS_MAX {
                 let [before, after] = [&*before, &*after].map(String::from_utf8_lossy);
-                contexts.insert((before.into_owned(), after.into_owned()));
+                contexts.insert(UriContext {
+                    before: before.into_owned(),
+                    after: after.into_owned(),
+                });
             }
         }
 
@@ -367,7 +407,7 @@ fn unescape(text: &[u8]) -> Option<u8> {
 
 /// Returns the masked form of a percent-escape at the start of `text`. Letters, digits and
 /// non-ASCII bytes become `%78`.
-fn escape(text: &[u8]) -> Option<[u8; 3]> {
+fn masked_escape(text: &[u8]) -> Option<[u8; 3]> {
     let is_sign = unescape(text).map(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric())?;
     Some(if is_sign {
         *text.first_chunk()?
@@ -400,11 +440,15 @@ fn preserve_matches(
     masked: &mut [u8],
     match_results: impl Fn(&[u8]) -> Vec<bool>,
 ) {
-    if plain.len() > FITTED_MAX || match_results(masked) == wanted || match_results(plain) != wanted
+    if plain.len() > MATCH_PRESERVING_BYTES_MAX
+        || match_results(masked) == wanted
+        || match_results(plain) != wanted
     {
         return;
     }
 
+    // Start from the plain text and mask one byte at a time, undoing each step that changes a
+    // result.
     let mut candidate = plain.to_vec();
     for at in (0..plain.len()).rev() {
         candidate[at] = masked[at];

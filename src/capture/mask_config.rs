@@ -15,7 +15,7 @@ pub const USERS_FILE: &str = "{users}";
 pub const PASSWORD_FILE: &str = "{password}";
 
 /// Tables that do not affect calls.
-const DROPPED: &str = "admin api http task trace";
+const DROPPED_TABLES: &str = "admin api http task trace";
 /// Keys that do not affect calls, or that a replay does not need.
 const DROPPED_KEYS: &str = "ca conference disk events_url origins pin pin_prompt recording_dir \
                             redis redis_ca redis_password_file redis_sentinels seeds \
@@ -23,10 +23,10 @@ const DROPPED_KEYS: &str = "ca conference disk events_url origins pin pin_prompt
                             storage_key_file storage_region status_callback twiml_fallback_url \
                             cors_origins number upstream_url stt_key_file stt_model tts_key_file \
                             tts_model tts_voices";
-const URLS: &str = "cdr hangup_url push_url recordings stt_url twiml_url url";
-const PATHS: &str = "cert certificates clients key pki secret_file sounds";
+const URL_KEYS: &str = "cdr hangup_url push_url recordings stt_url twiml_url url";
+const PATH_KEYS: &str = "cert certificates clients key pki secret_file sounds";
 /// The arrays of tables.
-const REPEATED: &str = "media peer route sip.listener";
+const REPEATED_TABLES: &str = "media peer route sip.listener";
 
 /// Collects the patterns that routes and applications apply to masked values.
 pub(super) fn patterns<'a>(settings: impl Iterator<Item = &'a Setting>) -> Patterns {
@@ -90,7 +90,7 @@ pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
         let keeps_default =
             setting.table == "node" && is_among("name shards", setting.key.as_bytes());
         let is_given = !setting.value.is_null() && (setting.from != "default" || keeps_default);
-        let is_dropped = is_among(DROPPED, setting.table.as_bytes())
+        let is_dropped = is_among(DROPPED_TABLES, setting.table.as_bytes())
             || is_among(DROPPED_KEYS, setting.key.as_bytes());
         let is_remote = setting.table.starts_with("app.");
         if is_dropped || !(is_given || is_remote) {
@@ -117,18 +117,19 @@ pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
 }
 
 fn table_header(table: &str) -> String {
-    if is_among(REPEATED, table.as_bytes()) {
+    if is_among(REPEATED_TABLES, table.as_bytes()) {
         format!("[[{table}]]\n")
     } else {
         format!("[{table}]\n")
     }
 }
 
+/// Masks the value of a setting according to its key, and recursively within arrays and tables.
 fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
-    let is = |list: &str| is_among(list, key.as_bytes());
+    let key_is = |list: &str| is_among(list, key.as_bytes());
     match value {
-        _ if is("fallback") => mask_json::value(mask, key, value),
-        _ if is("match") => {
+        _ if key_is("fallback") => mask_json::mask_value(mask, key, value),
+        _ if key_is("match") => {
             if let Some(Value::String(text)) = value.get_mut("header") {
                 edit(text, |text| {
                     let name = span(text, |byte| byte != b':');
@@ -136,25 +137,25 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
                 });
             }
         }
-        _ if is("ack") && value == "disk" => *value = json!("one"),
+        _ if key_is("ack") && value == "disk" => *value = json!("one"),
         Value::Array(items) => items
             .iter_mut()
             .for_each(|item| mask_setting(mask, key, item)),
         Value::Object(fields) => fields
             .iter_mut()
             .for_each(|(key, field)| mask_setting(mask, key, field)),
-        Value::String(_) if is(URLS) => *value = json!("http://127.0.0.1/"),
-        Value::String(_) if is(PATHS) => *value = json!("masked"),
-        Value::String(_) if is("file") => *value = json!("/dev/null"),
-        Value::String(_) if is("hold") => *value = json!("masked.wav"),
-        Value::String(_) if is("users") => *value = json!(USERS_FILE),
-        Value::String(_) if is("password_file") => *value = json!(PASSWORD_FILE),
-        Value::String(text) if is("user login") => edit(text, |text| {
+        Value::String(_) if key_is(URL_KEYS) => *value = json!("http://127.0.0.1/"),
+        Value::String(_) if key_is(PATH_KEYS) => *value = json!("masked"),
+        Value::String(_) if key_is("file") => *value = json!("/dev/null"),
+        Value::String(_) if key_is("hold") => *value = json!("masked.wav"),
+        Value::String(_) if key_is("users") => *value = json!(USERS_FILE),
+        Value::String(_) if key_is("password_file") => *value = json!(PASSWORD_FILE),
+        Value::String(text) if key_is("user login") => edit(text, |text| {
             let user = span(text, |byte| byte != b'@');
             mask.user(&mut text[..user]);
         }),
         Value::String(text)
-            if is("to register address add from to_header") && text.contains(':') =>
+            if key_is("to register address add from to_header") && text.contains(':') =>
         {
             edit(text, |text| template(mask, text, key));
         }

@@ -14,13 +14,13 @@ use serde_json::Value;
 
 use super::event::Text;
 use super::mask::{Mask, blank, is_among, span};
-use super::sip::sdp_line;
+use super::sip::mask_sdp_line;
 
 /// The JSON keys that the core knows. All other keys are masked.
-const KEYS: &str = "answer app as body call collect dial do dtmf early_media end first_s from \
-    from_name hangup hangup_after_s has_changed headers hold id join keep leg listen max max_s \
-    media media_key media_lost media_stream method n name next_s on_lost parameters play reason \
-    record refuse reinvite reject request ring ring_s ring_timeout_s say secret signal_id \
+const PROTOCOL_KEYS: &str = "answer app as body call collect dial do dtmf early_media end first_s \
+    from from_name hangup hangup_after_s has_changed headers hold id join keep leg listen max \
+    max_s media media_key media_lost media_stream method n name next_s on_lost parameters play \
+    reason record refuse reinvite reject request ring ring_s ring_timeout_s say secret signal_id \
     silence_s state status stop stream tell timer to transfer type url version what barge_in \
     channels digits error hints language next_offset pause_s prompts scope speech text transcribe \
     voice";
@@ -30,15 +30,15 @@ const KEYWORD_KEYS: &str = "app end language listen media method on_lost scope t
 const NUMBER_KEYS: &str = "channels max media_key media_stream n refuse status timer";
 
 /// Masks the result of a task that ran `function`.
-pub(super) fn outcome(mask: &mut Mask, function: &str, outcome: &mut Result<Text, TaskError>) {
+pub(super) fn mask_outcome(mask: &mut Mask, function: &str, outcome: &mut Result<Text, TaskError>) {
     match outcome {
         Ok(payload) if function == task_payloads::DELIVER_EVENT => {
-            recode(payload, |delivery| application(mask, delivery));
+            recode(payload, |delivery| mask_delivery(mask, delivery));
         }
         Ok(payload) if function == media_commands::MEDIA_STEP || function == media_relay::TASK => {
-            media_result(payload);
+            mask_media_result(payload);
         }
-        Ok(payload) => text(mask, payload),
+        Ok(payload) => mask_text(mask, payload),
         Err(TaskError::Failed(reason)) => "masked".clone_into(reason),
         Err(_) => {}
     }
@@ -53,10 +53,10 @@ fn recode<T: Serialize + DeserializeOwned>(payload: &mut Text, change: impl FnOn
     *payload = Text::of(&encoded.unwrap_or_default());
 }
 
-fn application(mask: &mut Mask, delivery: &mut DeliveryResult) {
+fn mask_delivery(mask: &mut Mask, delivery: &mut DeliveryResult) {
     match &mut delivery.verdict {
         DeliveryOutcome::Answered(body) => {
-            let masked = json(mask, std::mem::take(body).into_bytes());
+            let masked = mask_bytes(mask, std::mem::take(body).into_bytes());
             *body = String::from_utf8_lossy(&masked).into_owned();
         }
         DeliveryOutcome::Bug(reason) => "masked".clone_into(reason),
@@ -65,9 +65,9 @@ fn application(mask: &mut Mask, delivery: &mut DeliveryResult) {
 }
 
 /// Masks the result of a media step. Of a stream's report, only the progress of speech is kept.
-fn media_result(payload: &mut Text) {
+fn mask_media_result(payload: &mut Text) {
     let masked = MediaResponse::decode(&payload.bytes()).map(|(mut response, report)| {
-        media_response(&mut response);
+        mask_media_response(&mut response);
         let mut kept = StreamReport::default();
         kept.speech = report.speech;
         if let Some(SpeechStage::Done(transcript)) = &mut kept.speech {
@@ -78,10 +78,12 @@ fn media_result(payload: &mut Text) {
     *payload = Text::of(&masked.unwrap_or_default());
 }
 
-fn media_response(response: &mut MediaResponse) {
+fn mask_media_response(response: &mut MediaResponse) {
     let mask_sdp = |text: &mut String| {
         edit(text, |bytes| {
-            bytes.split_mut(|byte| *byte == b'\n').for_each(sdp_line);
+            bytes
+                .split_mut(|byte| *byte == b'\n')
+                .for_each(mask_sdp_line);
         });
     };
 
@@ -105,13 +107,13 @@ fn media_response(response: &mut MediaResponse) {
 }
 
 /// Masks JSON text. Of any other text only the length is kept.
-pub(super) fn text(mask: &mut Mask, text: &mut Text) {
-    *text = Text::of(&json(mask, text.bytes().to_vec()));
+pub(super) fn mask_text(mask: &mut Mask, text: &mut Text) {
+    *text = Text::of(&mask_bytes(mask, text.bytes().to_vec()));
 }
 
-fn json(mask: &mut Mask, mut bytes: Vec<u8>) -> Vec<u8> {
+fn mask_bytes(mask: &mut Mask, mut bytes: Vec<u8>) -> Vec<u8> {
     if let Ok(mut json) = serde_json::from_slice::<Value>(&bytes) {
-        value(mask, "", &mut json);
+        mask_value(mask, "", &mut json);
         bytes = json.to_string().into_bytes();
     } else {
         blank(&mut bytes);
@@ -127,48 +129,56 @@ pub(super) fn edit(text: &mut String, change: impl FnOnce(&mut [u8])) {
 }
 
 /// Masks a name that an application chose. The core's default leg names are kept.
-fn name(mask: &mut Mask, name: &mut [u8]) {
+fn mask_name(mask: &mut Mask, name: &mut [u8]) {
     let (word, number) = name.split_at(span(name, |byte| !byte.is_ascii_digit()));
     if !is_among("caller callee", word) || number.len() > 2 {
         mask.user(name);
     }
 }
 
-/// Masks the value of `key`.
-pub(super) fn value(mask: &mut Mask, key: &str, json: &mut Value) {
-    let is = |list: &str| is_among(list, key.as_bytes());
+/// Masks the value of `key`. The first arm that matches applies, and the items of an array are
+/// treated like values of the same key.
+pub(super) fn mask_value(mask: &mut Mask, key: &str, json: &mut Value) {
+    let key_is = |list: &str| is_among(list, key.as_bytes());
     match json {
         Value::Null | Value::Bool(_) => {}
-        Value::String(text) if is("body error from_name hints say text") => edit(text, blank),
-        _ if is("parameters") => *json = serde_json::json!({}),
-        Value::String(text) if is("url") => "wss://masked.invalid/".clone_into(text),
-        Value::String(text) if is("dtmf") => *text = text.replace(|key| key != 'w', "0"),
-        _ if is("state body") => *json = 0.into(),
-        Value::Number(_) if is(NUMBER_KEYS) || (is(KEYS) && key.ends_with("_s")) => {}
+        Value::String(text) if key_is("body error from_name hints say text") => edit(text, blank),
+        _ if key_is("parameters") => *json = serde_json::json!({}),
+        Value::String(text) if key_is("url") => "wss://masked.invalid/".clone_into(text),
+        Value::String(text) if key_is("dtmf") => *text = text.replace(|key| key != 'w', "0"),
+        _ if key_is("state body") => *json = 0.into(),
+        Value::Number(_)
+            if key_is(NUMBER_KEYS) || (key_is(PROTOCOL_KEYS) && key.ends_with("_s")) => {}
         Value::Number(_) => *json = 0.into(),
-        Value::String(text) if is("call") && text.parse::<CallId>().is_ok() => {}
-        Value::String(_) if is(KEYWORD_KEYS) => {}
-        Value::String(text) if is("as join keep leg name version") => {
-            edit(text, |text| name(mask, text));
+        Value::String(text) if key_is("call") && text.parse::<CallId>().is_ok() => {}
+        Value::String(_) if key_is(KEYWORD_KEYS) => {}
+        Value::String(text) if key_is("as join keep leg name version") => {
+            edit(text, |text| mask_name(mask, text));
         }
         // A list of prompts may spell out a number.
-        Value::String(text) if is("play") => "masked.wav".clone_into(text),
-        Value::String(text) if is("media_key") => {
+        Value::String(text) if key_is("play") => "masked.wav".clone_into(text),
+        Value::String(text) if key_is("media_key") => {
             *text = text.replace(|key| key != '#' && key != '*', "0");
         }
-        Value::String(text) if is("to from") && !text.contains(':') => {
+        Value::String(text) if key_is("to from") && !text.contains(':') => {
             edit(text, |text| mask.user(text));
         }
         Value::String(text) => edit(text, |text| mask.words(text)),
-        Value::Array(items) => items.iter_mut().for_each(|item| value(mask, key, item)),
+        Value::Array(items) => items
+            .iter_mut()
+            .for_each(|item| mask_value(mask, key, item)),
         Value::Object(fields) => {
             for (mut field_key, mut field) in std::mem::take(fields) {
                 // In these objects the keys are names, and do not indicate the kind of value.
-                let kind_key = if is("timer headers") { key } else { &field_key };
-                value(mask, kind_key, &mut field);
+                let kind_key = if key_is("timer headers") {
+                    key
+                } else {
+                    &field_key
+                };
+                mask_value(mask, kind_key, &mut field);
 
-                let keeps_key =
-                    !is("timer") && (is("headers") || is_among(KEYS, field_key.as_bytes()));
+                let keeps_key = !key_is("timer")
+                    && (key_is("headers") || is_among(PROTOCOL_KEYS, field_key.as_bytes()));
                 if !keeps_key {
                     edit(&mut field_key, |bytes| mask.user(bytes));
                 }

@@ -1,5 +1,12 @@
-//! The member's side of a capture. A member records for one capture at a time, and resends each
-//! batch until the collector acknowledges it. Recording stops when the polls stop.
+//! The member's side of a capture.
+//!
+//! The collector (`callring capture`) polls all members repeatedly. The first poll starts a
+//! session, in which the shards record their inputs and outgoing SIP. A response may be lost, so
+//! the member resends its batch until a poll acknowledges that batch's number, and only then builds
+//! the next.
+//!
+//! A member records for one capture at a time. The collector may vanish without a final poll, so a
+//! session that is not polled can be replaced after 3 s, and ends after 60 s.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -24,9 +31,9 @@ const TICK: Duration = Duration::from_millis(50);
 /// A tick that takes this long indicates a stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(250);
 /// The ticks without a poll after which another capture may replace this one.
-const YIELDS_AFTER: u32 = 60;
+const REPLACEABLE_AFTER_TICKS: u32 = 60;
 /// The ticks without a poll after which the capture ends.
-const ENDS_AFTER: u32 = 1_200;
+const ENDS_AFTER_TICKS: u32 = 1_200;
 
 /// The collector's request to all members for their next batch.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -60,19 +67,21 @@ struct CaptureSession {
     id: u64,
     recording: Recording,
     /// Events that the session generated itself, with their times.
-    own: Vec<(u64, CaptureEventKind)>,
+    own_events: Vec<(u64, CaptureEventKind)>,
     /// The node's metadata, as last seen.
     meta: Metadata,
     /// The latest batch, which is resent until it is acknowledged.
     batch: Batch,
     /// The ticks since the last poll.
-    idle: u32,
+    idle_ticks: u32,
 }
 
 /// Holds a node's current capture session, if there is one.
 #[derive(Debug)]
 pub(crate) struct CaptureSlot {
+    /// When the slot was created, from which the member's uptime is reported.
     started: Instant,
+    /// The lock is held while a session starts, so that concurrent polls start only one.
     session: Arc<Mutex<Option<CaptureSession>>>,
 }
 
@@ -88,42 +97,27 @@ impl CaptureSlot {
     /// capture is active.
     pub(crate) async fn poll(
         &self,
-        node_and_settings: (&Node, impl FnOnce() -> Vec<Setting>),
+        node: &Node,
+        settings: impl FnOnce() -> Vec<Setting>,
         poll: &Poll,
     ) -> Option<Batch> {
-        let (node, settings) = node_and_settings;
         let mut slot = self.session.lock().await;
-        slot.take_if(|session| session.id != poll.id && session.idle >= YIELDS_AFTER);
+        slot.take_if(|session| {
+            session.id != poll.id && session.idle_ticks >= REPLACEABLE_AFTER_TICKS
+        });
 
         if slot.is_none() {
-            let view = node.view();
-            let meta = view
-                .node(view.me.node)
-                .map(|own| own.meta.clone())
-                .unwrap_or_default();
-            let member = Member {
-                id: view.me,
-                up_us: micros(self.started.elapsed()),
-                meta: meta.clone(),
-                settings: settings(),
-                config: String::new(),
-            };
-            *slot = Some(CaptureSession {
-                id: poll.id,
-                own: vec![(now_us(), CaptureEventKind::Member(member.into()))],
-                recording: node.record().await,
-                meta,
-                batch: Batch::default(),
-                idle: 0,
-            });
+            *slot = Some(self.start_session(poll.id, node, settings).await);
             tracing::info!("capture started: recording all SIP messages");
             spawn(tick(Arc::downgrade(&self.session), poll.id));
         }
 
         let session = slot.as_mut().filter(|session| session.id == poll.id)?;
-        session.idle = 0;
+        session.idle_ticks = 0;
+
+        let is_first_poll = session.batch.number == 0;
         let is_acknowledged = poll.have.get(node.name()) == Some(&session.batch.number);
-        if session.batch.number == 0 || is_acknowledged {
+        if is_first_poll || is_acknowledged {
             session.next_batch(node.name());
         }
 
@@ -134,11 +128,42 @@ impl CaptureSlot {
         }
         Some(batch)
     }
+
+    /// Starts recording. The first event describes the member and its settings.
+    async fn start_session(
+        &self,
+        id: u64,
+        node: &Node,
+        settings: impl FnOnce() -> Vec<Setting>,
+    ) -> CaptureSession {
+        let view = node.view();
+        let meta = view
+            .node(view.me.node)
+            .map(|own| own.meta.clone())
+            .unwrap_or_default();
+        let member = Member {
+            id: view.me,
+            up_us: micros(self.started.elapsed()),
+            meta: meta.clone(),
+            settings: settings(),
+            config: String::new(),
+        };
+
+        CaptureSession {
+            id,
+            own_events: vec![(now_us(), CaptureEventKind::Member(member.into()))],
+            recording: node.record().await,
+            meta,
+            batch: Batch::default(),
+            idle_ticks: 0,
+        }
+    }
 }
 
 impl CaptureSession {
-    /// Returns false for metadata that has not changed. Every shard receives every view, and most
-    /// views concern other members.
+    /// Returns false for metadata in which neither the drain flag nor the admission weight
+    /// (`intake`) has changed. Every shard receives every view, and most views concern other
+    /// members.
     fn should_record(&mut self, kind: &CaptureEventKind) -> bool {
         let CaptureEventKind::Says(meta) = kind else {
             return true;
@@ -157,7 +182,7 @@ impl CaptureSession {
 
         let sealer = self.recording.sealer();
         let mut bytes = 0;
-        let mut events = std::mem::take(&mut self.own);
+        let mut events = std::mem::take(&mut self.own_events);
         while bytes < BATCH_BYTES
             && let Some((at, recorded)) = self.recording.take()
         {
@@ -202,15 +227,15 @@ async fn tick(slot: Weak<Mutex<Option<CaptureSession>>>, id: u64) {
             return;
         };
         let mut slot = slot.lock().await;
-        slot.take_if(|session| session.idle >= ENDS_AFTER);
+        slot.take_if(|session| session.idle_ticks >= ENDS_AFTER_TICKS);
         let Some(session) = slot.as_mut().filter(|session| session.id == id) else {
             return;
         };
 
-        session.idle += 1;
+        session.idle_ticks += 1;
         if took >= STALL_THRESHOLD {
             let stall = CaptureEventKind::Stood(micros(took.saturating_sub(TICK)));
-            session.own.push((before_us + micros(TICK), stall));
+            session.own_events.push((before_us + micros(TICK), stall));
         }
     }
 }

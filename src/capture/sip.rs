@@ -5,16 +5,16 @@ use super::event::Text;
 use super::mask::{Mask, blank, is_among, span};
 
 /// Header fields without personal data, except in their parameters and comments.
-const KEPT: &str = "accept accept-encoding allow allow-events c content-disposition \
+const SAFE_HEADERS: &str = "accept accept-encoding allow allow-events c content-disposition \
     content-encoding content-length content-type cseq e event expires flow-timer k l max-forwards \
     mime-version min-expires min-se o proxy-require rack reason recv-info refer-sub require \
     retry-after rseq session-expires subscription-state supported u unsupported x";
 /// Header fields that are kept entirely, because they have no parameters or comments.
-const WHOLE: &str = "date privacy";
+const VERBATIM_HEADERS: &str = "date privacy";
 /// The SDP attributes that are kept.
-const ATTRIBUTES: &str = "extmap fmtp group maxptime mid ptime rtcp rtcp-fb rtpmap setup";
+const SAFE_SDP_ATTRIBUTES: &str = "extmap fmtp group maxptime mid ptime rtcp rtcp-fb rtpmap setup";
 
-pub(super) fn message(mask: &mut Mask, text: &mut Text) {
+pub(super) fn mask_message(mask: &mut Mask, text: &mut Text) {
     let mut bytes = text.bytes().to_vec();
     let mut expects_start_line = true;
     let mut in_body = false;
@@ -24,22 +24,24 @@ pub(super) fn message(mask: &mut Mask, text: &mut Text) {
 
     for line in bytes.split_mut(|byte| *byte == b'\n') {
         if line.is_empty() || line == b"\r" {
+            // Empty lines before the start line are skipped. The first one after it ends the
+            // headers.
             in_body = !expects_start_line;
         } else if in_body {
-            body(line, &mut content_type);
+            mask_body_line(line, &mut content_type);
         } else if expects_start_line {
             expects_start_line = false;
-            first_line(mask, line);
+            mask_start_line(mask, line);
         } else {
             let mut value_at = 0;
             if !line[0].is_ascii_whitespace() {
-                value_at = name_of(line).map_or(0, |length| length + 1);
+                value_at = colon_offset(line).map_or(0, |length| length + 1);
                 name = line[..value_at.saturating_sub(1)].trim_ascii().to_vec();
             }
             if is_among("content-type c", &name) {
                 content_type.extend(line[value_at..].to_ascii_lowercase());
             }
-            field(mask, &name, &mut line[value_at..]);
+            mask_field(mask, &name, &mut line[value_at..]);
         }
     }
 
@@ -47,7 +49,7 @@ pub(super) fn message(mask: &mut Mask, text: &mut Text) {
 }
 
 /// Returns the offset of the colon, if the line starts with a header name.
-fn name_of(line: &[u8]) -> Option<usize> {
+fn colon_offset(line: &[u8]) -> Option<usize> {
     let name = span(line, |byte| {
         byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)
     });
@@ -56,12 +58,12 @@ fn name_of(line: &[u8]) -> Option<usize> {
     is_name.then_some(colon)
 }
 
-fn first_line(mask: &mut Mask, line: &mut [u8]) {
+fn mask_start_line(mask: &mut Mask, line: &mut [u8]) {
     const VERSION: &[u8] = b"SIP/2.0";
     if line.starts_with(VERSION) {
         // Some servers put the user in the reason phrase.
-        let status = line.len().min(VERSION.len() + 4);
-        let reason = &mut line[status..];
+        let reason_at = line.len().min("SIP/2.0 200".len());
+        let reason = &mut line[reason_at..];
         let is_plain = |byte: &u8| byte.is_ascii_alphabetic() || b" -/\r".contains(byte);
         if !reason.iter().all(is_plain) {
             blank(reason);
@@ -69,6 +71,7 @@ fn first_line(mask: &mut Mask, line: &mut [u8]) {
         return;
     }
 
+    // Mask the Request-URI, which lies between the method and the version. Either may be missing.
     let method = span(line, |byte| byte.is_ascii_uppercase());
     let method = if line.get(method) == Some(&b' ') {
         method
@@ -86,9 +89,9 @@ fn first_line(mask: &mut Mask, line: &mut [u8]) {
     mask.words(&mut line[method..end]);
 }
 
-fn field(mask: &mut Mask, name: &[u8], value: &mut [u8]) {
+fn mask_field(mask: &mut Mask, name: &[u8], value: &mut [u8]) {
     if is_among("user-agent server", name) {
-        agent(value);
+        mask_user_agent(value);
     } else if is_among("v via", name) {
         for via in value.split_mut(|byte| *byte == b',') {
             if via.trim_ascii_start().starts_with(b"SIP") {
@@ -97,9 +100,9 @@ fn field(mask: &mut Mask, name: &[u8], value: &mut [u8]) {
                 mask.words(via);
             }
         }
-    } else if is_among(KEPT, name) {
+    } else if is_among(SAFE_HEADERS, name) {
         mask_parameters(mask, value);
-    } else if !is_among(WHOLE, name) {
+    } else if !is_among(VERBATIM_HEADERS, name) {
         mask.field(name, value);
     }
 }
@@ -112,7 +115,7 @@ fn mask_parameters(mask: &mut Mask, value: &mut [u8]) {
 
 /// Keeps the make, model and version. Many phones follow them with a MAC address or the owner's
 /// name.
-fn agent(value: &mut [u8]) {
+fn mask_user_agent(value: &mut [u8]) {
     let head = span(value, |byte| byte != b'(');
     blank(&mut value[head..]);
 
@@ -130,7 +133,7 @@ fn agent(value: &mut [u8]) {
 
 /// Masks a body line. `content_type` is that of the message; for a multipart body, that of the
 /// current part follows after a newline.
-fn body(line: &mut [u8], content_type: &mut Vec<u8>) {
+fn mask_body_line(line: &mut [u8], content_type: &mut Vec<u8>) {
     let types = String::from_utf8_lossy(content_type).into_owned();
     let (whole, part) = types.split_once('\n').unwrap_or((&types, &types));
     let lower = String::from_utf8_lossy(line).trim().to_ascii_lowercase();
@@ -149,7 +152,7 @@ fn body(line: &mut [u8], content_type: &mut Vec<u8>) {
     }
 
     if part.contains("/sdp") {
-        sdp_line(line);
+        mask_sdp_line(line);
     } else if part.contains("/dtmf") {
         // DTMF digits may be a PIN. The terminators `*` and `#` reveal nothing.
         if !lower.starts_with("duration") {
@@ -174,18 +177,27 @@ fn body(line: &mut [u8], content_type: &mut Vec<u8>) {
 }
 
 /// Masks an SDP line (RFC 8866).
-pub(super) fn sdp_line(line: &mut [u8]) {
+pub(super) fn mask_sdp_line(line: &mut [u8]) {
     let name = span(line, |byte| byte != b':');
+    // Each arm selects the range to overwrite. The value of a line starts at offset 2, after `x=`.
     let (from, to) = match &*line {
         [b'v' | b'c' | b'b' | b't' | b'm', b'=', ..] => return,
+        // The origin's first word is a user name.
         [b'o', b'=', ..] => (2, span(line, |byte| byte != b' ')),
-        [b'a', b'=', ..] if is_among(ATTRIBUTES, &line[2..name]) => return,
+        [b'a', b'=', ..] if is_among(SAFE_SDP_ATTRIBUTES, &line[2..name]) => return,
         // Keep the crypto suite, and mask the key.
         [b'a', b'=', ..] if line.starts_with(b"a=crypto:") => {
-            let key = line.windows(7).position(|word| word == b"inline:");
-            (key.map_or(name + 1, |at| at + 7), line.len())
+            const KEY_METHOD: &[u8] = b"inline:";
+            let method_at = line
+                .windows(KEY_METHOD.len())
+                .position(|word| word == KEY_METHOD);
+            (
+                method_at.map_or(name + 1, |at| at + KEY_METHOD.len()),
+                line.len(),
+            )
         }
         [b'a', b'=', ..] if name < line.len() => (name + 1, line.len()),
+        // A flag, such as `a=sendrecv`.
         [b'a', b'=', rest @ ..] if !rest.iter().any(u8::is_ascii_digit) => return,
         [b'a'..=b'z', b'=', ..] => (2, line.len()),
         _ => (0, line.len()),

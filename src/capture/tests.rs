@@ -215,7 +215,7 @@ fn malformed_input_is_masked_and_keeps_its_length() {
     mask.stop_learning();
     let mut length = |bytes: &[u8]| {
         let mut text = Text::of(bytes);
-        sip::message(&mut mask, &mut text);
+        sip::mask_message(&mut mask, &mut text);
         text.bytes().len()
     };
     for at in 0..invite.len() {

@@ -1,5 +1,10 @@
 //! Call detail records: the `[cdr]` settings, and the task functions that write CDRs to a file and
-//! post them to a URL. The core queues and retries them (PROTOCOL.md rule 33).
+//! post them to a URL.
+//!
+//! The core queues and retries the CDRs (PROTOCOL.md rule 33). It passes a batch to the task
+//! function of each sink, which returns a [`CdrReceipt`] that lists the CDRs that have failed. The
+//! file takes a batch as a whole, whereas the URL gets one request for each CDR. The core reports
+//! only the age of a CDR, from which the timestamps are computed here.
 
 pub(crate) mod config;
 mod file;
@@ -31,6 +36,7 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The node's CDR sinks.
 #[derive(Clone, Debug)]
 pub(crate) struct CdrWriter {
+    /// The current settings. Each task reads them when it runs, so a retry follows a reload.
     config: Arc<Mutex<CdrConfig>>,
     /// Held while the file is written. A write that blocks thus occupies only one thread.
     file_lock: Arc<tokio::sync::Mutex<()>>,
@@ -43,7 +49,8 @@ impl CdrWriter {
             config: Arc::default(),
             file_lock: Arc::default(),
         };
-        writer.prepare(config)?();
+        let apply = writer.prepare(config)?;
+        apply();
         Ok(writer)
     }
 
@@ -72,6 +79,7 @@ impl CdrWriter {
                 let path = locked(&config).file.clone()?;
                 Some(Service::new(ServiceKind::Cdr, &path.display()))
             })
+            // `post` reports the errors itself, so that each is attributed to the call of its CDR.
             .with_service(CdrSink::Url.function(), |_| None)
             .with(CdrSink::File.function(), move |run| {
                 file_writer.clone().write(run, SystemTime::now())
@@ -94,6 +102,8 @@ impl CdrWriter {
             lines.push(b'\n');
         }
 
+        // The blocking thread owns the guard, so the lock stays held even if this future is
+        // dropped.
         let guard = self.file_lock.lock_owned().await;
         let written = spawn_blocking(move || {
             let _guard = guard;

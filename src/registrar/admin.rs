@@ -139,6 +139,7 @@ async fn registrations<C: RegistrarCluster>(
     Ok(Json(list(&cluster, filter).await))
 }
 
+/// Removes one binding of a user, or all of them.
 async fn unregister<C: RegistrarCluster>(
     State(cluster): State<C>,
     mut params: Params,
@@ -146,14 +147,16 @@ async fn unregister<C: RegistrarCluster>(
     let user = params.require("user", "user=NAME@DOMAIN")?;
     let uri = params.take("contact");
     if uri.is_none() {
-        // To ignore a `contact` under another name, such as `uri`, would remove all bindings.
+        // A misspelt `contact` parameter, such as `uri`, must not be ignored: that would remove all
+        // of the user's bindings.
         params.forbid_unknown_in_query()?;
     }
     params.finish()?;
 
     let mut result = cluster.unregister(&user, uri.as_deref()).await;
     if result == Err(SignalError::NoCall) {
-        // The name of a user at a PBX also has the peer.
+        // The user may be registered through callring at a PBX. The name of such a record also
+        // contains the PBX's peer, which the request omits, so it has to be searched for.
         let filter = UserFilter {
             limit: USERS_MAX,
             user: Some(user.clone()),
@@ -167,6 +170,7 @@ async fn unregister<C: RegistrarCluster>(
             }
         }
 
+        // "Not registered" is certain only if no unreachable member can have the user.
         if result == Err(SignalError::NoCall) {
             cluster.check_complete(&found.unreachable).await?;
         }

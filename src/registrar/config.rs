@@ -14,7 +14,7 @@ use crate::util::text_file::USERS_MAX;
 /// The longest registration: one day.
 const EXPIRES_S_MAX: u64 = 86_400;
 /// `over`: whether a contact beyond the limit replaces the oldest one.
-const OVER: [(&str, bool); 2] = [("replace", true), ("refuse", false)];
+const OVER_CHOICES: [(&str, bool); 2] = [("replace", true), ("refuse", false)];
 
 const NO_USERS: &str = "no users are configured; set users = \"FILE\" or `url` in [registrar]";
 
@@ -112,7 +112,7 @@ struct RawExpires {
 
 impl RawExpires {
     fn read(mut table: Section<'_, '_>) -> Self {
-        let draft = Self {
+        let raw = Self {
             min: table.number("min"),
             default: table.number("default"),
             max: table.number("max"),
@@ -120,7 +120,7 @@ impl RawExpires {
         };
 
         table.finish();
-        draft
+        raw
     }
 }
 
@@ -133,7 +133,7 @@ pub(crate) struct PeerUser<'a> {
 
 impl RawRegistrar {
     pub(crate) fn read(mut table: Section<'_, '_>) -> Self {
-        let draft = Self {
+        let raw = Self {
             domains: table.strings("domains"),
             users: table.string("users"),
             expires_s: table
@@ -148,7 +148,7 @@ impl RawRegistrar {
         };
 
         table.finish();
-        draft
+        raw
     }
 
     /// Validates the table, and the keys of the `peers` that refer to it. Returns `None` if it has
@@ -248,7 +248,7 @@ impl RawRegistrar {
         );
         RegistrarRules {
             contacts: contacts.map_or(defaults.contacts, |count| count as usize),
-            replaces: check.choice(self.over.as_ref(), &OVER, defaults.replaces),
+            replaces: check.choice(self.over.as_ref(), &OVER_CHOICES, defaults.replaces),
             ..rules
         }
     }

@@ -30,7 +30,8 @@ pub(super) struct MergedUsers {
     pub(super) more: bool,
 }
 
-/// Merges the members' lists, and keeps the first `limit` users.
+/// Merges the members' lists, and keeps the first `limit` users. Of a user that several members
+/// list, the newest version is kept.
 pub(super) fn merge(lists: impl Iterator<Item = Vec<UserSummary>>, limit: usize) -> MergedUsers {
     let lists: Vec<_> = lists.collect();
     let is_truncated = lists.iter().any(|users| users.len() >= limit);

@@ -1,4 +1,11 @@
 //! The lifecycle of a node process: startup from its settings, the ready line, and shutdown.
+//!
+//! Startup loads the configuration, starts logging, obtains the node's certificate, and binds the
+//! admin and API sockets before it starts the node. Once everything serves, it prints the *ready
+//! line* to stdout, with the bound addresses, and notifies systemd.
+//!
+//! A stop signal or `callring leave` makes the node hand its calls over before it exits. A second
+//! signal ends that wait. A node that has failed exits without a handover.
 
 use std::io::IsTerminal as _;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -30,7 +37,7 @@ use crate::util::{fd_limit, log_queue, spawn, spawn_blocking};
 type Outcome = Result<(), String>;
 
 /// The longest wait for stdout or stderr.
-const LOG_FLUSH: Duration = Duration::from_secs(1);
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The arguments of `callring node`: its settings and logging options.
 #[derive(Debug, clap::Args)]
@@ -48,9 +55,10 @@ pub struct NodeArgs {
     log_format: Option<log::Format>,
 }
 
+/// Runs a node, and flushes the log queue afterwards, even after a panic.
 pub(super) fn run(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -> Outcome {
     let outcome = catch_unwind(AssertUnwindSafe(|| start_and_serve(args, embedded, env)));
-    if !log_queue::flush(LOG_FLUSH) && !matches!(outcome, Ok(Ok(()))) {
+    if !log_queue::flush(LOG_FLUSH_TIMEOUT) && !matches!(outcome, Ok(Ok(()))) {
         // The caller would block on stderr when it prints the error.
         std::process::exit(1);
     }
@@ -174,20 +182,20 @@ async fn run_node(
     embedded: Option<EmbeddedApps>,
 ) -> Outcome {
     let config = &listed.config;
-    let mut stop = StopSignals::listen()?;
+    let mut signals = StopSignals::listen()?;
     let (admin, admin_url) = admin_listener(config, &access).await?;
 
     let cluster = identity
         .as_ref()
         .map(|identity| identity.secrets.cluster.clone());
-    let engines = engines(config, cluster.as_deref()).await?;
+    let engines = open_engines(config, cluster.as_deref()).await?;
     let mut node_config = node_config(config, &source.cdrs, identity, embedded)?;
-    let mut remotes = remotes(config, &node_config.tasks).await?;
+    let mut remotes = prepare_remotes(config, &node_config.tasks).await?;
     let apps = remotes.apps.clone();
     let streams = Streams::new(&apps, &engines);
     node_config.tasks = media::add_media_tasks(apps.tasks(node_config.tasks), &engines, &streams);
 
-    let about = NodeInfo {
+    let info = NodeInfo {
         cluster: cluster.unwrap_or_default(),
         copies: config.replication.copies,
         shards: usize::from(node_config.shards),
@@ -201,33 +209,41 @@ async fn run_node(
         .map_err(|error| format!("cannot start the admin interface: {error}"))?;
     let node = tokio::select! {
         never = systemd::extend_start(store.as_deref()) => match never {},
-        started = Node::start_with_version(node_config, &about.version) => {
+        started = Node::start_with_version(node_config, &info.version) => {
             started.map_err(|error| error.to_string())?
         }
-        () = stop.wait() => return Ok(()),
+        () = signals.wait() => return Ok(()),
     };
 
     let limit_s = config.stop_timeout.as_secs();
     let api_url = remotes.serve(&node, &streams);
-    let admin_handler = AdminHandler::open(&node, about).with_streams(&node, streams.clone());
+    let admin_handler = AdminHandler::open(&node, info).with_streams(&node, streams.clone());
+
+    // These tasks run until their handles are dropped at the end of this function.
     let _rotations =
         credentials::accept_rotations(&node, &admin_handler, config, &source.env, &access);
     let _tracing = admin_handler.spawn_tracer(&node, source.tracer.clone());
+    // The shards need their trace rules before the node is reported as ready.
     source.tracer.started.notified().await;
 
-    let hangup = stop.hangup.take();
+    let hangup = signals.hangup.take();
     let (admin_handler, reloader) =
         reload::start(&node, admin_handler, source, listed, remotes, hangup);
     let _watching = admin_handler.watch_media(engines, &node);
 
-    let (stopping, stopped) = watch::channel(());
+    let (admin_stop, admin_stopped) = watch::channel(());
     starting.finish(&admin_handler);
-    let serving = spawn(serve_on(admin, admin_handler, access, ended(stopped)));
+    let serving = spawn(serve_on(
+        admin,
+        admin_handler,
+        access,
+        sender_dropped(admin_stopped),
+    ));
     print_ready(ready_line(&node, &admin_url, api_url)).await?;
     systemd::ready(&node);
 
     tokio::select! {
-        () = stop.wait() => {}
+        () = signals.wait() => {}
         () = node.stop_requested() => {}
         reason = node.failed() => {
             // Exit quickly, so that other members adopt its calls sooner.
@@ -244,27 +260,27 @@ async fn run_node(
     );
 
     // The admin interface stays up to the end, so that the drain can be monitored.
-    let end = async {
+    let handover = async {
         if let Err(timeout) = node.stop_after_streams(&|| streams.host.count()).await {
             warn!("{timeout}; other members take over the calls that they have replicas of");
         }
-        drop(stopping);
+        drop(admin_stop);
         // Do not wait for clients that keep their connection open.
         serving.abort();
     };
 
     tokio::select! {
-        () = end => Ok(()),
-        () = stop.wait() => Err("stopped immediately by a second signal".into()),
+        () = handover => Ok(()),
+        () = signals.wait() => Err("stopped immediately by a second signal".into()),
     }
 }
 
-async fn remotes(config: &Config, tasks: &Tasks) -> Result<Remotes, String> {
+async fn prepare_remotes(config: &Config, tasks: &Tasks) -> Result<Remotes, String> {
     let api = config.api.as_ref().map(|api| api.listen);
     Remotes::prepare(&config.app.remotes, tasks, api, || config.api_access()).await
 }
 
-async fn engines(config: &Config, cluster: Option<&str>) -> Result<Engines, String> {
+async fn open_engines(config: &Config, cluster: Option<&str>) -> Result<Engines, String> {
     Engines::open(&config.app.media, cluster.unwrap_or(&config.name))
         .await
         .map_err(|error| format!("cannot open a socket for the media engines: {error}"))
@@ -340,10 +356,10 @@ fn node_config(
 /// Prints the line after the log lines that precede it. A blocked stdout only delays it.
 async fn print_ready(line: String) -> Outcome {
     let printed = spawn_blocking(move || {
-        log_queue::flush(LOG_FLUSH / 4);
+        log_queue::flush(LOG_FLUSH_TIMEOUT / 4);
         super::print_line(&line)
     });
-    match tokio::time::timeout(LOG_FLUSH, printed).await {
+    match tokio::time::timeout(LOG_FLUSH_TIMEOUT, printed).await {
         Ok(Ok(outcome)) => outcome,
         _ => Ok(()),
     }
@@ -362,7 +378,7 @@ fn ready_line(node: &Node, admin: &str, api: Option<String>) -> String {
     format!("ready name={name} sip={sip} cluster={cluster} admin={admin}{api}")
 }
 
-async fn ended(mut stopped: watch::Receiver<()>) {
+async fn sender_dropped(mut stopped: watch::Receiver<()>) {
     // `changed` fails when the sender is dropped, which is the stop signal.
     while stopped.changed().await.is_ok() {}
 }

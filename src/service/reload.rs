@@ -1,8 +1,11 @@
 //! Reloads the configuration, certificates, users and secrets of a running node, on SIGHUP or an
 //! admin request.
 //!
-//! Files that programs write are also reloaded when they change. The configuration file is not,
-//! because it may be half edited.
+//! Certificates, users and secrets, which programs write, are also reloaded when their files
+//! change. The configuration file is not, because it may be half edited.
+//!
+//! A reload reads and validates all files before it applies any, so that an invalid file leaves the
+//! running configuration in effect.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -27,6 +30,9 @@ use crate::util::{fd_limit, locked, spawn, spawn_blocking};
 /// How often the files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The modification time of each watched file, or `None` for one that has no readable metadata.
+type ModificationTimes = Vec<Option<SystemTime>>;
+
 /// The inputs from which a node's configuration is loaded, and the handles that apply a reload.
 pub(super) struct ConfigSource {
     pub(super) settings: Settings,
@@ -43,7 +49,9 @@ struct Reloader {
     node: Node,
     source: ConfigSource,
     remotes: Remotes,
+    /// Lets the blocking methods wait for the node's asynchronous ones.
     runtime: Handle,
+    /// The results that `callring status` reports.
     state: SharedReloadState,
     /// The configuration in effect. The lock is held for a whole reload, which serialises reloads.
     running: Mutex<ListedConfig>,
@@ -163,7 +171,8 @@ impl Reloader {
             .iter()
             .filter_map(|login| {
                 let password = crate::pki::secret(&login.password_file).ok()?;
-                // No Call-ID has a line break, so no caller can learn this hash from a tag.
+                // Tags are derived from the keyed hash of a Call-ID. No Call-ID has a line break,
+                // so no caller can obtain the hash of this text from a tag.
                 let text = format!("password\n{}", password.trim());
                 Some((login.peer.clone(), self.node.keyed_hash(text.as_bytes())))
             })
@@ -197,13 +206,15 @@ impl Reloader {
 
         let apply_remotes = config
             .api_access()
-            .and_then(|access| self.remotes.read(access))
+            .and_then(|access| self.remotes.prepare_reload(access))
             .map_err(|reason| {
                 format!("{reason}; the previous tokens and secrets remain in effect")
             })?;
         let http = config.http.load()?;
         let hep_password = config.trace.read_hep_password()?;
 
+        // Everything has been read. The certificates come first, because only they can still be
+        // rejected.
         self.node
             .reload_certificates(&certificates)
             .map_err(|error| error.to_string())?;
@@ -231,11 +242,12 @@ impl Reloader {
         Ok(reloaded)
     }
 
-    /// Reloads the files if their modification times differ from `known`.
-    fn reload_if_changed(&self, admin: &AdminHandler, known: &mut Option<Vec<Option<SystemTime>>>) {
+    /// Reloads the files if their modification times differ from `last_seen`, and updates that. The
+    /// first check, for which it is `None`, only records the times.
+    fn reload_if_changed(&self, admin: &AdminHandler, last_seen: &mut Option<ModificationTimes>) {
         let running = locked(&self.running);
         let current = modification_times(&running.config);
-        let previous = known.replace(current.clone());
+        let previous = last_seen.replace(current.clone());
         if previous.is_none_or(|previous| previous == current) {
             return;
         }
@@ -254,7 +266,7 @@ impl Reloader {
 
 /// Reloads on SIGHUP, and checks the files for changes periodically.
 async fn watch(reloader: Arc<Reloader>, admin_handler: AdminHandler, mut hangup: Option<Signal>) {
-    let mut known = None;
+    let mut last_seen = None;
     let mut is_requested = false;
 
     loop {
@@ -262,16 +274,16 @@ async fn watch(reloader: Arc<Reloader>, admin_handler: AdminHandler, mut hangup:
         let admin_handler = admin_handler.clone();
         let checked = spawn_blocking(move || {
             if !is_requested {
-                reloader.reload_if_changed(&admin_handler, &mut known);
+                reloader.reload_if_changed(&admin_handler, &mut last_seen);
             } else if let Err(reason) = admin_handler.reload() {
                 warn!(
                     why = reason,
                     "reload failed; keeping the previous configuration"
                 );
             }
-            known
+            last_seen
         });
-        known = checked.await.unwrap_or_default();
+        last_seen = checked.await.unwrap_or_default();
 
         let requested = async {
             match &mut hangup {
@@ -287,7 +299,7 @@ async fn watch(reloader: Arc<Reloader>, admin_handler: AdminHandler, mut hangup:
 }
 
 /// Returns the modification time of each watched file.
-fn modification_times(config: &Config) -> Vec<Option<SystemTime>> {
+fn modification_times(config: &Config) -> ModificationTimes {
     let certificates = config
         .certificate_files()
         .into_iter()

@@ -21,6 +21,7 @@ pub struct StartupReport {
 }
 
 impl StartupReport {
+    /// Returns the value of `outcome`, or adds its error to the report.
     fn record<T>(&mut self, outcome: Result<T, impl ToString>) -> Option<T> {
         let error = match outcome {
             Ok(value) => return Some(value),
@@ -130,15 +131,17 @@ pub(super) fn file_warnings(config: &Config) -> Vec<String> {
 }
 
 /// An address that the node binds.
-struct Binding {
+struct ListenAddress {
     setting: &'static str,
     is_tcp: bool,
     address: SocketAddr,
 }
 
-impl Binding {
+impl ListenAddress {
     const SIP: &str = "sip.listener.listen";
 
+    /// Whether the two cannot be bound together. Port 0 never conflicts, as the kernel picks a free
+    /// one.
     fn overlaps(&self, other: &Self) -> bool {
         let own = self.address;
         let theirs = other.address;
@@ -162,23 +165,23 @@ impl Binding {
 }
 
 /// Returns all addresses that the node binds.
-fn bindings(config: &Config) -> Vec<Binding> {
-    let sip = config.sip.iter().map(|listener| Binding {
-        setting: Binding::SIP,
+fn listen_addresses(config: &Config) -> Vec<ListenAddress> {
+    let sip = config.sip.iter().map(|listener| ListenAddress {
+        setting: ListenAddress::SIP,
         is_tcp: listener.transport.is_stream(),
         address: listener.listen,
     });
-    let cluster = config.cluster.iter().map(|cluster| Binding {
+    let cluster = config.cluster.iter().map(|cluster| ListenAddress {
         setting: "cluster.listen",
         is_tcp: false,
         address: cluster.listen,
     });
-    let api = config.api.iter().map(|api| Binding {
+    let api = config.api.iter().map(|api| ListenAddress {
         setting: "api.listen",
         is_tcp: true,
         address: api.listen,
     });
-    let admin = Binding {
+    let admin = ListenAddress {
         setting: "admin.listen",
         is_tcp: true,
         address: config.admin.listen,
@@ -189,23 +192,23 @@ fn bindings(config: &Config) -> Vec<Binding> {
 
 /// Returns an error for each address that conflicts with another or is not this machine's.
 fn address_errors(config: &Config) -> Vec<String> {
-    let bindings = bindings(config);
+    let listen_addresses = listen_addresses(config);
     let mut errors = Vec::new();
 
-    for (index, binding) in bindings.iter().enumerate() {
-        let Binding {
+    for (index, listen) in listen_addresses.iter().enumerate() {
+        let ListenAddress {
             setting, address, ..
-        } = binding;
-        if let Some(other) = bindings[..index]
+        } = listen;
+        if let Some(other) = listen_addresses[..index]
             .iter()
-            .find(|other| binding.overlaps(other))
+            .find(|other| listen.overlaps(other))
         {
             errors.push(format!(
                 "{setting}: {address} conflicts with {} in {}; choose another port",
                 other.address, other.setting
             ));
         }
-        if binding.is_unassigned() {
+        if listen.is_unassigned() {
             errors.push(format!(
                 "{setting}: {} is not an address of this machine",
                 address.ip()

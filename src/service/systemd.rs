@@ -65,6 +65,8 @@ fn notify(states: &[NotifyState<'_>]) {
 async fn feed_watchdog(node: Node, timeout: Duration) {
     let mut ticks = interval(timeout / 2);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    // The number of shards is taken to be the most that have ever responded.
     let mut shards = 0;
 
     loop {

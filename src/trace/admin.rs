@@ -1,5 +1,11 @@
-//! The trace routes, which merge all members' trace entries for a call. Also replicates this
-//! member's entries to the next member, so that they survive its failure.
+//! The trace routes, which merge all members' trace entries for a call.
+//!
+//! A call's messages may pass through several members, and each buffers only its own entries. A
+//! request first finds the ring positions of the matching calls, and then fetches the entries at
+//! those positions from every member. Their times are converted to this member's clock.
+//!
+//! Each member also copies the entries of traced calls to one other member, so that they survive
+//! its failure. The merge removes the resulting duplicates.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -20,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use super::buffer::CallStart;
 use super::failures::{self, Failure, FailuresResponse};
 use super::{Entry, EntryKind, EntryQuery, TraceFilter, Tracer, latest, now_us, pcap};
 use crate::http::server::{HttpError, JsonResult, Params, bad_request};
@@ -63,8 +70,14 @@ pub struct TracedCall {
     pub errors: Vec<CallError>,
 }
 
-/// A member's entries, whether it has more, and its wall-clock time in microseconds.
-pub(crate) type MemberEntries = (Vec<Entry>, bool, u64);
+/// One member's reply to an [`EntryQuery`].
+pub(crate) struct MemberEntries {
+    pub(crate) entries: Vec<Entry>,
+    /// Whether the size limit left some out.
+    pub(crate) more: bool,
+    /// The member's wall-clock time in microseconds.
+    pub(crate) now_us: u64,
+}
 
 /// The cluster operations that tracing needs. Most run the [`Tracer`] method of the same name on
 /// every member.
@@ -73,7 +86,7 @@ pub(crate) trait TraceCluster: Clone + Send + Sync + 'static {
     fn view(&self) -> Arc<View>;
     /// Returns the newest matching calls that still have a record, with their ages in seconds.
     async fn active_calls(&self, filter: CallFilter) -> BTreeMap<CallId, u64>;
-    async fn find(&self, filter: TraceFilter) -> Replies<Vec<(u64, u64)>>;
+    async fn find(&self, filter: TraceFilter) -> Replies<Vec<CallStart>>;
     async fn entries(&self, query: EntryQuery) -> Replies<MemberEntries>;
     /// Returns the service errors of the calls at these ring positions, each with its position.
     async fn call_errors(&self, positions: Vec<u64>) -> Replies<Vec<(u64, CallError)>>;
@@ -147,7 +160,7 @@ async fn show<C: TraceCluster, const WITH_MESSAGES: bool>(
         None => find_keys(&cluster, filter, last_s.is_none()).await,
     };
     let last_us = last_s.map(|seconds| u64::from(seconds) * 1_000_000);
-    let mut response = entries(&cluster, keys, last_us).await;
+    let mut response = fetch_calls(&cluster, keys, last_us).await;
     if !WITH_MESSAGES {
         for call in &mut response.calls {
             call.entries
@@ -179,6 +192,8 @@ async fn list_failures<C: TraceCluster>(
     }))
 }
 
+/// Starts or renews the lease with which all members trace the selected calls. Responds with the
+/// names of the unreachable members.
 async fn follow<C: TraceCluster>(
     State(cluster): State<C>,
     mut params: Params,
@@ -230,6 +245,7 @@ async fn find_keys(
     let limit = filter.limit;
     let replies = cluster.find(filter).await;
 
+    // An active call need not have any entry yet, so its start is derived from its age.
     let mut found = BTreeMap::new();
     found.extend(replies.by_node.into_values().flatten());
     for (key, age_s) in &active {
@@ -240,15 +256,15 @@ async fn find_keys(
     latest(found, limit)
         .into_iter()
         .map(|(position, _)| {
-            let known = active.keys().find(|key| key.position == position);
-            known.copied().unwrap_or(CallId { position, nonce: 0 })
+            let active_key = active.keys().find(|key| key.position == position);
+            active_key.copied().unwrap_or(CallId { position, nonce: 0 })
         })
         .collect()
 }
 
 /// Fetches and merges the members' entries and errors for these calls, with all times converted to
 /// this member's clock.
-async fn entries(
+async fn fetch_calls(
     cluster: &impl TraceCluster,
     keys: Vec<CallId>,
     last_us: Option<u64>,
@@ -266,12 +282,18 @@ async fn entries(
     let mut by_identity = BTreeMap::new();
     let mut clock_offsets = HashMap::new();
     let mut truncated = false;
-    for (node, (entries, more, member_us)) in replies.by_node {
-        // The member read its clock during the request, which gives a lower bound on its offset.
-        let local_us = member_us.clamp(sent_us, received_us);
-        clock_offsets.insert(view.name(node), local_us.wrapping_sub(member_us));
-        by_identity.extend(entries.into_iter().map(|entry| (entry.identity(), entry)));
-        truncated |= more;
+    for (node, reply) in replies.by_node {
+        // The member read its clock during the request, which gives a lower bound on its offset. A
+        // negative offset wraps around, and is therefore added with wrapping too.
+        let local_us = reply.now_us.clamp(sent_us, received_us);
+        clock_offsets.insert(view.name(node), local_us.wrapping_sub(reply.now_us));
+        by_identity.extend(
+            reply
+                .entries
+                .into_iter()
+                .map(|entry| (entry.identity(), entry)),
+        );
+        truncated |= reply.more;
     }
 
     let mut entries: Vec<Entry> = by_identity.into_values().collect();
@@ -374,7 +396,11 @@ async fn replicate_entries(cluster: impl TraceCluster, mut waiting: mpsc::Receiv
             .map(|member| member.id)
             .filter(|id| *id != view.me);
         // Choose the next member in id order, wrapping around, and prefer another site.
-        let next = others.min_by_key(|id| (!view.is_abroad(*id), *id < view.me, *id));
+        let next = others.min_by_key(|id| {
+            let is_in_own_site = !view.is_abroad(*id);
+            let wraps_around = *id < view.me;
+            (is_in_own_site, wraps_around, *id)
+        });
         if let Some(next) = next {
             // A failure is harmless: this member still has the entries.
             cluster.keep(next.node, entries, COPY_TIMEOUT).await;

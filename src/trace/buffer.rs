@@ -12,11 +12,16 @@ use super::entry::{Entry, EntryKind};
 /// for replies between members.
 const REPLY_BYTES_MAX: usize = 2 << 20;
 
+/// The ring position of a call, and its start time in microseconds since 1970.
+pub(crate) type CallStart = (u64, u64);
+
 /// A queue of trace entries that evicts the oldest ones to stay within a byte budget.
 #[derive(Debug)]
 pub(super) struct TraceBuffer {
     entries: VecDeque<Entry>,
+    /// The sum of the entries' weights.
     bytes: usize,
+    /// The limit for `bytes`.
     budget: usize,
 }
 
@@ -32,7 +37,7 @@ impl TraceBuffer {
     pub(super) fn push(&mut self, entry: Entry) {
         self.bytes += entry.weight();
         self.entries.push_back(entry);
-        self.set_budget(self.budget);
+        self.evict();
     }
 
     pub(super) fn latest_first(&self) -> impl Iterator<Item = &Entry> {
@@ -41,7 +46,11 @@ impl TraceBuffer {
 
     pub(super) fn set_budget(&mut self, budget: usize) {
         self.budget = budget;
-        while self.bytes > budget
+        self.evict();
+    }
+
+    fn evict(&mut self) {
+        while self.bytes > self.budget
             && let Some(oldest) = self.entries.pop_front()
         {
             self.bytes -= oldest.weight();
@@ -98,7 +107,7 @@ pub struct EntryQuery {
 }
 
 /// Returns the positions of the latest calls that match `filter`, each with its start time.
-pub(super) fn find(buffers: &[&TraceBuffer], filter: &TraceFilter) -> Vec<(u64, u64)> {
+pub(super) fn find(buffers: &[&TraceBuffer], filter: &TraceFilter) -> Vec<CallStart> {
     let found = buffers
         .iter()
         .flat_map(|buffer| &buffer.entries)
@@ -113,11 +122,11 @@ pub(super) fn find(buffers: &[&TraceBuffer], filter: &TraceFilter) -> Vec<(u64, 
 pub fn latest(all: impl IntoIterator<Item = (u64, u64)>, limit: usize) -> Vec<(u64, u64)> {
     let mut times = BTreeMap::new();
     for (position, at_us) in all {
-        let known = times.entry(position).or_default();
-        *known = at_us.max(*known);
+        let latest_us = times.entry(position).or_default();
+        *latest_us = at_us.max(*latest_us);
     }
 
-    let mut positions: Vec<(u64, u64)> = times.into_iter().collect();
+    let mut positions: Vec<CallStart> = times.into_iter().collect();
     positions.dyn_sort_by_key(|(_, at_us)| *at_us);
     positions.split_off(positions.len().saturating_sub(limit))
 }

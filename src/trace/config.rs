@@ -14,6 +14,8 @@ use crate::pki;
 const MESSAGES_MB: u64 = 16;
 /// The default size of the buffer for the end entries of all other calls, in MiB.
 const ENDS_MB: u64 = 2;
+/// The default capture agent id in HEP packets.
+const HEP_AGENT_ID: u64 = 2_001;
 const BUDGET_MB_MAX: u64 = 4_096;
 /// The maximum number of traced numbers. Each is compared with every message.
 const NUMBERS_MAX: usize = 64;
@@ -73,7 +75,7 @@ pub(crate) struct RawTrace {
 impl RawTrace {
     pub(crate) fn read(mut trace: Section<'_, '_>) -> Self {
         let is_set = |given: &Sourced<String>| !given.value.is_empty();
-        let draft = Self {
+        let raw = Self {
             peers: trace.strings("peers"),
             numbers: trace.strings("numbers"),
             one_in: trace.number("one_in"),
@@ -86,7 +88,7 @@ impl RawTrace {
         };
 
         trace.finish();
-        draft
+        raw
     }
 
     /// Validates the table. `peers` are the names of all peers.
@@ -132,7 +134,7 @@ impl RawTrace {
             check.warn(given, "has no effect without `hep`");
         }
 
-        let id = check.number(self.hep_id.as_ref(), 0, u32::MAX.into(), 2_001);
+        let id = check.number(self.hep_id.as_ref(), 0, u32::MAX.into(), HEP_AGENT_ID);
         let otlp = self.otlp.as_ref().and_then(|given| otlp_url(check, given));
         let messages_mb: usize =
             check.number(self.messages_mb.as_ref(), 0, BUDGET_MB_MAX, MESSAGES_MB);

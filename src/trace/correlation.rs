@@ -1,5 +1,8 @@
 //! Chooses the HEP correlation ID of a message. Homer looks it up among Call-IDs, in both
 //! directions, so it must be the Call-ID of another leg of the same call.
+//!
+//! Memory is bounded by two generations of calls. A call moves to the newer one with each message.
+//! When that is full it becomes the older one, and the calls still in the older one are forgotten.
 
 use std::collections::HashMap;
 
@@ -33,7 +36,7 @@ impl Correlations {
             return call_id;
         }
 
-        let known = self
+        let remembered = self
             .newer
             .remove(&position)
             .or_else(|| self.older.remove(&position));
@@ -43,7 +46,7 @@ impl Correlations {
         let legs = self
             .newer
             .entry(position)
-            .or_insert(known.unwrap_or_else(|| Legs {
+            .or_insert(remembered.unwrap_or_else(|| Legs {
                 first: call_id.to_owned(),
                 other: None,
             }));

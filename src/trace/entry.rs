@@ -131,7 +131,8 @@ impl Entry {
     pub(super) fn from_event(event: TraceEvent, id: EntryId) -> Self {
         let kind = match event.seen {
             TraceEventKind::Step(step) => match *step {
-                // Members of earlier versions can read this form.
+                // A rejection is stored as an end, because earlier releases cannot read it as a
+                // step.
                 Step::Rejected(request) => EntryKind::End(Box::new(End::from_rejection(*request))),
                 _ => EntryKind::Step(step),
             },

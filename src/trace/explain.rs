@@ -11,6 +11,7 @@ use super::entry::{End, Entry, EntryKind, LegEnd};
 pub fn sentence(entry: &Entry) -> Option<String> {
     match &entry.what {
         EntryKind::Message(_) => None,
+        // The owner that had stopped responding is the same node that has taken the call over.
         EntryKind::Step(step)
             if let Step::TookOver {
                 silent: Some(owner),
@@ -184,6 +185,7 @@ fn describe_leg(leg: &LegEnd, role: &str) -> LegDescription {
         text,
     };
 
+    // `why` is the text of an `EndCause`, as the entry's JSON has it.
     match leg.why.as_str() {
         "the peer hung up" => by_remote(format!("{party} hung up")),
         "hung up" => by_callring(format!("{party} was sent a BYE")),

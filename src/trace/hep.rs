@@ -1,5 +1,8 @@
 //! Exports traced messages to a collector such as Homer, using HEP version 3 over UDP. Delivery is
 //! best effort.
+//!
+//! A packet is `HEP3` and its length, followed by chunks. Each chunk has a vendor (0 for the
+//! generic chunks), a type, a length and a value. Both kinds of length include their header.
 
 use std::fmt;
 use std::io;
@@ -21,7 +24,7 @@ const RESOLVE_INTERVAL: Duration = Duration::from_mins(1);
 const DNS_TIMEOUT: Duration = Duration::from_millis(500);
 /// UDP reports a closed port only to a later send, so the collector counts as working again when no
 /// send has failed for this long.
-const RECOVERY: Duration = Duration::from_secs(10);
+const RECOVERY_TIME: Duration = Duration::from_secs(10);
 
 /// The size of the header of a packet, and also of a chunk.
 const HEADER_BYTES: usize = 6;
@@ -67,8 +70,10 @@ pub(super) struct HepExporter {
     /// The collector's `host:port`, and our capture agent id.
     collector: Option<(String, u32)>,
     password: Option<HepPassword>,
+    /// When the collector's name was last looked up, successfully or not.
     resolved_at: Option<Instant>,
-    /// It is connected, so that ICMP errors are reported.
+    /// The socket, and the service to which its errors are attributed. The socket is connected, so
+    /// that ICMP errors are reported.
     socket: Option<(UdpSocket, Service)>,
     correlations: Correlations,
     errors: ServiceErrors,
@@ -147,7 +152,7 @@ impl HepExporter {
             self.errors.report(service, None, &error);
             // The error may belong to an earlier packet, and this one has not been sent.
             let _ = socket.send(&bytes);
-        } else if let Some(since) = Instant::now().checked_sub(RECOVERY) {
+        } else if let Some(since) = Instant::now().checked_sub(RECOVERY_TIME) {
             self.errors.succeeded(service, since);
         }
     }

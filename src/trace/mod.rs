@@ -1,6 +1,12 @@
 //! Call tracing: buffers the events of recent calls on a node, and exports them by HEP and OTLP.
 //!
-//! Tracing never delays or affects a call.
+//! The shards send their events to the node's [`Tracer`] through a bounded queue, and drop them if
+//! it is full, so tracing never delays or affects a call. Rules select the *traced* calls, of which
+//! the SIP messages and processing steps are recorded. Of other calls, only the end and takeovers
+//! are. The rules come from `[trace]`, and from *leases*: temporary rules that a client renews for
+//! as long as it follows a trace.
+//!
+//! Each member buffers only what it has observed. The `admin` module merges the members' entries.
 
 pub(crate) mod admin;
 mod buffer;
@@ -48,7 +54,9 @@ pub const LEASE: Duration = Duration::from_secs(30);
 /// The extra rules for a trace that a client follows.
 #[derive(Debug)]
 struct Lease {
+    /// The client's search, which identifies the lease when it is renewed.
     filter: TraceFilter,
+    /// The calls and numbers to trace.
     rules: TraceRules,
     expiry: Instant,
 }
@@ -139,6 +147,8 @@ impl Tracer {
     pub fn lease(&self, filter: TraceFilter, rules: TraceRules) -> bool {
         let leases = &mut locked(&self.state).leases;
         let now = Instant::now();
+        // A renewal replaces its lease. A lease for one call key has an empty filter, so its rules
+        // identify it instead.
         let is_renewed = |lease: &Lease| {
             lease.filter.selects_same_calls(&filter) && (filter.names_any() || lease.rules == rules)
         };
@@ -163,6 +173,7 @@ impl Tracer {
         let now = Instant::now();
 
         let mut rules = state.config.rules.clone();
+        // Without a lease, any distant time will do.
         let mut next_expiry = now + Duration::from_hours(24);
         for lease in state.leases.iter().filter(|lease| lease.expiry > now) {
             rules.numbers.extend_from_slice(&lease.rules.numbers);
@@ -274,6 +285,7 @@ impl Tracer {
                         serial,
                     },
                 );
+                // The shards report messages only for traced calls.
                 let is_traced = matches!(entry.what, EntryKind::Message(_))
                     || (entry.key.is_traced() && !rules.is_empty())
                     || rules.keys.contains(&entry.key);

@@ -36,7 +36,8 @@ pub(super) struct Exporter {
 
 #[derive(Default)]
 struct ExportState {
-    /// The URL when the latest entry was exported. A retry follows a reload.
+    /// The configured URL when the latest entry was exported. Each attempt reads it again, so that
+    /// a retry uses the URL of a reloaded configuration.
     url: Option<Url>,
     /// The spans that did not fit in the queue, and are not reported yet.
     dropped: u64,
@@ -130,7 +131,7 @@ impl ExportTask {
             self.errors
                 .report(&service, None, &format!("{text}; {outcome}"));
 
-            // The next batch must wait too.
+            // Wait even if this batch is given up, because the delay also applies to the next one.
             sleep(delay.min(RETRY_FOR)).await;
             if gives_up {
                 return;

@@ -2,6 +2,7 @@
 //! becomes one UDP datagram, even from TCP or TLS, so it appears whole and unencrypted.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 
 use super::entry::{Entry, EntryKind};
 use crate::util::{self, octets};
@@ -9,6 +10,12 @@ use crate::util::{self, octets};
 const LINKTYPE_RAW: u32 = 101;
 const UDP: u8 = 17;
 const TTL: u8 = 64;
+const UDP_HEADER_BYTES: usize = 8;
+const IPV4_HEADER_BYTES: usize = 20;
+/// The place of the checksum in a UDP header.
+const UDP_CHECKSUM: Range<usize> = 6..8;
+/// The place of the checksum in an IPv4 header.
+const IPV4_CHECKSUM: Range<usize> = 10..12;
 /// The largest UDP payload in IPv4.
 const PAYLOAD_MAX: usize = 65_507;
 
@@ -33,6 +40,7 @@ pub fn record(entry: &Entry) -> Vec<u8> {
 
     let seconds = entry.at_us / 1_000_000;
     let micros = entry.at_us % 1_000_000;
+    // The record's header: its time, the captured length and the original length.
     let words = [
         seconds,
         micros,
@@ -48,24 +56,36 @@ fn datagram(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
     let length = |headers: usize| u16::try_from(payload.len() + headers).unwrap_or(u16::MAX);
     let addresses = [octets(from.ip()), octets(to.ip())].concat();
 
-    let mut udp = [from.port(), to.port(), length(8), 0]
+    let udp_length = length(UDP_HEADER_BYTES);
+
+    // Each checksum is 0 until it has been computed.
+    let mut udp = [from.port(), to.port(), udp_length, 0]
         .map(u16::to_be_bytes)
         .concat();
     udp.extend_from_slice(payload);
 
     // The pseudo-header of RFC 768. IPv6 sums the same words (RFC 8200 8.1).
-    let pseudo = [&addresses[..], &[0, UDP], &length(8).to_be_bytes(), &udp].concat();
-    udp[6..8].copy_from_slice(&checksum(&pseudo));
+    let pseudo = [&addresses[..], &[0, UDP], &udp_length.to_be_bytes(), &udp].concat();
+    udp[UDP_CHECKSUM].copy_from_slice(&checksum(&pseudo));
 
     if from.is_ipv6() {
-        let header = [&[0x60, 0, 0, 0][..], &length(8).to_be_bytes(), &[UDP, TTL]].concat();
+        // Version 6, without a traffic class or a flow label (RFC 8200 3).
+        let header = [&[0x60, 0, 0, 0][..], &udp_length.to_be_bytes(), &[UDP, TTL]].concat();
         return [header, addresses, udp].concat();
     }
 
+    // Version 4 with a header of five words, and no identification or fragmentation (RFC 791 3.1).
+    let total_length = length(IPV4_HEADER_BYTES + UDP_HEADER_BYTES);
     let rest = [0, 0, 0, 0, TTL, UDP, 0, 0];
-    let mut header = [&[0x45, 0][..], &length(28).to_be_bytes(), &rest, &addresses].concat();
+    let mut header = [
+        &[0x45, 0][..],
+        &total_length.to_be_bytes(),
+        &rest,
+        &addresses,
+    ]
+    .concat();
     let sum = checksum(&header);
-    header[10..12].copy_from_slice(&sum);
+    header[IPV4_CHECKSUM].copy_from_slice(&sum);
     [header, udp].concat()
 }
 

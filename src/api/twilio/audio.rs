@@ -13,7 +13,7 @@ use axum::response::IntoResponse as _;
 use callring_twiml::is_sid;
 use futures_util::TryStreamExt as _;
 
-use super::{Outcome, not_found};
+use super::{RestResult, not_found};
 use crate::http::server::connection_slots::ConnectionPermit;
 use crate::remote::twiml::Twiml;
 use crate::remote::twiml::archive::Format;
@@ -39,7 +39,7 @@ pub(super) async fn serve(
     name: &str,
     request: &Parts,
     permit: Arc<ConnectionPermit>,
-) -> Outcome {
+) -> RestResult {
     let missing = || not_found(&request.uri);
     let (sid, format) = match name.split_once('.').unwrap_or((name, "wav")) {
         (sid, "wav") if is_sid(sid, "RE") => (sid, Format::Wav),

@@ -1,4 +1,13 @@
-//! The resource `Calls`. Each leg of a call is one.
+//! The resource `Calls`.
+//!
+//! What Twilio names a Call is one *leg* in callring, so a callring call with two legs appears as
+//! two resources. In this file, "call" is the whole call, which has a key, and "leg" is the part
+//! that has a `CallSid`. A "resource" is the JSON object that the API returns for a leg.
+//!
+//! While a call exists, its resources are derived from its TwiML session ([`CallState`]), which is
+//! queried from the members. Afterwards they are only in the application's storage, if it has one.
+//! A leg may end during a request, so fetches and lists consult both sources. An update is sent to
+//! the call as a signal, which the call queues and applies later.
 
 use std::time::Duration;
 
@@ -16,7 +25,7 @@ use tokio::time::{Instant, sleep};
 
 use super::dates::{self, DateFilter};
 use super::pages::Selection;
-use super::{Account, Failure, INVALID_PARAMETER, Outcome, optional};
+use super::{AccountRequest, INVALID_PARAMETER, RestResult, TwilioError, none_if_not_found};
 use crate::api::call_list::calls_of;
 use crate::api::calls::{SIGNAL_BYTES_MAX, check_dial_to, idempotency_key};
 use crate::remote::twiml::archive::{Kind, Listing};
@@ -29,96 +38,172 @@ const FILTERS: [(&str, &str); 4] = [
     ("Status", "status"),
     ("ParentCallSid", "parent_call_sid"),
 ];
-const RUNNING: [&str; 3] = ["queued", "ringing", "in-progress"];
-/// The most seconds from a call's creation to its answer that a filter by `StartTime` allows for.
-const RINGING_MAX: u64 = 3_600;
-/// The same from its creation to its end, for a filter by `EndTime`.
-pub(super) const DURATION_MAX: u64 = 2 * 86_400;
+/// The statuses of a leg that has not ended. No stored leg has one of them.
+const RUNNING_STATUSES: [&str; 3] = ["queued", "ringing", "in-progress"];
+/// The longest assumed time from a leg's creation to its answer. The storage lists legs by their
+/// creation, so a filter by `StartTime` must begin its search this much earlier.
+const RINGING_MAX_S: u64 = 3_600;
+/// The longest assumed time from a leg's creation to its end, for a filter by `EndTime`.
+pub(super) const DURATION_MAX_S: u64 = 2 * 86_400;
+/// The number of calls that one request queries from the cluster at a time.
 const CONCURRENT_QUERIES: usize = 16;
 /// For how long the response to an update waits until the call has applied it.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
+/// The pause between two queries, while a request waits for a call to change.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A call of this application that the cluster has.
-pub(super) struct Snapshot {
+/// Twilio's error code for a destination that the account may not call.
+const CALL_NOT_PERMITTED: u32 = 21_215;
+/// Twilio's error code for a request that does not suit the state of its leg.
+pub(super) const INVALID_CALL_STATE: u32 = 21_220;
+/// Twilio's error code for a resource that cannot be deleted yet.
+const NOT_DELETABLE: u32 = 20_009;
+
+/// A call of this application that still exists in the cluster.
+pub(super) struct LiveCall {
+    /// Its TwiML session, with all of its legs.
     pub(super) state: CallState,
-    /// Whether it has handled every update that it has accepted.
+    /// Whether it has applied every update that it has accepted.
     is_settled: bool,
     /// Whether it has a recording that has ended and is not stored yet.
     pub(super) is_uploading: bool,
 }
 
-/// The leg that a `CallSid` names.
-pub(super) struct Found {
+impl LiveCall {
+    /// Reads the JSON of a `CallSnapshot`, in which a member reports the call with this key.
+    /// Returns `None` if the call has ended, or if the snapshot omits the TwiML session.
+    fn from_snapshot(account_sid: &str, key: &str, snapshot: &str) -> Option<Self> {
+        let snapshot: Value = serde_json::from_str(snapshot).unwrap_or_default();
+
+        // A call that has ended stays for a while without its legs and its state.
+        let has_ended = snapshot["legs"] == json!({}) && snapshot["state"] == json!({});
+        if has_ended {
+            return None;
+        }
+
+        // An update is a signal. It may wait in the call's queue, or be the event in progress.
+        let is_queue_empty = snapshot["queued"] == 0;
+        let is_handling_signal = snapshot["pending"]["event"] == "signal";
+        Some(Self {
+            state: CallState::new(account_sid, key, snapshot.get("state")?),
+            is_settled: is_queue_empty && !is_handling_signal,
+            is_uploading: snapshot["uploading"] == true,
+        })
+    }
+}
+
+/// The leg that a `CallSid` names, from the cluster or from the storage.
+pub(super) struct FoundLeg {
     pub(super) resource: Value,
-    /// The state of its call and the leg's name, unless the leg has ended.
-    pub(super) leg: Option<(CallState, String)>,
+    /// `None` if the leg has ended.
+    pub(super) active: Option<ActiveLeg>,
+}
+
+impl FoundLeg {
+    fn ended(resource: Value) -> Self {
+        Self {
+            resource,
+            active: None,
+        }
+    }
+}
+
+/// A leg that has not ended, and can therefore receive updates.
+pub(super) struct ActiveLeg {
+    /// The call that the leg belongs to.
+    pub(super) call: CallState,
+    /// The leg's name within that call, such as `caller`.
+    pub(super) name: String,
+}
+
+/// Returns the 32 hexadecimal digits that follow the two letters of a SID.
+fn sid_digits(sid: &str) -> &str {
+    &sid["CA".len()..]
+}
+
+/// Returns the key of the call in which the leg with this number would have this `CallSid`.
+///
+/// The digits of a `CallSid` are the call's key XOR the leg's number, so applying [`call_sid`] to
+/// them again restores the key.
+fn call_key_of(sid: &str, leg_number: u16) -> String {
+    sid_digits(&call_sid(sid_digits(sid), leg_number)).to_owned()
 }
 
 /// Returns the Unix time in milliseconds.
-pub(super) fn now() -> u64 {
+pub(super) fn now_ms() -> u64 {
     wall().as_millis() as u64
 }
 
-fn not_in_progress() -> Failure {
-    Failure::invalid(21_220, "Call is not in-progress. Cannot redirect.")
+fn not_in_progress() -> TwilioError {
+    TwilioError::invalid(
+        INVALID_CALL_STATE,
+        "Call is not in-progress. Cannot redirect.",
+    )
 }
 
-impl Account<'_> {
-    /// Returns the call with this key, if it belongs to this application.
-    pub(super) async fn snapshot(&self, key: &str) -> Result<Option<Snapshot>, Failure> {
+impl AccountRequest<'_> {
+    /// Queries the members for the call with this key. Returns `None` if it has ended or belongs to
+    /// another application, and fails with 503 if only an unreachable member could have it.
+    pub(super) async fn query_call(&self, key: &str) -> Result<Option<LiveCall>, TwilioError> {
         let id = key.parse().map_err(|_| self.not_found())?;
-        let failed = locked(&self.unreachable).clone();
-        let found = match self.api.calls.find_call(id, &failed).await {
+
+        let skipped = self.unreachable_members();
+        let found = match self.api.calls.find_call(id, &skipped).await {
             Ok(found) if found.call.app == self.app.config.settings.name => found,
             Ok(_) => return Ok(None),
             Err(unreachable) => {
                 self.api.calls.check_coverage(&unreachable).await?;
-                *locked(&self.unreachable) = unreachable;
+                self.skip_from_now_on(unreachable);
                 return Ok(None);
             }
         };
-        *locked(&self.unreachable) = found.unreachable;
+        self.skip_from_now_on(found.unreachable);
 
-        let call: Value = serde_json::from_str(&found.app_state).unwrap_or_default();
-        // A call that has ended stays for a while without its legs and its state.
-        let has_ended = call["legs"] == json!({}) && call["state"] == json!({});
-        if has_ended {
-            return Ok(None);
-        }
+        let account_sid = &self.settings().account_sid;
+        Ok(LiveCall::from_snapshot(account_sid, key, &found.app_state))
+    }
 
-        Ok(call.get("state").map(|state| Snapshot {
-            state: CallState::new(&self.settings().account_sid, key, state),
-            is_settled: call["queued"] == 0 && call["pending"]["event"] != "signal",
-            is_uploading: call["uploading"] == true,
-        }))
+    /// Returns the members that have missed an earlier query of this request.
+    fn unreachable_members(&self) -> Vec<String> {
+        locked(&self.unreachable).clone()
+    }
+
+    /// Keeps the later queries of this request from waiting for these members again.
+    fn skip_from_now_on(&self, unreachable: Vec<String>) {
+        *locked(&self.unreachable) = unreachable;
     }
 
     /// Returns the calls with these keys that still exist.
-    pub(super) async fn states(&self, keys: Vec<String>) -> Result<Vec<CallState>, Failure> {
-        let queries = stream::iter(keys).map(|key| async move { self.snapshot(&key).await });
+    pub(super) async fn query_calls(
+        &self,
+        keys: Vec<String>,
+    ) -> Result<Vec<CallState>, TwilioError> {
+        let queries = stream::iter(keys).map(|key| async move { self.query_call(&key).await });
         let found: Vec<_> = queries.buffered(CONCURRENT_QUERIES).try_collect().await?;
         Ok(found.into_iter().flatten().map(|call| call.state).collect())
     }
 
     /// Returns the keys of the application's calls.
-    pub(super) async fn call_keys(&self) -> Result<Vec<String>, Failure> {
+    pub(super) async fn call_keys(&self) -> Result<Vec<String>, TwilioError> {
         let found = calls_of(self.api, self.app.config.settings.name)
             .await
-            .map_err(Failure::unavailable)?;
-        *locked(&self.unreachable) = found.unreachable;
+            .map_err(TwilioError::unavailable)?;
+        self.skip_from_now_on(found.unreachable);
         Ok(found.calls.into_iter().map(|call| call.key).collect())
     }
 
-    /// Returns the call of a leg, and the leg's number. The SID does not contain the number, so
-    /// each is tried, lowest first.
-    pub(super) async fn call_of(&self, sid: &str) -> Result<Option<(Snapshot, u16)>, Failure> {
+    /// Returns the call that has the leg with this `CallSid`, and the leg's number. The SID does
+    /// not reveal the number, so the key for each possible number is queried, lowest first.
+    pub(super) async fn call_with_leg(
+        &self,
+        sid: &str,
+    ) -> Result<Option<(LiveCall, u16)>, TwilioError> {
         if !is_sid(sid, "CA") {
             return Ok(None);
         }
 
         for number in 0..=LEGS_MAX {
-            if let Some(call) = self.snapshot(&call_sid(&sid[2..], number)[2..]).await? {
+            if let Some(call) = self.query_call(&call_key_of(sid, number)).await? {
                 return Ok(Some((call, number)));
             }
         }
@@ -126,67 +211,83 @@ impl Account<'_> {
     }
 
     /// Finds a leg in the cluster.
-    pub(super) async fn find_running(&self, sid: &str) -> Result<Option<Found>, Failure> {
-        let Some((Snapshot { state, .. }, number)) = self.call_of(sid).await? else {
+    pub(super) async fn find_leg_in_cluster(
+        &self,
+        sid: &str,
+    ) -> Result<Option<FoundLeg>, TwilioError> {
+        let Some((LiveCall { state, .. }, number)) = self.call_with_leg(sid).await? else {
             return Ok(None);
         };
 
         // Release 0.1.1 gives a call its leg only when the first document has arrived.
-        let calls = state.calls();
-        let needs_placeholder = calls.is_empty() && number == 0;
+        let resources = state.calls();
+        let needs_placeholder = resources.is_empty() && number == 0;
         let resource = match needs_placeholder {
-            true => {
-                let fields = json!({
-                    "sid": sid,
-                    "status": "ringing",
-                    "direction": "inbound",
-                    "date_created": date(now()),
-                });
-                Some(complete_resource(&self.settings().account_sid, fields))
-            }
-            false => calls.into_iter().find(|call| call["sid"] == sid),
+            true => Some(self.ringing_placeholder(sid)),
+            false => resources.into_iter().find(|leg| leg["sid"] == sid),
+        };
+        let Some(resource) = resource else {
+            return Ok(None);
         };
 
-        Ok(resource.map(|resource| Found {
-            leg: resource["end_time"]
-                .is_null()
-                .then(|| (state, leg_name(number))),
+        let has_ended = !resource["end_time"].is_null();
+        if has_ended {
+            return Ok(Some(FoundLeg::ended(resource)));
+        }
+
+        Ok(Some(FoundLeg {
             resource,
+            active: Some(ActiveLeg {
+                call: state,
+                name: leg_name(number),
+            }),
         }))
     }
 
-    /// Finds a leg in the cluster or in the storage. It waits for neither if the other has it.
-    pub(super) async fn find_call(&self, sid: &str) -> Result<Found, Failure> {
+    /// Returns the resource of an inbound leg of which only the SID is known.
+    fn ringing_placeholder(&self, sid: &str) -> Value {
+        let fields = json!({
+            "sid": sid,
+            "status": "ringing",
+            "direction": "inbound",
+            "date_created": date(now_ms()),
+        });
+        complete_resource(&self.settings().account_sid, fields)
+    }
+
+    /// Finds a leg in the cluster or in the storage. The two lookups race, so that a slow source
+    /// does not delay a leg that the other one has.
+    pub(super) async fn find_leg(&self, sid: &str) -> Result<FoundLeg, TwilioError> {
         let Some(archive) = self.archive_for(sid, "CA") else {
             return self
-                .find_running(sid)
+                .find_leg_in_cluster(sid)
                 .await?
                 .ok_or_else(|| self.not_found());
         };
 
         let running = tokio::select! {
-            running = Box::pin(self.find_running(sid)) => running,
+            running = Box::pin(self.find_leg_in_cluster(sid)) => running,
             Ok(Some(resource)) = async {
                 // Most requests concern a call in progress, and need no storage.
                 sleep(POLL_INTERVAL).await;
                 archive.resource(sid).await
-            } => return Ok(Found { resource, leg: None }),
+            } => return Ok(FoundLeg::ended(resource)),
         };
 
         if let Ok(Some(found)) = running {
             return Ok(found);
         }
+
+        // The leg may have ended and been stored during the query. An error of the cluster counts
+        // only if the storage lacks the leg too.
         match archive.resource(sid).await? {
-            Some(resource) => Ok(Found {
-                resource,
-                leg: None,
-            }),
+            Some(resource) => Ok(FoundLeg::ended(resource)),
             None => running?.ok_or_else(|| self.not_found()),
         }
     }
 
-    /// Places a call. Returns its first state.
-    pub(super) async fn originate(&self, mut order: Value) -> Result<CallState, Failure> {
+    /// Originates a call from `order`, the JSON payload for the application, and returns its state.
+    pub(super) async fn originate(&self, mut order: Value) -> Result<CallState, TwilioError> {
         check_dial_to(self.api, self.app)?;
         let app = self.app.config.settings.name;
         let id = idempotency_key(self.headers)?;
@@ -198,60 +299,58 @@ impl Account<'_> {
             .await;
         let (key, is_new) = match placed {
             Ok((key, is_new)) => (key.to_string(), is_new),
-            Err(OriginateError::Order(reason)) => return Err(Failure::invalid(21_215, reason)),
-            Err(error) => return Err(Failure::unavailable(error.to_string())),
+            Err(OriginateError::Order(reason)) => {
+                return Err(TwilioError::invalid(CALL_NOT_PERMITTED, reason));
+            }
+            Err(error) => return Err(TwilioError::unavailable(error.to_string())),
         };
 
-        let first = CallState::new(&self.settings().account_sid, &key, &order["state"].take());
-        match is_new {
-            true => Ok(first),
-            false => Ok(self.snapshot(&key).await?.map_or(first, |call| call.state)),
+        let initial = CallState::new(&self.settings().account_sid, &key, &order["state"].take());
+        if is_new {
+            return Ok(initial);
         }
+
+        // An earlier request with this `Idempotency-Key` has started the call, which may have
+        // advanced.
+        let current = self.query_call(&key).await?;
+        Ok(current.map_or(initial, |call| call.state))
     }
 
-    pub(super) async fn create_call(&self) -> Outcome {
-        let order = new_call(self.settings(), &self.form, now())?;
+    pub(super) async fn create_call(&self) -> RestResult {
+        let order = new_call(self.settings(), &self.form, now_ms())?;
         let state = self.originate(order).await?;
 
         let sid = call_sid(state.key(), 0);
-        let resource = state.calls().into_iter().find(|call| call["sid"] == sid);
+        let resource = state.calls().into_iter().find(|leg| leg["sid"] == sid);
         Ok(self.created(resource.unwrap_or_default()))
     }
 
-    pub(super) async fn list_calls(&self) -> Outcome {
+    pub(super) async fn list_calls(&self) -> RestResult {
         dates::reject_others(&self.form, &["StartTime", "EndTime"])?;
         let start = DateFilter::read(&self.form, "StartTime")?;
         let end = DateFilter::read(&self.form, "EndTime")?;
 
-        let selects = |call: &Value| {
-            let started = Some(&call["start_time"]).filter(|date| !date.is_null());
-            self.selects(call, &FILTERS)
-                && start.allows(started.unwrap_or(&call["date_created"]))
-                && end.allows(&call["end_time"])
+        let selects = |leg: &Value| {
+            let started = Some(&leg["start_time"]).filter(|date| !date.is_null());
+            self.selects(leg, &FILTERS)
+                && start.allows(started.unwrap_or(&leg["date_created"]))
+                && end.allows(&leg["end_time"])
         };
         let mut selection = Selection {
-            earliest: (start.earliest().saturating_sub(RINGING_MAX))
-                .max(end.earliest().saturating_sub(DURATION_MAX)),
+            earliest: (start.earliest().saturating_sub(RINGING_MAX_S))
+                .max(end.earliest().saturating_sub(DURATION_MAX_S)),
             latest: start.latest().min(end.latest()),
             selects: &selects,
         };
 
         let states = match self.form.get("ParentCallSid") {
-            None => self.states(self.call_keys().await?).await?,
+            None => self.query_calls(self.call_keys().await?).await?,
             Some(parent) => {
-                let Some(parent) = optional(self.find_call(parent).await)? else {
+                let Some(parent) = none_if_not_found(self.find_leg(parent).await)? else {
                     return self.respond_page("calls", Vec::new());
                 };
-                // A leg dials only while it exists.
-                let time = |field| parent.resource[field].as_str().and_then(parse_date);
-                selection.earliest = selection.earliest.max(time("date_created").unwrap_or(0));
-                selection.latest = selection.latest.min(time("end_time").unwrap_or(u64::MAX));
-                let sid = parent.resource["sid"].as_str().unwrap_or_default();
-                match parent.leg {
-                    Some((state, _)) => vec![state],
-                    // A leg that the REST API has redirected outlives its parent.
-                    None => self.states(vec![sid[2..].to_owned()]).await?,
-                }
+                narrow_to_lifetime(&mut selection, &parent.resource);
+                self.calls_with_children(parent).await?
             }
         };
 
@@ -262,18 +361,34 @@ impl Account<'_> {
             .collect();
 
         let stored = match self.form.get("Status") {
-            Some(status) if RUNNING.contains(&status) => Listing::default(),
-            _ => self.stored(Kind::Call, &selection).await?,
+            Some(status) if RUNNING_STATUSES.contains(&status) => Listing::default(),
+            _ => self.list_stored(Kind::Call, &selection).await?,
         };
         self.respond_merged("calls", running, stored)
     }
 
+    /// Returns the live calls that can have legs which `parent` has dialled.
+    async fn calls_with_children(&self, parent: FoundLeg) -> Result<Vec<CallState>, TwilioError> {
+        if let Some(leg) = parent.active {
+            return Ok(vec![leg.call]);
+        }
+
+        // A leg that the REST API has redirected outlives its parent. The digits of a first leg's
+        // SID are the key of its call.
+        let sid = parent.resource["sid"].as_str().unwrap_or_default();
+        self.query_calls(vec![sid_digits(sid).to_owned()]).await
+    }
+
     /// Sends an update to the call with this key. Returns whether its leg still exists.
-    pub(super) async fn signal(&self, key: &str, update: &Update) -> Result<bool, Failure> {
+    pub(super) async fn send_update(
+        &self,
+        key: &str,
+        update: &Update,
+    ) -> Result<bool, TwilioError> {
         let body = update.to_signal();
         if body.to_string().len() > SIGNAL_BYTES_MAX {
             let reason = "the parameters exceed 4 KiB; use Url in place of Twiml";
-            return Err(Failure::invalid(INVALID_PARAMETER, reason));
+            return Err(TwilioError::invalid(INVALID_PARAMETER, reason));
         }
 
         let signal = RemoteSignal {
@@ -290,16 +405,17 @@ impl Account<'_> {
                 | SignalError::Ended
                 | SignalError::Refused(SignalRejection::Forbidden),
             ) => Ok(false),
-            Err(error) => Err(Failure::unavailable(error.to_string())),
+            Err(error) => Err(TwilioError::unavailable(error.to_string())),
         }
     }
 
     /// Returns a call once it has applied its updates, so that the next request finds their effect.
-    /// Returns `None` if it has ended, or is waiting for a handler.
-    pub(super) async fn settled(&self, key: &str) -> Option<CallState> {
+    /// Returns `None` if it has ended, if the query fails, or if that takes longer than
+    /// [`SETTLE_TIME`], for example because the call waits for a webhook.
+    pub(super) async fn await_settled(&self, key: &str) -> Option<CallState> {
         let deadline = Instant::now() + SETTLE_TIME;
         while Instant::now() < deadline {
-            let call = self.snapshot(key).await.ok()??;
+            let call = self.query_call(key).await.ok()??;
             if call.is_settled {
                 return Some(call.state);
             }
@@ -308,13 +424,13 @@ impl Account<'_> {
         None
     }
 
-    /// Sends this request's form to a leg. Returns whether that still exists.
-    pub(super) async fn update(
+    /// Sends this request's form to a leg as an update. Returns whether the leg still exists.
+    pub(super) async fn update_leg(
         &self,
         state: &CallState,
         leg: &str,
         is_answered: bool,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, TwilioError> {
         check_update(&self.form)?;
 
         let mut update = Update {
@@ -327,11 +443,11 @@ impl Account<'_> {
             update.interrupts.push(leg.to_owned());
         }
 
-        self.signal(state.key(), &update).await
+        self.send_update(state.key(), &update).await
     }
 
-    /// Deletes a call that has ended. Its recordings stay.
-    pub(super) async fn delete_call(&self, sid: &str) -> Outcome {
+    /// Deletes a leg that has ended. Its recordings stay.
+    pub(super) async fn delete_call(&self, sid: &str) -> RestResult {
         if let Some(archive) = self.archive_for(sid, "CA")
             && let Some(stored) = archive.resource(sid).await?
         {
@@ -339,27 +455,46 @@ impl Account<'_> {
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
 
-        self.find_call(sid).await?;
+        // A leg that exists nowhere gets 404 instead.
+        self.find_leg(sid).await?;
         let reason = "a call can be deleted only once it has ended and is stored";
-        Err(Failure::invalid(20_009, reason))
+        Err(TwilioError::invalid(NOT_DELETABLE, reason))
     }
 
-    pub(super) async fn update_call(&self, sid: &str) -> Outcome {
-        let Found { mut resource, leg } = self.find_call(sid).await?;
+    /// Redirects or ends a leg.
+    pub(super) async fn update_call(&self, sid: &str) -> RestResult {
+        let FoundLeg {
+            mut resource,
+            active,
+        } = self.find_leg(sid).await?;
         let is_answered = resource["status"] == "in-progress";
-        let status = self.form.choice("Status", &["completed", "canceled"])?;
-        let is_accepted = match &leg {
-            Some((state, leg)) => self.update(state, leg, is_answered).await?,
+        let requests_end = self
+            .form
+            .choice("Status", &["completed", "canceled"])?
+            .is_some();
+
+        let is_accepted = match &active {
+            Some(leg) => self.update_leg(&leg.call, &leg.name, is_answered).await?,
             None => false,
         };
 
-        match status {
-            None if !is_accepted => return Err(not_in_progress()),
-            Some(_) if leg.is_some() && self.form.interrupts(is_answered) => {
-                resource["status"] = json!(if is_answered { "completed" } else { "canceled" });
-            }
-            _ => {}
+        // A request to end a leg succeeds even if the leg has already ended. Any other update
+        // fails.
+        if !requests_end && !is_accepted {
+            return Err(not_in_progress());
+        }
+
+        // The resource was read before the update, so it does not show the end yet.
+        if requests_end && active.is_some() && self.form.interrupts(is_answered) {
+            resource["status"] = json!(if is_answered { "completed" } else { "canceled" });
         }
         Ok(self.respond(resource))
     }
+}
+
+/// Limits a selection to the legs created during the life of `parent`, which cannot dial otherwise.
+fn narrow_to_lifetime(selection: &mut Selection<'_>, parent: &Value) {
+    let time = |field| parent[field].as_str().and_then(parse_date);
+    selection.earliest = selection.earliest.max(time("date_created").unwrap_or(0));
+    selection.latest = selection.latest.min(time("end_time").unwrap_or(u64::MAX));
 }

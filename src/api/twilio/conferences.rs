@@ -1,4 +1,9 @@
 //! The resource `Conferences`.
+//!
+//! A running conference is a *room* of the media layer. Each member reports the *part* of a room
+//! that it hosts, and a room that is moving has parts at two hosts, which are merged here. A room
+//! has a name, which later conferences reuse, and an ID that begins with its creation time. A
+//! conference that has ended is only in the storage.
 
 use std::time::Duration;
 
@@ -8,10 +13,10 @@ use callring_twiml::{Target, complete_resource, conference_sid, is_shortened, is
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::calls::DURATION_MAX;
+use super::calls::DURATION_MAX_S;
 use super::dates::{self, DateFilter};
 use super::pages::Selection;
-use super::{Account, Failure, INVALID_PARAMETER, Outcome, optional};
+use super::{AccountRequest, INVALID_PARAMETER, RestResult, TwilioError, none_if_not_found};
 use crate::http::server::HttpError;
 use crate::media::stream::conference::control::{self, Conference, RoomQuery};
 use crate::remote::twiml::announcements;
@@ -24,15 +29,21 @@ const ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(1);
 /// The pauses before the reads of a conference that has ended. Its last call stores it within 1 s.
 const STORING_PAUSES_MS: [u64; 4] = [0, 200, 500, 800];
 
+/// The offset at which a `ConferenceSid` continues with the hash of the room's name. `CF` and the
+/// 16 digits of the room's ID come before it.
+const NAME_HASH_OFFSET: usize = 18;
+
 /// Returns whether a SID names this room. A room whose parts have merged has the lowest of their
-/// IDs, and an earlier conference with its name has a lower one than that.
+/// IDs, so the SID of any part matches. An earlier conference with its name has an even lower ID.
 fn has_sid(room: &Conference, sid: &str) -> bool {
-    let own = conference_sid(&room.name, &room.id);
-    own[18..] == sid[18..] && own[..18] <= sid[..18]
+    let room_sid = conference_sid(&room.name, &room.id);
+    let (room_id, room_name_hash) = room_sid.split_at(NAME_HASH_OFFSET);
+    let (id, name_hash) = sid.split_at(NAME_HASH_OFFSET);
+    room_name_hash == name_hash && room_id <= id
 }
 
-impl Account<'_> {
-    fn query(&self, name: Option<&str>) -> RoomQuery {
+impl AccountRequest<'_> {
+    fn room_query(&self, name: Option<&str>) -> RoomQuery {
         RoomQuery {
             app: Some(self.app.config.settings.name.to_owned()),
             name: name.map(str::to_owned),
@@ -41,22 +52,22 @@ impl Account<'_> {
     }
 
     /// Returns the parts of all rooms or, given a name, that room's parts with their participants.
-    pub(super) async fn rooms(&self, name: Option<&str>) -> Result<Vec<Conference>, Failure> {
-        let mut rooms = control::list_complete(&self.api.streams, &self.query(name)).await?;
+    pub(super) async fn rooms(&self, name: Option<&str>) -> Result<Vec<Conference>, TwilioError> {
+        let mut rooms = control::list_complete(&self.api.streams, &self.room_query(name)).await?;
         rooms.dyn_sort_by(|left, right| (&left.name, &left.id).cmp(&(&right.name, &right.id)));
         Ok(rooms)
     }
 
     /// Returns the name that the application has given to a room. If the room's own name is a
     /// shortened form of it, only the calls of its participants have the full name.
-    pub(super) async fn friendly_name(&self, room: &Conference) -> Result<String, Failure> {
+    pub(super) async fn friendly_name(&self, room: &Conference) -> Result<String, TwilioError> {
         if !is_shortened(&room.name) {
             return Ok(room.name.clone());
         }
 
         let parts = self.rooms(Some(&room.name)).await?;
         for participant in parts.into_iter().flat_map(|part| part.participants) {
-            if let Some(call) = self.snapshot(&participant.call).await?
+            if let Some(call) = self.query_call(&participant.call).await?
                 && let Some(name) = call.state.friendly_name(&participant.leg, &room.name)
             {
                 return Ok(name.to_owned());
@@ -65,7 +76,7 @@ impl Account<'_> {
         Ok(room.name.clone())
     }
 
-    async fn describe(&self, room: &Conference) -> Result<Value, Failure> {
+    async fn describe(&self, room: &Conference) -> Result<Value, TwilioError> {
         let fields = json!({
             "sid": conference_sid(&room.name, &room.id),
             "friendly_name": self.friendly_name(room).await?,
@@ -74,11 +85,13 @@ impl Account<'_> {
         Ok(complete_resource(&self.settings().account_sid, fields))
     }
 
-    /// Returns the name of the running conference with this SID. Only a list that lacks it must be
-    /// complete, which takes seconds after a member has failed.
-    async fn name_of(&self, sid: &str) -> Result<String, Failure> {
+    /// Returns the name of the running conference with this SID.
+    ///
+    /// The rooms of the responding members are searched first. Only if they lack it does the
+    /// request wait for a complete list, which takes seconds after a member has failed.
+    async fn name_of(&self, sid: &str) -> Result<String, TwilioError> {
         let find = |rooms: Vec<Conference>| rooms.into_iter().find(|room| has_sid(room, sid));
-        let listed = control::list(&self.api.streams, &self.query(None)).await;
+        let listed = control::list(&self.api.streams, &self.room_query(None)).await;
         let found = match find(listed.conferences) {
             None => find(self.rooms(None).await?),
             found => found,
@@ -87,7 +100,7 @@ impl Account<'_> {
     }
 
     /// Finds the conference that a path names by its SID or its name, with its participants.
-    pub(super) async fn find_room(&self, sid_or_name: &str) -> Result<Conference, Failure> {
+    pub(super) async fn find_room(&self, sid_or_name: &str) -> Result<Conference, TwilioError> {
         let is_by_sid = is_sid(sid_or_name, "CF");
         let name = match is_by_sid {
             true => self.name_of(sid_or_name).await?,
@@ -100,7 +113,7 @@ impl Account<'_> {
     }
 
     /// Returns the resource of a conference that has ended.
-    pub(super) async fn find_ended(&self, sid: &str) -> Result<Value, Failure> {
+    pub(super) async fn find_ended(&self, sid: &str) -> Result<Value, TwilioError> {
         let archive = self
             .archive_for(sid, "CF")
             .ok_or_else(|| self.not_found())?;
@@ -113,8 +126,9 @@ impl Account<'_> {
         Err(self.not_found())
     }
 
-    /// Stores how a conference ends if nobody answers, because no call would report that. It is not
-    /// listed, and its real end replaces it.
+    /// Stores a new conference as completed, in advance. If its first participant never answers, no
+    /// call reports its end, and a fetch by its SID finds this resource instead. The resource
+    /// appears in no list, and the real end of the conference replaces it.
     pub(super) fn store_unanswered(&self, name: &str, id: &str) {
         let fields =
             json!({"sid": conference_sid(name, id), "friendly_name": name, "status": "completed"});
@@ -124,7 +138,7 @@ impl Account<'_> {
         }
     }
 
-    pub(super) async fn list_conferences(&self) -> Outcome {
+    pub(super) async fn list_conferences(&self) -> RestResult {
         dates::reject_others(&self.form, &["DateCreated", "DateUpdated"])?;
         let created = DateFilter::read(&self.form, "DateCreated")?;
         let updated = DateFilter::read(&self.form, "DateUpdated")?;
@@ -166,22 +180,24 @@ impl Account<'_> {
         let selection = Selection {
             earliest: created
                 .earliest()
-                .max(updated.earliest().saturating_sub(DURATION_MAX)),
+                .max(updated.earliest().saturating_sub(DURATION_MAX_S)),
             latest: created.latest().min(updated.latest()),
             selects: &selects,
         };
 
         let stored = match includes_ended {
-            true => self.stored(Kind::Conference, &selection).await?,
+            true => self.list_stored(Kind::Conference, &selection).await?,
             false => Listing::default(),
         };
         self.respond_merged("conferences", running, stored)
     }
 
-    pub(super) async fn conference(&self, method: &str, sid_or_name: &str) -> Outcome {
+    /// Fetches a conference, ends it, or plays an announcement in it.
+    pub(super) async fn conference(&self, method: &str, sid_or_name: &str) -> RestResult {
         let ends = self.form.choice("Status", &["completed"])?.is_some();
         let announcement = self.form.target("AnnounceUrl", "AnnounceMethod")?;
-        let Some(room) = optional(self.find_room(sid_or_name).await)? else {
+        let Some(room) = none_if_not_found(self.find_room(sid_or_name).await)? else {
+            // A conference that has ended can still be fetched, and ending it again succeeds.
             return match method == "GET" || ends {
                 true => Ok(self.respond(self.find_ended(sid_or_name).await?)),
                 false => Err(self.not_found()),
@@ -197,7 +213,7 @@ impl Account<'_> {
             }
             Some(target) => self.announce(room, target).await?,
             None => {
-                return Err(Failure::invalid(
+                return Err(TwilioError::invalid(
                     INVALID_PARAMETER,
                     "expected Status=completed or AnnounceUrl",
                 ));
@@ -206,7 +222,9 @@ impl Account<'_> {
         Ok(self.respond(resource))
     }
 
-    async fn announce(&self, room: Conference, target: Target) -> Result<(), Failure> {
+    /// Fetches the prompts at `target` and queues them in the room. That continues in the
+    /// background after [`ANNOUNCEMENT_WAIT`], and a later failure is only logged.
+    async fn announce(&self, room: Conference, target: Target) -> Result<(), TwilioError> {
         let params = [
             ("AccountSid", self.settings().account_sid.clone()),
             ("ConferenceSid", conference_sid(&room.name, &room.id)),

@@ -11,7 +11,7 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 
-use super::Outcome;
+use super::RestResult;
 use crate::http::server::forbidden;
 
 /// Returns the request's origin, if it is among the `allowed`.
@@ -22,7 +22,7 @@ pub(super) fn allowed_origin(allowed: &[String], headers: &HeaderMap) -> Option<
 }
 
 /// Responds to a preflight request, which has no credentials.
-pub(super) fn preflight(is_allowed: bool, request: &HeaderMap) -> Outcome {
+pub(super) fn preflight(is_allowed: bool, request: &HeaderMap) -> RestResult {
     if !is_allowed {
         return Err(forbidden("the origin is not in the application's `cors_origins`").into());
     }

@@ -9,16 +9,16 @@ use time::format_description::well_known::Rfc3339;
 
 use super::INVALID_PARAMETER;
 
-const DAY: u64 = 86_400;
+const DAY_S: u64 = 86_400;
 
-/// The Unix times that a request allows for one field.
+/// The Unix times, in seconds, that a request allows for one field. `None` if it has no filter.
 #[derive(Debug)]
 pub(super) struct DateFilter(Option<RangeInclusive<u64>>);
 
 /// Reads a date, which stands for its midnight, or a time. Both are in UTC unless they have a zone.
 fn parse_time(text: &str) -> Option<u64> {
-    // A `+` that the client has not escaped arrives as a space.
-    let (day, rest) = text.split_at_checked(10)?;
+    let (day, rest) = text.split_at_checked("YYYY-MM-DD".len())?;
+    // The clock follows one separator. A `+` that the client has not escaped arrives as a space.
     let clock = rest.get(1..).unwrap_or("00:00:00").replace(' ', "+");
     let parse = |zone| OffsetDateTime::parse(&format!("{day}T{clock}{zone}"), &Rfc3339).ok();
     let time = parse("").or_else(|| parse("Z"))?;
@@ -42,14 +42,16 @@ impl DateFilter {
             };
             let time = parse_time(value).ok_or_else(invalid)?;
             let range = match operator {
-                "" => time / DAY * DAY..=time / DAY * DAY + DAY - 1,
+                // A parameter without an operator selects the whole day.
+                "" => time / DAY_S * DAY_S..=time / DAY_S * DAY_S + DAY_S - 1,
                 ">" | ">=" => time..=u64::MAX,
                 "<" | "<=" => 0..=time,
                 _ => return Err(unsupported(parameter)),
             };
 
-            let known = allowed.unwrap_or(0..=u64::MAX);
-            allowed = Some(*known.start().max(range.start())..=*known.end().min(range.end()));
+            // Several parameters select the intersection of their ranges.
+            let so_far = allowed.unwrap_or(0..=u64::MAX);
+            allowed = Some(*so_far.start().max(range.start())..=*so_far.end().min(range.end()));
         }
         Ok(Self(allowed))
     }
@@ -78,14 +80,15 @@ fn unsupported(parameter: &str) -> Invalid {
     )
 }
 
-/// Rejects the filters by date other than these, because a program may delete what a list returns.
-pub(super) fn reject_others(form: &Form, known: &[&str]) -> Result<(), Invalid> {
+/// Rejects any filter by date that is not `supported`. Ignoring it would return too many resources,
+/// and a program may delete what a list returns.
+pub(super) fn reject_others(form: &Form, supported: &[&str]) -> Result<(), Invalid> {
     let is_date = |name: &str| name.contains("Date") || name.contains("Time");
-    let is_known = |name: &str| known.iter().any(|known| name.starts_with(known));
+    let is_supported = |name: &str| supported.iter().any(|prefix| name.starts_with(prefix));
     let unknown = form
         .0
         .iter()
-        .find(|(name, _)| is_date(name) && !is_known(name));
+        .find(|(name, _)| is_date(name) && !is_supported(name));
     match unknown {
         Some((name, _)) => Err(unsupported(name)),
         None => Ok(()),
@@ -100,9 +103,9 @@ mod tests {
     fn dates_and_times_select_their_ranges() {
         let read = |query: &str| DateFilter::read(&Form::parse(query.as_bytes()), "EndTime");
         for (query, expected) in [
-            ("EndTime=1970-01-02", DAY..=2 * DAY - 1),
-            ("EndTime=1970-01-02T10:00:00Z", DAY..=2 * DAY - 1),
-            ("EndTime>=1970-01-02&EndTime<=1970-01-03", DAY..=2 * DAY),
+            ("EndTime=1970-01-02", DAY_S..=2 * DAY_S - 1),
+            ("EndTime=1970-01-02T10:00:00Z", DAY_S..=2 * DAY_S - 1),
+            ("EndTime>=1970-01-02&EndTime<=1970-01-03", DAY_S..=2 * DAY_S),
             ("EndTime%3E=1970-01-01T01:00:05.250+01:00", 5..=u64::MAX),
             ("EndTime<=1970-01-01 00:01:00", 0..=60),
         ] {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use callring_twiml::Form;
 use multer::Multipart;
 
-use super::Failure;
+use super::TwilioError;
 use crate::api::BODY_BYTES_MAX;
 use crate::http::chunks;
 use crate::http::server::{HttpError, bad_request};
@@ -26,7 +26,7 @@ async fn multipart(body: Bytes, boundary: String) -> multer::Result<Form> {
     Ok(form)
 }
 
-pub(super) async fn read(head: &Parts, body: Body) -> Result<Form, Failure> {
+pub(super) async fn read(head: &Parts, body: Body) -> Result<Form, TwilioError> {
     let body = to_bytes(body, BODY_BYTES_MAX).await.map_err(|_| {
         let reason = "the request is larger than 32 KiB".to_owned();
         HttpError(StatusCode::PAYLOAD_TOO_LARGE, reason)

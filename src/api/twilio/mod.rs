@@ -1,5 +1,12 @@
 //! Twilio's REST API, for TwiML applications (docs/twiml-api.md): its authentication, its paths and
 //! its errors.
+//!
+//! Each TwiML application appears as one Twilio account, which the account SID in the path selects.
+//! A SID is Twilio's identifier: two letters for its kind, and 32 hexadecimal digits. The kinds are
+//! `CA` (a leg of a call), `CF` (a conference), `RE` (a recording) and `TR` (a transcription).
+//!
+//! [`UnauthenticatedRequest::serve`] checks the password and reads the parameters. The result is an
+//! [`AccountRequest`], to which the module of each resource adds its handlers.
 
 mod audio;
 mod calls;
@@ -41,18 +48,22 @@ use crate::remote::twiml::{StorageError, Twiml};
 
 /// Twilio's error code for an invalid parameter.
 const INVALID_PARAMETER: u32 = 20_001;
+/// Twilio's error code for a failed authentication.
+const PERMISSION_DENIED: u32 = 20_003;
+/// The error code for a plain HTTP status is this plus the status, such as 20404.
+const HTTP_STATUS_CODES: u32 = 20_000;
 
 /// An error response in Twilio's format.
-struct Failure {
+struct TwilioError {
     status: StatusCode,
     /// Twilio's error code.
     code: u32,
     message: String,
 }
 
-type Outcome = Result<Response, Failure>;
+type RestResult = Result<Response, TwilioError>;
 
-impl Failure {
+impl TwilioError {
     /// Returns a 400 with this error code.
     fn invalid(code: u32, message: impl Into<String>) -> Self {
         Self {
@@ -68,7 +79,7 @@ impl Failure {
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for TwilioError {
     fn into_response(self) -> Response {
         let Self {
             status,
@@ -90,32 +101,32 @@ impl IntoResponse for Failure {
     }
 }
 
-impl From<HttpError> for Failure {
+impl From<HttpError> for TwilioError {
     fn from(HttpError(status, message): HttpError) -> Self {
         Self {
             status,
-            code: 20_000 + u32::from(status.as_u16()),
+            code: HTTP_STATUS_CODES + u32::from(status.as_u16()),
             message,
         }
     }
 }
 
-impl From<Invalid> for Failure {
+impl From<Invalid> for TwilioError {
     fn from(invalid: Invalid) -> Self {
         let (code, message) = invalid;
         Self::invalid(code, message)
     }
 }
 
-impl From<StorageError> for Failure {
+impl From<StorageError> for TwilioError {
     fn from(error: StorageError) -> Self {
         tracing::warn!(%error, "a REST request has failed");
         Self::unavailable("the storage is unavailable; the node's log has the reason")
     }
 }
 
-/// One authenticated request.
-struct Account<'a> {
+/// An authenticated request for a resource of one account, which is one TwiML application.
+struct AccountRequest<'a> {
     api: &'a Api,
     app: &'a Arc<RemoteApp>,
     twiml: &'a Twiml,
@@ -124,18 +135,19 @@ struct Account<'a> {
     /// The parameters of its query and its body.
     form: Form,
     /// The members that have missed a query of this request. Later queries do not wait for them.
+    /// The lock is needed because a list runs several queries concurrently.
     unreachable: Mutex<Vec<String>>,
 }
 
-fn not_found(uri: &Uri) -> Failure {
+fn not_found(uri: &Uri) -> TwilioError {
     let message = format!("The requested resource {} was not found", uri.path());
     HttpError(StatusCode::NOT_FOUND, message).into()
 }
 
 /// Turns a 404 into `None`.
-fn optional<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+fn none_if_not_found<T>(result: Result<T, TwilioError>) -> Result<Option<T>, TwilioError> {
     match result {
-        Err(Failure {
+        Err(TwilioError {
             status: StatusCode::NOT_FOUND,
             ..
         }) => Ok(None),
@@ -143,7 +155,7 @@ fn optional<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
     }
 }
 
-impl Account<'_> {
+impl AccountRequest<'_> {
     const fn settings(&self) -> &Settings {
         &self.twiml.config.settings
     }
@@ -160,12 +172,12 @@ impl Account<'_> {
         }
     }
 
-    fn not_found(&self) -> Failure {
+    fn not_found(&self) -> TwilioError {
         not_found(self.uri)
     }
 
     /// Adds the fields of a resource that depend on the settings.
-    fn present(&self, mut resource: Value) -> Value {
+    fn with_configured_fields(&self, mut resource: Value) -> Value {
         let settings = self.settings();
         match resource["sid"].as_str().and_then(|sid| sid.get(..2)) {
             Some("RE") => {
@@ -191,18 +203,18 @@ impl Account<'_> {
     }
 
     fn respond(&self, resource: Value) -> Response {
-        Json(self.present(resource)).into_response()
+        Json(self.with_configured_fields(resource)).into_response()
     }
 
     fn created(&self, resource: Value) -> Response {
         (StatusCode::CREATED, self.respond(resource)).into_response()
     }
 
-    async fn route(&self, method: &str, path: &[&str]) -> Outcome {
+    async fn route(&self, method: &str, path: &[&str]) -> RestResult {
         match (method, path) {
             ("POST", ["Calls"]) => self.create_call().await,
             ("GET", ["Calls"]) => self.list_calls().await,
-            ("GET", ["Calls", sid]) => Ok(self.respond(self.find_call(sid).await?.resource)),
+            ("GET", ["Calls", sid]) => Ok(self.respond(self.find_leg(sid).await?.resource)),
             ("POST", ["Calls", sid]) => self.update_call(sid).await,
             ("DELETE", ["Calls", sid]) => self.delete_call(sid).await,
 
@@ -248,7 +260,7 @@ impl Account<'_> {
             _ => {
                 let mut message =
                     format!("callring does not implement {method} {}", self.uri.path());
-                if upstream::lacks(self.twiml, path) {
+                if upstream::is_unimplemented(self.twiml, path) {
                     message += "; to pass such requests on to Twilio, set `upstream_url`";
                 }
                 Err(HttpError(StatusCode::NOT_FOUND, message).into())
@@ -272,7 +284,7 @@ fn password(headers: &HeaderMap) -> Vec<u8> {
 }
 
 /// Logs a request that lacks this right, and returns its response.
-fn refuse(remote: SocketAddr, headers: &HeaderMap, right: &str) -> Failure {
+fn refuse(remote: SocketAddr, headers: &HeaderMap, right: &str) -> TwilioError {
     // Some clients send their password only after a challenge.
     if headers.contains_key(AUTHORIZATION) {
         tracing::warn!(
@@ -281,9 +293,9 @@ fn refuse(remote: SocketAddr, headers: &HeaderMap, right: &str) -> Failure {
             "API request refused: wrong account SID or password, or a token without the right"
         );
     }
-    Failure {
+    TwilioError {
         status: StatusCode::UNAUTHORIZED,
-        code: 20_003,
+        code: PERMISSION_DENIED,
         message: "Authenticate".to_owned(),
     }
 }
@@ -312,7 +324,7 @@ fn audio_file<'a>(path: &str, segments: &[&'a str]) -> Option<&'a str> {
 }
 
 /// A request for a path of one application, before its authentication.
-struct AppRequest<'a> {
+struct UnauthenticatedRequest<'a> {
     api: &'a Api,
     access: &'a watch::Receiver<Access>,
     app: &'a Arc<RemoteApp>,
@@ -321,9 +333,9 @@ struct AppRequest<'a> {
     permit: Arc<ConnectionPermit>,
 }
 
-impl AppRequest<'_> {
+impl UnauthenticatedRequest<'_> {
     /// Accepts the application's secret, or one of its API tokens with this right, as the password.
-    fn authorise(&self, headers: &HeaderMap, right: Right) -> Result<(), Failure> {
+    fn authorise(&self, headers: &HeaderMap, right: Right) -> Result<(), TwilioError> {
         let access = self.access.borrow();
         let password = password(headers);
         let token = access.tokens.find(&password);
@@ -332,8 +344,10 @@ impl AppRequest<'_> {
         });
 
         let is_allowed = match self.app.outlet.has_secret(&password) {
+            Some(is_app_secret) => is_app_secret || has_right,
+            // With neither a secret nor tokens, there is no password to check.
             None if access.tokens.is_empty() => check_origin(&access, headers).is_ok(),
-            is_secret => is_secret == Some(true) || has_right,
+            None => has_right,
         };
         match is_allowed {
             true => Ok(()),
@@ -355,16 +369,20 @@ impl AppRequest<'_> {
     }
 
     /// Serves a request for this path below the account.
-    async fn serve(&self, path: &str, request: Request) -> Outcome {
+    async fn serve(&self, path: &str, request: Request) -> RestResult {
         let (head, body) = request.into_parts();
         let segments = Vec::from_iter(path.trim_end_matches(".json").split('/'));
+
+        // The audio of a recording needs no password: its SID is the credential.
         let is_read = matches!(head.method, Method::GET | Method::HEAD);
         if is_read && let Some(name) = audio_file(path, &segments) {
             return audio::serve(self.twiml, name, &head, self.permit.clone()).await;
         }
 
+        // A request that is forwarded to Twilio needs the application's secret, not just an API
+        // token.
         if let Some(origin) = &self.twiml.config.upstream
-            && upstream::lacks(self.twiml, &segments)
+            && upstream::is_unimplemented(self.twiml, &segments)
         {
             if self.app.outlet.has_secret(&password(&head.headers)) != Some(true) {
                 return Err(refuse(self.remote, &head.headers, "the auth token"));
@@ -379,14 +397,14 @@ impl AppRequest<'_> {
 
         let respond = async {
             let form = forms::read(&head, body).await?;
-            // The form of a participant goes to its call.
+            // An update of a participant also goes to its leg, where it can make the call dial.
             let is_participant = matches!(segments[..], [.., "Participants", _]);
             if head.method == Method::POST && is_participant && form.updates_call() {
                 self.authorise(&head.headers, Right::Call)?;
             }
 
             self.audit(&head.method, &head.uri);
-            let account = Account {
+            let account = AccountRequest {
                 api: self.api,
                 app: self.app,
                 twiml: self.twiml,
@@ -415,7 +433,7 @@ async fn handle(
     Extension(permit): Extension<Arc<ConnectionPermit>>,
     path: PathParam,
     request: Request,
-) -> Outcome {
+) -> RestResult {
     let Path(path) = path.map_err(|_| not_found(request.uri()))?;
     let (account_sid, rest) = path
         .split_once('/')
@@ -425,13 +443,14 @@ async fn handle(
         let twiml = app.twiml.as_ref()?;
         (twiml.config.settings.account_sid == account_sid).then_some((app, twiml))
     });
+    // An unknown account gets the same response as a wrong password.
     let (app, twiml) = found.ok_or_else(|| {
         let right = right_for(request.method(), &[]);
         refuse(remote, request.headers(), right.as_str())
     })?;
 
     let origin = cors::allowed_origin(&twiml.config.cors_origins, request.headers());
-    let app_request = AppRequest {
+    let app_request = UnauthenticatedRequest {
         api: &api,
         access: &access,
         app,

@@ -2,32 +2,56 @@
 
 use serde_json::Value;
 
-use super::{Account, Failure, INVALID_PARAMETER, Outcome, dates};
+use super::{AccountRequest, INVALID_PARAMETER, RestResult, TwilioError, dates};
 
-/// The parameters of an update that have a setting, each with its field and that setting.
-const SETTINGS: [[&str; 3]; 7] = [
-    ["FriendlyName", "friendly_name", "friendly_name"],
-    ["VoiceUrl", "voice_url", "twiml_url"],
-    ["VoiceMethod", "voice_method", "twiml_method"],
-    [
-        "VoiceFallbackUrl",
-        "voice_fallback_url",
-        "twiml_fallback_url",
-    ],
-    [
-        "VoiceFallbackMethod",
-        "voice_fallback_method",
-        "twiml_method",
-    ],
-    ["StatusCallback", "status_callback", "status_callback"],
-    [
-        "StatusCallbackMethod",
-        "status_callback_method",
-        "twiml_method",
-    ],
+/// A parameter of an update that corresponds to a setting.
+struct NumberSetting {
+    parameter: &'static str,
+    /// The field of the resource that shows the value.
+    field: &'static str,
+    /// The key in `[[app.NAME.number]]`.
+    key: &'static str,
+}
+
+const SETTINGS: [NumberSetting; 7] = [
+    NumberSetting {
+        parameter: "FriendlyName",
+        field: "friendly_name",
+        key: "friendly_name",
+    },
+    NumberSetting {
+        parameter: "VoiceUrl",
+        field: "voice_url",
+        key: "twiml_url",
+    },
+    NumberSetting {
+        parameter: "VoiceMethod",
+        field: "voice_method",
+        key: "twiml_method",
+    },
+    NumberSetting {
+        parameter: "VoiceFallbackUrl",
+        field: "voice_fallback_url",
+        key: "twiml_fallback_url",
+    },
+    NumberSetting {
+        parameter: "VoiceFallbackMethod",
+        field: "voice_fallback_method",
+        key: "twiml_method",
+    },
+    NumberSetting {
+        parameter: "StatusCallback",
+        field: "status_callback",
+        key: "status_callback",
+    },
+    NumberSetting {
+        parameter: "StatusCallbackMethod",
+        field: "status_callback_method",
+        key: "twiml_method",
+    },
 ];
 
-impl Account<'_> {
+impl AccountRequest<'_> {
     fn numbers(&self) -> impl Iterator<Item = Value> {
         let settings = self.settings();
         settings
@@ -36,7 +60,7 @@ impl Account<'_> {
             .map(|number| number.resource(&settings.account_sid))
     }
 
-    pub(super) fn list_numbers(&self) -> Outcome {
+    pub(super) fn list_numbers(&self) -> RestResult {
         dates::reject_others(&self.form, &[])?;
 
         // As at Twilio, a part of the number suffices.
@@ -56,7 +80,7 @@ impl Account<'_> {
     }
 
     /// Returns a number. An update succeeds only if the settings already have its values.
-    pub(super) fn number(&self, method: &str, sid: &str) -> Outcome {
+    pub(super) fn number(&self, method: &str, sid: &str) -> RestResult {
         let number = self.numbers().find(|number| number["sid"] == sid);
         let number = number.ok_or_else(|| self.not_found())?;
 
@@ -67,19 +91,19 @@ impl Account<'_> {
     }
 
     /// Rejects an update that has a parameter which differs from the number's settings.
-    fn check_unchanged(&self, number: &Value) -> Result<(), Failure> {
+    fn check_unchanged(&self, number: &Value) -> Result<(), TwilioError> {
         for (name, value) in &self.form.0 {
-            let reason = match SETTINGS.iter().find(|[parameter, ..]| parameter == name) {
-                Some([_, field, _]) if number[field].as_str().unwrap_or_default() == value => {
+            let reason = match SETTINGS.iter().find(|setting| setting.parameter == name) {
+                Some(setting) if number[setting.field].as_str().unwrap_or_default() == value => {
                     continue;
                 }
-                Some([.., setting]) => {
-                    format!("set `{setting}` in the number's [[app.NAME.number]]")
+                Some(setting) => {
+                    format!("set `{}` in the number's [[app.NAME.number]]", setting.key)
                 }
                 None => "callring's numbers do not have it".to_owned(),
             };
             let message = format!("{name:.64} cannot be updated: {reason}");
-            return Err(Failure::invalid(INVALID_PARAMETER, message));
+            return Err(TwilioError::invalid(INVALID_PARAMETER, message));
         }
         Ok(())
     }

@@ -1,12 +1,17 @@
-//! The pages of a list. Each continues after the last resource of the one before, which its
-//! `PageToken` names, so resources that come or go shift no other.
+//! The pages of a list.
+//!
+//! A list is sorted by [`Position`]: the creation time, newest first, and then the SID. A page's
+//! `PageToken` holds the position at which the previous page ended, so resources that are added or
+//! deleted in between shift no others. Without a token, the earlier pages are read and skipped.
+//!
+//! A list merges the running resources, which are all in memory, with a range of the stored ones.
 
 use axum::Json;
 use axum::response::IntoResponse as _;
 use callring_proto::base::sort::DynSort as _;
 use serde_json::{Value, json};
 
-use super::{Account, Failure, INVALID_PARAMETER, Outcome};
+use super::{AccountRequest, INVALID_PARAMETER, RestResult, TwilioError};
 use crate::remote::twiml::archive::{Kind, Listing, Position, Query};
 
 const PAGE_SIZE: usize = 50;
@@ -25,7 +30,9 @@ pub(super) struct Page {
 
 /// The range of the creation times of the resources that can match, and the filter for them.
 pub(super) struct Selection<'a> {
+    /// The earliest creation time, in Unix seconds.
     pub(super) earliest: u64,
+    /// The latest creation time, in Unix seconds.
     pub(super) latest: u64,
     pub(super) selects: &'a (dyn Fn(&Value) -> bool + Sync),
 }
@@ -40,8 +47,9 @@ impl Page {
     }
 }
 
-impl Account<'_> {
-    /// Returns whether a resource has the values of these parameters in these fields.
+impl AccountRequest<'_> {
+    /// Returns whether a resource matches the request. Each filter is a parameter and the field
+    /// that must have its value, either literally or as a normalised phone number.
     pub(super) fn selects(&self, resource: &Value, filters: &[(&str, &str)]) -> bool {
         filters.iter().all(|(name, field)| {
             self.form.get(name).is_none_or(|wanted| {
@@ -51,7 +59,7 @@ impl Account<'_> {
         })
     }
 
-    fn page(&self) -> Result<Page, Failure> {
+    fn page(&self) -> Result<Page, TwilioError> {
         let number = |name| {
             self.form
                 .get(name)
@@ -63,7 +71,7 @@ impl Account<'_> {
                 .and_then(Position::parse)
                 .ok_or_else(|| {
                     let reason = "PageToken is not that of a `next_page_uri`";
-                    Failure::invalid(INVALID_PARAMETER, reason)
+                    TwilioError::invalid(INVALID_PARAMETER, reason)
                 })
         };
 
@@ -75,24 +83,24 @@ impl Account<'_> {
         };
         if page.skipped() > SKIPPED_MAX {
             let reason = "such a Page needs the PageToken of `next_page_uri`";
-            return Err(Failure::invalid(INVALID_PARAMETER, reason));
+            return Err(TwilioError::invalid(INVALID_PARAMETER, reason));
         }
         Ok(page)
     }
 
     /// Returns enough of the stored resources of this kind for the requested page.
-    pub(super) async fn stored(
+    pub(super) async fn list_stored(
         &self,
         kind: Kind,
         selection: &Selection<'_>,
-    ) -> Result<Listing, Failure> {
+    ) -> Result<Listing, TwilioError> {
         let page = self.page()?;
         let Some(archive) = self.archive() else {
             return Ok(Listing::default());
         };
         if !archive.await_index().await {
             let reason = "the storage is unavailable, or its index is still being built";
-            return Err(Failure::unavailable(reason));
+            return Err(TwilioError::unavailable(reason));
         }
 
         let start = Position::before(selection.latest);
@@ -108,7 +116,7 @@ impl Account<'_> {
     }
 
     /// Responds with the requested page of a list that is complete in memory.
-    pub(super) fn respond_page(&self, name: &str, all: Vec<Value>) -> Outcome {
+    pub(super) fn respond_page(&self, name: &str, all: Vec<Value>) -> RestResult {
         self.respond_merged(name, all, Listing::default())
     }
 
@@ -119,7 +127,7 @@ impl Account<'_> {
         name: &str,
         running: Vec<Value>,
         stored: Listing,
-    ) -> Outcome {
+    ) -> RestResult {
         let page = self.page()?;
         let mut all: Vec<_> = stored
             .resources
@@ -127,6 +135,9 @@ impl Account<'_> {
             .chain(running)
             .map(|resource| (Position::of(&resource), resource))
             .collect();
+
+        // If the storage was read only up to `until`, a running resource beyond that must wait for
+        // a later page. Otherwise the next token would skip the stored resources in between.
         all.retain(|(position, _)| {
             page.after.as_ref().is_none_or(|after| position > after)
                 && stored.until.as_ref().is_none_or(|until| position <= until)
@@ -135,7 +146,7 @@ impl Account<'_> {
         all.dedup_by(|(left, _), (right, _)| left == right);
 
         let end = page.skipped() + page.size;
-        let last = match all.len() > end {
+        let next_after = match all.len() > end {
             true => Some(all[end - 1].0.clone()),
             false => stored.until,
         };
@@ -143,18 +154,10 @@ impl Account<'_> {
             .into_iter()
             .take(end)
             .skip(page.skipped())
-            .map(|(_, resource)| self.present(resource))
+            .map(|(_, resource)| self.with_configured_fields(resource))
             .collect();
 
-        // The links keep every parameter of the request except those that select the page.
-        let filters: String = self
-            .uri
-            .query()
-            .unwrap_or_default()
-            .split('&')
-            .filter(|pair| !pair.is_empty() && !pair.starts_with("Page"))
-            .flat_map(|pair| [pair, "&"])
-            .collect();
+        let filters = self.filter_query();
         let uri = |number: usize, after: Option<Position>| {
             let path = self.uri.path();
             let size = page.size;
@@ -174,8 +177,20 @@ impl Account<'_> {
             "uri": uri(page.number, page.after.clone()),
             "first_page_uri": uri(0, None),
             "previous_page_uri": page.number.checked_sub(1).map(|number| uri(number, None)),
-            "next_page_uri": last.map(|last| uri(page.number + 1, Some(last))),
+            "next_page_uri": next_after.map(|next_after| uri(page.number + 1, Some(next_after))),
         });
         Ok(Json(body).into_response())
+    }
+
+    /// Returns the request's query without the parameters that select the page, with `&` after each
+    /// pair. The links to other pages begin with it.
+    fn filter_query(&self) -> String {
+        self.uri
+            .query()
+            .unwrap_or_default()
+            .split('&')
+            .filter(|pair| !pair.is_empty() && !pair.starts_with("Page"))
+            .flat_map(|pair| [pair, "&"])
+            .collect()
     }
 }

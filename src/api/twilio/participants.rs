@@ -1,4 +1,7 @@
 //! The resource `Participants`: the legs in a conference, and those that are dialled into it.
+//!
+//! A room lists each participant only by its call key and leg name. The rest of the resource comes
+//! from the TwiML session of that call, so each request finds the room and then queries the calls.
 
 use std::time::Duration;
 
@@ -9,8 +12,8 @@ use callring_twiml::{CallState, call_sid, is_sid, leg_name, leg_number, new_part
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::calls::{POLL_INTERVAL, now};
-use super::{Account, Failure, Outcome, dates, optional};
+use super::calls::{POLL_INTERVAL, now_ms};
+use super::{AccountRequest, RestResult, TwilioError, dates, none_if_not_found};
 use crate::media::stream::conference::control::{Conference, Control};
 
 /// The parameters of an update, and the fields that they set.
@@ -22,9 +25,13 @@ const FLAGS: [(&str, &str); 4] = [
 ];
 /// For how long a new participant may take to join the room.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Twilio's error code for a `Label` that is in use.
+const DUPLICATE_LABEL: u32 = 16_025;
 
 struct Participant<'a> {
+    /// The call that the participant's leg belongs to.
     state: &'a CallState,
+    /// The leg's name within that call.
     leg: &'a str,
     resource: Value,
 }
@@ -44,24 +51,29 @@ fn participants<'a>(
     })
 }
 
-impl Account<'_> {
-    /// Returns the calls of a room's participants, or only the `wanted` one if that is a SID.
-    async fn calls_in(&self, room: &Conference, wanted: &str) -> Result<Vec<CallState>, Failure> {
+impl AccountRequest<'_> {
+    /// Returns the calls of a room's participants, or only the call of the leg with `leg_sid`.
+    async fn calls_in(
+        &self,
+        room: &Conference,
+        leg_sid: Option<&str>,
+    ) -> Result<Vec<CallState>, TwilioError> {
         let mut keys: Vec<_> = room
             .participants
             .iter()
             .filter(|listed| {
-                !is_sid(wanted, "CA") || call_sid(&listed.call, leg_number(&listed.leg)) == wanted
+                leg_sid.is_none_or(|sid| call_sid(&listed.call, leg_number(&listed.leg)) == sid)
             })
             .map(|listed| listed.call.clone())
             .collect();
         keys.dedup();
-        self.states(keys).await
+        self.query_calls(keys).await
     }
 
-    pub(super) async fn list_participants(&self, sid_or_name: &str) -> Outcome {
+    pub(super) async fn list_participants(&self, sid_or_name: &str) -> RestResult {
         dates::reject_others(&self.form, &[])?;
-        let Some(room) = optional(self.find_room(sid_or_name).await)? else {
+        let Some(room) = none_if_not_found(self.find_room(sid_or_name).await)? else {
+            // A conference that has ended has no participants, whereas an unknown one gets 404.
             self.find_ended(sid_or_name).await?;
             return self.respond_page("participants", Vec::new());
         };
@@ -73,7 +85,7 @@ impl Account<'_> {
                     .is_none_or(|wanted| resource[field] == wanted)
             })
         };
-        let calls = self.calls_in(&room, "").await?;
+        let calls = self.calls_in(&room, None).await?;
         let all = participants(&room, &calls).map(|participant| participant.resource);
         self.respond_page("participants", all.filter(selects).collect())
     }
@@ -91,7 +103,7 @@ impl Account<'_> {
                 }
             }
 
-            let Ok(Some(call)) = self.snapshot(key).await else {
+            let Ok(Some(call)) = self.query_call(key).await else {
                 break;
             };
             let have_all_ended = call
@@ -107,8 +119,9 @@ impl Account<'_> {
         id
     }
 
-    /// Rejects a `Label` that is in use. A request with an `Idempotency-Key` may be a repetition.
-    async fn check_label(&self, room: &Conference) -> Result<(), Failure> {
+    /// Rejects a `Label` that is in use. A request with an `Idempotency-Key` is exempt, because it
+    /// may be a retry, which would find the participant that it has added itself.
+    async fn check_label(&self, room: &Conference) -> Result<(), TwilioError> {
         let Some(label) = self.form.get("Label") else {
             return Ok(());
         };
@@ -116,18 +129,18 @@ impl Account<'_> {
             return Ok(());
         }
 
-        let calls = self.calls_in(room, "").await?;
+        let calls = self.calls_in(room, None).await?;
         match participants(room, &calls).any(|other| other.resource["label"] == label) {
-            true => Err(Failure::invalid(
-                16_025,
+            true => Err(TwilioError::invalid(
+                DUPLICATE_LABEL,
                 "another participant has this Label",
             )),
             false => Ok(()),
         }
     }
 
-    pub(super) async fn add_participant(&self, sid_or_name: &str) -> Outcome {
-        let room = optional(self.find_room(sid_or_name).await)?;
+    pub(super) async fn add_participant(&self, sid_or_name: &str) -> RestResult {
+        let room = none_if_not_found(self.find_room(sid_or_name).await)?;
         let name = match &room {
             Some(room) => self.friendly_name(room).await?,
             None if is_sid(sid_or_name, "CF") => return Err(self.not_found()),
@@ -137,12 +150,13 @@ impl Account<'_> {
             self.check_label(room).await?;
         }
 
-        let order = new_participant(self.settings(), &name, &self.form, now())?;
+        let order = new_participant(self.settings(), &name, &self.form, now_ms())?;
         let state = self.originate(order).await?;
 
-        // A call that has failed at once leaves the SID of a conference that never began.
+        // If the call fails at once, no room ever exists. The response still needs a conference
+        // SID, so an ID is built from the current time.
         let id = self.await_join(&name, state.key()).await;
-        let id = id.unwrap_or_else(|| format!("{:016x}", now() << ID_RANDOM_BITS));
+        let id = id.unwrap_or_else(|| format!("{:016x}", now_ms() << ID_RANDOM_BITS));
         if room.is_none() {
             self.store_unanswered(&name, &id);
         }
@@ -157,9 +171,10 @@ impl Account<'_> {
         method: &str,
         sid_or_name: &str,
         wanted: &str,
-    ) -> Outcome {
+    ) -> RestResult {
         let room = self.find_room(sid_or_name).await?;
-        let calls = self.calls_in(&room, wanted).await?;
+        let leg_sid = is_sid(wanted, "CA").then_some(wanted);
+        let calls = self.calls_in(&room, leg_sid).await?;
         let found = participants(&room, &calls).find(|Participant { resource, .. }| {
             resource["call_sid"] == wanted || resource["label"] == wanted
         });
@@ -179,16 +194,17 @@ impl Account<'_> {
             control
                 .apply(&self.api.streams, Some(room.app.clone()), room.name.clone())
                 .await?;
-            self.settled(state.key()).await;
+            self.await_settled(state.key()).await;
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
 
         if method == "POST" {
             let is_answered = resource["status"] == "connected";
-            if !self.update(state, leg, is_answered).await? {
+            if !self.update_leg(state, leg, is_answered).await? {
                 return Err(self.not_found());
             }
 
+            // The response shows the requested flags even if the call does not apply them in time.
             for (name, field) in FLAGS {
                 resource[field] = self
                     .form
@@ -196,7 +212,7 @@ impl Account<'_> {
                     .map_or(resource[field].take(), Value::from);
             }
 
-            let settled = self.settled(state.key()).await;
+            let settled = self.await_settled(state.key()).await;
             let applied = settled.and_then(|state| state.participant(leg, &room.name, &room.id));
             resource = applied.unwrap_or(resource);
         }

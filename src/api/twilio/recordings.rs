@@ -1,4 +1,9 @@
-//! The resource `Recordings`. A call or a room has one while it runs, and the storage afterwards.
+//! The resource `Recordings`.
+//!
+//! The *owner* of a recording is the leg or the conference that is recorded. A running recording is
+//! derived from its owner's state in the cluster. When it stops, it is uploaded to the storage, and
+//! until then neither has it. The list of an owner's recordings therefore waits for expected
+//! uploads. A `RecordingSid` begins with a hash of its owner's SID ([`recording_prefix`]).
 
 use std::time::Duration;
 
@@ -12,10 +17,10 @@ use callring_twiml::{
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::calls::now;
+use super::calls::{ActiveLeg, INVALID_CALL_STATE, now_ms};
 use super::dates::{self, DateFilter};
 use super::pages::Selection;
-use super::{Account, Failure, INVALID_PARAMETER, Outcome, optional};
+use super::{AccountRequest, INVALID_PARAMETER, RestResult, TwilioError, none_if_not_found};
 use crate::api::calls::idempotency_key;
 use crate::http::server::HttpError;
 use crate::media::stream::conference::control::{self, Conference};
@@ -29,25 +34,28 @@ const UPLOAD_PAUSES_MS: [u64; 6] = [0, 100, 300, 600, 1_000, 2_000];
 /// The seconds after a conference's end in which its recording is expected.
 const ROOM_UPLOAD_S: u64 = 4;
 
-/// The recordings of a call or a conference.
+/// The recordings of a leg or a conference.
 struct Recordings {
     resources: Vec<Value>,
     /// False if another recording may have ended that is not stored yet.
     is_complete: bool,
 }
 
-fn not_eligible() -> Failure {
-    Failure::invalid(21_220, "Requested resource is not eligible for recording")
+fn not_eligible() -> TwilioError {
+    TwilioError::invalid(
+        INVALID_CALL_STATE,
+        "Requested resource is not eligible for recording",
+    )
 }
 
 /// Returns the recording with this SID among those that are running, oldest first.
-fn select(running: Vec<Value>, sid: &str) -> Option<Value> {
+fn find_recording(running: Vec<Value>, sid: &str) -> Option<Value> {
     running
         .into_iter()
         .rfind(|recording| sid == CURRENT || recording["sid"] == sid)
 }
 
-impl Account<'_> {
+impl AccountRequest<'_> {
     /// Returns the recording of a room, if that is running or paused.
     async fn room_recording(&self, room: &Conference) -> Option<Value> {
         let hasher = self.app.sid_hasher(&self.api.apps).await;
@@ -69,21 +77,22 @@ impl Account<'_> {
             .then(|| complete_resource(account_sid, fields))
     }
 
-    /// Returns the recordings of a call or a conference that are running or paused, oldest first.
-    async fn running_recordings(&self, owner: &str) -> Result<Vec<Value>, Failure> {
+    /// Returns the recordings of a leg or a conference that are running or paused, oldest first.
+    async fn running_recordings(&self, owner: &str) -> Result<Vec<Value>, TwilioError> {
         if is_sid(owner, "CA") {
-            let leg = self.find_running(owner).await?.and_then(|found| found.leg);
-            return Ok(leg.map_or(Vec::new(), |(state, leg)| state.recordings(&leg)));
+            let found = self.find_leg_in_cluster(owner).await?;
+            let leg = found.and_then(|found| found.active);
+            return Ok(leg.map_or(Vec::new(), |leg| leg.call.recordings(&leg.name)));
         }
 
-        match optional(self.find_room(owner).await)? {
+        match none_if_not_found(self.find_room(owner).await)? {
             Some(room) => Ok(Vec::from_iter(self.room_recording(&room).await)),
             None => Ok(Vec::new()),
         }
     }
 
-    /// Returns the SID of the call or the conference in progress that a recording belongs to.
-    async fn owner_of(&self, sid: &str) -> Result<Option<String>, Failure> {
+    /// Returns the SID of the leg or the conference in progress that a recording belongs to.
+    async fn owner_of(&self, sid: &str) -> Result<Option<String>, TwilioError> {
         let is_owner = |owner: &String| sid.starts_with(&recording_prefix(owner));
         let keys = self.call_keys().await?;
         for leg in 0..=LEGS_MAX {
@@ -99,8 +108,8 @@ impl Account<'_> {
             .find(is_owner))
     }
 
-    /// Returns the running and the stored recordings of a call or a conference.
-    async fn recordings_of(&self, owner: &str) -> Result<Recordings, Failure> {
+    /// Returns the running and the stored recordings of a leg or a conference.
+    async fn recordings_of(&self, owner: &str) -> Result<Recordings, TwilioError> {
         let Some(archive) = self.archive() else {
             return Ok(Recordings {
                 resources: Vec::new(),
@@ -109,24 +118,27 @@ impl Account<'_> {
         };
 
         let mut resources = Vec::new();
-        // The number of stored recordings from which the list is complete.
-        let mut expected = 0;
+        // The list is complete once the storage has this many. No count suffices during a known
+        // upload.
+        let mut stored_min = 0;
         if is_sid(owner, "CA") {
-            if let Some((call, leg)) = self.call_of(owner).await? {
+            if let Some((call, leg)) = self.call_with_leg(owner).await? {
                 resources = call.state.recordings(&leg_name(leg));
-                expected = if call.is_uploading { usize::MAX } else { 0 };
+                stored_min = if call.is_uploading { usize::MAX } else { 0 };
             }
-        } else if let Some(room) = optional(self.find_room(owner).await)? {
+        } else if let Some(room) = none_if_not_found(self.find_room(owner).await)? {
             resources.extend(self.room_recording(&room).await);
-            expected = room.recordings_stopped as usize;
-        } else if let Some(ended) = optional(self.find_ended(owner).await)? {
+            stored_min = room.recordings_stopped as usize;
+        } else if let Some(ended) = none_if_not_found(self.find_ended(owner).await)? {
+            // The recording of a conference that has just ended may still be on its way to the
+            // storage.
             let ended_at = ended["date_updated"].as_str().and_then(parse_date);
-            let has_just_ended = ended_at.is_some_and(|at| now() / 1_000 <= at + ROOM_UPLOAD_S);
-            expected = usize::from(has_just_ended);
+            let has_just_ended = ended_at.is_some_and(|at| now_ms() / 1_000 <= at + ROOM_UPLOAD_S);
+            stored_min = usize::from(has_just_ended);
         }
 
         let stored = archive.recordings_of(owner).await?;
-        let is_complete = stored.len() >= expected;
+        let is_complete = stored.len() >= stored_min;
         resources.retain(|running| stored.iter().all(|other| other["sid"] != running["sid"]));
         resources.extend(stored);
         Ok(Recordings {
@@ -135,7 +147,7 @@ impl Account<'_> {
         })
     }
 
-    pub(super) async fn list_recordings(&self, owner: Option<&str>) -> Outcome {
+    pub(super) async fn list_recordings(&self, owner: Option<&str>) -> RestResult {
         dates::reject_others(&self.form, &["DateCreated"])?;
         let created = DateFilter::read(&self.form, "DateCreated")?;
         let selects = |recording: &Value| created.allows(&recording["date_created"]);
@@ -146,7 +158,7 @@ impl Account<'_> {
                 latest: created.latest(),
                 selects: &selects,
             };
-            let stored = self.stored(Kind::Recording, &selection).await?;
+            let stored = self.list_stored(Kind::Recording, &selection).await?;
             return self.respond_merged("recordings", Vec::new(), stored);
         };
 
@@ -164,13 +176,18 @@ impl Account<'_> {
         self.respond_page("recordings", resources)
     }
 
-    /// Fetches or deletes a recording. `owner` is the call or the conference in its path.
-    pub(super) async fn recording(&self, method: &str, owner: Option<&str>, sid: &str) -> Outcome {
-        let is_own =
+    /// Fetches or deletes a recording. `owner` is the leg or the conference in its path.
+    pub(super) async fn recording(
+        &self,
+        method: &str,
+        owner: Option<&str>,
+        sid: &str,
+    ) -> RestResult {
+        let may_belong_to =
             |owner: &str| !is_sid(owner, "CA") || sid.starts_with(&recording_prefix(owner));
         let is_valid = match sid {
             CURRENT => owner.is_some(),
-            _ => is_sid(sid, "RE") && owner.is_none_or(is_own),
+            _ => is_sid(sid, "RE") && owner.is_none_or(may_belong_to),
         };
         if !is_valid {
             return Err(self.not_found());
@@ -182,14 +199,14 @@ impl Account<'_> {
             None => archive.resource(sid).await,
             Some(_) => Ok(None),
         };
-        let owner = match (owner, &stored) {
+        let owner_to_query = match (owner, &stored) {
             (_, Ok(Some(_))) => None,
             (Some(owner), _) => Some(owner.to_owned()),
             (None, _) => self.owner_of(sid).await?,
         };
 
-        if let Some(owner) = owner
-            && let Some(running) = select(self.running_recordings(&owner).await?, sid)
+        if let Some(owner) = owner_to_query
+            && let Some(running) = find_recording(self.running_recordings(&owner).await?, sid)
         {
             let reason = "the recording is in progress; stop it first".to_owned();
             return match method {
@@ -224,61 +241,68 @@ impl Account<'_> {
         }
     }
 
-    pub(super) async fn start_recording(&self, call: &str) -> Outcome {
-        let found = self.find_call(call).await?;
+    pub(super) async fn start_recording(&self, leg_sid: &str) -> RestResult {
+        let found = self.find_leg(leg_sid).await?;
         if found.resource["status"] != "in-progress" {
             return Err(not_eligible());
         }
-        let (state, leg) = found.leg.ok_or_else(not_eligible)?;
+        let ActiveLeg {
+            call: state,
+            name: leg,
+        } = found.active.ok_or_else(not_eligible)?;
 
         // A request that is repeated with its Idempotency-Key gets the same SID.
-        let secret = format!("{call} {}", idempotency_key(self.headers)?);
+        let secret = format!("{leg_sid} {}", idempotency_key(self.headers)?);
         let hasher = self.app.sid_hasher(&self.api.apps).await;
-        let sid = recording_sid(call, hasher(&secret));
+        let sid = recording_sid(leg_sid, hasher(&secret));
         let update = self.recording_update(&leg, &sid);
-        let resource = new_recording(self.settings(), state.key(), &update, now())?;
-        if !self.signal(state.key(), &update).await? {
+        let resource = new_recording(self.settings(), state.key(), &update, now_ms())?;
+        if !self.send_update(state.key(), &update).await? {
             return Err(not_eligible());
         }
 
-        let Some(settled) = self.settled(state.key()).await else {
+        let Some(settled) = self.await_settled(state.key()).await else {
             return Ok(self.created(resource));
         };
-        match select(settled.recordings(&leg), &sid) {
+        match find_recording(settled.recordings(&leg), &sid) {
             Some(started) => Ok(self.created(started)),
             None => {
                 let reason = "the recording has not started; `callring why` has the reason";
-                Err(Failure::invalid(INVALID_PARAMETER, reason))
+                Err(TwilioError::invalid(INVALID_PARAMETER, reason))
             }
         }
     }
 
     /// Pauses, resumes or stops a recording.
-    pub(super) async fn update_recording(&self, owner: &str, sid: &str) -> Outcome {
+    pub(super) async fn update_recording(&self, owner: &str, sid: &str) -> RestResult {
         let status = self
             .form
             .choice("Status", &["paused", "in-progress", "stopped"])?;
         let status =
-            status.ok_or_else(|| Failure::invalid(INVALID_PARAMETER, "Status is required"))?;
+            status.ok_or_else(|| TwilioError::invalid(INVALID_PARAMETER, "Status is required"))?;
         self.form.choice("PauseBehavior", &["silence", "skip"])?;
 
         let mut resource = match is_sid(owner, "CA") {
-            true => self.update_call_recording(owner, sid).await?,
+            true => self.update_leg_recording(owner, sid).await?,
             false => self.update_room_recording(owner, sid, status).await?,
         };
         resource["status"] = json!(status);
         Ok(self.respond(resource))
     }
 
-    async fn update_call_recording(&self, call: &str, sid: &str) -> Result<Value, Failure> {
-        let (state, leg) = self.find_call(call).await?.leg.ok_or_else(not_eligible)?;
-        let resource = select(state.recordings(&leg), sid).ok_or_else(not_eligible)?;
+    async fn update_leg_recording(&self, leg_sid: &str, sid: &str) -> Result<Value, TwilioError> {
+        let found = self.find_leg(leg_sid).await?;
+        let ActiveLeg {
+            call: state,
+            name: leg,
+        } = found.active.ok_or_else(not_eligible)?;
+        let resource = find_recording(state.recordings(&leg), sid).ok_or_else(not_eligible)?;
 
         let update = self.recording_update(&leg, resource["sid"].as_str().unwrap_or_default());
-        if !self.signal(state.key(), &update).await? {
+        if !self.send_update(state.key(), &update).await? {
             return Err(not_eligible());
         }
-        self.settled(state.key()).await;
+        self.await_settled(state.key()).await;
         Ok(resource)
     }
 
@@ -287,10 +311,10 @@ impl Account<'_> {
         sid_or_name: &str,
         sid: &str,
         status: &str,
-    ) -> Result<Value, Failure> {
+    ) -> Result<Value, TwilioError> {
         let room = self.find_room(sid_or_name).await?;
         let running = Vec::from_iter(self.room_recording(&room).await);
-        let resource = select(running, sid).ok_or_else(not_eligible)?;
+        let resource = find_recording(running, sid).ok_or_else(not_eligible)?;
         if self.form.get("PauseBehavior") == Some("skip") {
             tracing::warn!(
                 "a pause in a conference's recording is silence; ignoring PauseBehavior"

@@ -6,11 +6,11 @@ use callring_twiml::transcription_sid;
 use serde_json::Value;
 
 use super::pages::Selection;
-use super::{Account, Failure, Outcome, dates};
+use super::{AccountRequest, RestResult, TwilioError, dates};
 use crate::remote::twiml::archive::Kind;
 
-impl Account<'_> {
-    async fn find_transcription(&self, sid: &str) -> Result<Option<Value>, Failure> {
+impl AccountRequest<'_> {
+    async fn find_transcription(&self, sid: &str) -> Result<Option<Value>, TwilioError> {
         match self.archive_for(sid, "TR") {
             Some(archive) => Ok(archive.resource(sid).await?),
             None => Ok(None),
@@ -18,7 +18,7 @@ impl Account<'_> {
     }
 
     /// Lists the transcriptions of the account, or of one recording.
-    pub(super) async fn list_transcriptions(&self, recording: Option<&str>) -> Outcome {
+    pub(super) async fn list_transcriptions(&self, recording: Option<&str>) -> RestResult {
         dates::reject_others(&self.form, &[])?;
         if let Some(recording) = recording {
             let found = self
@@ -32,7 +32,7 @@ impl Account<'_> {
             latest: u64::MAX,
             selects: &|_| true,
         };
-        let stored = self.stored(Kind::Transcription, &all).await?;
+        let stored = self.list_stored(Kind::Transcription, &all).await?;
         self.respond_merged("transcriptions", Vec::new(), stored)
     }
 
@@ -42,7 +42,7 @@ impl Account<'_> {
         method: &str,
         recording: Option<&str>,
         name: &str,
-    ) -> Outcome {
+    ) -> RestResult {
         let sid = name.trim_end_matches(".txt");
         let found = self.find_transcription(sid).await?;
         let is_own = |found: &Value| recording.is_none_or(|sid| found["recording_sid"] == sid);

@@ -1,4 +1,7 @@
-//! Passes the requests for the resources that callring lacks, such as `Messages`, on to Twilio.
+//! Forwards the requests for resources that callring does not implement, such as `Messages`, to the
+//! application's `upstream_url`. An SDK can then use callring as its only base URL.
+//!
+//! A request is sent once and never retried. The error text states whether it may have arrived.
 
 use std::time::Duration;
 
@@ -9,24 +12,24 @@ use axum::http::{HeaderName, StatusCode};
 use axum::response::Response;
 use tokio::time::{Instant, timeout};
 
-use super::{Outcome, not_found};
+use super::{RestResult, not_found};
 use crate::http::server::HttpError;
 use crate::http::{self, Content, Url};
 use crate::remote::RemoteApp;
 use crate::remote::twiml::Twiml;
 use crate::service_errors::{Service, ServiceKind};
 
-const BODY_MAX: usize = 1 << 20;
+const BODY_BYTES_MAX: usize = 1 << 20;
 /// The time for the request's body, and for the head of the response.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Marks a request that has been passed on (RFC 9110 7.6.3).
 const OWN_VIA: &str = "1.1 callring";
 /// The header fields of one connection (RFC 9110 7.6.1), and those that the client sets itself.
-const NOT_PASSED: &str = "connection content-length expect host keep-alive proxy-authenticate \
-                          proxy-authorization te trailer transfer-encoding upgrade user-agent";
+const UNFORWARDED_HEADERS: &str = "connection content-length expect host keep-alive \
+    proxy-authenticate proxy-authorization te trailer transfer-encoding upgrade user-agent";
 
 /// Returns whether callring lacks the resource with this path below the account.
-pub(super) fn lacks(twiml: &Twiml, path: &[&str]) -> bool {
+pub(super) fn is_unimplemented(twiml: &Twiml, path: &[&str]) -> bool {
     let kind = path.first().and_then(|first| first.split('.').next());
     match kind.unwrap_or_default().to_ascii_lowercase().as_str() {
         "calls" | "conferences" | "recordings" | "transcriptions" => false,
@@ -35,17 +38,18 @@ pub(super) fn lacks(twiml: &Twiml, path: &[&str]) -> bool {
     }
 }
 
-/// Returns whether a header field passes. `cors_origins` alone decides what a page may read.
-fn passes(name: &HeaderName) -> bool {
+/// Returns whether a header field is forwarded. CORS fields are not, because `cors_origins` alone
+/// decides what a web page may read.
+fn is_forwarded(name: &HeaderName) -> bool {
     let name = name.as_str();
     !name.starts_with("access-control-")
-        && NOT_PASSED
+        && UNFORWARDED_HEADERS
             .split_whitespace()
             .all(|excluded| excluded != name)
 }
 
 /// Sends a request to the server at `origin` once, and returns its response.
-pub(super) async fn forward(app: &RemoteApp, origin: &str, head: &Parts, body: Body) -> Outcome {
+pub(super) async fn forward(app: &RemoteApp, origin: &str, head: &Parts, body: Body) -> RestResult {
     let is_loop = head
         .headers
         .get_all(VIA)
@@ -56,7 +60,8 @@ pub(super) async fn forward(app: &RemoteApp, origin: &str, head: &Parts, body: B
         return Err(HttpError(StatusCode::LOOP_DETECTED, message.to_owned()).into());
     }
 
-    // The server would resolve such a path to a resource that callring has.
+    // The server could normalise a path with dot segments or empty segments to a resource that
+    // callring implements itself, and which must not be forwarded.
     let path = head.uri.path().to_ascii_lowercase().replace("%2e", ".");
     if path.contains("/.") || path.contains("//") {
         return Err(not_found(&head.uri));
@@ -69,7 +74,7 @@ pub(super) async fn forward(app: &RemoteApp, origin: &str, head: &Parts, body: B
     let url: Url = format!("{origin}{target}")
         .parse()
         .map_err(|_| not_found(&head.uri))?;
-    let body = timeout(TIMEOUT, to_bytes(body, BODY_MAX))
+    let body = timeout(TIMEOUT, to_bytes(body, BODY_BYTES_MAX))
         .await
         .ok()
         .and_then(Result::ok);
@@ -79,7 +84,7 @@ pub(super) async fn forward(app: &RemoteApp, origin: &str, head: &Parts, body: B
     let mut fields: Vec<_> = head
         .headers
         .iter()
-        .filter(|(name, _)| passes(name))
+        .filter(|(name, _)| is_forwarded(name))
         .filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)))
         .collect();
     fields.push((VIA.as_str(), OWN_VIA));
@@ -122,7 +127,7 @@ fn relay(response: Response) -> Response {
     let mut relayed = Response::new(body);
     *relayed.status_mut() = head.status;
     for (name, value) in &head.headers {
-        if passes(name) || name == "content-length" {
+        if is_forwarded(name) || name == "content-length" {
             relayed.headers_mut().append(name, value.clone());
         }
     }

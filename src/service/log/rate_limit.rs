@@ -2,6 +2,10 @@
 //! thousand times a second, so only a few lines are written and the rest are counted. Each source
 //! address also has a small quota of its own, so that one source cannot hide the others.
 //!
+//! Only a limited number of sources get a quota, which an attacker could use up with spoofed
+//! addresses. The events of all sources are therefore also counted, in a table of fixed size, and
+//! further quotas are reserved for the sources that cause many events.
+//!
 //! Debug and trace events are not limited.
 
 use std::collections::HashMap;
@@ -51,9 +55,10 @@ struct CallSite {
     /// The lines written.
     lines: u32,
     /// The lines charged to each source that has a quota.
-    sources: HashMap<Net, u32>,
+    lines_by_source: HashMap<Net, u32>,
     /// The events of all sources, by the hash of the source.
-    events: HashMap<u64, u8>,
+    events_by_hash: HashMap<u64, u8>,
+    /// The events that were not written.
     suppressed: u64,
     /// The message of the first event.
     text: String,
@@ -63,12 +68,12 @@ impl CallSite {
     /// Counts the event against the source address that it names. Returns true if that source is
     /// within its quota.
     fn charge_source(&mut self, event: &Event<'_>) -> bool {
-        let mut source = Source::default();
+        let mut source = SourceVisitor::default();
         event.record(&mut source);
         let Some(net) = source.0 else { return false };
 
-        let counter = self.sources.hasher().hash_one(net) % COUNTERS;
-        let events = self.events.entry(counter).or_default();
+        let counter = self.lines_by_source.hasher().hash_one(net) % COUNTERS;
+        let events = self.events_by_hash.entry(counter).or_default();
         *events = events.saturating_add(1);
 
         let tiers = SOURCE_TIERS
@@ -76,11 +81,11 @@ impl CallSite {
             .filter(|threshold| *events >= **threshold)
             .count();
         let max_sources = SOURCES_MAX * tiers;
-        if self.sources.len() >= max_sources && !self.sources.contains_key(&net) {
+        if self.lines_by_source.len() >= max_sources && !self.lines_by_source.contains_key(&net) {
             return false;
         }
 
-        let lines = self.sources.entry(net).or_default();
+        let lines = self.lines_by_source.entry(net).or_default();
         *lines = lines.saturating_add(1);
         *lines <= SOURCE_LINES
     }
@@ -111,12 +116,12 @@ impl LogRateLimiter {
 
         let mut sites = locked(&self.0);
         let site = sites.entry(metadata.callsite()).or_insert_with(|| {
-            let mut text = Text::default();
+            let mut text = MessageVisitor::default();
             event.record(&mut text);
             CallSite {
                 lines: 0,
-                sources: HashMap::new(),
-                events: HashMap::new(),
+                lines_by_source: HashMap::new(),
+                events_by_hash: HashMap::new(),
                 suppressed: 0,
                 text: text.0,
             }
@@ -142,9 +147,9 @@ impl<S: Subscriber> Layer<S> for LogRateLimiter {
 
 /// Extracts an event's message without its other fields, which may hold untrusted data.
 #[derive(Default)]
-struct Text(String);
+struct MessageVisitor(String);
 
-impl Visit for Text {
+impl Visit for MessageVisitor {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         if field.name() == "message" {
             self.0 = format!("{value:?}");
@@ -154,9 +159,9 @@ impl Visit for Text {
 
 /// Extracts the source address that an event refers to.
 #[derive(Default)]
-struct Source(Option<Net>);
+struct SourceVisitor(Option<Net>);
 
-impl Visit for Source {
+impl Visit for SourceVisitor {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         if matches!(field.name(), "source" | "remote") {
             let address = format!("{value:?}").parse::<SocketAddr>();
