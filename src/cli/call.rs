@@ -85,7 +85,8 @@ fn render(response: &CallResponse) -> String {
         text.push_str(&entry("task", &format!("{} {}", task.number, task.name)));
     }
 
-    let mut copies = Table::new(["MEMBER", "ROLE", "EPOCH", "VERSION"], &[2, 3]);
+    let mut copies =
+        Table::new(["MEMBER", "ROLE", "EPOCH", "VERSION"]).right_aligned(&["EPOCH", "VERSION"]);
     for copy in &response.copies {
         let role = if copy.owned { "owner" } else { "replica" };
         copies.row([

@@ -79,7 +79,9 @@ pub(super) fn render(calls: &[Call]) -> String {
         .take(columns)
         .chain(has_streams.then_some("STREAM"));
 
-    let mut table = Table::new(headings, &[4, 5]).truncatable(&[2, 3]);
+    let mut table = Table::new(headings)
+        .right_aligned(&["EPOCH", "AGE"])
+        .truncatable(&["OWNER", "REPLICAS"]);
     for call in calls {
         let cells = [
             call.key.clone(),

@@ -48,9 +48,13 @@ struct CaptureSummary {
     members: BTreeSet<String>,
     /// The members that stopped responding at some point.
     silent: BTreeSet<String>,
+    /// The number of SIP messages in the file.
     messages: u64,
+    /// The number of events that the members dropped before they could be fetched.
     lost: u64,
+    /// The duration of the capture.
     ms: u64,
+    /// The size of the file.
     bytes: usize,
 }
 
@@ -127,6 +131,7 @@ async fn collect(client: &Client, args: &CaptureArgs, collector: &mut Collector)
         if stopping {
             final_polls_left -= 1;
         }
+        // After the end, polling continues while the members have buffered events, up to a limit.
         let is_finished = stopping && (!has_more || final_polls_left == 0);
         let kind = match collector.is_full() || is_finished {
             true => PollKind::Last,

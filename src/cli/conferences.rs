@@ -124,10 +124,8 @@ fn list(args: &ConferencesArgs, env: &Env) -> Outcome {
 }
 
 fn render_rooms(rooms: &[Conference]) -> String {
-    let mut table = Table::new(
-        ["ROOM", "APP", "STATE", "PARTICIPANTS", "AGE", "MEMBER"],
-        &[3, 4],
-    );
+    let mut table = Table::new(["ROOM", "APP", "STATE", "PARTICIPANTS", "AGE", "MEMBER"])
+        .right_aligned(&["PARTICIPANTS", "AGE"]);
     for room in rooms {
         let state = match (room.started, room.recorded) {
             (false, _) => "waiting",
@@ -148,7 +146,7 @@ fn render_rooms(rooms: &[Conference]) -> String {
 }
 
 fn render_participants(rooms: &[Conference]) -> String {
-    let mut table = Table::new(["KEY", "LEG", "APP", "STATE", "COACHES"], &[]);
+    let mut table = Table::new(["KEY", "LEG", "APP", "STATE", "COACHES"]);
     for room in rooms {
         for participant in &room.participants {
             table.row([

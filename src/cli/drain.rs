@@ -93,10 +93,12 @@ pub(super) fn leave(LeaveArgs { hang_up, query }: &LeaveArgs, env: &Env) -> Outc
         "/v1/leave"
     };
 
+    // The node cannot be asked afterwards what its exit has lost, so that is fetched first.
     let before: SafeToStop = client.get("/v1/safe-to-stop")?;
     let mut state: Draining = client.post(path, EMPTY_BODY)?;
     let limit = Duration::from_secs(state.stop_timeout_s) + EXIT_TIMEOUT;
 
+    // The node has left once it stops responding.
     while let Some(next) = poll(&client)? {
         progress.report(&next);
         state = next;
@@ -131,7 +133,9 @@ fn poll(client: &Client) -> Result<Option<Draining>, ClientError> {
 
 fn is_done(state: &Draining) -> bool {
     let owned = state.calls_owned + state.registrations_left;
-    owned == 0 && state.streams_left == 0 && state.connections_left == 0 && state.shards_mute == 0
+    // An unresponsive shard may own calls that are not counted.
+    let are_counts_complete = state.shards_mute == 0;
+    owned == 0 && state.streams_left == 0 && state.connections_left == 0 && are_counts_complete
 }
 
 /// Describes what a draining node still has to hand over or close.

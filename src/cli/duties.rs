@@ -17,7 +17,9 @@ pub(super) fn run(watched: &WatchArgs, env: &Env) -> Outcome {
 
 fn render(duties: &[Duty]) -> String {
     let headings = "DUTY MEMBER EPOCH STATE LAST EXPIRES NEXT ERROR".split(' ');
-    let mut table = Table::new(headings, &[2, 4, 5, 6]).truncatable(&[7]);
+    let mut table = Table::new(headings)
+        .right_aligned(&["EPOCH", "LAST", "EXPIRES", "NEXT"])
+        .truncatable(&["ERROR"]);
     for duty in duties {
         table.row([
             duty.name.clone(),

@@ -13,7 +13,7 @@ use super::{Failure, Outcome, output};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How many polls a node may take to notice that it is the issuer.
-const TRIES: u32 = 25;
+const ISSUER_POLLS_MAX: u32 = 25;
 
 impl From<PkiError> for Failure {
     fn from(error: PkiError) -> Self {
@@ -54,7 +54,7 @@ pub(super) struct TokenArgs {
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     minutes: u32,
     /// Address at which new nodes reach this node [default: its cluster address]
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     at: Option<String>,
 }
 
@@ -86,7 +86,7 @@ enum Key {
     Cluster,
 }
 
-fn address(text: &str) -> Result<String, &'static str> {
+fn parse_address(text: &str) -> Result<String, &'static str> {
     let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
     let is_valid = matches!(port, Some(Ok(1..))) && !text.contains([' ', '/', '@']);
     if !is_valid {
@@ -111,8 +111,8 @@ pub(super) fn init(InitArgs { cluster, name, dir }: &InitArgs) -> Outcome {
 }
 
 /// Waits for a node to run with `dir` as the issuer, and returns its name and address.
-fn issuer(dir: &Path) -> Result<(String, String), Failure> {
-    for _ in 0..TRIES {
+fn await_issuer(dir: &Path) -> Result<(String, String), Failure> {
+    for _ in 0..ISSUER_POLLS_MAX {
         if let Some(issuer) = tokens::open(dir)? {
             return Ok(issuer);
         }
@@ -140,7 +140,7 @@ pub(super) fn token(args: &TokenArgs) -> Outcome {
         (None, _) => {}
     }
 
-    let (name, address) = issuer(dir)?;
+    let (name, address) = await_issuer(dir)?;
     let issuer = (name, args.at.clone().unwrap_or(address));
     let lifetime = Duration::from_mins(args.minutes.into());
     let uses = Some(args.uses).filter(|uses| *uses > 0);
@@ -157,7 +157,7 @@ pub(super) fn token(args: &TokenArgs) -> Outcome {
 
 fn list(dir: &Path, now: SystemTime) -> Outcome {
     tokens::open(dir)?;
-    let mut table = Table::new(["ID", "EXPIRES", "USES-LEFT", "JOINED"], &[]);
+    let mut table = Table::new(["ID", "EXPIRES", "USES-LEFT", "JOINED"]);
     let now_s = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
 
     for token in tokens::list(dir, now) {
@@ -189,7 +189,7 @@ pub(super) fn rotate(RotateArgs { keys, dir }: &RotateArgs) -> Outcome {
             return Err(Failure(text.into()));
         }
         (None, false) => {
-            issuer(dir)?;
+            await_issuer(dir)?;
             // The locator key is part of the cluster key.
             let rotates_cluster = has(Key::Cluster);
             let rotates_locator = has(Key::Locator) || rotates_cluster;

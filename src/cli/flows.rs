@@ -32,8 +32,11 @@ pub(super) fn run(args: &FlowsArgs, env: &Env) -> Outcome {
 
 fn render(flows: &[Flow]) -> String {
     let headings = "MEMBER PROTO REMOTE LOCAL AGE KIND TLS-NAMES".split(' ');
-    let mut table = Table::new(headings, &[4]).truncatable(&[6]);
+    let mut table = Table::new(headings)
+        .right_aligned(&["AGE"])
+        .truncatable(&["TLS-NAMES"]);
     for flow in flows {
+        // An inbound connection is "known" once it has carried a registration or a call.
         let kind = match (flow.ours, flow.known) {
             (true, _) => "outbound",
             (false, true) => "known",

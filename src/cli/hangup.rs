@@ -16,7 +16,7 @@ use super::{Failure, Outcome, Query, calls, on_runtime, output, signal};
 /// The maximum number of concurrent hangup requests.
 const CONCURRENCY: usize = 32;
 /// The number of calls listed before the confirmation prompt.
-const SHOWN: usize = 5;
+const PREVIEW_CALLS: usize = 5;
 
 /// `callring hangup`
 #[derive(Debug, clap::Args)]
@@ -115,9 +115,9 @@ fn confirm(calls: &[Call]) -> Result<bool, Failure> {
         )));
     }
 
-    output::remark(calls::render(&calls[..calls.len().min(SHOWN)]).trim_end());
-    if calls.len() > SHOWN {
-        output::remark(&format!("and {} more", calls.len() - SHOWN));
+    output::remark(calls::render(&calls[..calls.len().min(PREVIEW_CALLS)]).trim_end());
+    if calls.len() > PREVIEW_CALLS {
+        output::remark(&format!("and {} more", calls.len() - PREVIEW_CALLS));
     }
 
     output::remark(&format!("Hang up {}? [y/N]", format_count(calls.len())));

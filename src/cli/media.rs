@@ -45,7 +45,8 @@ pub(super) fn run(args: &MediaArgs, env: &Env) -> Outcome {
 }
 
 fn render(engines: &[MediaEngine]) -> String {
-    let mut table = Table::new(["ENGINE", "STATE", "CALLS", "UNREACHABLE-FROM"], &[2]);
+    let mut table =
+        Table::new(["ENGINE", "STATE", "CALLS", "UNREACHABLE-FROM"]).right_aligned(&["CALLS"]);
     for engine in engines {
         table.row([
             engine.engine.clone(),

@@ -53,6 +53,8 @@ fn fetch(query: &Query, env: &Env) -> Result<Page, Failure> {
         // After an error, the page still reports that the configurations differ.
         let settings = query.get::<SettingsResponse>(env, "/v1/config").ok();
         let lines = settings.as_ref().map(differences);
+        // During an upgrade the hashes can differ although the settings do not, which needs no
+        // report.
         let are_settings_equal = lines.as_deref() == Some("");
         if !(are_settings_equal && is_upgrading(&response.members)) {
             page.text += &outliers;
@@ -65,7 +67,7 @@ fn fetch(query: &Query, env: &Env) -> Result<Page, Failure> {
 /// Returns whether the hashes differ only between releases, which compute them differently.
 fn is_upgrading(members: &[Member]) -> bool {
     let mut hash_by_version = BTreeMap::new();
-    for member in members.iter().filter(|member| is_known(member)) {
+    for member in members.iter().filter(|member| has_live_metadata(member)) {
         let first_hash = hash_by_version
             .entry(&member.version)
             .or_insert(&member.config_hash);
@@ -77,7 +79,7 @@ fn is_upgrading(members: &[Member]) -> bool {
 }
 
 /// Returns whether the member is live, and its metadata has arrived.
-fn is_known(member: &Member) -> bool {
+fn has_live_metadata(member: &Member) -> bool {
     matches!(member.state, State::Alive | State::Suspect) && !member.version.is_empty()
 }
 
@@ -103,7 +105,9 @@ fn differences(response: &SettingsResponse) -> String {
 
 fn render(members: &[Member]) -> String {
     let headings = "NAME STATE ROLE ZONE CALLS REPLICAS RTT VERSION CONFIG SIP".split(' ');
-    let mut table = Table::new(headings, &[4, 5, 6]).truncatable(&[0, 3, 7, 9]);
+    let mut table = Table::new(headings)
+        .right_aligned(&["CALLS", "REPLICAS", "RTT"])
+        .truncatable(&["NAME", "ZONE", "VERSION", "SIP"]);
     for member in members {
         table.row([
             member.name.clone(),
@@ -151,26 +155,26 @@ pub(super) fn number(value: Option<u64>) -> String {
 /// Returns a line naming the live members whose configuration differs from the most common one, or
 /// an empty string.
 fn config_outliers(members: &[Member]) -> String {
-    let known = || members.iter().filter(|member| is_known(member));
-    let count_with = |hash: &str| known().filter(|member| member.config_hash == hash).count();
-    let usual = known().max_by(|one, other| {
+    let live = || members.iter().filter(|member| has_live_metadata(member));
+    let count_with = |hash: &str| live().filter(|member| member.config_hash == hash).count();
+    let most_common = live().max_by(|one, other| {
         let counts = count_with(&one.config_hash).cmp(&count_with(&other.config_hash));
         // Break ties by the first name.
         counts.then(other.name.cmp(&one.name))
     });
-    let Some(usual) = usual else {
+    let Some(most_common) = most_common else {
         return String::new();
     };
 
-    let outliers: Vec<&str> = known()
-        .filter(|member| member.config_hash != usual.config_hash)
+    let outliers: Vec<&str> = live()
+        .filter(|member| member.config_hash != most_common.config_hash)
         .map(|member| member.name.as_str())
         .collect();
     match outliers.as_slice() {
         [] => String::new(),
         names => format!(
             "configuration differs from that of {} on: {}\n",
-            usual.name,
+            most_common.name,
             names.join(", ")
         ),
     }

@@ -43,7 +43,7 @@ use std::time::Duration;
 
 use callring::admin::{Client, ClientError, Credentials, DEFAULT_URL, Tokens};
 use callring::config::{Config, Env, Flags};
-use callring::pki as secrets;
+use callring::pki::secret;
 use callring::service::{self, NodeArgs};
 use callring::text_file::{self, PEM_MAX};
 use clap::{Args, Parser, Subcommand};
@@ -256,7 +256,7 @@ impl Query {
 
         let token = match &self.token_file {
             Some(path) => {
-                let text = secrets::secret(path).map_err(|error| Failure(error.to_string()))?;
+                let text = secret(path).map_err(|error| Failure(error.to_string()))?;
                 let tokens = Tokens::parse(&text)
                     .map_err(|reason| format!("{}: {reason}", path.display()))?;
                 tokens.first().map(str::to_owned)

@@ -121,7 +121,8 @@ fn drain_remarks(servers: &[PeerServer]) -> Vec<String> {
 }
 
 fn render_servers(servers: &[PeerServer]) -> String {
-    let mut table = Table::new(["PEER", "ADDRESS", "STATE", "CALLS", "DRAIN"], &[3]);
+    let mut table =
+        Table::new(["PEER", "ADDRESS", "STATE", "CALLS", "DRAIN"]).right_aligned(&["CALLS"]);
     for server in servers {
         let drain = match (server.draining, server.calls, server.moving) {
             (false, ..) => "",
@@ -142,7 +143,8 @@ fn render_servers(servers: &[PeerServer]) -> String {
 
 fn render(peers: &[DetailedPeer]) -> String {
     let headings = "NAME STATE CALLS MAX-CALLS MAX-CPS LAST-REPLY DOWN REGISTRATION".split(' ');
-    let mut table = Table::new(headings, &[2, 3, 4, 5]);
+    let mut table =
+        Table::new(headings).right_aligned(&["CALLS", "MAX-CALLS", "MAX-CPS", "LAST-REPLY"]);
     let number = |value: Option<u32>| value.map_or_else(String::new, |value| value.to_string());
 
     for DetailedPeer {

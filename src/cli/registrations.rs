@@ -100,7 +100,9 @@ pub(super) fn unregister(args: &UnregisterArgs, env: &Env) -> Outcome {
 fn render(users: &[Registration]) -> String {
     let headings = "USER CONTACT Q EXPIRES MEMBER PROTO AGENT".split(' ');
     // Never truncate the contact, because `unregister` needs the whole URI.
-    let mut table = Table::new(headings, &[2, 3]).truncatable(&[6]);
+    let mut table = Table::new(headings)
+        .right_aligned(&["Q", "EXPIRES"])
+        .truncatable(&["AGENT"]);
     for user in users {
         for contact in &user.contacts {
             let lost = if contact.reachable { "" } else { " lost" };
@@ -119,7 +121,8 @@ fn render(users: &[Registration]) -> String {
 }
 
 fn render_subscriptions(subscriptions: &[Subscription]) -> String {
-    let mut table = Table::new("USER WATCHES EVENT SERVER EXPIRES".split(' '), &[4]);
+    let mut table =
+        Table::new("USER WATCHES EVENT SERVER EXPIRES".split(' ')).right_aligned(&["EXPIRES"]);
     for subscription in subscriptions {
         table.row([
             strip_scheme(&subscription.aor).to_owned(),

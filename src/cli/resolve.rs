@@ -81,7 +81,8 @@ pub(super) fn run(args: &ResolveArgs) -> Outcome {
         return output::json(&rows);
     }
 
-    let mut table = Table::new(["TRANSPORT", "ADDRESS", "HOST", "RECORDS"], &[]).truncatable(&[3]);
+    let mut table =
+        Table::new(["TRANSPORT", "ADDRESS", "HOST", "RECORDS"]).truncatable(&["RECORDS"]);
     for row in rows {
         let host = row.host.unwrap_or_default();
         table.row([

@@ -27,7 +27,8 @@ pub(super) fn run(args: &RingArgs, env: &Env) -> Outcome {
         return output::json(&response);
     }
 
-    let mut table = Table::new(["NAME", "ZONE", "WEIGHT", "SHARE"], &[2, 3]);
+    let mut table =
+        Table::new(["NAME", "ZONE", "WEIGHT", "SHARE"]).right_aligned(&["WEIGHT", "SHARE"]);
     for share in &response.shares {
         table.row([
             share.name.clone(),

@@ -74,7 +74,8 @@ fn list(args: &SourcesArgs, env: &Env) -> Outcome {
 
 fn render(sources: &[Source]) -> String {
     let headings = "SOURCE PEER IN/S REJECTED/S IN REJECTED CALLS BANNED".split(' ');
-    let mut table = Table::new(headings, &[2, 3, 4, 5, 6]);
+    let mut table =
+        Table::new(headings).right_aligned(&["IN/S", "REJECTED/S", "IN", "REJECTED", "CALLS"]);
     for source in sources {
         let ban = source.banned_s.zip(source.banned_by.as_ref());
         table.row([

@@ -166,7 +166,8 @@ fn render_summary(report: &Report) -> String {
 }
 
 fn render_records(records: &[Record]) -> String {
-    let mut table = Table::new(["KEY", "KIND", "EPOCH", "VERSION", "BYTES"], &[2, 3, 4]);
+    let mut table = Table::new(["KEY", "KIND", "EPOCH", "VERSION", "BYTES"])
+        .right_aligned(&["EPOCH", "VERSION", "BYTES"]);
     for record in records {
         table.row([
             record.key.clone(),

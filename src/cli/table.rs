@@ -11,30 +11,46 @@ const GAP: &str = "  ";
 
 /// A table under construction.
 pub(super) struct Table {
+    /// The headings, followed by the rows that have been added.
     rows: Vec<Vec<String>>,
-    right_aligned: &'static [usize],
-    truncatable: &'static [usize],
+    /// The indexes of the columns that are aligned to the right.
+    right_aligned: Vec<usize>,
+    /// The indexes of the columns that may be shortened.
+    truncatable: Vec<usize>,
 }
 
 impl Table {
-    /// Creates a table with `headings`. `right_aligned` lists columns by their zero-based index.
-    pub(super) fn new<'a>(
-        headings: impl IntoIterator<Item = &'a str>,
-        right_aligned: &'static [usize],
-    ) -> Self {
+    /// Creates a table whose columns are aligned to the left and never truncated.
+    pub(super) fn new<'a>(headings: impl IntoIterator<Item = &'a str>) -> Self {
         Self {
             rows: vec![headings.into_iter().map(str::to_owned).collect()],
-            right_aligned,
-            truncatable: &[],
+            right_aligned: Vec::new(),
+            truncatable: Vec::new(),
         }
     }
 
-    /// Marks the columns that may be truncated.
-    pub(super) fn truncatable(self, truncatable: &'static [usize]) -> Self {
-        Self {
-            truncatable,
-            ..self
-        }
+    /// Aligns the columns with these headings to the right.
+    pub(super) fn right_aligned(mut self, headings: &[&str]) -> Self {
+        self.right_aligned = self.columns(headings);
+        self
+    }
+
+    /// Allows the columns with these headings to be truncated.
+    pub(super) fn truncatable(mut self, headings: &[&str]) -> Self {
+        self.truncatable = self.columns(headings);
+        self
+    }
+
+    /// Returns the indexes of the columns with these headings.
+    fn columns(&self, headings: &[&str]) -> Vec<usize> {
+        let index_of = |heading: &&str| self.rows[0].iter().position(|cell| cell == heading);
+        let columns: Vec<usize> = headings.iter().filter_map(index_of).collect();
+        debug_assert_eq!(
+            columns.len(),
+            headings.len(),
+            "unknown heading in {headings:?}"
+        );
+        columns
     }
 
     /// Adds a row. An empty cell is shown as `-`, so that every row has the same number of fields.
@@ -177,7 +193,7 @@ mod tests {
 
     #[test]
     fn columns_align_and_control_characters_are_escaped() {
-        let mut table = Table::new(["NAME", "N"], &[1]);
+        let mut table = Table::new(["NAME", "N"]).right_aligned(&["N"]);
         table.row(["a".into(), "12345".into()]);
         table.row([String::new(), "\u{1b}[31m".into()]);
         assert_eq!(
@@ -188,7 +204,7 @@ mod tests {
 
     #[test]
     fn widest_truncatable_column_is_cut_to_fit() {
-        let mut table = Table::new(["KEY", "FROM", "TO"], &[]).truncatable(&[1, 2]);
+        let mut table = Table::new(["KEY", "FROM", "TO"]).truncatable(&["FROM", "TO"]);
         table.row(["k".repeat(32), "f".repeat(70), "t".repeat(10)]);
         let text = table.render();
         let lines: Vec<&str> = text.lines().collect();

@@ -141,7 +141,16 @@ fn render(top: &Top) -> String {
         "INVITE/S",
         "RTT",
     ];
-    let mut table = Table::new(headings, &[2, 3, 4, 5, 6, 7]).truncatable(&[0]);
+    let mut table = Table::new(headings)
+        .right_aligned(&[
+            "CALLS",
+            "REPLICAS",
+            "SIP IN/S",
+            "SIP OUT/S",
+            "INVITE/S",
+            "RTT",
+        ])
+        .truncatable(&["MEMBER"]);
     for member in &top.members {
         let rate = |field: fn(&Rates) -> f64| {
             let rates = top.rates.iter().find(|rates| rates.member == member.name);

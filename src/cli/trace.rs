@@ -29,13 +29,17 @@ const OVERLAP_S: u64 = 5;
 const ADDRESS_WIDTH: usize = 25;
 /// The width of the column with a message's title.
 const TITLE_WIDTH: usize = 28;
+/// The width of an arrow: its title, with a space and two characters at either end.
+const ARROW_WIDTH: usize = TITLE_WIDTH + 6;
+/// A wait for replication or for the duplicate INVITE check is normal if it is shorter than this.
+const ROUTINE_WAIT_US: u64 = 100_000;
 
 /// Which calls are meant.
 #[derive(Debug, clap::Args)]
 #[group(required = true)]
 struct Which {
     /// Call key, as shown by `callring calls` and in the log
-    #[arg(conflicts_with_all = ["from", "to", "call_id"], value_parser = key)]
+    #[arg(conflicts_with_all = ["from", "to", "call_id"], value_parser = parse_key)]
     key: Option<CallId>,
     /// Calls whose From URI contains this text, such as a number, user or domain
     #[arg(long, value_name = "TEXT")]
@@ -77,6 +81,8 @@ pub(super) struct TraceArgs {
 }
 
 impl WhyArgs {
+    /// Adds the selection of calls to `path`. `last_s` limits a poll of `--follow` to recent
+    /// entries.
     fn path(&self, path: &str, last_s: Option<u64>) -> String {
         let key = self.which.key.map(|key| key.to_string());
         // `--follow` needs all active calls, so it sets no limit.
@@ -156,12 +162,14 @@ fn timeline(call: &TracedCall) -> Vec<(u64, &str, String)> {
     lines
 }
 
-fn key(text: &str) -> Result<CallId, String> {
+fn parse_key(text: &str) -> Result<CallId, String> {
     let hint = |error| format!("{error}; to search by phone number, use --from or --to");
     text.parse().map_err(hint)
 }
 
-/// Returns whether an entry only reports a replication step that has taken less than 100 ms.
+/// Returns whether an entry only reports a short wait, for replication or for the duplicate INVITE
+/// check. An output that was released without a replica (empty `copies`) is never routine, however
+/// short its wait.
 fn is_routine(entry: &Entry) -> bool {
     let EntryKind::Step(step) = &entry.what else {
         return false;
@@ -169,8 +177,8 @@ fn is_routine(entry: &Entry) -> bool {
     match &**step {
         Step::Released {
             held_us, copies, ..
-        } => *held_us < 100_000 && !copies.is_empty(),
-        Step::Stood { after_us } => *after_us < 100_000,
+        } => *held_us < ROUTINE_WAIT_US && !copies.is_empty(),
+        Step::Stood { after_us } => *after_us < ROUTINE_WAIT_US,
         _ => false,
     }
 }
@@ -273,10 +281,13 @@ impl Ladder<'_> {
         output::draw(&text)
     }
 
+    /// Renders one entry. The caller is on the left, the member in the middle and the callee on the
+    /// right.
     fn line(&mut self, entry: &Entry) -> String {
         let at = clock(entry.at_us);
         let member = &entry.member;
-        let blank = ADDRESS_WIDTH + TITLE_WIDTH + 7;
+        // The width of the caller's side, which stays blank for the other entries.
+        let blank = ADDRESS_WIDTH + 1 + ARROW_WIDTH;
         let EntryKind::Message(packet) = &entry.what else {
             let description = escape_controls(&sentence(entry).unwrap_or_default());
             return format!("  {at}  {:blank$} {member} {description}\n", "");
@@ -288,7 +299,9 @@ impl Ladder<'_> {
             .or_insert_with(|| packet.call_id.clone());
         let is_caller = *first_call_id == packet.call_id;
         let title = format!(" {} ", cut(&escape_controls(&packet.title), TITLE_WIDTH));
-        let arrow = match is_caller == packet.sent {
+        // A message points left if it is sent to the caller, or received from the callee.
+        let points_left = is_caller == packet.sent;
+        let arrow = match points_left {
             true => format!("<-{title:-^width$}--", width = TITLE_WIDTH + 2),
             false => format!("--{title:-^width$}->", width = TITLE_WIDTH + 2),
         };
@@ -372,6 +385,8 @@ fn follow(
     let mut polled = Instant::now();
     loop {
         std::thread::sleep(POLL_INTERVAL);
+        // The members trace the calls only while the lease lasts, so it is renewed well before its
+        // end.
         if leased.elapsed() > LEASE / 3 {
             leased = Instant::now();
             lease()?;

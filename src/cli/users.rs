@@ -1,4 +1,8 @@
 //! `callring users add|remove|passwd|list`: edits the registrar's users file.
+//!
+//! The file has one `user:realm:HA1` line for each user and digest algorithm. A running node may
+//! read it at any time. An edit therefore takes a lock, validates the result as a node would, and
+//! replaces the file atomically. The lines of other users, and comments, are kept.
 
 mod locked_file;
 mod password;
@@ -113,7 +117,7 @@ impl std::fmt::Display for User {
 }
 
 /// Returns the user and algorithm of a `user:realm:HA1` line, and `None` for any other line.
-fn entry(line: &str) -> Option<(User, Algorithm)> {
+fn parse_line(line: &str) -> Option<(User, Algorithm)> {
     let line = line.trim();
     if line.starts_with('#') {
         return None;
@@ -121,6 +125,7 @@ fn entry(line: &str) -> Option<(User, Algorithm)> {
 
     let (name, rest) = line.split_once(':')?;
     let (realm, ha1) = rest.split_once(':')?;
+    // The line does not name its algorithm. A SHA-256 hash has 64 hexadecimal digits.
     let algorithm = match ha1.len() {
         64 => Algorithm::Sha256,
         _ => Algorithm::Md5,
@@ -129,7 +134,10 @@ fn entry(line: &str) -> Option<(User, Algorithm)> {
 }
 
 fn realms(text: &str) -> Vec<String> {
-    let realms = text.lines().filter_map(entry).map(|(user, _)| user.realm);
+    let realms = text
+        .lines()
+        .filter_map(parse_line)
+        .map(|(user, _)| user.realm);
     Vec::from_iter(realms.collect::<BTreeSet<_>>())
 }
 
@@ -137,7 +145,7 @@ fn realms(text: &str) -> Vec<String> {
 fn replace_user(text: &str, user: &User, mut lines: String) -> String {
     let mut edited = String::with_capacity(text.len() + lines.len());
     for line in text.lines() {
-        if entry(line).is_some_and(|(owner, _)| owner == *user) {
+        if parse_line(line).is_some_and(|(owner, _)| owner == *user) {
             // The new lines replace the user's first line, and the others are dropped.
             edited += &std::mem::take(&mut lines);
         } else {
@@ -252,7 +260,7 @@ impl UsersFile {
     ) -> Result<Vec<Algorithm>, String> {
         let algorithms: Vec<Algorithm> = text
             .lines()
-            .filter_map(entry)
+            .filter_map(parse_line)
             .filter(|(owner, _)| owner == user)
             .map(|(_, algorithm)| algorithm)
             .collect();
@@ -374,7 +382,7 @@ fn list(file: &UsersFile, as_json: bool) -> Outcome {
     file.validate(&text)?;
 
     let mut users: BTreeMap<User, BTreeSet<&str>> = BTreeMap::new();
-    for (user, algorithm) in text.lines().filter_map(entry) {
+    for (user, algorithm) in text.lines().filter_map(parse_line) {
         users
             .entry(user)
             .or_default()
@@ -388,7 +396,7 @@ fn list(file: &UsersFile, as_json: bool) -> Outcome {
         return output::json(&json!({ "users": rows.collect::<Vec<_>>() }));
     }
 
-    let mut table = Table::new(["USER", "ALGORITHMS"], &[]);
+    let mut table = Table::new(["USER", "ALGORITHMS"]);
     for (user, algorithms) in users {
         table.row([user.to_string(), Vec::from_iter(algorithms).join(", ")]);
     }

@@ -15,6 +15,12 @@ use super::{Failure, Outcome, Query, output};
 /// The columns and rows to assume if the terminal's size is unknown.
 const DEFAULT_SIZE: (usize, usize) = (100, 24);
 
+// ANSI escape sequences.
+const CLEAR_SCREEN: &str = "\x1b[2J";
+const CURSOR_HOME: &str = "\x1b[H";
+const CLEAR_TO_LINE_END: &str = "\x1b[K";
+const CLEAR_TO_SCREEN_END: &str = "\x1b[J";
+
 /// The `--limit` flag of list commands.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct LimitArgs {
@@ -116,7 +122,7 @@ pub(super) fn repeat(
 
     for number in 1_u64.. {
         let is_open = if is_terminal {
-            let clear = if number == 1 { "\x1b[2J" } else { "" };
+            let clear = if number == 1 { CLEAR_SCREEN } else { "" };
             let (columns, rows) = size();
             output::draw(&format!("{clear}{}", frame(&page, columns, rows)))?
         } else {
@@ -154,11 +160,11 @@ fn frame(page: &Page, columns: usize, rows: usize) -> String {
         .chain(page.text.lines())
         .collect();
 
-    let mut text = String::from("\x1b[H");
+    let mut text = String::from(CURSOR_HOME);
     let mut draw = |line: &str| {
         // Clear before writing: after a full-width line, the terminal would erase its last
         // character.
-        text.push_str("\x1b[K");
+        text.push_str(CLEAR_TO_LINE_END);
         text.extend(line.chars().take(columns));
         text.push('\n');
     };
@@ -169,7 +175,7 @@ fn frame(page: &Page, columns: usize, rows: usize) -> String {
         lines[..max_lines - 1].iter().copied().for_each(&mut draw);
         draw(&format!("... {} more lines", lines.len() + 1 - max_lines));
     }
-    text + "\x1b[J"
+    text + CLEAR_TO_SCREEN_END
 }
 
 /// Returns the terminal's columns and rows.

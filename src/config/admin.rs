@@ -91,7 +91,8 @@ impl RawAdmin {
         }
     }
 
-    /// Returns the default address if it must be served beside that of `admin`.
+    /// Returns the default loopback address, if it must be served in addition to `admin.listen`.
+    /// That keeps local commands working when the admin interface listens on a network.
     pub(super) fn loopback(&self, admin: &Admin) -> Option<Loopback> {
         let trusted = match self.loopback.as_ref().map(|given| given.value) {
             None => TrustedUsers::root_and_own(),
@@ -120,7 +121,7 @@ impl RawAdmin {
     }
 
     /// Validates `[api]`, which has no default address. Returns `None` if `listen` is not set.
-    pub(super) fn api(
+    pub(super) fn validate_api(
         &self,
         name: &str,
         pki: Option<&Path>,
@@ -136,7 +137,7 @@ impl RawAdmin {
     }
 
     /// Validates `[admin]`.
-    pub(super) fn check(
+    pub(super) fn validate_admin(
         &self,
         name: &str,
         pki: Option<&Path>,

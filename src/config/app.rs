@@ -112,8 +112,10 @@ impl AppConfig {
                 .any(|route| route.app.is_some_and(|name| kind.is_named(name)))
     }
 
-    /// Returns the settings that all members should share, as text for hashing. Nodes of
-    /// 46a28dd8 compare that hash, so the text of their settings must not change.
+    /// Returns the settings that all members should share, as text for hashing.
+    ///
+    /// Nodes of release 46a28dd8 compare that hash, so the text of the settings that they know must
+    /// not change. That is why later settings are appended only if they are set.
     pub(super) fn canonical(&self) -> String {
         let mut text = format!("{} {:?}", self.kind.name(), self.session_expires);
         if self.serves(AppKind::Answer) {
@@ -141,6 +143,7 @@ impl AppConfig {
         }
         if !self.route_options.is_empty() || !self.transferring_peers.is_empty() {
             let options = format!(" {:?} {:?}", self.route_options, self.transferring_peers);
+            // An empty `permit` is left out, so that it does not affect the hash.
             text += &options.replace(", permit: []", "");
         }
 
@@ -230,12 +233,33 @@ impl AppConfig {
     /// # Errors
     /// If a password file or the users file is unusable.
     pub(super) fn apps(&self, media_address: Option<IpAddr>) -> Result<Apps, PkiError> {
+        let dial_plan = self.dial_plan();
+        let mut apps = self
+            .applications(media_address, &dial_plan)
+            .session_expires(self.session_expires)
+            .flow_wait(self.flow_wait)
+            .wait_for_majority(self.needs_majority)
+            .registrar_urls(self.registrar_urls().clone())
+            .with_pbx_rules(self.pbx_rules.clone())
+            .shares(self.shares.clone());
+
+        if let Some(users) = &self.users {
+            apps = apps.users(users.read()?.into()).registrar(users.rules);
+        }
+        if self.needs_dial_plan() {
+            apps = apps.chosen_by(dial_plan.clone());
+        }
+
+        let apps = self.with_refer_hidden(apps, &dial_plan);
+        self.with_logins(apps, dial_plan)
+    }
+
+    /// Builds all applications, the default one first, and the periodic tasks.
+    fn applications(&self, media_address: Option<IpAddr>, dial_plan: &DialPlan) -> Apps {
         let mut options = self.answer.clone();
         options.media_address = media_address.unwrap_or(options.media_address);
 
-        let bridges = self.serves(AppKind::B2bua);
-        let dial_plan = self.dial_plan();
-        let (peers, routes) = if bridges {
+        let (peers, routes) = if self.serves(AppKind::B2bua) {
             (self.routes.clone(), dial_plan.clone())
         } else {
             Default::default()
@@ -258,7 +282,6 @@ impl AppConfig {
         };
 
         let is_default = |config: &&RemoteConfig| config.settings.name == self.kind.name();
-        // The first application is the default one.
         let apps = match self.remotes.iter().find(is_default) {
             Some(default) => Apps::from(remote(default)).with(answer).with(b2bua),
             None if self.kind == AppKind::Answer => Apps::from(answer).with(b2bua),
@@ -267,37 +290,36 @@ impl AppConfig {
         let others = self.remotes.iter().filter(|config| !is_default(config));
         let apps = others.map(remote).fold(apps, Apps::with);
         let apps = self.tasks.iter().fold(apps, TaskConfig::add);
+        apps.with(relay)
+    }
 
-        let mut apps = apps
-            .with(relay)
-            .session_expires(self.session_expires)
-            .flow_wait(self.flow_wait)
-            .wait_for_majority(self.needs_majority)
-            .registrar_urls(self.registrar_urls().clone())
-            .with_pbx_rules(self.pbx_rules.clone())
-            .shares(self.shares.clone());
-
-        if let Some(users) = &self.users {
-            apps = apps.users(users.read()?.into()).registrar(users.rules);
-        }
-
+    /// Whether the dial plan must select the application of each call. Otherwise the default
+    /// application gets every call.
+    fn needs_dial_plan(&self) -> bool {
         let checks_callers = !self.routes.peers.is_empty() || !self.routes.open;
-        if bridges || checks_callers || !self.routes.routes.is_empty() || self.users.is_some() {
-            apps = apps.chosen_by(dial_plan.clone());
+        let has_routes = !self.routes.routes.is_empty();
+        self.serves(AppKind::B2bua) || checks_callers || has_routes || self.users.is_some()
+    }
+
+    /// Omits REFER from the Allow header for the peers with `advertise_refer = false`.
+    fn with_refer_hidden(&self, apps: Apps, dial_plan: &DialPlan) -> Apps {
+        if self.refer_hidden.is_empty() {
+            return apps;
         }
 
-        if !self.refer_hidden.is_empty() {
-            let routes = dial_plan.clone();
-            let names = self.refer_hidden.clone();
-            apps = apps.hide_refer_from(move |source| {
-                let peer = routes
-                    .peer_from(source)
-                    .or(source.peer)
-                    .or_else(|| routes.peer_at(source.address));
-                names.iter().any(|name| Some(name.as_str()) == peer)
-            });
-        }
+        let dial_plan = dial_plan.clone();
+        let names = self.refer_hidden.clone();
+        apps.hide_refer_from(move |source| {
+            let peer = dial_plan
+                .peer_from(source)
+                .or(source.peer)
+                .or_else(|| dial_plan.peer_at(source.address));
+            names.iter().any(|name| Some(name.as_str()) == peer)
+        })
+    }
 
+    /// Reads the password files, and adds the credentials that answer the peers' challenges.
+    fn with_logins(&self, apps: Apps, dial_plan: DialPlan) -> Result<Apps, PkiError> {
         if self.logins.is_empty() {
             return Ok(apps);
         }

@@ -1,4 +1,8 @@
 //! Validates `[app]`, and the tables from which its applications are built.
+//!
+//! The tables refer to each other: routes name applications and peers, peers name users, and the
+//! permitted callers depend on the listeners. Each table is therefore validated on its own first,
+//! and the references afterwards.
 
 use std::time::Duration;
 
@@ -28,114 +32,120 @@ const SESSION_EXPIRES_S_MAX: u64 = 86_400;
 /// The largest `flow_wait_s`. Soon after this time, a call stops trying to reach its UA.
 const FLOW_WAIT_S_MAX: u64 = 150;
 
-pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> AppConfig {
-    let peers = draft.peers.iter().filter_map(|peer| peer.name.as_ref());
+pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListener]) -> AppConfig {
+    let peers = raw.peers.iter().filter_map(|peer| peer.name.as_ref());
     let node = NodeFeatures {
-        api: draft.api.listen.as_ref().map(|listen| &*listen.value),
-        has_media: !draft.media.is_empty(),
+        api: raw.api.listen.as_ref().map(|listen| &*listen.value),
+        has_media: !raw.media.is_empty(),
         peers: &Vec::from_iter(peers.map(|name| &*name.value)),
     };
-    let remotes = remote::config::validate(check, &draft.remotes, node);
+    let remotes = remote::config::validate(check, &raw.remotes, node);
 
     let remote_kinds = remotes
         .iter()
         .map(|remote| (remote.settings.name, AppKind::Remote(remote.settings.name)));
     let apps: Vec<_> = keywords::APPS.into_iter().chain(remote_kinds).collect();
-    let kind = check.choice(draft.app.as_ref(), &apps, AppKind::Answer);
+    let kind = check.choice(raw.app.as_ref(), &apps, AppKind::Answer);
 
     let defaults = RouteDefaults {
         app: kind,
         apps: &apps,
-        has_when: draft.when.is_some(),
+        has_when: raw.when.is_some(),
     };
-    let routes = routing::validate(&draft.peers, &draft.routes, defaults, &mut check.problems);
+    let routes = routing::validate(&raw.peers, &raw.routes, defaults, &mut check.problems);
 
-    let peer_users = draft.peers.iter().map(|peer| PeerUser {
+    let peer_users = raw.peers.iter().map(|peer| PeerUser {
         user: peer.user.as_ref(),
         registered: peer.registered.as_ref(),
     });
     let mut app = AppConfig {
         kind,
         remotes,
-        answer: answer(check, draft),
-        farms: super::farm::validate(check, &draft.routes, &routes, kind),
-        route_options: super::route_options::validate(check, &draft.routes, &routes, kind),
-        media_profiles: super::peer::media_profiles(check, &draft.peers, &draft.routes),
-        transferring_peers: super::peer::transferring(check, &draft.peers),
-        pbx_rules: super::pbx_rules::validate(check, &draft.peers, &routes.peers, sip),
-        pbx_urls: draft
+        answer: answer(check, raw),
+        farms: super::farm::validate(check, &raw.routes, &routes, kind),
+        route_options: super::route_options::validate(check, &raw.routes, &routes, kind),
+        media_profiles: super::peer::media_profiles(check, &raw.peers, &raw.routes),
+        transferring_peers: super::peer::peers_executing_transfers(check, &raw.peers),
+        pbx_rules: super::pbx_rules::validate(check, &raw.peers, &routes.peers, sip),
+        pbx_urls: raw
             .registrar
             .urls_without_users(check, routing::has_pbx(&routes)),
         routes,
-        route_names: draft.routes.iter().map(RawRoute::name).collect(),
-        tasks: periodic::validate(&draft.tasks, &mut check.problems),
-        media: media::config::validate(check, &draft.media),
-        session_expires: session_expires(check, draft),
-        flow_wait: flow_wait(check, draft),
-        needs_majority: check.choice(draft.minority.as_ref(), &keywords::MINORITY, false),
-        shares: super::limits::quotas(check, draft),
-        logins: peer_credentials::validate_logins(&draft.peers, &mut check.problems),
-        refer_hidden: super::peer::refer_hidden(&draft.peers, &mut check.problems),
-        users: draft.registrar.validate(check, peer_users),
+        route_names: raw.routes.iter().map(RawRoute::name).collect(),
+        tasks: periodic::validate(&raw.tasks, &mut check.problems),
+        media: media::config::validate(check, &raw.media),
+        session_expires: session_expires(check, raw),
+        flow_wait: flow_wait(check, raw),
+        needs_majority: check.choice(raw.minority.as_ref(), &keywords::MINORITY, false),
+        shares: super::limits::quotas(check, raw),
+        logins: peer_credentials::validate_logins(&raw.peers, &mut check.problems),
+        refer_hidden: super::peer::peers_without_refer(&raw.peers, &mut check.problems),
+        users: raw.registrar.validate(check, peer_users),
     };
 
-    assign_relay_routes(check, &draft.routes, &mut app);
-    let domain = app.users.as_ref().and_then(|users| users.domains.first());
-    for twiml in app
-        .remotes
-        .iter_mut()
-        .filter_map(|remote| remote.twiml.as_mut())
-    {
-        twiml.settings.domain = domain.cloned();
-    }
+    assign_relay_routes(check, &raw.routes, &mut app);
+    set_twiml_domain(&mut app);
 
-    validate_peer_listeners(check, draft, sip);
+    validate_peer_listeners(check, raw, sip);
     check
         .warnings
-        .extend(routing::warnings(&draft.routes, &app, sip));
+        .extend(routing::warnings(&raw.routes, &app, sip));
 
-    app.routes.asks = app.users.is_some();
+    apply_users(&mut app);
     check
         .problems
-        .extend(routing::invalid_registered_targets(&draft.routes, &app));
-    if let Some(users) = &app.users {
-        app.routes.domains.clone_from(&users.domains);
-        for peer in &mut app.routes.peers {
-            peer.user = peer.user.take().map(|user| users.qualify(&user));
-        }
-    }
+        .extend(routing::invalid_registered_targets(&raw.routes, &app));
 
-    admit_callers(check, draft, sip, &mut app);
+    admit_callers(check, raw, sip, &mut app);
     app
 }
 
+/// Gives the TwiML applications the registrar's first domain.
+fn set_twiml_domain(app: &mut AppConfig) {
+    let domain = app.users.as_ref().and_then(|users| users.domains.first());
+    for remote in &mut app.remotes {
+        if let Some(twiml) = &mut remote.twiml {
+            twiml.settings.domain = domain.cloned();
+        }
+    }
+}
+
+/// Lets the routes authenticate the registrar's users, and adds the domain to each peer's `user`.
+fn apply_users(app: &mut AppConfig) {
+    // `asks` means that unknown callers get a digest challenge.
+    app.routes.asks = app.users.is_some();
+    let Some(users) = &app.users else {
+        return;
+    };
+
+    app.routes.domains.clone_from(&users.domains);
+    for peer in &mut app.routes.peers {
+        peer.user = peer.user.take().map(|user| users.qualify(&user));
+    }
+}
+
 /// Checks that the listeners support the identities and the TLS names of the peers.
-fn validate_peer_listeners(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) {
-    peer_credentials::validate_identities(&draft.peers, sip, &mut check.problems);
-    let requests_certs = draft
+fn validate_peer_listeners(check: &mut Validator, raw: &RawConfig, sip: &[SipListener]) {
+    peer_credentials::validate_identities(&raw.peers, sip, &mut check.problems);
+    let requests_certs = raw
         .listeners
         .iter()
         .any(|listener| listener.clients.is_some());
-    peer_credentials::validate_tls_names(&draft.peers, requests_certs, &mut check.problems);
+    peer_credentials::validate_tls_names(&raw.peers, requests_certs, &mut check.problems);
 }
 
 /// Decides whether unknown callers are served, and checks that `b2bua` is usable and not an open
 /// relay.
-fn admit_callers(
-    check: &mut Validator,
-    draft: &RawConfig,
-    sip: &[SipListener],
-    app: &mut AppConfig,
-) {
+fn admit_callers(check: &mut Validator, raw: &RawConfig, sip: &[SipListener], app: &mut AppConfig) {
     let exposed = sip
         .iter()
         .find(|listener| !listener.listen.ip().is_loopback())
         .map(|listener| listener.listen.to_string());
 
     if app.serves(AppKind::B2bua) {
-        admit_b2bua_callers(check, draft, exposed.as_deref(), app);
+        admit_b2bua_callers(check, raw, exposed.as_deref(), app);
     } else {
-        admit_other_callers(check, draft, exposed.as_deref(), app);
+        admit_other_callers(check, raw, exposed.as_deref(), app);
     }
 }
 
@@ -143,16 +153,16 @@ fn admit_callers(
 /// listener beyond loopback.
 fn admit_other_callers(
     check: &mut Validator,
-    draft: &RawConfig,
+    raw: &RawConfig,
     exposed: Option<&str>,
     app: &mut AppConfig,
 ) {
-    let has_users = app.routes.asks;
-    let open = draft.open.as_ref().map(|open| open.value);
+    let has_users = app.users.is_some();
+    let open = raw.open.as_ref().map(|open| open.value);
     app.routes.open = open.unwrap_or(!has_users);
 
-    let admits_nobody = !app.routes.open && !has_users && draft.peers.is_empty();
-    if admits_nobody && let Some(open) = &draft.open {
+    let admits_nobody = !app.routes.open && !has_users && raw.peers.is_empty();
+    if admits_nobody && let Some(open) = &raw.open {
         let text = "every caller gets 403, because there is no [[peer]] and no user may call; \
                     add one, or remove `open = false`";
         check.warnings.push(open.problem(text).to_string());
@@ -160,7 +170,7 @@ fn admit_other_callers(
 
     let is_open_by_default = app.routes.open && open.is_none();
     if is_open_by_default
-        && let Some(peer) = draft.peers.first().and_then(|peer| peer.name.as_ref())
+        && let Some(peer) = raw.peers.first().and_then(|peer| peer.name.as_ref())
         && let Some(listen) = exposed
     {
         let text = format!(
@@ -175,35 +185,35 @@ fn admit_other_callers(
 /// address of the first listener beyond loopback.
 fn admit_b2bua_callers(
     check: &mut Validator,
-    draft: &RawConfig,
+    raw: &RawConfig,
     exposed: Option<&str>,
     app: &mut AppConfig,
 ) {
-    let has_users = app.routes.asks;
+    let has_users = app.users.is_some();
     // With only loopback listeners, every caller is local.
-    let is_local_only = exposed.is_none() && draft.peers.is_empty() && !has_users;
-    app.routes.open = draft.open.as_ref().is_some_and(|open| open.value) || is_local_only;
+    let is_local_only = exposed.is_none() && raw.peers.is_empty() && !has_users;
+    app.routes.open = raw.open.as_ref().is_some_and(|open| open.value) || is_local_only;
 
     check
         .problems
-        .extend(routing::missing_targets(&draft.routes, app));
+        .extend(routing::missing_targets(&raw.routes, app));
     if let Some(text) = routing::check_b2bua(app, exposed) {
-        let route_apps = draft.routes.iter().filter_map(|route| route.app.as_ref());
-        let first_app = draft.app.iter().chain(route_apps).next();
+        let route_apps = raw.routes.iter().filter_map(|route| route.app.as_ref());
+        let first_app = raw.app.iter().chain(route_apps).next();
         let place = first_app.map_or(Place::Missing("app"), |given| given.place.clone());
         check.problems.push(Problem { place, text });
     }
 }
 
 /// Assigns the routes with `media = "relay"` to the relaying application.
-fn assign_relay_routes(check: &mut Validator, drafts: &[RawRoute], app: &mut AppConfig) {
-    for (draft, route) in drafts.iter().zip(&mut app.routes.routes) {
+fn assign_relay_routes(check: &mut Validator, raw_routes: &[RawRoute], app: &mut AppConfig) {
+    for (raw, route) in raw_routes.iter().zip(&mut app.routes.routes) {
         let relays = check.choice(
-            draft.media.as_ref(),
+            raw.media.as_ref(),
             &[("direct", false), ("relay", true)],
             false,
         );
-        let given = match &draft.media {
+        let given = match &raw.media {
             Some(given) if relays => given,
             _ => continue,
         };
@@ -222,8 +232,8 @@ fn assign_relay_routes(check: &mut Validator, drafts: &[RawRoute], app: &mut App
     }
 }
 
-fn session_expires(check: &mut Validator, draft: &RawConfig) -> Option<u32> {
-    let given = draft.session_expires_s.as_ref();
+fn session_expires(check: &mut Validator, raw: &RawConfig) -> Option<u32> {
+    let given = raw.session_expires_s.as_ref();
     if given.is_some_and(|given| given.value == 0) {
         return None;
     }
@@ -232,17 +242,17 @@ fn session_expires(check: &mut Validator, draft: &RawConfig) -> Option<u32> {
     Some(check.number(given, min, SESSION_EXPIRES_S_MAX, SESSION_EXPIRES_S))
 }
 
-fn flow_wait(check: &mut Validator, draft: &RawConfig) -> Duration {
-    let given = draft.flow_wait_s.as_ref();
+fn flow_wait(check: &mut Validator, raw: &RawConfig) -> Duration {
+    let given = raw.flow_wait_s.as_ref();
     let default = Apps::FLOW_WAIT.as_secs();
     Duration::from_secs(check.number(given, 1, FLOW_WAIT_S_MAX, default))
 }
 
-fn answer(check: &mut Validator, draft: &RawConfig) -> AnswerOptions {
+fn answer(check: &mut Validator, raw: &RawConfig) -> AnswerOptions {
     let mut ring_time = |given| Duration::from_millis(check.number(given, 0, RING_MS_MAX, 0));
-    let ring_after = ring_time(draft.ring_after_ms.as_ref());
-    let ring = ring_time(draft.ring_ms.as_ref());
-    let hangup_after_s = draft
+    let ring_after = ring_time(raw.ring_after_ms.as_ref());
+    let ring = ring_time(raw.ring_ms.as_ref());
+    let hangup_after_s = raw
         .hangup_after_s
         .as_ref()
         .map(|given| check.number(Some(given), 1, HANGUP_AFTER_S_MAX, 1));
@@ -251,7 +261,7 @@ fn answer(check: &mut Validator, draft: &RawConfig) -> AnswerOptions {
         ring_after,
         ring,
         hang_up_after: hangup_after_s.map(Duration::from_secs),
-        hang_up_url: url(draft.hangup_url.as_ref(), &mut check.problems),
+        hang_up_url: url(raw.hangup_url.as_ref(), &mut check.problems),
         ..AnswerOptions::default()
     }
 }

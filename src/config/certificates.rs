@@ -67,14 +67,14 @@ pub(super) struct RawTlsFiles {
 
 impl RawTlsFiles {
     pub(super) fn read(mut table: Section<'_, '_>) -> Self {
-        let draft = Self {
+        let raw = Self {
             place: table.place(),
             cert: table.string("cert"),
             key: table.string("key"),
         };
 
         table.finish();
-        draft
+        raw
     }
 
     /// Checks that both files are named. The error begins with `subject`.

@@ -1,5 +1,10 @@
 //! Compares a reloaded configuration with the running one, to find which changes apply at once and
 //! which need a restart.
+//!
+//! A few settings, such as the log level, always apply. The *rules* are the settings that decide
+//! how calls are handled: `[app]`, peers, routes and quotas. They were validated together with the
+//! new file's listeners, users, media servers and remote applications, which a reload cannot
+//! change. If any of those differs, the rules wait for the restart too.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,7 @@
 //! Validates `balance`, `on_lost` and `hold` of the `[[route]]` tables.
+//!
+//! These keys treat a route's targets as a *farm* of equivalent servers: they spread the calls over
+//! the servers, and redial a call whose server is lost.
 
 use std::path::Path;
 
@@ -12,7 +15,8 @@ use super::raw_route::RawRoute;
 use super::routing::{is_bridged, is_registered};
 use crate::config_reader::{Sourced, Validator};
 
-/// The value of `balance` that the route's options implement, because `Balance` is exhaustive.
+/// The value of `balance` that has no `Balance` variant, because that public enum is exhaustive. It
+/// maps to `Order`, and `RouteOptions::hash_on` selects the hashing.
 pub(super) const HASH: &str = "hash";
 const BALANCE: [(&str, Balance); 4] = [
     ("order", Balance::Order),
@@ -26,15 +30,15 @@ const ON_LOST: [(&str, bool); 2] = [("hangup", false), ("redial", true)];
 /// Returns the options of the routes that have any. `kind` is the node's default application.
 pub(super) fn validate(
     check: &mut Validator,
-    drafts: &[RawRoute],
+    raw_routes: &[RawRoute],
     routes: &Routes,
     kind: AppKind,
 ) -> Vec<FarmOptions> {
     let mut farms = Vec::new();
-    for (position, (draft, route)) in drafts.iter().zip(&routes.routes).enumerate() {
-        let balance = draft.balance.as_ref();
-        let on_lost = draft.on_lost.as_ref();
-        let hold = draft.hold.as_ref();
+    for (position, (raw, route)) in raw_routes.iter().zip(&routes.routes).enumerate() {
+        let balance = raw.balance.as_ref();
+        let on_lost = raw.on_lost.as_ref();
+        let hold = raw.hold.as_ref();
         let Some(first) = balance.or(on_lost).or(hold) else {
             continue;
         };
@@ -50,7 +54,7 @@ pub(super) fn validate(
         farm.redial = check.choice(on_lost, &ON_LOST, false);
         farm.hold = hold.map(|hold| hold.value.clone());
 
-        let relays = draft.media.iter().any(|media| media.value == "relay");
+        let relays = raw.media.iter().any(|media| media.value == "relay");
         match hold {
             Some(hold) if !(relays && farm.redial) => {
                 check.warn(
@@ -67,7 +71,7 @@ pub(super) fn validate(
             _ => {}
         }
 
-        for target in &draft.to {
+        for target in &raw.to {
             check_target(check, target, &farm, routes);
         }
         farms.push(farm);
@@ -85,6 +89,8 @@ fn check_target(
 ) {
     let sample = with_sample_values(&target.value);
     let address = next_hop_of(&sample, &[]).address();
+
+    // Only a peer with this very address, or with a host name, can account for the target.
     let peer = accounts::peer_for_target(&routes.peers, &sample)
         .map(|peer| &peer.rules)
         .filter(|rules| {

@@ -11,18 +11,18 @@ use crate::config_reader::{Sourced, Validator};
 /// The largest quota of calls.
 const CALLS_MAX: u64 = 100_000_000;
 
-pub(super) fn quotas(check: &mut Validator, draft: &RawConfig) -> Quotas {
-    let raw = &draft.quotas;
+pub(super) fn quotas(check: &mut Validator, raw: &RawConfig) -> Quotas {
+    let limits = &raw.quotas;
     let mut number = |given: &Option<Sourced<u64>>, min, max| -> Option<u32> {
         Some(check.number(Some(given.as_ref()?), min, max, min))
     };
-    let calls = number(&raw.calls, 1, CALLS_MAX);
-    let calls_per_source = number(&raw.calls_per_source, 1, CALLS_MAX);
-    let legless_calls = number(&raw.legless_calls, 1, CALLS_MAX);
-    let sdp_bytes = number(&raw.sdp_bytes, 256, SIP_MESSAGE_BYTES_MAX as u64);
-    let memory_mb = number(&raw.memory_mb, 32, 16_000_000);
-    let ban_s = number(&raw.ban_s, 0, 86_400);
-    let unverified_per_s = number(&raw.unverified_per_s, 1, 1_000_000);
+    let calls = number(&limits.calls, 1, CALLS_MAX);
+    let calls_per_source = number(&limits.calls_per_source, 1, CALLS_MAX);
+    let legless_calls = number(&limits.legless_calls, 1, CALLS_MAX);
+    let sdp_bytes = number(&limits.sdp_bytes, 256, SIP_MESSAGE_BYTES_MAX as u64);
+    let memory_mb = number(&limits.memory_mb, 32, 16_000_000);
+    let ban_s = number(&limits.ban_s, 0, 86_400);
+    let unverified_per_s = number(&limits.unverified_per_s, 1, 1_000_000);
 
     let mut quotas = Quotas::default();
     quotas.calls = calls;
@@ -33,7 +33,7 @@ pub(super) fn quotas(check: &mut Validator, draft: &RawConfig) -> Quotas {
     quotas.unverified_per_s = unverified_per_s.unwrap_or(quotas.unverified_per_s);
     quotas.ban = ban_s.map(|seconds| Duration::from_secs(seconds.into()));
 
-    for name in &draft.scanners {
+    for name in &raw.scanners {
         if name.value.len() < 3 {
             let text = "use at least 3 characters; a shorter string would also match \
                         legitimate endpoints";
@@ -42,12 +42,12 @@ pub(super) fn quotas(check: &mut Validator, draft: &RawConfig) -> Quotas {
         quotas.scanners.push(name.value.to_ascii_lowercase());
     }
 
-    for (index, listener) in draft.listeners.iter().enumerate() {
+    for (index, listener) in raw.listeners.iter().enumerate() {
         if pin(check, listener.pin.as_ref()) == Some(SourcePinning::None) {
             quotas.unpinned.push(index);
         }
     }
-    for peer in &draft.peers {
+    for peer in &raw.peers {
         let name = peer.name.as_ref().map(|name| name.value.clone());
         quotas.pins.extend(name.zip(pin(check, peer.pin.as_ref())));
     }

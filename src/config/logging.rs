@@ -53,13 +53,17 @@ fn with_new_paths(filter: &Targets, paths: &[(&str, &str)]) -> Targets {
     for (target, level) in &given {
         for &(old, new) in paths {
             if let Some(rest) = target.strip_prefix(old) {
+                // The filter names the old module, or something within it.
                 extended = extended.with_target(format!("{new}{rest}"), *level);
             } else if old.starts_with(target) && !new.starts_with(target) {
+                // The filter names a parent of the old module, which the new one is no longer
+                // below.
                 extended = extended.with_target(new, *level);
             }
         }
     }
 
+    // The entries as written take precedence over the derived ones.
     extended.with_targets(given)
 }
 

@@ -1,5 +1,12 @@
 //! Builds a validated configuration from the file, the environment and the flags, and turns it into
 //! a `NodeConfig`.
+//!
+//! Loading has two stages. The first merges the three sources into `RawConfig`, which holds each
+//! value as written, together with its origin (`Sourced`). The second validates that into
+//! [`Config`]. An invalid value does not stop either stage: the problem is recorded with its origin
+//! and a default takes the value's place, so that one run reports all problems.
+//!
+//! The files that the settings name, such as certificates, are read only when they are needed.
 
 mod admin;
 mod app;
@@ -137,7 +144,7 @@ pub struct Config {
 /// `[cluster]`, validated.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// Where the fabric binds.
+    /// The local address of the links to other nodes.
     pub listen: SocketAddr,
     /// The address that other members connect to, if it differs from `listen`.
     pub advertise: Option<SocketAddr>,
@@ -165,7 +172,7 @@ impl Config {
     /// # Errors
     /// All problems found, each with its origin.
     pub fn load(file: Option<(&str, &str)>, env: &Env, flags: &Flags) -> Result<Self, Problems> {
-        Self::layers(file, env, flags).map(|(_, config)| config)
+        Self::load_raw_and_validated(file, env, flags).map(|(_, config)| config)
     }
 
     /// Like `load`, but returns each effective setting with its origin. Secrets are omitted.
@@ -186,33 +193,33 @@ impl Config {
         env: &Env,
         flags: &Flags,
     ) -> Result<ListedConfig, Problems> {
-        let (draft, config) = Self::layers(file, env, flags)?;
+        let (raw, config) = Self::load_raw_and_validated(file, env, flags)?;
 
         let (name, text) = file.unwrap_or_default();
         let written = toml_reader::written(name, text)?;
-        let settings = show::list(&draft, &config, name, written);
+        let settings = show::list(&raw, &config, name, written);
 
         Ok(ListedConfig { config, settings })
     }
 
     /// Merges the three sources, and returns the settings both as written and validated.
-    fn layers(
+    fn load_raw_and_validated(
         file: Option<(&str, &str)>,
         env: &Env,
         flags: &Flags,
     ) -> Result<(RawConfig, Self), Problems> {
-        let (mut draft, mut problems) = match file {
+        let (mut raw, mut problems) = match file {
             Some((name, text)) => RawConfig::from_file(name, text)?,
             None => (RawConfig::default(), Vec::new()),
         };
 
-        problems.extend(draft.overlay_env(env));
-        draft.overlay_flags(flags);
+        problems.extend(raw.overlay_env(env));
+        raw.overlay_flags(flags);
 
-        let mut config = validate::validate(&draft, env, problems)?;
+        let mut config = validate::validate(&raw, env, problems)?;
         config.warnings.extend(env.warnings());
 
-        Ok((draft, config))
+        Ok((raw, config))
     }
 
     /// Hashes the settings that all members should share. The hash is only reported, as by
@@ -239,7 +246,8 @@ impl Config {
 
         let mut app = self.app.clone();
         for peer in &mut app.routes.peers {
-            // A node's own IP address differs between members, so its listener's position counts.
+            // A node's own IP address differs between members, so the index of its listener is
+            // hashed instead.
             let identity = peer.rules.identity.as_deref();
             if let Some(index) = identity.and_then(|host| self.own_listener_at(host)) {
                 peer.rules.identity = Some(index.to_string());
@@ -362,12 +370,7 @@ impl Config {
         node.dscp = self.dscp;
         node.limits = self.limits;
         node.cluster = cluster;
-        node.shards = self.shards.unwrap_or_else(|| {
-            let cores = std::thread::available_parallelism().map_or(1, usize::from);
-            u16::try_from(cores)
-                .unwrap_or(u16::MAX)
-                .min(validate::SHARDS_MAX)
-        });
+        node.shards = self.shards.unwrap_or_else(shards_per_core);
         node.replication = self.effective_replication();
         node.store = store;
         node.config_hash = self.shared_hash();
@@ -390,6 +393,14 @@ impl Config {
             .dial_plan()
             .dry_run(call, self.app.kind.name(), &own_address)
     }
+}
+
+/// Returns the default number of shards: one for each core, up to the limit.
+fn shards_per_core() -> u16 {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    u16::try_from(cores)
+        .unwrap_or(u16::MAX)
+        .min(validate::SHARDS_MAX)
 }
 
 #[cfg(test)]

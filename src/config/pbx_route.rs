@@ -15,29 +15,31 @@ use crate::config_reader::Validator;
 /// The values of `auth`, each with whether the route's servers authenticate the sender.
 const AUTH: [(&str, bool); 2] = [("callring", false), ("server", true)];
 
+/// Sets the hashing, authentication and proxying in `options`. A route is proxied if its servers
+/// authenticate the sender, or if it matches a method other than INVITE and MESSAGE.
 pub(super) fn validate(
     check: &mut Validator,
-    draft: &RawRoute,
+    raw: &RawRoute,
     route: &Route,
     routes: &Routes,
     options: &mut RouteOptions,
 ) {
-    options.hash_on = hash_key(check, draft, route);
-    options.server_authenticates = check.choice(draft.options.auth.as_ref(), &AUTH, false);
+    options.hash_on = hash_key(check, raw, route);
+    options.server_authenticates = check.choice(raw.options.auth.as_ref(), &AUTH, false);
 
     let methods = &route.matches.methods;
     let is_proxied = |method: &Method| !matches!(method, Method::Invite | Method::Message);
     options.is_proxy = options.server_authenticates || methods.iter().any(is_proxied);
 
     if options.is_proxy
-        && let Some(url) = &draft.url
+        && let Some(url) = &raw.url
     {
         let text = "a webhook routes only the INVITE and MESSAGE requests of known senders; \
                     remove `url`, or move the other methods and `auth` to a route without it";
         check.error(url, text);
     }
 
-    if let Some(auth) = &draft.options.auth
+    if let Some(auth) = &raw.options.auth
         && options.server_authenticates
         && options.executes_transfers
     {
@@ -47,16 +49,16 @@ pub(super) fn validate(
     }
 
     if options.server_authenticates || methods.contains(&Method::Register) {
-        check_farm(check, draft, routes);
+        check_servers(check, raw, routes);
     }
 
-    let leads_back = |route: &Route| route.to.iter().any(|to| to == REGISTERED);
-    if let Some(given) = draft
+    let reaches_phones = |route: &Route| route.to.iter().any(|to| to == REGISTERED);
+    if let Some(given) = raw
         .matches
         .methods
         .iter()
         .find(|method| method.value == "REGISTER")
-        && !routes.routes.iter().any(leads_back)
+        && !routes.routes.iter().any(reaches_phones)
     {
         let text = "the servers cannot reach the phones that register; add a route from their \
                     peer with to = [\"registered\"]";
@@ -65,12 +67,12 @@ pub(super) fn validate(
 }
 
 /// Returns the template of the key for `balance = "hash"`, which is empty for the default.
-fn hash_key(check: &mut Validator, draft: &RawRoute, route: &Route) -> Option<String> {
-    let is_hashed = draft
+fn hash_key(check: &mut Validator, raw: &RawRoute, route: &Route) -> Option<String> {
+    let is_hashed = raw
         .balance
         .as_ref()
         .is_some_and(|balance| balance.value == HASH);
-    let Some(given) = &draft.options.hash_on else {
+    let Some(given) = &raw.options.hash_on else {
         return is_hashed.then(String::new);
     };
 
@@ -87,9 +89,9 @@ fn hash_key(check: &mut Validator, draft: &RawRoute, route: &Route) -> Option<St
 }
 
 /// Checks that the targets are the servers of one peer, which alone may then call the phones.
-fn check_farm(check: &mut Validator, draft: &RawRoute, routes: &Routes) {
+fn check_servers(check: &mut Validator, raw: &RawRoute, routes: &Routes) {
     let mut names = BTreeSet::new();
-    for target in &draft.to {
+    for target in &raw.to {
         if is_registered(&target.value) {
             let text = "a route with REGISTER or auth = \"server\" must lead to servers, not to \
                         registered users";
@@ -105,7 +107,7 @@ fn check_farm(check: &mut Validator, draft: &RawRoute, routes: &Routes) {
             continue;
         };
 
-        if draft.to.len() > 1 && peer.rules.options_interval.is_none() {
+        if raw.to.len() > 1 && peer.rules.options_interval.is_none() {
             let text = "the loss of this server is not noticed; set options_interval_s = 1 in its \
                         [[peer]]";
             check.warn(target, text);
@@ -116,6 +118,7 @@ fn check_farm(check: &mut Validator, draft: &RawRoute, routes: &Routes) {
             let text = "the name of this server's [[peer]] must not contain `@` or `;`";
             check.error(target, text);
         } else if names.insert(name) && names.len() == 2 {
+            // This is reported only once, for the first target of a second peer.
             let text = "all servers of this route must be in `address` of the same [[peer]]";
             check.error(target, text);
         }

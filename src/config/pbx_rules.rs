@@ -21,7 +21,7 @@ const USERS_MAX: usize = 1_000;
 /// Returns the rules of the peers that have any, by name.
 pub(super) fn validate(
     check: &mut Validator,
-    drafts: &[RawPeer],
+    raw_peers: &[RawPeer],
     peers: &[Peer],
     sip: &[SipListener],
 ) -> BTreeMap<String, PbxRules> {
@@ -30,29 +30,29 @@ pub(super) fn validate(
         .any(|listener| listener.transport == Transport::Tls);
 
     let mut by_name = BTreeMap::new();
-    for (draft, peer) in drafts.iter().map(|draft| &draft.pbx).zip(peers) {
-        check_count(check, &draft.keep_transport);
-        if let Some(given) = draft.keep_transport.first()
+    for (raw, peer) in raw_peers.iter().map(|raw| &raw.pbx).zip(peers) {
+        check_count(check, &raw.keep_transport);
+        if let Some(given) = raw.keep_transport.first()
             && has_tls
-            && draft.tls_server.is_none()
+            && raw.tls_server.is_none()
         {
             let text = "requests over TLS still reach the servers over UDP; set `tls_server`";
             check.warn(given, text);
         }
 
         let rules = PbxRules {
-            local_networks: draft
+            local_networks: raw
                 .local_networks
                 .iter()
                 .flat_map(|given| network(check, given, &given.value))
                 .collect(),
-            external_media: external_media(check, draft, peer),
-            keep_transport: draft
+            external_media: external_media(check, raw, peer),
+            keep_transport: raw
                 .keep_transport
                 .iter()
                 .map(|given| user_pattern(check, given, &given.value))
                 .collect(),
-            tls_server: draft
+            tls_server: raw
                 .tls_server
                 .as_ref()
                 .and_then(|given| tls_server(check, given)),
@@ -119,11 +119,13 @@ fn network(check: &mut Validator, given: &Sourced<String>, text: &str) -> Vec<Ip
     })
 }
 
-fn external_media(check: &mut Validator, draft: &RawPbx, peer: &Peer) -> BTreeMap<IpAddr, IpAddr> {
+/// Maps the IP address of each of a peer's servers to its `external_media_address`. A single entry
+/// applies to all servers.
+fn external_media(check: &mut Validator, raw: &RawPbx, peer: &Peer) -> BTreeMap<IpAddr, IpAddr> {
     let servers = &peer.rules.addresses;
-    let entries = &draft.external_media_address;
+    let entries = &raw.external_media_address;
     let is_paired = !servers.is_empty() && [1, servers.len()].contains(&entries.len());
-    match (entries.first(), draft.local_networks.first()) {
+    match (entries.first(), raw.local_networks.first()) {
         (None, Some(given)) => check.error(given, "this setting needs `external_media_address`"),
         (Some(given), None) => check.error(given, "this setting needs `local_networks`"),
         (Some(given), _) if !is_paired => {

@@ -1,5 +1,10 @@
 //! Validates the `[[peer]]` tables, and derives the addresses that each peer is called
 //! and pinged at.
+//!
+//! `sources` identifies the requests that come from a peer, and `address` is where callring sends
+//! its own. A peer without `address` is reached at its registrar, if it has `register`, and at the
+//! route targets that lie within its `sources`. Host names of both kinds share one list of
+//! `PeerName`s, in which `called` marks those that callring sends to.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
@@ -24,7 +29,7 @@ use crate::config_reader::address::is_host;
 use crate::config_reader::{Problem, Sourced, Validator, in_range, networks};
 
 /// The longest peer name in characters. The name is replicated with every change.
-const NAME_MAX: usize = 64;
+const NAME_CHARS_MAX: usize = 64;
 /// The largest `max_calls`. A higher limit would protect nothing.
 const MAX_CALLS_MAX: u64 = 1_000_000;
 /// The largest `max_cps`.
@@ -39,15 +44,15 @@ const ADDRESSES_MAX: usize = 32;
 const SIP_PORT: u16 = 5_060;
 
 /// Validates the peers, and rejects duplicate names.
-pub(super) fn validate_peers(drafts: &[RawPeer], problems: &mut Vec<Problem>) -> Vec<Peer> {
+pub(super) fn validate_peers(raw_peers: &[RawPeer], problems: &mut Vec<Problem>) -> Vec<Peer> {
     let mut peers: Vec<Peer> = Vec::new();
     let mut names = HashSet::new();
-    for draft in drafts {
-        let mut peer = validate_peer(draft, problems);
-        peer.rules.names.extend(outbound_proxy(draft, problems));
+    for raw in raw_peers {
+        let mut peer = validate_peer(raw, problems);
+        peer.rules.names.extend(outbound_proxy(raw, problems));
 
         let is_duplicate = !names.insert(peer.rules.name.clone());
-        if is_duplicate && let Some(name) = &draft.name {
+        if is_duplicate && let Some(name) = &raw.name {
             let shown = name.value.escape_debug();
             problems.push(name.problem(format!("duplicate peer name \"{shown}\"")));
         }
@@ -58,30 +63,36 @@ pub(super) fn validate_peers(drafts: &[RawPeer], problems: &mut Vec<Problem>) ->
 }
 
 /// Returns the names of the peers with `advertise_refer = false`.
-pub(super) fn refer_hidden(drafts: &[RawPeer], problems: &mut Vec<Problem>) -> Vec<String> {
+pub(super) fn peers_without_refer(
+    raw_peers: &[RawPeer],
+    problems: &mut Vec<Problem>,
+) -> Vec<String> {
     let mut names = Vec::new();
-    for draft in drafts {
-        let Some(given) = draft.advertise_refer.as_ref().filter(|given| !given.value) else {
+    for raw in raw_peers {
+        let Some(given) = raw.advertise_refer.as_ref().filter(|given| !given.value) else {
             continue;
         };
 
-        if draft.sources.is_empty() && (draft.user.is_some() || draft.is_registered()) {
+        if raw.sources.is_empty() && (raw.user.is_some() || raw.is_registered()) {
             let text = "this setting needs `sources` if the peer has `user` or `registered`";
             problems.push(given.problem(text));
         }
-        names.extend(text(draft.name.as_ref()));
+        names.extend(value_of(raw.name.as_ref()));
     }
 
     names
 }
 
 /// Returns the names of the peers with `transfers = "execute"`.
-pub(super) fn transferring(check: &mut Validator, drafts: &[RawPeer]) -> BTreeSet<String> {
+pub(super) fn peers_executing_transfers(
+    check: &mut Validator,
+    raw_peers: &[RawPeer],
+) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    for draft in drafts {
-        let executes = check.choice(draft.transfers.as_ref(), &super::keywords::TRANSFERS, false);
+    for raw in raw_peers {
+        let executes = check.choice(raw.transfers.as_ref(), &super::keywords::TRANSFERS, false);
         if executes {
-            names.extend(text(draft.name.as_ref()));
+            names.extend(value_of(raw.name.as_ref()));
         }
     }
     names
@@ -90,7 +101,7 @@ pub(super) fn transferring(check: &mut Validator, drafts: &[RawPeer]) -> BTreeSe
 /// Returns the `media_profile` of each peer that has one.
 pub(super) fn media_profiles(
     check: &mut Validator,
-    drafts: &[RawPeer],
+    raw_peers: &[RawPeer],
     routes: &[RawRoute],
 ) -> BTreeMap<String, MediaProfile> {
     let choices = [
@@ -103,25 +114,25 @@ pub(super) fn media_profiles(
         .filter_map(|route| route.media.as_ref())
         .any(|mode| mode.value == "relay");
 
-    let profile_of = |draft: &RawPeer| {
-        let given = draft.media_profile.as_ref()?;
+    let profile_of = |raw: &RawPeer| {
+        let given = raw.media_profile.as_ref()?;
         let profile = check.choice(Some(given), &choices, None)?;
         if !relays {
             let text =
                 "only relayed media is converted; set media = \"relay\" in this peer's routes";
             check.problems.push(given.problem(text));
         }
-        Some((text(draft.name.as_ref())?, profile))
+        Some((value_of(raw.name.as_ref())?, profile))
     };
-    drafts.iter().filter_map(profile_of).collect()
+    raw_peers.iter().filter_map(profile_of).collect()
 }
 
 /// Validates `sources`, and splits it into networks and host names.
-fn validate_sources(draft: &RawPeer, problems: &mut Vec<Problem>) -> (Vec<IpNet>, Vec<PeerName>) {
+fn validate_sources(raw: &RawPeer, problems: &mut Vec<Problem>) -> (Vec<IpNet>, Vec<PeerName>) {
     let mut sources = Vec::new();
     let mut names = Vec::new();
 
-    for source in &draft.sources {
+    for source in &raw.sources {
         let shown = source.value.escape_debug();
         let is_name = is_host(&source.value) && source.value.contains('.');
         match networks::parse(&source.value) {
@@ -146,35 +157,35 @@ fn validate_sources(draft: &RawPeer, problems: &mut Vec<Problem>) -> (Vec<IpNet>
     (sources, names)
 }
 
-fn validate_peer(draft: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
+fn validate_peer(raw: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
     let mut report = |text: &str| {
         problems.push(Problem {
-            place: draft.place.clone(),
+            place: raw.place.clone(),
             text: text.to_owned(),
         });
     };
-    if draft.name.is_none() {
+    if raw.name.is_none() {
         report("`name` is missing, e.g. name = \"carrier\"");
     }
-    if draft.sources.is_empty() && !draft.authenticates() {
+    if raw.sources.is_empty() && !raw.authenticates() {
         report("`sources` is missing, e.g. sources = [\"192.0.2.0/24\"]");
     }
 
-    let name = draft.name.as_ref();
+    let name = raw.name.as_ref();
     let is_valid = |name: &str| {
         let length = name.chars().count();
-        (1..=NAME_MAX).contains(&length) && !name.contains(char::is_control)
+        (1..=NAME_CHARS_MAX).contains(&length) && !name.contains(char::is_control)
     };
     if let Some(name) = name.filter(|name| !is_valid(&name.value)) {
         let text = format!(
-            "invalid peer name; use 1 to {NAME_MAX} characters, without control characters"
+            "invalid peer name; use 1 to {NAME_CHARS_MAX} characters, without control characters"
         );
         problems.push(name.problem(text));
     }
 
-    let (sources, mut names) = validate_sources(draft, problems);
+    let (sources, mut names) = validate_sources(raw, problems);
     let mut addresses = Vec::new();
-    for given in &draft.address {
+    for given in &raw.address {
         match parse_target(&given.value) {
             Ok(PeerTarget::Address(address)) => addresses.push(address),
             Ok(PeerTarget::Name(name)) => names.push(name),
@@ -184,7 +195,7 @@ fn validate_peer(draft: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
 
     if addresses.is_empty() && !names.iter().any(|name| name.called) {
         // Without an `address`, a peer that callring registers with is called at its registrar.
-        let destination = draft
+        let destination = raw
             .register
             .as_ref()
             .map(|given| parse_target(&given.value));
@@ -196,37 +207,37 @@ fn validate_peer(draft: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
     }
 
     let interval = in_range(
-        draft.options_interval_s.as_ref(),
+        raw.options_interval_s.as_ref(),
         OPTIONS_INTERVAL_S_MAX,
         problems,
     );
     let rules = PeerRules {
         name: name.map(|name| name.value.clone()).unwrap_or_default(),
-        max_calls: in_range(draft.max_calls.as_ref(), MAX_CALLS_MAX, problems),
-        max_cps: in_range(draft.max_cps.as_ref(), MAX_CPS_MAX, problems),
+        max_calls: in_range(raw.max_calls.as_ref(), MAX_CALLS_MAX, problems),
+        max_cps: in_range(raw.max_cps.as_ref(), MAX_CPS_MAX, problems),
         addresses,
         names,
         options_interval: interval.map(|seconds| Duration::from_secs(seconds.into())),
-        identity: text(draft.identity.as_ref()),
-        udp_max: in_range(draft.udp_max.as_ref(), UDP_MAX_MAX, problems),
-        single: draft.is_single(problems),
-        register: registration(draft, problems),
+        identity: value_of(raw.identity.as_ref()),
+        udp_max: in_range(raw.udp_max.as_ref(), UDP_MAX_MAX, problems),
+        single: raw.is_single(problems),
+        register: registration(raw, problems),
     };
 
     Peer {
         rules,
         sources,
-        tls_names: Sourced::values(&draft.tls_names),
-        user: text(draft.user.as_ref()),
-        registered: draft.is_registered(),
-        trusted: draft.trusted.as_ref().is_some_and(|trusted| trusted.value),
-        accept: Sourced::values(&draft.accept),
+        tls_names: Sourced::values(&raw.tls_names),
+        user: value_of(raw.user.as_ref()),
+        registered: raw.is_registered(),
+        trusted: raw.trusted.as_ref().is_some_and(|trusted| trusted.value),
+        accept: Sourced::values(&raw.accept),
     }
 }
 
 /// Validates `outbound_proxy`, and returns it as the URI of a loose router.
-fn outbound_proxy(draft: &RawPeer, problems: &mut Vec<Problem>) -> Option<PeerName> {
-    let given = draft.outbound_proxy.as_ref()?;
+fn outbound_proxy(raw: &RawPeer, problems: &mut Vec<Problem>) -> Option<PeerName> {
+    let given = raw.outbound_proxy.as_ref()?;
     let target = match parse_target(&given.value) {
         Ok(_) if given.value.contains(['@', '?']) => {
             Err("a proxy's URI has no user and no headers, e.g. sip:proxy.example.com".to_owned())
@@ -245,7 +256,7 @@ fn outbound_proxy(draft: &RawPeer, problems: &mut Vec<Problem>) -> Option<PeerNa
     Some(PeerName { uri, called: true })
 }
 
-fn text(given: Option<&Sourced<String>>) -> Option<String> {
+fn value_of(given: Option<&Sourced<String>>) -> Option<String> {
     given.map(|given| given.value.clone())
 }
 
@@ -266,7 +277,7 @@ impl fmt::Display for PeerTarget {
 
 /// Parses an IP address with an optional port, or a SIP URI, whose user part is dropped.
 fn parse_target(text: &str) -> Result<PeerTarget, String> {
-    if let Some(address) = address(text) {
+    if let Some(address) = parse_address(text) {
         return Ok(PeerTarget::Address(address));
     }
 
@@ -311,7 +322,7 @@ pub(super) fn check_reachable(uri: &Uri<'_>) -> Result<(), ResolveError> {
 
 /// Gives each peer without an `address` the route targets that lie within its `sources`.
 pub(super) fn find_addresses(
-    drafts: &[RawPeer],
+    raw_peers: &[RawPeer],
     peers: &mut [Peer],
     routes: &[Route],
     problems: &mut Vec<Problem>,
@@ -326,46 +337,36 @@ pub(super) fn find_addresses(
         .collect();
 
     let index = TargetIndex::new(&targets);
-    for (draft, peer) in drafts.iter().zip(peers) {
-        if draft.address.is_empty() {
-            for position in index.of_sources(peer) {
-                let PeerRules {
-                    addresses, names, ..
-                } = &mut peer.rules;
-                match &targets[position] {
-                    PeerTarget::Address(address) if !addresses.contains(address) => {
-                        addresses.push(*address);
-                    }
-                    PeerTarget::Name(name) if !names.contains(name) => names.push(name.clone()),
-                    _ => {}
-                }
-            }
+    for (raw, peer) in raw_peers.iter().zip(peers) {
+        if raw.address.is_empty() {
+            index.add_to_peer(peer, &targets);
         }
-
-        let Some(interval) = &draft.options_interval_s else {
-            continue;
-        };
-        let PeerRules {
-            addresses, names, ..
-        } = &peer.rules;
-        if addresses.is_empty() && !names.iter().any(|name| name.called) {
-            problems.push(interval.problem(
-                "there is no address to send OPTIONS to, because no route target is in \
-                 `sources`; set `address`, e.g. address = [\"192.0.2.10\"]",
-            ));
-        }
-
-        let count = peer.rules.addresses.len() + peer.rules.names.len();
-        if count > ADDRESSES_MAX {
-            problems.push(interval.problem(format!(
-                "the peer has {count} addresses to send OPTIONS to, and the limit is \
-                 {ADDRESSES_MAX}; split it into several peers"
-            )));
+        if let Some(interval) = &raw.options_interval_s {
+            check_ping_addresses(interval, &peer.rules, problems);
         }
     }
 }
 
-/// The indexes of the routes' targets, by IP address and by lower-case host name.
+/// Checks that a peer with `options_interval_s` has an address to ping, and not too many.
+fn check_ping_addresses(interval: &Sourced<u64>, rules: &PeerRules, problems: &mut Vec<Problem>) {
+    if rules.addresses.is_empty() && !rules.names.iter().any(|name| name.called) {
+        problems.push(interval.problem(
+            "there is no address to send OPTIONS to, because no route target is in \
+             `sources`; set `address`, e.g. address = [\"192.0.2.10\"]",
+        ));
+    }
+
+    let count = rules.addresses.len() + rules.names.len();
+    if count > ADDRESSES_MAX {
+        problems.push(interval.problem(format!(
+            "the peer has {count} addresses to send OPTIONS to, and the limit is \
+             {ADDRESSES_MAX}; split it into several peers"
+        )));
+    }
+}
+
+/// The positions of the routes' targets, by IP address and by lower-case host name. It finds the
+/// targets of a peer without comparing every peer with every target.
 #[derive(Default)]
 struct TargetIndex {
     by_ip: BTreeSet<(IpAddr, usize)>,
@@ -387,6 +388,22 @@ impl TargetIndex {
             index.by_ip.extend(ip.map(|ip| (ip, position)));
         }
         index
+    }
+
+    /// Adds to a peer those of the indexed `targets` that are in its `sources`, unless it has them.
+    fn add_to_peer(&self, peer: &mut Peer, targets: &[PeerTarget]) {
+        for position in self.of_sources(peer) {
+            let PeerRules {
+                addresses, names, ..
+            } = &mut peer.rules;
+            match &targets[position] {
+                PeerTarget::Address(address) if !addresses.contains(address) => {
+                    addresses.push(*address);
+                }
+                PeerTarget::Name(name) if !names.contains(name) => names.push(name.clone()),
+                _ => {}
+            }
+        }
     }
 
     /// Returns the targets that are in the peer's networks or have one of its host names.
@@ -413,7 +430,7 @@ impl TargetIndex {
 }
 
 /// Parses `IP:PORT`, or an IP address with the default SIP port.
-fn address(text: &str) -> Option<SocketAddr> {
+fn parse_address(text: &str) -> Option<SocketAddr> {
     match text.parse::<IpAddr>() {
         Ok(ip) => Some(SocketAddr::new(ip, SIP_PORT)),
         Err(_) => text.parse().ok(),

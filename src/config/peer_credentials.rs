@@ -64,11 +64,11 @@ impl PeerLogin {
 /// Checks that a listener advertises each `identity`, because the peer sends its requests to that
 /// name.
 pub(super) fn validate_identities(
-    drafts: &[RawPeer],
+    raw_peers: &[RawPeer],
     sip: &[SipListener],
     problems: &mut Vec<Problem>,
 ) {
-    for identity in drafts.iter().filter_map(|draft| draft.identity.as_ref()) {
+    for identity in raw_peers.iter().filter_map(|raw| raw.identity.as_ref()) {
         let shown = identity.value.escape_debug();
         let is_advertised = sip
             .iter()
@@ -98,11 +98,11 @@ fn advertised_host(listener: &SipListener) -> Option<String> {
 
 /// Validates `tls_names`, which requires a listener that requests client certificates.
 pub(super) fn validate_tls_names(
-    drafts: &[RawPeer],
+    raw_peers: &[RawPeer],
     requests_certs: bool,
     problems: &mut Vec<Problem>,
 ) {
-    for name in drafts.iter().flat_map(|draft| &draft.tls_names) {
+    for name in raw_peers.iter().flat_map(|raw| &raw.tls_names) {
         let shown = name.value.escape_debug();
         let host = name.value.strip_prefix("*.").unwrap_or(&name.value);
         if !is_host(host) || host.parse::<IpAddr>().is_ok() {
@@ -120,10 +120,13 @@ pub(super) fn validate_tls_names(
 }
 
 /// Validates each peer's `login` and `password_file`.
-pub(super) fn validate_logins(drafts: &[RawPeer], problems: &mut Vec<Problem>) -> Vec<PeerLogin> {
+pub(super) fn validate_logins(
+    raw_peers: &[RawPeer],
+    problems: &mut Vec<Problem>,
+) -> Vec<PeerLogin> {
     let mut logins = Vec::new();
-    for draft in drafts {
-        let (user, file) = match (&draft.login, &draft.password_file) {
+    for raw in raw_peers {
+        let (user, file) = match (&raw.login, &raw.password_file) {
             (None, None) => continue,
             (Some(user), Some(file)) => (user, file),
             (Some(user), None) => {
@@ -141,7 +144,7 @@ pub(super) fn validate_logins(drafts: &[RawPeer], problems: &mut Vec<Problem>) -
         if let Err(error) = Login::new(&user.value, "") {
             problems.push(user.problem(error.to_string()));
         }
-        let peer = draft.name.as_ref().map(|name| name.value.clone());
+        let peer = raw.name.as_ref().map(|name| name.value.clone());
         logins.push(PeerLogin {
             peer: peer.unwrap_or_default(),
             user: user.value.clone(),
@@ -153,10 +156,10 @@ pub(super) fn validate_logins(drafts: &[RawPeer], problems: &mut Vec<Problem>) -
 }
 
 /// Validates a peer's outbound registration, if it has one.
-pub(super) fn registration(draft: &RawPeer, problems: &mut Vec<Problem>) -> Option<Registration> {
-    let expires_s = in_range(draft.register_expires_s.as_ref(), REGISTER_S_MAX, problems);
-    let Some(given) = &draft.register else {
-        if let Some(given) = &draft.register_expires_s {
+pub(super) fn registration(raw: &RawPeer, problems: &mut Vec<Problem>) -> Option<Registration> {
+    let expires_s = in_range(raw.register_expires_s.as_ref(), REGISTER_S_MAX, problems);
+    let Some(given) = &raw.register else {
+        if let Some(given) = &raw.register_expires_s {
             let text = "this setting has no effect without `register`, e.g. register = \
                         \"sip:acct@carrier.example\"";
             problems.push(given.problem(text));

@@ -49,7 +49,7 @@ impl TaskConfig {
 }
 
 pub(super) fn read_task(mut task: Section<'_, '_>) -> RawTask {
-    let draft = RawTask {
+    let raw = RawTask {
         place: task.place(),
         name: task.string("name"),
         every_s: task.number("every_s"),
@@ -58,22 +58,22 @@ pub(super) fn read_task(mut task: Section<'_, '_>) -> RawTask {
     };
 
     task.finish();
-    draft
+    raw
 }
 
-pub(super) fn validate(drafts: &[RawTask], problems: &mut Vec<Problem>) -> Vec<TaskConfig> {
+pub(super) fn validate(raw_tasks: &[RawTask], problems: &mut Vec<Problem>) -> Vec<TaskConfig> {
     let mut tasks: Vec<TaskConfig> = Vec::new();
-    for draft in drafts {
+    for raw in raw_tasks {
         let every = in_range(
-            draft.every_s.as_ref(),
+            raw.every_s.as_ref(),
             Periodic::EVERY_MAX.as_secs(),
             problems,
         );
-        let timeout = in_range(draft.timeout_s.as_ref(), TIMEOUT_S_MAX, problems);
-        let url = url(draft.url.as_ref(), problems);
-        let (Some(name), Some(every), Some(url)) = (&draft.name, every, url) else {
+        let timeout = in_range(raw.timeout_s.as_ref(), TIMEOUT_S_MAX, problems);
+        let url = url(raw.url.as_ref(), problems);
+        let (Some(name), Some(every), Some(url)) = (&raw.name, every, url) else {
             problems.push(Problem {
-                place: draft.place.clone(),
+                place: raw.place.clone(),
                 text: "a task needs `name`, `every_s` and `url`".to_owned(),
             });
             continue;

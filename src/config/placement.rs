@@ -8,6 +8,8 @@ use crate::node::Placement;
 
 /// The maximum number of labels that members read from each other's metadata.
 const LABELS_MAX: usize = 16;
+/// The longest zone, site or label.
+const NAME_BYTES_MAX: usize = 63;
 const RAMP_UP_S_MAX: u64 = 3_600;
 
 /// Validates a zone, a site or a label. `subject` names it in the error.
@@ -20,7 +22,9 @@ pub(super) fn short_name(
         return String::new();
     };
 
-    if given.value.len() > 63 || !given.value.bytes().all(|byte| byte.is_ascii_graphic()) {
+    if given.value.len() > NAME_BYTES_MAX
+        || !given.value.bytes().all(|byte| byte.is_ascii_graphic())
+    {
         let text =
             format!("invalid {subject}; use at most 63 printable ASCII characters, without spaces");
         check.error(given, text);
@@ -29,13 +33,13 @@ pub(super) fn short_name(
 }
 
 pub(super) fn validate(check: &mut Validator, config: &RawConfig) -> Placement {
-    let draft = &config.placement;
-    if let Some(label) = draft.labels.get(LABELS_MAX) {
+    let keys = &config.placement;
+    if let Some(label) = keys.labels.get(LABELS_MAX) {
         let text = format!("too many labels; the limit is {LABELS_MAX}");
         check.error(label, text);
     }
 
-    let site = short_name(check, "site", draft.site.as_ref());
+    let site = short_name(check, "site", keys.site.as_ref());
     let is_edge = config
         .role
         .as_ref()
@@ -50,17 +54,17 @@ pub(super) fn validate(check: &mut Validator, config: &RawConfig) -> Placement {
     }
 
     let flag = |given: &Option<Sourced<bool>>| given.as_ref().map(|given| given.value);
-    let ramp_up_s = check.number(draft.ramp_up_s.as_ref(), 0, RAMP_UP_S_MAX, 0);
+    let ramp_up_s = check.number(keys.ramp_up_s.as_ref(), 0, RAMP_UP_S_MAX, 0);
 
     let mut placement = Placement::default();
     placement.site = site;
-    placement.labels = draft
+    placement.labels = keys
         .labels
         .iter()
         .map(|label| short_name(check, "label", Some(label)))
         .collect();
-    placement.standby = flag(&draft.standby).unwrap_or(placement.standby);
+    placement.standby = flag(&keys.standby).unwrap_or(placement.standby);
     placement.ramp_up = Duration::from_secs(ramp_up_s);
-    placement.back_off = flag(&draft.back_off).unwrap_or(placement.back_off);
+    placement.back_off = flag(&keys.back_off).unwrap_or(placement.back_off);
     placement
 }

@@ -96,52 +96,52 @@ impl RawConfig {
         let document = Document::new(file, text);
         let tree = document.parse()?;
 
-        let mut draft = Self::default();
+        let mut raw = Self::default();
         let mut top = document.top(tree.get_ref());
         if let Some(node) = top.table("node") {
-            draft.read_node(node);
+            raw.read_node(node);
         }
         if let Some(sip) = top.table("sip") {
-            draft.read_sip(&document, sip);
+            raw.read_sip(&document, sip);
         }
         if let Some(cluster) = top.table("cluster") {
-            draft.read_cluster(cluster);
+            raw.read_cluster(cluster);
         }
         if let Some(replication) = top.table("replication") {
-            draft.read_replication(replication);
+            raw.read_replication(replication);
         }
         if let Some(admin) = top.table("admin") {
-            draft.admin = RawAdmin::read_admin(admin);
+            raw.admin = RawAdmin::read_admin(admin);
         }
         if let Some(api) = top.table("api") {
-            draft.api = RawAdmin::read(api);
+            raw.api = RawAdmin::read(api);
         }
         if let Some(app) = top.table("app") {
-            draft.read_app(app);
+            raw.read_app(app);
         }
 
-        draft.registrar = top
+        raw.registrar = top
             .table("registrar")
             .map(RawRegistrar::read)
             .unwrap_or_default();
-        draft.peers = top.tables("peer").into_iter().map(read_peer).collect();
-        draft.routes = top.tables("route").into_iter().map(read_route).collect();
-        draft.media = top
+        raw.peers = top.tables("peer").into_iter().map(read_peer).collect();
+        raw.routes = top.tables("route").into_iter().map(read_route).collect();
+        raw.media = top
             .tables("media")
             .into_iter()
             .map(media::config::read)
             .collect();
-        draft.tasks = top.tables("task").into_iter().map(read_task).collect();
+        raw.tasks = top.tables("task").into_iter().map(read_task).collect();
 
         if let Some(limits) = top.table("limits") {
-            draft.read_limits(limits);
+            raw.read_limits(limits);
         }
-        draft.trace = top.table("trace").map(RawTrace::read).unwrap_or_default();
-        draft.cdr = top.table("cdr").map(RawCdr::read).unwrap_or_default();
-        draft.http = top.tables("http").into_iter().map(RawHttp::read).collect();
+        raw.trace = top.table("trace").map(RawTrace::read).unwrap_or_default();
+        raw.cdr = top.table("cdr").map(RawCdr::read).unwrap_or_default();
+        raw.http = top.tables("http").into_iter().map(RawHttp::read).collect();
 
         top.finish();
-        Ok((draft, document.into_problems()))
+        Ok((raw, document.into_problems()))
     }
 
     fn read_sip(&mut self, document: &Document<'_>, mut sip: Section<'_, '_>) {

@@ -63,7 +63,7 @@ impl RawPeer {
 }
 
 pub(super) fn read_peer(mut peer: Section<'_, '_>) -> RawPeer {
-    let draft = RawPeer {
+    let raw = RawPeer {
         place: peer.place(),
         name: peer.string("name"),
         sources: peer.strings("sources"),
@@ -93,7 +93,7 @@ pub(super) fn read_peer(mut peer: Section<'_, '_>) -> RawPeer {
 
     peer.reject(&["tls"], NOT_YET);
     peer.finish();
-    draft
+    raw
 }
 
 /// The keys for the phones of a PBX, as written.

@@ -43,7 +43,7 @@ impl RawRoute {
 }
 
 pub(super) fn read_route(mut route: Section<'_, '_>) -> RawRoute {
-    let draft = RawRoute {
+    let raw = RawRoute {
         label: route.string("label"),
         affinity: route.string("affinity"),
         matches: route.table("match").map(RawMatch::read).unwrap_or_default(),
@@ -71,7 +71,7 @@ pub(super) fn read_route(mut route: Section<'_, '_>) -> RawRoute {
     };
 
     route.finish();
-    draft
+    raw
 }
 
 /// A route's `match` as written.
@@ -87,7 +87,7 @@ pub(super) struct RawMatch {
 
 impl RawMatch {
     fn read(mut table: Section<'_, '_>) -> Self {
-        let draft = Self {
+        let raw = Self {
             uri: table.string("uri"),
             to: table.string("to"),
             from: table.string("from"),
@@ -97,7 +97,7 @@ impl RawMatch {
         };
 
         table.finish();
-        draft
+        raw
     }
 
     /// Returns the patterns that are applied to a URI.
@@ -116,14 +116,14 @@ pub(super) struct RawHeaders {
 
 impl RawHeaders {
     fn read(mut table: Section<'_, '_>) -> Self {
-        let draft = Self {
+        let raw = Self {
             pass: table.strings("pass"),
             drop: table.strings("drop"),
             add: table.strings("add"),
         };
 
         table.finish();
-        draft
+        raw
     }
 }
 

@@ -18,7 +18,7 @@ use crate::config_reader::{Validator, in_range};
 const PROGRESS_TIMEOUT_S_MAX: u64 = 3_600;
 
 /// Parses a status code such as `503`, or a class such as `5xx`.
-fn statuses(text: &str) -> Option<RangeInclusive<u16>> {
+fn parse_statuses(text: &str) -> Option<RangeInclusive<u16>> {
     let range = match text.to_ascii_lowercase().strip_suffix("xx") {
         Some(class) => {
             let first = u16::from(class.parse::<u8>().ok()?) * 100;
@@ -33,26 +33,28 @@ fn statuses(text: &str) -> Option<RangeInclusive<u16>> {
 /// application.
 pub(super) fn validate(
     check: &mut Validator,
-    drafts: &[RawRoute],
+    raw_routes: &[RawRoute],
     routes: &Routes,
     kind: AppKind,
 ) -> BTreeMap<usize, RouteOptions> {
     let mut by_position = BTreeMap::new();
-    for (position, (draft, route)) in drafts.iter().zip(&routes.routes).enumerate() {
-        let raw = &draft.options;
+    for (position, (raw, route)) in raw_routes.iter().zip(&routes.routes).enumerate() {
+        let keys = &raw.options;
         let mut options = RouteOptions::default();
-        validate_failover(check, draft, route, &mut options);
+        validate_failover(check, raw, route, &mut options);
         options.executes_transfers =
-            check.choice(raw.transfers.as_ref(), &keywords::TRANSFERS, false);
-        options.permit = super::pbx_rules::permits(check, &raw.permit);
+            check.choice(keys.transfers.as_ref(), &keywords::TRANSFERS, false);
+        options.permit = super::pbx_rules::permits(check, &keys.permit);
 
         if is_bridged(route, kind) {
-            super::pbx_route::validate(check, draft, route, routes, &mut options);
-        } else if options != RouteOptions::default() || raw.auth.is_some() || raw.hash_on.is_some()
+            super::pbx_route::validate(check, raw, route, routes, &mut options);
+        } else if options != RouteOptions::default()
+            || keys.auth.is_some()
+            || keys.hash_on.is_some()
         {
             let text = "only b2bua routes have `retry_on`, `retry_after_ringing`, \
                         `progress_timeout_s`, `transfers`, `permit`, `auth` and `hash_on`";
-            check.problems.push(draft.problem(text));
+            check.problems.push(raw.problem(text));
         }
 
         if options != RouteOptions::default() {
@@ -66,17 +68,17 @@ pub(super) fn validate(
 /// Validates `retry_on`, `retry_after_ringing` and `progress_timeout_s` into `options`.
 fn validate_failover(
     check: &mut Validator,
-    draft: &RawRoute,
+    raw: &RawRoute,
     route: &Route,
     options: &mut RouteOptions,
 ) {
-    let raw = &draft.options;
+    let keys = &raw.options;
     let failover = &mut options.failover;
 
-    if let Some(entries) = &raw.retry_on {
+    if let Some(entries) = &keys.retry_on {
         let mut ranges = Vec::new();
         for given in entries {
-            match statuses(&given.value) {
+            match parse_statuses(&given.value) {
                 Some(range) => ranges.push(range),
                 None => check.error(
                     given,
@@ -86,12 +88,12 @@ fn validate_failover(
         }
         failover.retry_on = Some(ranges);
     }
-    failover.stops_after_ringing = raw
+    failover.stops_after_ringing = keys
         .retry_after_ringing
         .as_ref()
         .is_some_and(|retries| !retries.value);
 
-    let given = raw.progress_timeout_s.as_ref();
+    let given = keys.progress_timeout_s.as_ref();
     let seconds = in_range(given, PROGRESS_TIMEOUT_S_MAX, &mut check.problems);
     failover.progress_timeout = seconds.map(|seconds| Duration::from_secs(seconds.into()));
     if let Some(given) = given

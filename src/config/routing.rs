@@ -34,7 +34,7 @@ const URL_TIMEOUT_MS: u64 = 2_000;
 /// The largest value in a route's `weights`.
 const WEIGHT_MAX: u16 = 1_000;
 /// The longest `name` of a route, in characters.
-const NAME_MAX: usize = 63;
+const NAME_CHARS_MAX: usize = 63;
 
 /// The defaults for routes that do not override them.
 #[derive(Clone, Copy, Debug)]
@@ -49,21 +49,22 @@ pub(super) struct RouteDefaults<'a> {
 
 /// Validates the peers and routes.
 pub(super) fn validate(
-    peer_drafts: &[RawPeer],
-    route_drafts: &[RawRoute],
+    raw_peers: &[RawPeer],
+    raw_routes: &[RawRoute],
     defaults: RouteDefaults<'_>,
     problems: &mut Vec<Problem>,
 ) -> Routes {
-    let mut peers = validate_peers(peer_drafts, problems);
+    let mut peers = validate_peers(raw_peers, problems);
     let names: HashSet<&str> = peers.iter().map(|peer| peer.rules.name.as_str()).collect();
-    let routes: Vec<Route> = route_drafts
+    let routes: Vec<Route> = raw_routes
         .iter()
-        .map(|draft| validate_route(draft, &names, defaults, problems))
+        .map(|raw| validate_route(raw, &names, defaults, problems))
         .collect();
 
-    find_addresses(peer_drafts, &mut peers, &routes, problems);
-    check_named_peers(route_drafts, &peers, problems);
+    find_addresses(raw_peers, &mut peers, &routes, problems);
+    check_named_peers(raw_routes, &peers, problems);
 
+    // `app_validation` sets the last three fields, which depend on the listeners and the users.
     Routes {
         routes,
         peers,
@@ -74,10 +75,10 @@ pub(super) fn validate(
 }
 
 /// Checks that each target with `;peer=NAME` is at a host of that peer.
-fn check_named_peers(drafts: &[RawRoute], peers: &[Peer], problems: &mut Vec<Problem>) {
+fn check_named_peers(raw_routes: &[RawRoute], peers: &[Peer], problems: &mut Vec<Problem>) {
     let by_name: HashMap<_, _> = peers.iter().map(|peer| (&*peer.rules.name, peer)).collect();
 
-    for target in drafts.iter().flat_map(|draft| &draft.to) {
+    for target in raw_routes.iter().flat_map(|raw| &raw.to) {
         let sample = with_sample_values(&target.value);
         let (_, Some(name)) = accounts::split(&sample) else {
             continue;
@@ -97,58 +98,58 @@ fn check_named_peers(drafts: &[RawRoute], peers: &[Peer], problems: &mut Vec<Pro
 }
 
 fn validate_route(
-    draft: &RawRoute,
+    raw: &RawRoute,
     peers: &HashSet<&str>,
     defaults: RouteDefaults<'_>,
     problems: &mut Vec<Problem>,
 ) -> Route {
-    let app = choice(draft.app.as_ref(), defaults.apps, problems);
+    let app = choice(raw.app.as_ref(), defaults.apps, problems);
     let kind = app.unwrap_or(defaults.app);
 
     let overrides_app = kind != defaults.app;
-    let early = match choice(draft.when.as_ref(), &keywords::WHEN, problems) {
+    let replicates_early = match choice(raw.when.as_ref(), &keywords::WHEN, problems) {
         Some(when) => Some(when == ReplicateFrom::Early),
         // An application that bridges two legs has more to lose while one of them rings.
         None if overrides_app && !defaults.has_when => Some(kind != AppKind::Answer),
         None => None,
     };
 
-    let matches = validate_match(&draft.matches, peers, kind, problems);
-    problems.extend(draft.name.as_ref().and_then(invalid_name));
-    problems.extend(invalid_templates(draft, &matches));
-    let ring_timeout_s = in_range(draft.ring_timeout_s.as_ref(), RING_TIMEOUT_S_MAX, problems)
+    let matches = validate_match(&raw.matches, peers, kind, problems);
+    problems.extend(raw.name.as_ref().and_then(invalid_name));
+    problems.extend(invalid_templates(raw, &matches));
+    let ring_timeout_s = in_range(raw.ring_timeout_s.as_ref(), RING_TIMEOUT_S_MAX, problems)
         .map_or(RING_TIMEOUT_S, u64::from);
 
     Route {
         matches,
-        to: Sourced::values(&draft.to),
+        to: Sourced::values(&raw.to),
         ring_timeout: Duration::from_secs(ring_timeout_s),
-        weights: weights(draft, problems),
-        redirects: choice(draft.redirects.as_ref(), &keywords::REDIRECTS, problems)
+        weights: weights(raw, problems),
+        redirects: choice(raw.redirects.as_ref(), &keywords::REDIRECTS, problems)
             .unwrap_or_default(),
-        rules: header_policy(draft, problems),
-        ask: hook(draft, problems),
+        rules: header_policy(raw, problems),
+        ask: routing_webhook(raw, problems),
         app: app.map(AppKind::name),
-        early,
-        wish: placement_rule(draft, problems),
+        early: replicates_early,
+        wish: placement_rule(raw, problems),
     }
 }
 
 /// Validates the `match` of a route that leads to the application `kind`.
 fn validate_match(
-    draft: &RawMatch,
+    raw: &RawMatch,
     peers: &HashSet<&str>,
     kind: AppKind,
     problems: &mut Vec<Problem>,
 ) -> Matches {
-    if let Some(peer) = &draft.peer
+    if let Some(peer) = &raw.peer
         && !peers.contains(peer.value.as_str())
     {
         let text = format!("no [[peer]] is named \"{}\"", peer.value.escape_debug());
         problems.push(peer.problem(text));
     }
 
-    let header = draft.header.as_ref().and_then(|given| {
+    let header = raw.header.as_ref().and_then(|given| {
         let Some((name, value)) = given.value.split_once(':') else {
             problems.push(given.problem("expected \"Name: pattern\""));
             return None;
@@ -158,38 +159,41 @@ fn validate_match(
     });
 
     Matches {
-        uri: pattern(draft.uri.as_ref(), problems),
-        to: pattern(draft.to.as_ref(), problems),
-        from: pattern(draft.from.as_ref(), problems),
+        uri: pattern(raw.uri.as_ref(), problems),
+        to: pattern(raw.to.as_ref(), problems),
+        from: pattern(raw.from.as_ref(), problems),
         header,
-        peer: draft.peer.as_ref().map(|peer| peer.value.clone()),
-        methods: methods::validate(&draft.methods, kind, problems),
+        peer: raw.peer.as_ref().map(|peer| peer.value.clone()),
+        methods: methods::validate(&raw.methods, kind, problems),
     }
 }
 
 fn invalid_name(name: &Sourced<String>) -> Option<Problem> {
     let text = &name.value;
     // A route without a name is reported by its number.
-    let is_valid = text.chars().count() <= NAME_MAX
+    let is_valid = text.chars().count() <= NAME_CHARS_MAX
         && !text.contains(char::is_control)
         && !text.trim().bytes().all(|byte| byte.is_ascii_digit());
 
-    let expected = format!("expected 1 to {NAME_MAX} printable characters, and not only digits");
+    let expected =
+        format!("expected 1 to {NAME_CHARS_MAX} printable characters, and not only digits");
     (!is_valid).then(|| name.problem(expected))
 }
 
 /// Returns an error for each target, address and added header that cannot be expanded as intended.
-fn invalid_templates(draft: &RawRoute, matches: &Matches) -> Vec<Problem> {
-    let written = draft.matches.uri_patterns().chain(&draft.matches.header);
+fn invalid_templates(raw: &RawRoute, matches: &Matches) -> Vec<Problem> {
+    // An invalid pattern has not been compiled. Its groups are unknown, so no template can be
+    // checked.
+    let written = raw.matches.uri_patterns().chain(&raw.matches.header);
     let compiled = [&matches.uri, &matches.to, &matches.from]
         .into_iter()
         .flatten();
     if written.count() != compiled.count() + matches.header.iter().count() {
-        return Vec::new(); // The groups of an invalid pattern are unknown.
+        return Vec::new();
     }
 
     let mut problems = Vec::new();
-    for given in &draft.to {
+    for given in &raw.to {
         let checked = matches
             .check_template(&given.value)
             .and_then(|()| check_target(&given.value));
@@ -197,7 +201,7 @@ fn invalid_templates(draft: &RawRoute, matches: &Matches) -> Vec<Problem> {
             problems.push(given.problem(text));
         }
     }
-    for given in [&draft.from, &draft.to_header].into_iter().flatten() {
+    for given in [&raw.from, &raw.to_header].into_iter().flatten() {
         if let Err(text) = matches.check_address(&given.value) {
             problems.push(given.problem(text));
         }
@@ -205,15 +209,14 @@ fn invalid_templates(draft: &RawRoute, matches: &Matches) -> Vec<Problem> {
 
     // Without a pattern, a header may contain a plain `$`, which only causes a warning.
     if matches.has_pattern() {
-        problems.extend(invalid_added_headers(draft, matches));
+        problems.extend(invalid_added_headers(raw, matches));
     }
     problems
 }
 
 /// Returns a problem for each header in `headers.add` that cannot be expanded as intended.
-fn invalid_added_headers(draft: &RawRoute, matches: &Matches) -> Vec<Problem> {
-    draft
-        .headers
+fn invalid_added_headers(raw: &RawRoute, matches: &Matches) -> Vec<Problem> {
+    raw.headers
         .add
         .iter()
         .filter_map(|given| {
@@ -238,13 +241,13 @@ fn choice<T: Copy>(
     }
 }
 
-fn weights(draft: &RawRoute, problems: &mut Vec<Problem>) -> Vec<u16> {
-    let Some(first) = draft.weights.first() else {
+fn weights(raw: &RawRoute, problems: &mut Vec<Problem>) -> Vec<u16> {
+    let Some(first) = raw.weights.first() else {
         return Vec::new();
     };
 
-    let weights = draft.weights.len();
-    let targets = draft.to.len();
+    let weights = raw.weights.len();
+    let targets = raw.to.len();
     if weights != targets {
         problems.push(first.problem(format!(
             "expected one weight per target, but `weights` has {weights} and `to` has {targets}"
@@ -252,7 +255,7 @@ fn weights(draft: &RawRoute, problems: &mut Vec<Problem>) -> Vec<u16> {
     }
 
     let mut valid = Vec::new();
-    for given in &draft.weights {
+    for given in &raw.weights {
         match u16::try_from(given.value) {
             Ok(weight) if weight <= WEIGHT_MAX => valid.push(weight),
             _ => problems.push(given.problem(format!(
@@ -266,8 +269,8 @@ fn weights(draft: &RawRoute, problems: &mut Vec<Problem>) -> Vec<u16> {
 }
 
 /// Validates a route's `headers`, and adds its `from` and `to_header`.
-fn header_policy(draft: &RawRoute, problems: &mut Vec<Problem>) -> HeaderPolicy {
-    let RawHeaders { pass, drop, add } = &draft.headers;
+fn header_policy(raw: &RawRoute, problems: &mut Vec<Problem>) -> HeaderPolicy {
+    let RawHeaders { pass, drop, add } = &raw.headers;
     for given in pass.iter().chain(drop) {
         let name = given.value.strip_suffix('*').unwrap_or(&given.value);
         if !is_token(name) && given.value != "*" {
@@ -276,7 +279,7 @@ fn header_policy(draft: &RawRoute, problems: &mut Vec<Problem>) -> HeaderPolicy 
                 "\"{shown}\" is not a valid header name, e.g. X-Account or X-*"
             )));
         } else if is_reserved(name) {
-            problems.push(given.problem(reserved(name)));
+            problems.push(given.problem(reserved_header_error(name)));
         }
     }
 
@@ -288,7 +291,7 @@ fn header_policy(draft: &RawRoute, problems: &mut Vec<Problem>) -> HeaderPolicy 
         if !is_token(name) || value.is_empty() || value.contains(['\r', '\n', '\0']) {
             problems.push(given.problem("expected \"Name: value\" on one line"));
         } else if is_reserved(name) {
-            problems.push(given.problem(reserved(name)));
+            problems.push(given.problem(reserved_header_error(name)));
         } else {
             added.push((name.to_owned(), value.to_owned()));
         }
@@ -299,10 +302,10 @@ fn header_policy(draft: &RawRoute, problems: &mut Vec<Problem>) -> HeaderPolicy 
         drop: Sourced::values(drop),
         add: added,
     };
-    if let Some(from) = &draft.from {
+    if let Some(from) = &raw.from {
         policy.set_address(AddressField::From, &from.value);
     }
-    if let Some(to) = &draft.to_header {
+    if let Some(to) = &raw.to_header {
         policy.set_address(AddressField::To, &to.value);
     }
 
@@ -310,7 +313,7 @@ fn header_policy(draft: &RawRoute, problems: &mut Vec<Problem>) -> HeaderPolicy 
 }
 
 /// Returns the error text for a header that a route must not change.
-fn reserved(name: &str) -> String {
+fn reserved_header_error(name: &str) -> String {
     let remedy = match HeaderName::from_bytes(name.as_bytes()) {
         HeaderName::From => "; set `from` in the route instead",
         HeaderName::To => "; set `to_header` in the route instead",
@@ -328,10 +331,11 @@ fn is_token(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(is_token_char)
 }
 
-fn hook(draft: &RawRoute, problems: &mut Vec<Problem>) -> Option<Hook> {
-    let millis = in_range(draft.url_timeout_ms.as_ref(), URL_TIMEOUT_MS_MAX, problems)
+/// Validates `url` and `url_timeout_ms`, which let a webhook choose the targets of each call.
+fn routing_webhook(raw: &RawRoute, problems: &mut Vec<Problem>) -> Option<Hook> {
+    let millis = in_range(raw.url_timeout_ms.as_ref(), URL_TIMEOUT_MS_MAX, problems)
         .map_or(URL_TIMEOUT_MS, u64::from);
-    let url = url(draft.url.as_ref(), problems)?;
+    let url = url(raw.url.as_ref(), problems)?;
     Some(Hook {
         url,
         timeout: Duration::from_millis(millis),
@@ -384,13 +388,13 @@ pub(super) fn is_bridged(route: &Route, kind: AppKind) -> bool {
 }
 
 /// Returns an error for each `b2bua` route that has neither `to` nor `url`.
-pub(super) fn missing_targets(drafts: &[RawRoute], app: &AppConfig) -> Vec<Problem> {
-    drafts
+pub(super) fn missing_targets(raw_routes: &[RawRoute], app: &AppConfig) -> Vec<Problem> {
+    raw_routes
         .iter()
         .zip(&app.routes.routes)
         .filter(|(_, route)| is_bridged(route, app.kind))
-        .filter(|(draft, _)| draft.to.is_empty() && draft.url.is_none())
-        .map(|(draft, _)| draft.problem("`to` is missing, e.g. to = [\"sip:ivr@192.0.2.10\"]"))
+        .filter(|(raw, _)| raw.to.is_empty() && raw.url.is_none())
+        .map(|(raw, _)| raw.problem("`to` is missing, e.g. to = [\"sip:ivr@192.0.2.10\"]"))
         .collect()
 }
 
@@ -401,11 +405,11 @@ pub(super) fn has_pbx(routes: &Routes) -> bool {
 }
 
 /// Returns an error for each `registered:` target that the registrar cannot serve.
-pub(super) fn invalid_registered_targets(drafts: &[RawRoute], app: &AppConfig) -> Vec<Problem> {
+pub(super) fn invalid_registered_targets(raw_routes: &[RawRoute], app: &AppConfig) -> Vec<Problem> {
     let has_pbx = has_pbx(&app.routes);
     let mut problems = Vec::new();
 
-    for target in drafts.iter().flat_map(|draft| &draft.to) {
+    for target in raw_routes.iter().flat_map(|raw| &raw.to) {
         // The plain target also stands for the phones that have registered at a PBX.
         let is_at_pbx = has_pbx && target.value == REGISTERED;
         if !is_registered(&target.value) || is_at_pbx {
@@ -413,7 +417,7 @@ pub(super) fn invalid_registered_targets(drafts: &[RawRoute], app: &AppConfig) -
         }
 
         let Some(users) = &app.users else {
-            let text = if drafts.iter().any(|draft| draft.options.auth.is_some()) {
+            let text = if raw_routes.iter().any(|raw| raw.options.auth.is_some()) {
                 "no phone can register; add REGISTER to `method` of the route to the PBX"
             } else {
                 "the registrar is not enabled; set users = \"FILE\" or `url` in [registrar]"
@@ -442,20 +446,24 @@ pub(super) fn invalid_registered_targets(drafts: &[RawRoute], app: &AppConfig) -
 }
 
 /// Returns a warning for each setting of a route that is valid but cannot have its intended effect.
-pub(super) fn warnings(drafts: &[RawRoute], app: &AppConfig, sip: &[SipListener]) -> Vec<String> {
+pub(super) fn warnings(
+    raw_routes: &[RawRoute],
+    app: &AppConfig,
+    sip: &[SipListener],
+) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (draft, route) in drafts.iter().zip(&app.routes.routes) {
+    for (raw, route) in raw_routes.iter().zip(&app.routes.routes) {
         if !is_bridged(route, app.kind) {
             let app_name = route.app.unwrap_or(app.kind.name());
-            warn_of_ignored_keys(draft, app_name, &mut warnings);
+            warn_of_ignored_keys(raw, app_name, &mut warnings);
         }
-        warn_of_missing_listeners(draft, route, sip, &mut warnings);
+        warn_of_missing_listeners(raw, route, sip, &mut warnings);
 
-        for given in draft.matches.uri_patterns() {
+        for given in raw.matches.uri_patterns() {
             warnings.extend(pattern_lint::check(&given.value).map(|text| given.problem(text)));
         }
         if !route.matches.has_pattern() {
-            warnings.extend(invalid_added_headers(draft, &route.matches));
+            warnings.extend(invalid_added_headers(raw, &route.matches));
         }
     }
 
@@ -463,11 +471,11 @@ pub(super) fn warnings(drafts: &[RawRoute], app: &AppConfig, sip: &[SipListener]
 }
 
 /// Warns of the keys that only `b2bua` uses, in a route that leads to another application.
-fn warn_of_ignored_keys(draft: &RawRoute, app_name: &str, warnings: &mut Vec<Problem>) {
+fn warn_of_ignored_keys(raw: &RawRoute, app_name: &str, warnings: &mut Vec<Problem>) {
     let keys = [
-        ("to", draft.to.first()),
-        ("from", draft.from.as_ref()),
-        ("to_header", draft.to_header.as_ref()),
+        ("to", raw.to.first()),
+        ("from", raw.from.as_ref()),
+        ("to_header", raw.to_header.as_ref()),
     ];
 
     for (key, given) in keys {
@@ -482,7 +490,7 @@ fn warn_of_ignored_keys(draft: &RawRoute, app_name: &str, warnings: &mut Vec<Pro
 
 /// Warns of the targets whose transport has no listener.
 fn warn_of_missing_listeners(
-    draft: &RawRoute,
+    raw: &RawRoute,
     route: &Route,
     sip: &[SipListener],
     warnings: &mut Vec<Problem>,
@@ -494,7 +502,7 @@ fn warn_of_missing_listeners(
 
     if route.matches.methods.contains(&Method::Register)
         && !listens("udp")
-        && let Some(target) = draft
+        && let Some(target) = raw
             .to
             .iter()
             .find(|target| !target.value.contains(";transport="))
@@ -504,7 +512,7 @@ fn warn_of_missing_listeners(
 
     for name in ["tcp", "tls"].into_iter().filter(|name| !listens(name)) {
         let parameter = format!(";transport={name}");
-        let target = draft
+        let target = raw
             .to
             .iter()
             .find(|target| target.value.to_ascii_lowercase().contains(&parameter));
@@ -531,7 +539,7 @@ pub(super) fn check_b2bua(app: &AppConfig, exposed: Option<&str>) -> Option<Stri
     }
 
     let listener = exposed?;
-    let has_callers = !routes.peers.is_empty() || routes.open || routes.asks;
+    let has_callers = !routes.peers.is_empty() || routes.open || app.users.is_some();
     if has_callers {
         return None;
     }

@@ -1,7 +1,9 @@
 //! Lists the effective settings with their origins, and redacts secrets.
 //!
-//! A key in the file that this module does not know is listed as written, so a new key is never
-//! missing.
+//! The settings that have defaults, or that a flag or variable can override, are listed from the
+//! validated configuration. All other keys in the file are then listed as written, so a new key is
+//! never missing. The list serves `callring config show`, the comparison between members, and the
+//! detection of changes in a reload. Only the last of these sees the secrets.
 
 use callring_proto::base::quota::Quotas;
 use callring_proto::base::sort::DynSort as _;
@@ -52,26 +54,26 @@ const SECRET_HEADER_WORDS: [&str; 6] = ["auth", "cookie", "key", "pin", "pwd", "
 /// Lists the effective settings, with their secrets. `written` holds the keys of the file named
 /// `file`.
 pub(super) fn list(
-    draft: &RawConfig,
+    raw: &RawConfig,
     config: &Config,
     file: &str,
     written: Vec<WrittenKey>,
 ) -> Vec<Setting> {
     let mut list = SettingList::default();
-    node(&mut list, draft, config);
-    listeners(&mut list, draft, config);
-    cluster(&mut list, draft, config);
-    sip(&mut list, draft, config);
-    limits(&mut list, draft, config);
-    replication(&mut list, draft, config);
+    list_node(&mut list, raw, config);
+    list_listeners(&mut list, raw, config);
+    list_cluster(&mut list, raw, config);
+    list_sip(&mut list, raw, config);
+    list_limits(&mut list, raw, config);
+    list_replication(&mut list, raw, config);
     list.select("admin", None);
-    list.add("listen", config.admin.listen, &draft.admin.listen);
-    app(&mut list, draft, config);
+    list.add("listen", config.admin.listen, &raw.admin.listen);
+    list_app(&mut list, raw, config);
 
     for key in written {
         list.add_written(file, key);
     }
-    for remote in &draft.remotes {
+    for remote in &raw.remotes {
         list.select(&format!("app.{}", remote.name.value), None);
         for (key, value) in remote.defaults() {
             list.add_from(key, value, None);
@@ -86,7 +88,8 @@ pub(super) fn list(
 /// Replaces the secrets in `settings`. Every list passes here before it is shown.
 pub(crate) fn without_secrets(mut settings: Vec<Setting>) -> Vec<Setting> {
     for setting in &mut settings {
-        // A listener's `pin` is no secret.
+        // An application's `pin` opens a conference, and is redacted like a password. The `pin` of
+        // a listener or a peer is no secret.
         let is_pin = setting.key == "pin" && setting.table.starts_with("app.");
         let key = if is_pin { "password" } else { &setting.key };
         setting.value = redact(key, std::mem::take(&mut setting.value));
@@ -94,7 +97,8 @@ pub(crate) fn without_secrets(mut settings: Vec<Setting>) -> Vec<Setting> {
     settings
 }
 
-/// Returns the sort key of a setting.
+/// Returns the sort key of a setting: the rank of its table, the name in `[app.NAME]`, and the
+/// index in an array of tables.
 pub(super) fn sort_key(setting: &Setting) -> (usize, Option<String>, Option<usize>) {
     let name = setting.table.strip_prefix("app.").map(str::to_owned);
     let table_name = name.as_ref().map_or(&*setting.table, |_| "app");
@@ -146,15 +150,15 @@ impl SettingList {
     /// Adds a key from the file unless it is already listed, since another layer may have
     /// overridden it.
     fn add_written(&mut self, file: &str, written: WrittenKey) {
-        let known =
+        let is_same_key =
             |setting: &Setting| setting.table == written.table && setting.key == written.key;
-        let repeated = matches!(
+        let is_table_array = matches!(
             written.table.as_str(),
             "peer" | "route" | "task" | "media" | "http"
         );
 
-        let is_listed = || written.table == "sip.listener" || self.settings.iter().any(known);
-        if repeated || !is_listed() {
+        let is_listed = || written.table == "sip.listener" || self.settings.iter().any(is_same_key);
+        if is_table_array || !is_listed() {
             self.settings.push(Setting {
                 table: written.table,
                 item: written.item,
@@ -166,25 +170,25 @@ impl SettingList {
     }
 }
 
-fn node(list: &mut SettingList, draft: &RawConfig, config: &Config) {
+fn list_node(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let shards = config.shards.map_or(cores, usize::from);
 
     list.select("node", None);
-    list.add("name", &config.name, &draft.name);
-    list.add("zone", &config.zone, &draft.zone);
-    list.add("role", keywords::role(config.role), &draft.role);
-    list.add("weight", config.weight, &draft.weight);
-    list.add("shards", shards, &draft.shards);
+    list.add("name", &config.name, &raw.name);
+    list.add("zone", &config.zone, &raw.zone);
+    list.add("role", keywords::role(config.role), &raw.role);
+    list.add("weight", config.weight, &raw.weight);
+    list.add("shards", shards, &raw.shards);
     let timeout = config.stop_timeout.as_secs();
-    list.add("stop_timeout_s", timeout, &draft.stop_timeout_s);
-    list.add("log_level", &config.log_level, &draft.log_level);
+    list.add("stop_timeout_s", timeout, &raw.stop_timeout_s);
+    list.add("log_level", &config.log_level, &raw.log_level);
 }
 
-fn listeners(list: &mut SettingList, draft: &RawConfig, config: &Config) {
+fn list_listeners(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     for (item, listener) in config.sip.iter().enumerate() {
         list.select("sip.listener", Some(item));
-        let written = draft.listeners.get(item);
+        let written = raw.listeners.get(item);
         let listen_place = written.map(|written| &written.listen.place);
         let transport = listener.transport.uri_name();
         let path = listener.path.as_deref().unwrap_or_default();
@@ -220,52 +224,52 @@ fn listeners(list: &mut SettingList, draft: &RawConfig, config: &Config) {
     }
 }
 
-fn cluster(list: &mut SettingList, draft: &RawConfig, config: &Config) {
+fn list_cluster(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     let Some(cluster) = &config.cluster else {
         return;
     };
 
     list.select("cluster", None);
-    list.add("listen", cluster.listen, &draft.cluster_listen);
-    list.add("advertise", cluster.advertise, &draft.cluster_advertise);
-    list.add("seeds", &cluster.seeds, &draft.seeds.first().cloned());
-    list.add("pki", &cluster.pki, &draft.pki);
+    list.add("listen", cluster.listen, &raw.cluster_listen);
+    list.add("advertise", cluster.advertise, &raw.cluster_advertise);
+    list.add("seeds", &cluster.seeds, &raw.seeds.first().cloned());
+    list.add("pki", &cluster.pki, &raw.pki);
     let membership = keywords::membership(cluster.membership);
-    list.add("membership", membership, &draft.membership);
-    list.add("wire_max", cluster.wire_max, &draft.wire_max);
+    list.add("membership", membership, &raw.membership);
+    list.add("wire_max", cluster.wire_max, &raw.wire_max);
 }
 
-fn sip(list: &mut SettingList, draft: &RawConfig, config: &Config) {
+fn list_sip(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     list.select("sip", None);
     list.add(
         "merged",
         keywords::merged(config.replication.merged),
-        &draft.merged,
+        &raw.merged,
     );
     let expires = config.app.session_expires.unwrap_or(0);
-    list.add("session_expires_s", expires, &draft.session_expires_s);
+    list.add("session_expires_s", expires, &raw.session_expires_s);
     let wait = config.app.flow_wait.as_secs();
-    list.add("flow_wait_s", wait, &draft.flow_wait_s);
-    list.add("move_rate", config.limits.move_rate, &draft.move_rate);
+    list.add("flow_wait_s", wait, &raw.flow_wait_s);
+    list.add("move_rate", config.limits.move_rate, &raw.move_rate);
 }
 
-fn limits(list: &mut SettingList, draft: &RawConfig, config: &Config) {
+fn list_limits(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     list.select("limits", None);
-    list.add("connections", config.limits.connections, &draft.connections);
+    list.add("connections", config.limits.connections, &raw.connections);
     list.add(
         "connections_per_source",
         config.limits.connections_per_source,
-        &draft.connections_per_source,
+        &raw.connections_per_source,
     );
-    quotas(list, &draft.quotas);
+    list_quotas(list, &raw.quotas);
     list.add(
         "calls_per_position",
         config.replication.calls_per_position,
-        &draft.calls_per_position,
+        &raw.calls_per_position,
     );
 }
 
-fn quotas(list: &mut SettingList, raw: &RawQuotas) {
+fn list_quotas(list: &mut SettingList, raw: &RawQuotas) {
     let defaults = Quotas::default();
     let default_memory_mb = memory_limit::default_budget() >> 20;
 
@@ -294,7 +298,7 @@ fn quotas(list: &mut SettingList, raw: &RawQuotas) {
     );
 }
 
-fn replication(list: &mut SettingList, draft: &RawConfig, config: &Config) {
+fn list_replication(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     let policy = &config.replication;
     let ack = match &config.store {
         Some(store) if store.synchronous => "disk",
@@ -302,31 +306,31 @@ fn replication(list: &mut SettingList, draft: &RawConfig, config: &Config) {
     };
 
     list.select("replication", None);
-    list.add("copies", policy.copies, &draft.copies);
-    list.add("ack", ack, &draft.ack);
-    list.add("when", keywords::when(policy.when), &draft.when);
-    list.add("silence_ms", millis(policy.silence), &draft.silence_ms);
-    list.add("alone", keywords::alone(policy.alone), &draft.alone);
+    list.add("copies", policy.copies, &raw.copies);
+    list.add("ack", ack, &raw.ack);
+    list.add("when", keywords::when(policy.when), &raw.when);
+    list.add("silence_ms", millis(policy.silence), &raw.silence_ms);
+    list.add("alone", keywords::alone(policy.alone), &raw.alone);
     let minority = keywords::minority(config.app.needs_majority);
-    list.add("minority", minority, &draft.minority);
+    list.add("minority", minority, &raw.minority);
 }
 
-fn app(list: &mut SettingList, draft: &RawConfig, config: &Config) {
+fn list_app(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     let app = &config.app;
     list.select("app", None);
-    list.add("kind", app.kind.name(), &draft.app);
+    list.add("kind", app.kind.name(), &raw.app);
 
     if app.serves(AppKind::Answer) {
         let answer = &app.answer;
         let ring_after = millis(answer.ring_after);
-        list.add("ring_after_ms", ring_after, &draft.ring_after_ms);
-        list.add("ring_ms", millis(answer.ring), &draft.ring_ms);
+        list.add("ring_after_ms", ring_after, &raw.ring_after_ms);
+        list.add("ring_ms", millis(answer.ring), &raw.ring_ms);
         let after = answer.hang_up_after.map(|after| after.as_secs());
-        list.add("hangup_after_s", after, &draft.hangup_after_s);
-        list.add("hangup_url", &answer.hang_up_url, &draft.hangup_url);
+        list.add("hangup_after_s", after, &raw.hangup_after_s);
+        list.add("hangup_url", &answer.hang_up_url, &raw.hangup_url);
     }
     if app.serves(AppKind::B2bua) {
-        list.add("open", app.routes.open, &draft.open);
+        list.add("open", app.routes.open, &raw.open);
     }
 }
 

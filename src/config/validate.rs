@@ -44,14 +44,16 @@ const CONNECTIONS_MAX: u64 = 1_000_000;
 const MOVE_RATE_MAX: u64 = 100_000;
 /// The largest `stop_timeout_s`.
 const STOP_TIMEOUT_S_MAX: u64 = 3_600;
-/// The default port of the fabric.
+/// The default port of the links between nodes.
 const CLUSTER_PORT: u16 = 7060;
 /// The default SIP address, suitable only for a trial on one machine.
 const SIP_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 5060);
+/// The first wire version that supports SIP over TCP, TLS and WebSocket.
+const STREAMS_WIRE_VERSION: u64 = 3;
 
-/// Validates `draft`. `problems` holds the errors already found during parsing.
+/// Validates `raw`. `problems` holds the errors already found during parsing.
 pub(super) fn validate(
-    draft: &RawConfig,
+    raw: &RawConfig,
     env: &Env,
     problems: Vec<Problem>,
 ) -> Result<Config, Problems> {
@@ -61,67 +63,67 @@ pub(super) fn validate(
     };
     let check = &mut validator;
 
-    let sip = listeners(check, &draft.listeners);
-    streams(check, draft, &sip);
-    let cluster = cluster(check, draft, &sip);
+    let sip = validate_listeners(check, &raw.listeners);
+    check_stream_listeners(check, raw, &sip);
+    let cluster = validate_cluster(check, raw, &sip);
 
     let http = Arc::new(HttpConfig::validate(
         check,
-        &draft.http,
+        &raw.http,
         &env.proxy_variables(),
     ));
-    let mut app = super::app_validation::validate(check, draft, &sip);
+    let mut app = super::app_validation::validate(check, raw, &sip);
     for remote in &mut app.remotes {
         remote.http = http.clone();
     }
 
-    let name = name(check, draft);
+    let name = validate_name(check, raw);
     let pki = cluster.as_ref().map(|cluster| cluster.pki.as_path());
-    let admin = draft.admin.check(&name, pki, &mut check.problems);
+    let admin = raw.admin.validate_admin(&name, pki, &mut check.problems);
 
-    let peer_names: Vec<&str> = draft
+    let peer_names: Vec<&str> = raw
         .peers
         .iter()
         .filter_map(|peer| peer.name.as_ref())
         .map(|name| name.value.as_str())
         .collect();
-    let has_pki = draft.pki.is_some();
-    let shards = draft.shards.as_ref();
-    let stop_timeout_s = draft.stop_timeout_s.as_ref();
+    let has_pki = raw.pki.is_some();
+    let shards = raw.shards.as_ref();
+    let stop_timeout_s = raw.stop_timeout_s.as_ref();
     let clients = |listener: &RawListener| {
         listener
             .clients
             .as_ref()
             .map(|given| PathBuf::from(&given.value))
     };
-    let (certificates, certificate_keys) = draft
+    let (certificates, certificate_keys) = raw
         .certificates
         .iter()
         .filter_map(|certificate| certificate.validate(&mut check.problems))
         .unzip();
 
     let config = Config {
-        admin_loopback: draft.admin.loopback(&admin),
-        api: draft.api.api(&name, pki, &mut check.problems),
+        admin_loopback: raw.admin.loopback(&admin),
+        api: raw.api.validate_api(&name, pki, &mut check.problems),
         name,
-        zone: placement::short_name(check, "zone", draft.zone.as_ref()),
-        placement: placement::validate(check, draft),
-        trace: draft.trace.validate(check, &peer_names),
-        cdr: draft.cdr.validate(check),
+        zone: placement::short_name(check, "zone", raw.zone.as_ref()),
+        placement: placement::validate(check, raw),
+        trace: raw.trace.validate(check, &peer_names),
+        cdr: raw.cdr.validate(check),
         http,
-        store: draft.store.validate(check, draft.ack.as_ref(), has_pki),
-        log_level: super::logging::validate(check, draft.log_level.as_ref()),
-        weight: check.number(draft.weight.as_ref(), 0, WEIGHT_MAX, 100),
-        role: role(check, draft.role.as_ref(), has_pki),
+        store: raw.store.validate(check, raw.ack.as_ref(), has_pki),
+        log_level: super::logging::validate(check, raw.log_level.as_ref()),
+        weight: check.number(raw.weight.as_ref(), 0, WEIGHT_MAX, 100),
+        role: validate_role(check, raw.role.as_ref(), has_pki),
         shards: shards.map(|_| check.number(shards, 1, SHARDS_MAX.into(), 1)),
         stop_timeout: Duration::from_secs(check.number(stop_timeout_s, 1, STOP_TIMEOUT_S_MAX, 10)),
         certificates,
         certificate_keys,
-        dscp: draft.dscp.as_ref().map(|dscp| dscp.value),
-        clients: draft.listeners.iter().map(clients).collect(),
-        limits: connections(check, draft),
+        dscp: raw.dscp.as_ref().map(|dscp| dscp.value),
+        clients: raw.listeners.iter().map(clients).collect(),
+        limits: connection_limits(check, raw),
         sip,
-        replication: replication(check, draft, cluster.is_some()),
+        replication: validate_replication(check, raw, cluster.is_some()),
         cluster,
         admin,
         app,
@@ -130,17 +132,18 @@ pub(super) fn validate(
 
     let Validator { problems, warnings } = validator;
     if !problems.is_empty() {
-        return Err(Problems(without_consequences(problems)));
+        return Err(Problems(without_follow_up_errors(problems)));
     }
     Ok(Config { warnings, ..config })
 }
 
 /// Removes each "`KEY` is missing" whose key was written, but with a value of the wrong type.
-fn without_consequences(mut problems: Vec<Problem>) -> Vec<Problem> {
+fn without_follow_up_errors(mut problems: Vec<Problem>) -> Vec<Problem> {
     let key = |problem: &Problem| match &problem.place {
         Place::File { key, .. } => Some(key.clone()),
         _ => None,
     };
+    // The error for a wrong type reads "expected .., found ..".
     let mistyped: HashSet<String> = problems
         .iter()
         .filter(|problem| problem.text.contains(", found "))
@@ -148,21 +151,21 @@ fn without_consequences(mut problems: Vec<Problem>) -> Vec<Problem> {
         .collect();
 
     problems.retain(|problem| {
-        let missing = problem
+        let missing_key = problem
             .text
             .strip_prefix('`')
             .and_then(|text| text.split_once("` is missing"));
-        let missing = key(problem)
-            .zip(missing)
+        let missing_path = key(problem)
+            .zip(missing_key)
             .map(|(table, (key, _))| format!("{table}.{key}"));
-        missing.is_none_or(|key| !mistyped.contains(&key))
+        missing_path.is_none_or(|path| !mistyped.contains(&path))
     });
     problems
 }
 
-fn name(check: &mut Validator, draft: &RawConfig) -> String {
-    let Some(name) = &draft.name else {
-        if draft.pki.is_some() {
+fn validate_name(check: &mut Validator, raw: &RawConfig) -> String {
+    let Some(name) = &raw.name else {
+        if raw.pki.is_some() {
             let text = "a cluster node needs the name that is in its certificate; set name = \
                         \"sip-1\" or pass --name sip-1";
             check.problems.push(Problem {
@@ -188,7 +191,7 @@ fn name(check: &mut Validator, draft: &RawConfig) -> String {
     name.value.clone()
 }
 
-fn role(check: &mut Validator, role: Option<&Sourced<String>>, clustered: bool) -> Role {
+fn validate_role(check: &mut Validator, role: Option<&Sourced<String>>, clustered: bool) -> Role {
     let chosen = check.choice(
         role,
         &[("member", Role::Member), ("edge", Role::Edge)],
@@ -206,8 +209,8 @@ fn role(check: &mut Validator, role: Option<&Sourced<String>>, clustered: bool) 
     chosen
 }
 
-fn listeners(check: &mut Validator, drafts: &[RawListener]) -> Vec<SipListener> {
-    if drafts.is_empty() {
+fn validate_listeners(check: &mut Validator, raw_listeners: &[RawListener]) -> Vec<SipListener> {
+    if raw_listeners.is_empty() {
         check.warnings.push(format!(
             "no SIP listener is configured: listening on {SIP_DEFAULT}, which is reachable \
              only from this machine"
@@ -216,8 +219,8 @@ fn listeners(check: &mut Validator, drafts: &[RawListener]) -> Vec<SipListener> 
     }
 
     let mut listeners: Vec<SipListener> = Vec::new();
-    for draft in drafts {
-        let Some(listener) = sip_listener(check, draft) else {
+    for raw in raw_listeners {
+        let Some(listener) = sip_listener(check, raw) else {
             continue;
         };
 
@@ -228,7 +231,7 @@ fn listeners(check: &mut Validator, drafts: &[RawListener]) -> Vec<SipListener> 
         };
         if bound.port() != 0 && listeners.iter().any(taken) {
             let text = format!("{}://{bound} is configured twice", transport.uri_name());
-            check.error(&draft.listen, text);
+            check.error(&raw.listen, text);
         }
         listeners.push(listener);
     }
@@ -236,31 +239,28 @@ fn listeners(check: &mut Validator, drafts: &[RawListener]) -> Vec<SipListener> 
     listeners
 }
 
-fn connections(check: &mut Validator, draft: &RawConfig) -> SipLimits {
+fn connection_limits(check: &mut Validator, raw: &RawConfig) -> SipLimits {
     let default = SipLimits::default();
     let move_rate = u64::from(default.move_rate);
-    let move_rate = check.number(draft.move_rate.as_ref(), 1, MOVE_RATE_MAX, move_rate);
+    let move_rate = check.number(raw.move_rate.as_ref(), 1, MOVE_RATE_MAX, move_rate);
 
     let mut limit = |given: &Option<Sourced<u64>>, default: usize| {
         check.number(given.as_ref(), 1, CONNECTIONS_MAX, default as u64)
     };
     SipLimits {
-        connections: limit(&draft.connections, default.connections),
-        connections_per_source: limit(
-            &draft.connections_per_source,
-            default.connections_per_source,
-        ),
+        connections: limit(&raw.connections, default.connections),
+        connections_per_source: limit(&raw.connections_per_source, default.connections_per_source),
         move_rate,
     }
 }
 
 /// Checks that TLS listeners have a certificate, and that the wire version supports
 /// connections.
-fn streams(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) {
+fn check_stream_listeners(check: &mut Validator, raw: &RawConfig, sip: &[SipListener]) {
     let secure = |listener: &SipListener| listener.transport.is_secure();
     if let Some(index) = sip.iter().position(secure)
-        && draft.certificates.is_empty()
-        && let Some(listener) = draft.listeners.get(index)
+        && raw.certificates.is_empty()
+        && let Some(listener) = raw.listeners.get(index)
     {
         let text = "a TLS listener needs a server certificate; set certificates = [{ cert = \
                     \"FILE\", key = \"FILE\" }] in [sip]";
@@ -269,8 +269,8 @@ fn streams(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) {
 
     let has_streams = sip.iter().any(|listener| listener.transport.is_stream());
     if has_streams
-        && let Some(wire_max) = &draft.wire_max
-        && wire_max.value < 3
+        && let Some(wire_max) = &raw.wire_max
+        && wire_max.value < STREAMS_WIRE_VERSION
     {
         let text = "wire version 2 does not support TCP, TLS or WebSocket; SIP is served \
                     over UDP only until `wire_max` is removed";
@@ -278,18 +278,18 @@ fn streams(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) {
     }
 }
 
-fn sip_listener(check: &mut Validator, draft: &RawListener) -> Option<SipListener> {
-    let parsed = match listener(&draft.listen.value) {
+fn sip_listener(check: &mut Validator, raw: &RawListener) -> Option<SipListener> {
+    let parsed = match listener(&raw.listen.value) {
         Ok(parsed) => parsed,
         Err(text) => {
-            check.error(&draft.listen, text);
+            check.error(&raw.listen, text);
             return None;
         }
     };
 
     let scopes = [("node", Scope::Node), ("cluster", Scope::Cluster)];
-    let scope = check.choice(draft.scope.as_ref(), &scopes, Scope::Node);
-    let advertise = match (&draft.advertise, parsed.advertise) {
+    let scope = check.choice(raw.scope.as_ref(), &scopes, Scope::Node);
+    let advertise = match (&raw.advertise, parsed.advertise) {
         (Some(key), Some(_)) => {
             let text = "the advertised address is set twice; remove either `advertise` or \
                         ?advertise= in `listen`";
@@ -306,7 +306,7 @@ fn sip_listener(check: &mut Validator, draft: &RawListener) -> Option<SipListene
         (None, inline) => inline,
     };
 
-    if parsed.listen.ip().is_unspecified() && advertise.is_none() && draft.advertise.is_none() {
+    if parsed.listen.ip().is_unspecified() && advertise.is_none() && raw.advertise.is_none() {
         let text = format!(
             "{} is a wildcard address, so the listener needs an address to advertise in \
              Contact and Via, e.g. {}://{}?advertise=sip.example.com:{}",
@@ -315,15 +315,15 @@ fn sip_listener(check: &mut Validator, draft: &RawListener) -> Option<SipListene
             parsed.listen,
             parsed.listen.port()
         );
-        check.error(&draft.listen, text);
+        check.error(&raw.listen, text);
     }
 
-    let origins = draft
+    let origins = raw
         .origins
         .iter()
         .filter_map(|given| origin(check, given))
         .collect();
-    let proxies = draft
+    let proxies = raw
         .proxies
         .iter()
         .filter_map(|given| ip_address(check, given))
@@ -331,9 +331,9 @@ fn sip_listener(check: &mut Validator, draft: &RawListener) -> Option<SipListene
 
     let transport = parsed.transport;
     for (given, key, applies) in [
-        (draft.origins.first(), "origins", transport.is_web()),
-        (draft.clients.as_ref(), "clients", transport.is_secure()),
-        (draft.proxies.first(), "proxies", transport.is_stream()),
+        (raw.origins.first(), "origins", transport.is_web()),
+        (raw.clients.as_ref(), "clients", transport.is_secure()),
+        (raw.proxies.first(), "proxies", transport.is_stream()),
     ] {
         if !applies && let Some(given) = given {
             let text = format!(
@@ -382,12 +382,17 @@ fn ip_address(check: &mut Validator, given: &Sourced<String>) -> Option<IpAddr> 
     address.ok()
 }
 
-fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Option<Cluster> {
-    let Some(pki) = &draft.pki else {
+/// Validates `[cluster]`. A node is part of a cluster if it has `pki`, and is standalone otherwise.
+fn validate_cluster(
+    check: &mut Validator,
+    raw: &RawConfig,
+    sip: &[SipListener],
+) -> Option<Cluster> {
+    let Some(pki) = &raw.pki else {
         let cluster_settings = [
-            draft.seeds.first(),
-            draft.cluster_listen.as_ref(),
-            draft.cluster_advertise.as_ref(),
+            raw.seeds.first(),
+            raw.cluster_listen.as_ref(),
+            raw.cluster_advertise.as_ref(),
         ];
         if let Some(setting) = cluster_settings.into_iter().flatten().next() {
             let text = "a cluster needs certificates; set pki = \"DIR\" or pass --pki DIR \
@@ -404,15 +409,15 @@ fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Opt
         );
     }
 
-    let listen = match &draft.cluster_listen {
+    let listen = match &raw.cluster_listen {
         Some(listen) => check.socket_addr(listen, CLUSTER_PORT),
-        // By default, the fabric uses the IP address of the first SIP listener.
+        // By default, the links between nodes use the IP address of the first SIP listener.
         None => sip
             .first()
             .map(|first| SocketAddr::new(first.listen.ip(), CLUSTER_PORT)),
     };
 
-    let advertise = draft.cluster_advertise.as_ref().and_then(|advertise| {
+    let advertise = raw.cluster_advertise.as_ref().and_then(|advertise| {
         let default_port = listen.map_or(CLUSTER_PORT, |listen| listen.port());
         let address = check.socket_addr(advertise, default_port)?;
         if address.ip().is_unspecified() || address.port() == 0 {
@@ -427,9 +432,9 @@ fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Opt
 
     if let Some(listen) = listen
         && listen.ip().is_unspecified()
-        && draft.cluster_advertise.is_none()
+        && raw.cluster_advertise.is_none()
     {
-        let place = match &draft.cluster_listen {
+        let place = match &raw.cluster_listen {
             Some(listen) => listen.place.clone(),
             None => Place::Missing("cluster.listen"),
         };
@@ -443,7 +448,7 @@ fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Opt
         });
     }
 
-    let seeds = draft
+    let seeds = raw
         .seeds
         .iter()
         .filter_map(|given| seed(check, given))
@@ -454,9 +459,9 @@ fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Opt
         advertise,
         seeds,
         pki: PathBuf::from(&pki.value),
-        membership: check.choice(draft.membership.as_ref(), &PRESETS, MembershipPreset::Lan),
+        membership: check.choice(raw.membership.as_ref(), &PRESETS, MembershipPreset::Lan),
         wire_max: check.number(
-            draft.wire_max.as_ref(),
+            raw.wire_max.as_ref(),
             u64::from(wire::VERSION_MIN),
             u64::from(wire::VERSION),
             u64::from(wire::VERSION),
@@ -479,12 +484,13 @@ fn seed(check: &mut Validator, seed: &Sourced<String>) -> Option<String> {
     Some(format!("{host}:{}", port.unwrap_or(CLUSTER_PORT)))
 }
 
-fn replication(check: &mut Validator, draft: &RawConfig, clustered: bool) -> Replication {
+fn validate_replication(check: &mut Validator, raw: &RawConfig, clustered: bool) -> Replication {
     let ack = [
         ("none", AckPolicy::None),
         ("one", AckPolicy::One),
         ("site", AckPolicy::Site),
         ("all", AckPolicy::All),
+        // The store's settings implement the wait for the disk.
         ("disk", AckPolicy::One),
     ];
     let alone = [
@@ -496,14 +502,14 @@ fn replication(check: &mut Validator, draft: &RawConfig, clustered: bool) -> Rep
         ("accept", MergedPolicy::Accept),
     ];
 
-    if let Some(app_data) = &draft.app_data
+    if let Some(app_data) = &raw.app_data
         && !app_data.value
     {
         check.error(app_data, format!("app_data = false is {NOT_YET}"));
     }
 
     // An application that bridges two legs has more to lose while one of them rings.
-    let bridges = draft.app.as_ref().is_some_and(|app| app.value != "answer");
+    let bridges = raw.app.as_ref().is_some_and(|app| app.value != "answer");
     let default_when = if bridges {
         ReplicateFrom::Early
     } else {
@@ -511,19 +517,19 @@ fn replication(check: &mut Validator, draft: &RawConfig, clustered: bool) -> Rep
     };
 
     let replication = Replication {
-        copies: check.number(draft.copies.as_ref(), 1, COPIES_MAX, 3),
-        ack: check.choice(draft.ack.as_ref(), &ack, AckPolicy::One),
+        copies: check.number(raw.copies.as_ref(), 1, COPIES_MAX, 3),
+        ack: check.choice(raw.ack.as_ref(), &ack, AckPolicy::One),
         silence: Duration::from_millis(check.number(
-            draft.silence_ms.as_ref(),
+            raw.silence_ms.as_ref(),
             SILENCE_MS_MIN,
             SILENCE_MS_MAX,
             50,
         )),
-        alone: check.choice(draft.alone.as_ref(), &alone, AlonePolicy::Serve),
-        when: check.choice(draft.when.as_ref(), &keywords::WHEN, default_when),
-        merged: check.choice(draft.merged.as_ref(), &merged, MergedPolicy::Reject),
+        alone: check.choice(raw.alone.as_ref(), &alone, AlonePolicy::Serve),
+        when: check.choice(raw.when.as_ref(), &keywords::WHEN, default_when),
+        merged: check.choice(raw.merged.as_ref(), &merged, MergedPolicy::Reject),
         calls_per_position: check.number(
-            draft.calls_per_position.as_ref(),
+            raw.calls_per_position.as_ref(),
             1,
             CALLS_PER_POSITION_MAX,
             64,
@@ -543,7 +549,7 @@ fn replication(check: &mut Validator, draft: &RawConfig, clustered: bool) -> Rep
         );
     }
 
-    if let Some(alone) = &draft.alone
+    if let Some(alone) = &raw.alone
         && !clustered
         && replication.alone == AlonePolicy::Refuse
     {

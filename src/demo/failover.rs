@@ -1,5 +1,9 @@
 //! The default demo scenario: calls are set up through one node, that node is killed, and the calls
 //! continue through the others.
+//!
+//! After the kill, each call's requests go to an *outsider*: a node that neither owned the call nor
+//! holds a replica. That shows that any node can find the call's new owner. Most calls get a
+//! re-INVITE and a BYE from the user agent, and the others are hung up through the admin API.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -28,7 +32,7 @@ struct DemoCall {
     /// A live node that is neither its owner nor a replica.
     outsider: usize,
     /// True if the cluster is to end the call.
-    by_cluster: bool,
+    is_ended_by_cluster: bool,
     survived: bool,
 }
 
@@ -63,7 +67,7 @@ pub(super) fn run(
         steps::timeline(title, &timeline::lines(&history), printer);
     }
     print_cluster_status(&cluster, printer);
-    Ok(verdict(args, &demo_calls, printer))
+    Ok(print_result(args, &demo_calls, printer))
 }
 
 /// Sets up all calls through the first node. Returns the answered calls with their INVITEs.
@@ -116,7 +120,7 @@ fn locate_calls(
     printer: &Printer,
 ) -> Result<(usize, Vec<DemoCall>), DemoError> {
     // An ACK may still be in flight when its 200 has arrived.
-    let listed_calls = phone_calls(cluster, phone, answered)?;
+    let listed_calls = await_listed_calls(cluster, phone, answered)?;
     let owners = count_names(listed_calls.values().map(|listed| listed.owner.clone()));
     let replicas = count_names(
         listed_calls
@@ -160,7 +164,7 @@ fn locate_calls(
             invite,
             listed: listed.clone(),
             outsider,
-            by_cluster: index % HANG_UP_EVERY == HANG_UP_EVERY - 1,
+            is_ended_by_cluster: index % HANG_UP_EVERY == HANG_UP_EVERY - 1,
             survived: false,
         });
     }
@@ -168,7 +172,7 @@ fn locate_calls(
 }
 
 /// Returns the cluster's list entries for the demo's calls, once all of them are listed.
-fn phone_calls(
+fn await_listed_calls(
     cluster: &Cluster,
     phone: &Phone,
     answered: &[(CallNo, TransactionNo)],
@@ -210,7 +214,7 @@ fn continue_calls(
 ) -> (Vec<BatchResult>, Option<CallHistory>) {
     let continued: Vec<&mut DemoCall> = demo_calls
         .iter_mut()
-        .filter(|demo_call| !demo_call.by_cluster)
+        .filter(|demo_call| !demo_call.is_ended_by_cluster)
         .collect();
 
     let send_all = |label: &'static str, method: Method, demo_calls: &[&mut DemoCall]| {
@@ -229,15 +233,9 @@ fn continue_calls(
         (requests, batch)
     };
 
-    let elsewhere = "re-INVITE to a node without the call's state";
-    let (invites, reinvite) = send_all(elsewhere, Method::Invite, &continued);
-    let first = phone.look(|agent| {
-        invites
-            .iter()
-            .map(|invite| agent.exchange(*invite))
-            .filter_map(|exchange| Some(exchange.sent_at + exchange.took()?))
-            .min()
-    });
+    let label = "re-INVITE to a node without the call's state";
+    let (invites, reinvite) = send_all(label, Method::Invite, &continued);
+    let first = steps::first_response_at(phone, &invites);
     let since_kill = first.map(|at| (phone.epoch() + at).saturating_duration_since(killed));
     let text = format!(
         "{} re-INVITEs sent to other nodes; the first 200 arrives {} after the kill",
@@ -296,7 +294,7 @@ fn hang_up(
 ) -> Option<BatchResult> {
     let mut calls: Vec<&mut DemoCall> = demo_calls
         .iter_mut()
-        .filter(|demo_call| demo_call.by_cluster)
+        .filter(|demo_call| demo_call.is_ended_by_cluster)
         .collect();
     if calls.is_empty() {
         return None;
@@ -371,7 +369,8 @@ fn print_cluster_status(cluster: &Cluster, printer: &Printer) {
     printer.print("cluster", &text);
 }
 
-fn verdict(args: &DemoArgs, demo_calls: &[DemoCall], printer: &Printer) -> bool {
+/// Prints the result. Returns true if every call was answered and survived.
+fn print_result(args: &DemoArgs, demo_calls: &[DemoCall], printer: &Printer) -> bool {
     let survived = demo_calls
         .iter()
         .filter(|demo_call| demo_call.survived)

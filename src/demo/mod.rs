@@ -42,6 +42,9 @@ use output::Printer;
 #[doc(hidden)]
 pub use test_call::{TestCallArgs, test_call};
 
+/// The exit code after a signal, which a shell also reports for SIGINT.
+const EXIT_INTERRUPTED: u8 = 130;
+
 /// The arguments of `callring demo`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DemoArgs {
@@ -242,14 +245,14 @@ fn watch_signals(stop: impl FnOnce() + Send + 'static) -> io::Result<()> {
         .spawn(move || {
             runtime.block_on(async {
                 tokio::select! {
-                                    _ = interrupt.recv() => {}
-                                    _ = terminate.recv() => {}
-                                    _ = hangup.recv() => {}
-                _ = quit.recv() => {}
-                                }
+                    _ = interrupt.recv() => {}
+                    _ = terminate.recv() => {}
+                    _ = hangup.recv() => {}
+                    _ = quit.recv() => {}
+                }
             });
             stop();
-            std::process::exit(130);
+            std::process::exit(EXIT_INTERRUPTED.into());
         })?;
     Ok(())
 }

@@ -1,4 +1,7 @@
 //! Child processes of the demo: `callring node` with its ready line and log, and auxiliary servers.
+//!
+//! No child may outlive the demo. Each is killed when its handle is dropped, a [`ProcessSet`] lets
+//! a signal handler kill them all, and a watchdog process does so if the demo itself is killed.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _};
@@ -76,6 +79,8 @@ impl ProcessSet {
     /// Starts a watchdog, which removes `dir` and kills all later processes if this one is killed.
     pub(super) fn watchdog(&self, dir: &Path) -> io::Result<Server> {
         let mut command = Command::new("/bin/sh");
+        // `read` returns when this process exits, which closes the pipe. `kill 0` then reaches the
+        // watchdog's process group, which all later children join.
         let script = r#"read -r _; command -p rm -rf "$1"; kill -s KILL 0"#;
         command.args(["-c", script, "callring-watchdog"]).arg(dir);
         command

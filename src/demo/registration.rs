@@ -18,7 +18,7 @@ use crate::pki;
 use crate::proto::sip::Method;
 
 /// The node that all phones register with.
-const HOME: usize = 0;
+const FIRST_REGISTRAR: usize = 0;
 /// One in this many user agents uses TCP.
 const TCP_EVERY: usize = 5;
 /// The maximum number of TCP user agents, each of which needs a connection and a thread.
@@ -38,9 +38,9 @@ pub(super) fn run(
     let caller = Phone::bind(([127, 0, 0, 1], 0).into())?;
     let (mut uas, registered) = register(users, &cluster, printer)?;
 
-    let known = cluster.registrations(HOME, args.calls)?;
-    let owners = count_names(known.iter().map(|user| user.owner.clone()));
-    let replicas = count_names(known.iter().flat_map(|user| user.replicas.clone()));
+    let listed = cluster.registrations(FIRST_REGISTRAR, args.calls)?;
+    let owners = count_names(listed.iter().map(|user| user.owner.clone()));
+    let replicas = count_names(listed.iter().flat_map(|user| user.replicas.clone()));
     let text = format!(
         "owned by {}; replicas on {}",
         list(&owners),
@@ -48,13 +48,13 @@ pub(super) fn run(
     );
     printer.print("", &text);
 
-    let tcp = over_tcp(uas.len());
+    let tcp = tcp_count(uas.len());
     let first = format!("registrations {}", uas[0].user);
     let commands = ["registrations --limit 5", &first];
-    steps::pause(args, &cluster, HOME, &commands, printer);
+    steps::pause(args, &cluster, FIRST_REGISTRAR, &commands, printer);
 
     let killed = kill(&mut cluster, &uas[..tcp], printer)?;
-    steps::pause(args, &cluster, HOME, &commands, printer);
+    steps::pause(args, &cluster, FIRST_REGISTRAR, &commands, printer);
 
     let called = call(&cluster, &caller, &mut uas, killed, printer);
     let Reconnection {
@@ -69,13 +69,13 @@ pub(super) fn run(
 
     let first = &uas[0];
     let title = format!("{}, over TCP, in milliseconds from the kill:", first.user);
-    let timeline = first.timeline(&cluster, &caller, HOME, killed);
+    let timeline = first.timeline(&cluster, &caller, FIRST_REGISTRAR, killed);
     steps::timeline(&title, &timeline, printer);
-    Ok(verdict(&caller, &uas, printer))
+    Ok(print_result(&caller, &uas, printer))
 }
 
 /// Returns how many of the user agents use TCP. They are the first in the list.
-fn over_tcp(phones: usize) -> usize {
+fn tcp_count(phones: usize) -> usize {
     phones.div_ceil(TCP_EVERY).min(TCP_MAX)
 }
 
@@ -104,7 +104,7 @@ fn register(
     let start = Instant::now();
     let shared = Arc::new(Phone::bind(([127, 0, 0, 1], 0).into())?);
     let total = users.len();
-    let tcp = over_tcp(total);
+    let tcp = tcp_count(total);
 
     let mut uas: Vec<RegisteredUa> = Vec::new();
     let mut requests = Vec::new();
@@ -115,7 +115,7 @@ fn register(
 
         let uses_udp = count >= tcp;
         let registration =
-            UaRegistration::begin(&user, cluster, HOME, uses_udp.then_some(&shared))?;
+            UaRegistration::begin(&user, cluster, FIRST_REGISTRAR, uses_udp.then_some(&shared))?;
         if uses_udp {
             requests.push(registration.register);
         }
@@ -140,7 +140,7 @@ fn register(
     let text = format!(
         "{total}, {tcp} of them over TCP; {} have registered with {} in {}",
         batch.succeeded,
-        cluster.node(HOME).name(),
+        cluster.node(FIRST_REGISTRAR).name(),
         ms(start.elapsed())
     );
     printer.print("phones", &text);
@@ -157,7 +157,7 @@ fn kill(
     connected: &[RegisteredUa],
     printer: &Printer,
 ) -> Result<Instant, DemoError> {
-    let node = cluster.node_mut(HOME);
+    let node = cluster.node_mut(FIRST_REGISTRAR);
     let killed = node.kill()?;
 
     let has_lost = |ua: &&RegisteredUa| ua.phone().wait(TIMEOUT, Agent::lost).is_some();
@@ -181,7 +181,7 @@ fn call(
     printer: &Printer,
 ) -> BatchResult {
     let total = uas.len();
-    let tcp = over_tcp(total);
+    let tcp = tcp_count(total);
     let live_nodes = cluster.running();
 
     let mut requests: Vec<TransactionNo> = Vec::new();
@@ -209,14 +209,7 @@ fn call(
     );
 
     let mut text = String::from("every phone is called through the other nodes");
-    let first = caller.look(|agent| {
-        others
-            .iter()
-            .map(|invite| agent.exchange(*invite))
-            .filter_map(|exchange| Some(exchange.sent_at + exchange.took()?))
-            .min()
-    });
-    if let Some(first) = first {
+    if let Some(first) = steps::first_response_at(caller, others) {
         let since_kill = ms((caller.epoch() + first).saturating_duration_since(killed));
         text += &format!(
             "; {} answer, the first {since_kill} after the kill",
@@ -363,7 +356,7 @@ fn hang_up(
 }
 
 /// Prints the result. Returns true if every user was reached.
-fn verdict(caller: &Phone, uas: &[RegisteredUa], printer: &Printer) -> bool {
+fn print_result(caller: &Phone, uas: &[RegisteredUa], printer: &Printer) -> bool {
     let is_registered = |ua: &&RegisteredUa| ua.registrations[0].registered().status() == Some(200);
     let (registered, unregistered): (Vec<_>, Vec<_>) = uas.iter().partition(is_registered);
     let reached = registered.iter().filter(|ua| ua.reached).count();

@@ -18,7 +18,7 @@ use crate::proto::sip::dialog::next_hop_of;
 /// The only call of each caller.
 pub(super) const CALL: CallNo = CallNo(0);
 /// The number of consecutive packets that distinguishes audio from a click.
-const PACKETS: usize = 5;
+const AUDIO_PACKETS_MIN: usize = 5;
 /// With more spans than this, as in speech, only the totals are printed.
 const SPANS_MAX: usize = 6;
 
@@ -215,8 +215,13 @@ impl Rehearsal<'_> {
         let wanted =
             |class: AudioClass| tone.map_or(class.is_audible(), |hz| class == AudioClass::Note(hz));
         // Wait longer for a tone: if it changes to the next one, a digit was processed twice.
-        let packets = if tone.is_some() { 5 * PACKETS } else { PACKETS };
+        let packets = if tone.is_some() {
+            5 * AUDIO_PACKETS_MIN
+        } else {
+            AUDIO_PACKETS_MIN
+        };
 
+        // A caller's entry is `None` until its audio has arrived or its call has ended.
         let mut found = vec![None; self.callers.len()];
         while found.contains(&None) && since.elapsed() < self.script.timeout {
             std::thread::sleep(Duration::from_millis(10));
@@ -308,13 +313,15 @@ impl Rehearsal<'_> {
             phone.reroute(to, *next);
             to = *next;
 
+            // Wait until the BYE has completed, or has been retransmitted to this node.
             let remaining = self.script.timeout.saturating_sub(start.elapsed());
             let is_complete = phone.wait(remaining, |agent| {
                 let bye = agent.exchange(bye);
                 let is_complete = bye.outcome.is_some();
                 (is_complete || bye.transmissions > sent).then_some(is_complete)
             });
-            if is_complete != Some(false) {
+            let is_still_pending = is_complete == Some(false);
+            if !is_still_pending {
                 break;
             }
         }

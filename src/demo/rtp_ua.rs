@@ -17,7 +17,7 @@ use crate::util::locked;
 
 const PACKET_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of samples in a packet.
-const SAMPLES: u32 = 160;
+const PACKET_SAMPLES: u32 = 160;
 /// Enough for the longest test call, at 10 ms per packet.
 const PACKETS_MAX: usize = 400_000;
 /// The DTMF digits, in the order of their RFC 4733 event codes.
@@ -28,6 +28,8 @@ const DTMF_PACKETS: u16 = 5;
 const DTMF_END_REPEATS: u16 = 2;
 /// The power level of a DTMF digit, in -dBm0.
 const DTMF_VOLUME: u8 = 10;
+/// The first byte of an RTP header: version 2, without padding, extension or CSRCs.
+const RTP_VERSION_2: u8 = 0x80;
 
 /// One packet of a DTMF event (RFC 4733).
 #[derive(Clone, Copy, Debug)]
@@ -38,10 +40,11 @@ struct DtmfPacket {
 }
 
 impl DtmfPacket {
+    /// Returns the event, the end bit with the volume, and the duration so far (RFC 4733 2.3).
     fn payload(self) -> Vec<u8> {
         let packets = (self.index + 1).min(DTMF_PACKETS);
         let is_end = packets == DTMF_PACKETS;
-        let [high, low] = (packets * SAMPLES as u16).to_be_bytes();
+        let [high, low] = (packets * PACKET_SAMPLES as u16).to_be_bytes();
 
         vec![self.event, u8::from(is_end) << 7 | DTMF_VOLUME, high, low]
     }
@@ -230,10 +233,11 @@ impl Shared {
                 samples.into_iter().map(encode).collect(),
             ),
         };
+        // The header (RFC 3550 5.1) continues with the sequence number, the timestamp and the SSRC.
         let packet: [&[u8]; 5] = [
-            &[0x80, marker_and_type],
+            &[RTP_VERSION_2, marker_and_type],
             &(count as u16).to_be_bytes(),
-            &start.wrapping_mul(SAMPLES).to_be_bytes(),
+            &start.wrapping_mul(PACKET_SAMPLES).to_be_bytes(),
             &ssrc.to_be_bytes(),
             &payload,
         ];
@@ -254,7 +258,7 @@ impl Shared {
             .filter(|remote| remote.address.ip() == from.ip())?;
 
         let at = self.phone.epoch().elapsed();
-        let samples = samples(packet.get(..length)?)?;
+        let samples = decode_samples(packet.get(..length)?)?;
         let frame = AudioFrame {
             at,
             class: AudioClass::of(&samples),
@@ -272,7 +276,7 @@ impl Shared {
 /// Sends a packet at each interval and receives in between, until the [`Caller`] is dropped.
 fn run(shared: &Weak<Shared>, hz: u32, ssrc: u32) {
     // Each tone has a whole number of periods per packet.
-    let tone = tones::tone(hz, SAMPLES);
+    let tone = tones::tone(hz, PACKET_SAMPLES);
     let mut due = Instant::now();
     let mut count = 0_u32;
 
@@ -301,7 +305,7 @@ fn bind_even_port(host: IpAddr) -> io::Result<UdpSocket> {
 }
 
 /// Decodes an RTP packet with PCMU or PCMA.
-fn samples(packet: &[u8]) -> Option<Vec<i16>> {
+fn decode_samples(packet: &[u8]) -> Option<Vec<i16>> {
     let packet = RtpPacket::parse(packet)?;
     let decode = match packet.payload_type {
         0 => pcm::from_ulaw,

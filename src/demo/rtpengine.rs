@@ -112,6 +112,7 @@ impl Engine {
 /// and TCP.
 pub(super) fn free_address(port: u16) -> io::Result<SocketAddr> {
     let [a, b, c, _] = getrandom::u32().map_err(io::Error::other)?.to_le_bytes();
+    // The address is in 127.128.0.0/9, away from 127.0.0.1, and its last byte is neither 0 nor 255.
     let ip = Ipv4Addr::new(127, a | 128, b, c % 254 + 1);
 
     (port..port + 100)

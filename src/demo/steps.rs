@@ -117,6 +117,17 @@ pub(super) fn wait_for_batch(
     })
 }
 
+/// Returns when the first of these requests got its final response, relative to the phone's epoch.
+pub(super) fn first_response_at(phone: &Phone, requests: &[TransactionNo]) -> Option<Duration> {
+    phone.look(|agent| {
+        requests
+            .iter()
+            .map(|request| agent.exchange(*request))
+            .filter_map(|transaction| Some(transaction.sent_at + transaction.took()?))
+            .min()
+    })
+}
+
 /// Counts the successful requests and collects the latencies of those with a response.
 pub(super) fn summarise<'a>(
     label: &'static str,

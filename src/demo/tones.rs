@@ -10,9 +10,9 @@ pub(super) use crate::media::pcm::tone;
 /// The detectable tones in Hz. They form a major chord and can be distinguished within 20 ms.
 pub const NOTES: [u32; 5] = [400, 500, 600, 800, 1_000];
 /// The shortest interval between packets that counts as a gap. A jitter buffer hides shorter ones.
-const GAP: Duration = Duration::from_millis(100);
+const GAP_MIN: Duration = Duration::from_millis(100);
 /// The mean square below which audio counts as silence: -50 dB.
-const QUIET: f64 = 10_000.0;
+const SILENCE_MEAN_SQUARE_MAX: f64 = 10_000.0;
 
 /// The classification of received audio.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl AudioClass {
             .iter()
             .map(|sample| f64::from(*sample).powi(2))
             .sum();
-        if energy <= QUIET * count {
+        if energy <= SILENCE_MEAN_SQUARE_MAX * count {
             return Self::Silence;
         }
 
@@ -101,7 +101,7 @@ pub(super) fn spans(
         .filter(|frame| from < frame.at && frame.at <= to)
     {
         let duration = frame.at.saturating_sub(previous_at);
-        let class = if duration > GAP {
+        let class = if duration > GAP_MIN {
             AudioClass::Gap
         } else {
             frame.class
@@ -110,7 +110,7 @@ pub(super) fn spans(
         previous_at = frame.at;
     }
 
-    if to > previous_at + GAP {
+    if to > previous_at + GAP_MIN {
         add(AudioClass::Gap, to - previous_at);
     }
     spans
@@ -124,7 +124,7 @@ pub(super) fn joined(frames: &[AudioFrame]) -> Vec<i16> {
     let mut samples = Vec::new();
     for frame in frames {
         let due = count(frame.at.saturating_sub(start));
-        if due > samples.len() + count(GAP) {
+        if due > samples.len() + count(GAP_MIN) {
             samples.resize(due, 0);
         }
         samples.extend(&frame.samples);

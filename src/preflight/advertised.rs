@@ -20,7 +20,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
     let clustered = config.cluster.is_some();
     let mut findings = Vec::new();
     for listener in &config.sip {
-        findings.push(match address(listener).await {
+        findings.push(match resolve(listener).await {
             Ok(addresses) => assess(listener, &addresses, clustered),
             Err(finding) => finding,
         });
@@ -29,7 +29,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
 }
 
 /// Resolves the advertised address.
-async fn address(listener: &SipListener) -> Result<Vec<IpAddr>, Finding> {
+async fn resolve(listener: &SipListener) -> Result<Vec<IpAddr>, Finding> {
     let Some(advertise) = &listener.advertise else {
         return Ok(vec![listener.listen.ip()]);
     };

@@ -15,7 +15,7 @@ pub(super) async fn check(apps: &[RemoteConfig], is_open: bool) -> Vec<Finding> 
         let subject = format!("app {}", app.settings.name);
         match WebhookClient::new(app) {
             Ok(webhook) => {
-                findings.extend(urls(&subject, app, &webhook).await);
+                findings.extend(check_urls(&subject, app, &webhook).await);
                 findings.extend(prompt::preflight::check(&subject, app, &webhook).await);
                 findings.extend(speech::preflight(&subject, &app.speech, &webhook).await);
                 if let Some(config) = &app.twiml {
@@ -44,7 +44,7 @@ pub(super) async fn check(apps: &[RemoteConfig], is_open: bool) -> Vec<Finding> 
 }
 
 /// Checks that each URL of an application accepts a connection.
-async fn urls(subject: &str, app: &RemoteConfig, webhook: &WebhookClient) -> Vec<Finding> {
+async fn check_urls(subject: &str, app: &RemoteConfig, webhook: &WebhookClient) -> Vec<Finding> {
     let mut findings = Vec::new();
     let others = [&app.cdr, &app.recordings, &app.tts_url];
     let upstream = app

@@ -62,8 +62,8 @@ fn open_files(limit: Option<u64>, needed: u64) -> Finding {
     }
 }
 
-/// Checks the capability for TCP tickles. Without them, UAs do not notice that the virtual address
-/// has moved to another machine.
+/// Checks the capability for TCP tickles: packets that make a UA notice that its connection is gone
+/// after the virtual IP has moved to another machine.
 fn tcp_tickle(permitted: bool) -> Finding {
     if permitted {
         return Finding::ok(

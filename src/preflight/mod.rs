@@ -12,6 +12,8 @@ mod resolve;
 
 use std::time::SystemTime;
 
+use callring_proto::sip::locator::Sealer;
+
 use crate::config::{AppKind, Config, Env, first_of};
 use crate::service::check_startup;
 pub use crate::util::{Finding, Level};
@@ -28,26 +30,7 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
     findings.extend(advertised::check(config).await);
     findings.extend(certificates::check(config, SystemTime::now()));
 
-    let mut sealer = None;
-    if let Some(cluster) = &config.cluster {
-        match pki::load(&cluster.pki, &config.name, SystemTime::now()) {
-            Ok(identity) => {
-                let dir = cluster.pki.display();
-                let name = &config.name;
-                let text = format!(
-                    "{dir}: {name}.pem is valid for node {name} of cluster {}",
-                    identity.secrets.cluster
-                );
-                findings.push(Finding::ok("certificates", text));
-                for warning in &identity.warnings {
-                    findings.push(Finding::warn("certificates", warning));
-                }
-                findings.extend(members::check(config, cluster, &identity.pki).await);
-                sealer = callring_proto::sip::locator::Sealer::new(identity.keys).ok();
-            }
-            Err(error) => findings.push(Finding::fail("certificates", error.to_string())),
-        }
-    }
+    let sealer = check_cluster(config, &mut findings).await;
     if let Some(store) = config.store.clone() {
         findings.push(store::preflight::check(store, sealer.as_ref()).await);
     }
@@ -71,7 +54,8 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
     findings.extend(applications::check(&app.remotes, exposed && app.routes.open).await);
     findings.extend(host::check(config));
 
-    // The checks above describe some of the same errors, with a remedy.
+    // The startup check finds some of the same errors as the checks above, but gives no remedy. It
+    // therefore runs only if they have found none.
     if findings.iter().all(|finding| finding.level != Level::Fail) {
         let errors = first_of(check_startup(config, &Env::default()).errors);
         findings.extend(
@@ -82,6 +66,33 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
     }
 
     findings
+}
+
+/// Checks a cluster node's certificates and seeds. Returns the sealer made from its cluster key,
+/// which the check of the store uses.
+async fn check_cluster(config: &Config, findings: &mut Vec<Finding>) -> Option<Sealer> {
+    let cluster = config.cluster.as_ref()?;
+    let identity = match pki::load(&cluster.pki, &config.name, SystemTime::now()) {
+        Ok(identity) => identity,
+        Err(error) => {
+            findings.push(Finding::fail("certificates", error.to_string()));
+            return None;
+        }
+    };
+
+    let dir = cluster.pki.display();
+    let name = &config.name;
+    let text = format!(
+        "{dir}: {name}.pem is valid for node {name} of cluster {}",
+        identity.secrets.cluster
+    );
+    findings.push(Finding::ok("certificates", text));
+    for warning in &identity.warnings {
+        findings.push(Finding::warn("certificates", warning));
+    }
+
+    findings.extend(members::check(config, cluster, &identity.pki).await);
+    Sealer::new(identity.keys).ok()
 }
 
 /// Reports which callers can place calls through `b2bua`.

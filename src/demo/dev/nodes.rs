@@ -50,6 +50,7 @@ pub(super) struct Nodes {
     dir: PathBuf,
     /// The configuration that all nodes share.
     tables: String,
+    /// The nodes in the order in which they were first started. The first has the `addresses`.
     all: Mutex<Vec<Node>>,
 }
 

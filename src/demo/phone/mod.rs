@@ -41,7 +41,9 @@ struct Shared {
     socket: UaSocket,
     local: SocketAddr,
     state: Mutex<State>,
+    /// Notified whenever the reader thread has run the agent.
     changed: Condvar,
+    /// Ends the reader thread.
     stop: AtomicBool,
 }
 
@@ -254,6 +256,8 @@ impl Shared {
         crate::util::locked(&self.state)
     }
 
+    /// The reader thread: passes messages and timers to the agent, until it is stopped or the TCP
+    /// connection is lost.
     fn run(&self) {
         let mut reader = MessageReader::new();
         while !self.stop.load(Ordering::Relaxed) {
@@ -296,6 +300,7 @@ impl Shared {
         }
     }
 
+    /// Sends and captures the agent's outgoing messages.
     fn flush(&self, state: &mut State) {
         while let Some(Outgoing { to, bytes, call }) = state.agent.poll_send() {
             self.socket.send(to, &bytes);

@@ -79,6 +79,7 @@ impl<'a> CallAttempt<'a> {
             let is_overdue = self.test.is_answer_overdue();
             let is_slow = has_next && self.phone().epoch().elapsed() > TARGET_TIMEOUT;
             match &invite.outcome {
+                // The call is reported as answered at the next poll.
                 Some(Outcome::Answered(response)) if response.status < 300 => {}
                 Some(Outcome::Answered(response)) => return Err(self.rejection(response)),
                 Some(Outcome::TimedOut(_)) => return Err(Unavailable(self.transport_failure())),
@@ -330,8 +331,8 @@ impl<'a> CallAttempt<'a> {
             .incoming
             .last()
             .map_or(first.address, |request| request.source);
-        let known = targets.iter().find(|target| target.address == latest);
-        known.or(targets.first()).unwrap_or(&first).address
+        let preferred = targets.iter().find(|target| target.address == latest);
+        preferred.or(targets.first()).unwrap_or(&first).address
     }
 
     fn is_disconnected(&self) -> bool {

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use callring_test_ua::Invitation;
 
 use super::output::Printer;
-use super::{DemoError, exit_code, watch_signals};
+use super::{DemoError, EXIT_INTERRUPTED, exit_code, watch_signals};
 use crate::config::Env;
 use crate::media::pcm;
 use crate::proto::sip::resolve::Target;
@@ -26,6 +26,8 @@ use script::CallScript;
 
 /// How long a CANCEL may take, and a BYE after a signal.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
+const EXIT_FAILED: u8 = 1;
+const EXIT_USAGE: u8 = 2;
 
 /// Why a test call failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,9 +46,9 @@ enum CallFailure {
 pub fn test_call(args: &TestCallArgs, env: &Env) -> ExitCode {
     let (code, error) = match TestCall::prepare(args, env).map(|test| test.run()) {
         Ok(Ok(())) => return ExitCode::SUCCESS,
-        Ok(Err(failure @ CallFailure::Interrupted)) => (130, failure.into()),
-        Ok(Err(failure)) => (1, failure.into()),
-        Err(usage) => (2, usage),
+        Ok(Err(failure @ CallFailure::Interrupted)) => (EXIT_INTERRUPTED, failure.into()),
+        Ok(Err(failure)) => (EXIT_FAILED, failure.into()),
+        Err(usage) => (EXIT_USAGE, usage),
     };
 
     let _ = exit_code(Err(error)); // This prints the error.

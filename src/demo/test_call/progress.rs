@@ -10,7 +10,7 @@ use crate::proto::sip::{HeaderName, Message, Method};
 /// What has been reported so far.
 #[derive(Default)]
 pub(super) struct CallProgress {
-    /// The number of captured SIP messages.
+    /// The number of captured SIP messages that have been examined.
     packets: usize,
     media: Option<RemoteMedia>,
     /// When the media last changed, if only silence has arrived since.

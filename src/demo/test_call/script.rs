@@ -14,7 +14,7 @@ use crate::util::text_file;
 /// The time between the starts of two digits.
 const DIGIT_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the call continues after the last step by default.
-const LINGER: Duration = Duration::from_secs(5);
+const TIME_AFTER_LAST_STEP: Duration = Duration::from_secs(5);
 /// How long the call continues after the last step with `--expect-hangup`.
 const HANGUP_WAIT: Duration = Duration::from_secs(60);
 const FILE_BYTES_MAX: u64 = 256 << 20;
@@ -89,7 +89,7 @@ impl CallScript {
         let linger = if args.expect_hangup {
             HANGUP_WAIT
         } else {
-            LINGER
+            TIME_AFTER_LAST_STEP
         };
         let duration = args.duration.unwrap_or(end + linger).min(DURATION_MAX);
         if end > duration {
