@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_observer::{Event, Observer, Settings, Tap};
+use callring_observer::{Event, Fault, Observer, Settings, Tap};
 use callring_proto::app::Apps;
 use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::CallId;
@@ -100,8 +100,8 @@ pub struct World {
     /// The DNS zone. In a cluster, it responds after one millisecond.
     pub zone: Zone,
     pub sent: Vec<Sent>,
-    /// The SIP messages of both directions, for the observer.
-    traffic: Vec<(Instant, Tap, Bytes)>,
+    /// The SIP messages of both directions and the deaths of nodes, for the observer.
+    observed: Vec<(Instant, Event)>,
     /// The labels of the messages sent since the last summary.
     unreported: Vec<String>,
     pub answers: VecDeque<ControlResponse>,
@@ -221,7 +221,7 @@ impl World {
             drops_counts: false,
             zone: Zone::new(""),
             sent: Vec::new(),
-            traffic: Vec::new(),
+            observed: Vec::new(),
             unreported: Vec::new(),
             answers: VecDeque::new(),
             resets: Vec::new(),
@@ -261,13 +261,9 @@ impl World {
 impl World {
     pub fn input(&mut self, to: usize, input: Input) {
         if let Input::Sip { bytes, .. } = &input {
-            let entry = (self.now, Tap::EndpointSent, bytes.clone());
-            self.traffic.push(entry);
+            self.observe_sip(Tap::EndpointSent, bytes);
         }
-        self.deliver(to, input);
-    }
 
-    fn deliver(&mut self, to: usize, input: Input) {
         let node = &mut self.nodes[to];
         if !node.up {
             return;
@@ -343,8 +339,7 @@ impl World {
     }
 
     fn record(&mut self, node: usize, flow: Flow, bytes: &Bytes) {
-        let entry = (self.now, Tap::NodeSent(node), bytes.clone());
-        self.traffic.push(entry);
+        self.observe_sip(Tap::NodeSent(node), bytes);
 
         let message = Message::parse(bytes.clone());
         if message.is_err() && self.allows_malformed {
@@ -359,6 +354,11 @@ impl World {
         };
         self.unreported.push(sent.label());
         self.sent.push(sent);
+    }
+
+    fn observe_sip(&mut self, tap: Tap, bytes: &Bytes) {
+        let bytes = bytes.clone();
+        self.observed.push((self.now, Event::Sip { tap, bytes }));
     }
 
     fn later(&mut self, to: usize, input: Input) {
@@ -506,6 +506,12 @@ impl World {
     /// Kills a node without updating membership.
     pub fn kill(&mut self, node: usize) {
         self.nodes[node].up = false;
+
+        let event = Event::FaultBegan {
+            id: node as u64,
+            fault: Fault::Kill,
+        };
+        self.observed.push((self.now, event));
     }
 
     /// Kills a node whose host stays up, so that the others find its port closed.
@@ -775,8 +781,8 @@ impl World {
             is_strict: true,
             ..Settings::default()
         });
-        for (at, tap, bytes) in self.traffic.iter().cloned() {
-            observer.record(at.since(Instant::START), Event::Sip { tap, bytes });
+        for (at, event) in &self.observed {
+            observer.record(at.since(Instant::START), event.clone());
         }
 
         let report = observer.finish(self.now.since(Instant::START), &[]);

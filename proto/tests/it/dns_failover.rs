@@ -70,7 +70,8 @@ fn respond(world: &mut World, node: usize, port: u16, method: &str, status: u16)
     let to = last_request(world, port, method);
     let (before, from) = (world.sent.len(), format!("192.0.2.20:{port}"));
     let extra = format!("To-tag: t{port}\nContact: <sip:b@{from}>\n");
-    let body = if status == 200 { "v=0\r\n" } else { "" };
+    let has_answer = status == 200 && !to.body().is_empty();
+    let body = if has_answer { "v=0\r\n" } else { "" };
     world.packet_from(&from, node, response(&to, status, &extra, body));
     sent_since(world, before, 50)
 }

@@ -112,7 +112,10 @@ impl<'a> Judge<'a> {
 
     /// Whether the settings let this exemption excuse a failure of `check`.
     pub(super) fn grants(&self, exemption: Exemption, check: Check) -> bool {
-        if self.settings.is_strict && check != Check::SetupFailed {
+        // A callee can get a CANCEL whose INVITE the failed owner has never sent.
+        let concerns_setup =
+            check == Check::SetupFailed || (check == Check::Stray && self.settings.has_callees);
+        if self.settings.is_strict && !concerns_setup {
             return false;
         }
         !self.settings.is_one_fault || exemption.applies_to_one_fault()

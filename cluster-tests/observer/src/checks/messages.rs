@@ -74,7 +74,7 @@ pub(crate) fn check_datagrams(judge: &mut Judge<'_>, findings: &[Finding]) {
 
 fn findings<'a>(judge: &Judge<'_>, leg: &'a Leg) -> &'a [Finding] {
     leg.findings
-        .get_or_init(|| wire::check(&leg.trace, judge.listeners, judge.settings))
+        .get_or_init(|| wire::check(&leg.trace, judge.listeners, judge.faults, judge.settings))
 }
 
 fn violation(finding: &Finding, call_id: &str) -> Violation {

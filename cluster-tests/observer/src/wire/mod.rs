@@ -19,6 +19,7 @@ pub(crate) use address::Listeners;
 pub use trace::Path;
 pub(crate) use trace::{Entry, Sender, Trace};
 
+use crate::faults::Faults;
 use crate::observer::Settings;
 use crate::report::Check;
 
@@ -48,7 +49,12 @@ impl Finding {
 }
 
 /// Applies all rules to a trace.
-pub(crate) fn check(trace: &Trace, listeners: &Listeners, settings: &Settings) -> Vec<Finding> {
+pub(crate) fn check(
+    trace: &Trace,
+    listeners: &Listeners,
+    faults: &Faults,
+    settings: &Settings,
+) -> Vec<Finding> {
     let mut findings = Vec::new();
 
     dialog::check(trace, &mut findings);
@@ -58,7 +64,7 @@ pub(crate) fn check(trace: &Trace, listeners: &Listeners, settings: &Settings) -
     // An edge node may reorder the requests that it sends for the owner, and so may the network.
     let is_in_order = trace.has_send_order && settings.is_strict;
     sequence::check(trace, is_in_order, &mut findings);
-    response::check(trace, listeners, &mut findings);
+    response::check(trace, listeners, faults, &mut findings);
     address::check(trace, listeners, &mut findings);
     session::check(trace, &mut findings);
 

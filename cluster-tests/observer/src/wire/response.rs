@@ -9,9 +9,16 @@ use callring_sip::{HeaderName, Message, Method};
 use super::trace::Sender::{Cluster, Endpoint};
 use super::trace::{Entry, Trace};
 use super::{Finding, Listeners};
+use crate::event::Fault;
+use crate::faults::Faults;
 use crate::report::Check;
 
-pub(super) fn check(trace: &Trace, listeners: &Listeners, findings: &mut Vec<Finding>) {
+pub(super) fn check(
+    trace: &Trace,
+    listeners: &Listeners,
+    faults: &Faults,
+    findings: &mut Vec<Finding>,
+) {
     // Without the setup, a request may have come from an earlier user agent on this address.
     let has_setup = trace.initial_request().is_some();
     let mut requests: HashMap<_, Vec<&Entry>> = HashMap::new();
@@ -43,9 +50,14 @@ pub(super) fn check(trace: &Trace, listeners: &Listeners, findings: &mut Vec<Fin
         if status >= 200 {
             let first = *first_finals.entry(entry.transaction()).or_insert(entry);
             let began = copies.map_or(first.at, |copies| copies[0].at);
-            let has_restarted = entry.path.is_some_and(|path| {
-                !listeners.was_down(path.node, began) && listeners.was_down(path.node, entry.at)
-            });
+            let has_restarted = match entry.path {
+                Some(path) => {
+                    !listeners.was_down(path.node, began) && listeners.was_down(path.node, entry.at)
+                }
+                None => faults
+                    .during(began, entry.at)
+                    .any(|period| period.fault == Fault::Kill && period.began >= began),
+            };
             if has_restarted || entry.source() != first.source() {
                 moved.insert(entry.transaction());
             }

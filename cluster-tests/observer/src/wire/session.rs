@@ -85,9 +85,10 @@ fn check_capabilities(trace: &Trace, findings: &mut Vec<Finding>) {
         }
 
         let method = message.method();
+        // Every user agent of calls supports these methods (RFC 3261 11, 13.1).
         let is_mandatory = matches!(
             method,
-            Method::Ack | Method::Bye | Method::Cancel | Method::Invite
+            Method::Ack | Method::Bye | Method::Cancel | Method::Invite | Method::Options
         );
         let is_allowed = is_mandatory || allowed.is_empty() || allowed.contains(&method.as_str());
         if message.is_request() && !is_allowed {
