@@ -2,7 +2,7 @@
 //! responses of `api`.
 //!
 //! No member has the state of the whole cluster, so each response is assembled on demand through
-//! [`FanOut`]. A member that does not reply in time fails no request: the response names it as
+//! [`FanOut`]. A member that does not reply in time fails no list: the response names it as
 //! `unreachable`. Several members may report the same call, as its owner or as replicas, and the
 //! copy with the highest epoch and version is used. Drains and `safe_to_stop` concern only this
 //! node, and query only its own shards.

@@ -191,7 +191,8 @@ impl Mask {
         for (byte, at) in plain.into_iter().zip(offsets) {
             match unescape(&user[at..]) {
                 Some(_) => {
-                    masked[at..at + ESCAPE_BYTES].copy_from_slice(format!("%{byte:02X}").as_bytes())
+                    masked[at..at + ESCAPE_BYTES]
+                        .copy_from_slice(format!("%{byte:02X}").as_bytes());
                 }
                 None => masked[at] = byte,
             }

@@ -2,9 +2,9 @@
 //!
 //! The shards send their events to the node's [`Tracer`] through a bounded queue, and drop them if
 //! it is full, so tracing never delays or affects a call. Rules select the *traced* calls, of which
-//! the SIP messages and processing steps are recorded. Of other calls, only the end and takeovers
-//! are. The rules come from `[trace]`, and from *leases*: temporary rules that a client renews for
-//! as long as it follows a trace.
+//! the SIP messages and processing steps are recorded. Of other calls, only the end and rare steps
+//! such as a takeover are. The rules come from `[trace]`, and from *leases*: temporary rules that a
+//! client renews for as long as it follows a trace.
 //!
 //! Each member buffers only what it has observed. The `admin` module merges the members' entries.
 

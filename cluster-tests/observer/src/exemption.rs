@@ -42,7 +42,7 @@ pub enum Exemption {
     ProbeLost,
     /// A PBX accepted a subscription less than two writes to the store before a power cut.
     SubscriptionNotStored,
-    /// A new owner sent a CANCEL or BYE for a leg that had not begun or had already ended.
+    /// A new owner sent a probe, CANCEL or BYE for a leg that had not begun or had already ended.
     LegEndedAgain,
 }
 

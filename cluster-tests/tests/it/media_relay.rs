@@ -15,6 +15,7 @@ use callring::demo::rtp_ua::Caller;
 use callring::demo::rtpengine::Engine;
 use callring::demo::tones::{AudioClass, NOTES};
 use callring::proto::sip::Method;
+use callring_observer::Check;
 use cluster_tests::binary;
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, eventually, print_note};
@@ -88,5 +89,10 @@ fn relayed_call_survives_rtpengine_and_owner_failure() {
     engines.clear();
     let (call, _) = phone.invite(other, AckRule::Same);
     assert_eq!(phone.wait_end(call, TIMEOUT), Some(End::Refused(503)));
-    cluster.finish_with(phone);
+
+    // Only the call without an engine has failed.
+    let report = cluster.observe(&phone.capture());
+    let failed = Vec::from_iter(report.counts());
+    assert_eq!(failed, [(Check::SetupFailed, 1)], "{report}");
+    cluster.finish();
 }

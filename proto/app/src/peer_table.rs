@@ -688,7 +688,7 @@ impl PeerTable {
                     entry.calls = self
                         .unconfigured_calls
                         .remove(&entry.rules.name)
-                        .unwrap_or_default()
+                        .unwrap_or_default();
                 }
             }
             self.peers.push(entry);

@@ -2,8 +2,8 @@
 //! control characters (RFC 3261 7.3.1, 25.1). Each step is a single linear pass.
 //!
 //! There are two iterators. [`PlainLines`] is for the common case: it finds the control characters
-//! of 64 bytes at a time as a bit mask, and visits only the set bits. If it meets anything but CRLF
-//! line ends, the parser calls [`normalise_head`] and uses the simpler [`NormalisedLines`].
+//! of 64 bytes at a time as a bit mask, and visits only the set bits. If it meets a NUL, or a bare
+//! CR or LF, the parser calls [`normalise_head`] and uses the simpler [`NormalisedLines`].
 
 use bytes::Bytes;
 use memchr::{memchr, memchr3_iter};

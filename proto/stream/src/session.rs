@@ -182,7 +182,7 @@ impl Session {
             return false;
         };
 
-        // Any packet shows that the engine is alive, and has received the audio so far.
+        // Inbound RTP shows that the engine is alive, and has received the audio so far.
         if track == INBOUND && Packet::parse(bytes).is_some() {
             self.is_suspended = false;
             self.playout.confirm();

@@ -451,7 +451,7 @@ impl<'a> Interpreter<'a> {
                 self.on_referred(leg_name, &verb);
             }
             ("played", Activity::Dial(dial)) if dial.bridged.is_none() => {
-                self.play_ringback(leg_name)
+                self.play_ringback(leg_name);
             }
             ("digits", _) => self.on_dial_digit(leg_name),
             _ => {}
@@ -589,7 +589,7 @@ impl<'a> Interpreter<'a> {
             "Reject" if self.leg(leg_name).answered_at.is_none() => self.reject(leg_name, &verb),
             "Record" => self.start_record(leg_name, verb)?,
             "Dial" if verb.children[0].name == "Conference" => {
-                self.start_conference(leg_name, verb)?
+                self.start_conference(leg_name, verb)?;
             }
             "Dial" => self.start_dial(leg_name, verb)?,
             "Refer" => self.start_refer(leg_name, verb)?,

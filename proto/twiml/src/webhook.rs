@@ -214,7 +214,8 @@ pub struct Queued {
     pub effect: Effect,
 }
 
-/// Background work of a call. Effects run one at a time and in order, while the verbs continue.
+/// Background work of a call. Effects run one at a time, while the verbs continue. They keep their
+/// order, except that later ones overtake a callback that waits for an upload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Effect {
     /// Sends a request whose response is not used.

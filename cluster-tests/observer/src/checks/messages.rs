@@ -121,11 +121,15 @@ fn exemption(judge: &Judge<'_>, call: &Call<'_>, finding: &Finding) -> Option<Ex
     None
 }
 
-/// The exemption for a CANCEL or BYE of a leg that does not exist, if a fault has occurred since
-/// the call began.
+/// The exemption for a probe, CANCEL or BYE of a leg that does not exist, if a fault has occurred
+/// since the call began.
 fn needless_end(judge: &Judge<'_>, finding: &Finding, began: Duration) -> Option<Exemption> {
-    let is_needless = matches!(finding.check, Check::SecondBye | Check::Stray)
-        && matches!(finding.request, Some(Method::Bye | Method::Cancel));
+    let is_needless = matches!(
+        (finding.check, &finding.request),
+        (Check::SecondBye, _)
+            | (Check::Stray, Some(Method::Bye | Method::Cancel))
+            | (Check::RequestAfterEnd, Some(Method::Options))
+    );
     let is_excused = is_needless && judge.is_disturbed(began, finding.at);
     is_excused.then_some(Exemption::LegEndedAgain)
 }

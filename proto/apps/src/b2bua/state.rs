@@ -55,7 +55,7 @@ pub struct State {
     /// The current target.
     #[serde(rename = "trying")]
     pub(super) current_target: String,
-    /// How often the current target was dialled again because the call's owner failed.
+    /// How often a target was dialled again because the call's owner failed.
     #[serde(rename = "again")]
     pub(super) takeover_retries: u8,
     /// The ring timeout per target.

@@ -747,8 +747,8 @@ impl<'a> Legs<'a> {
         };
 
         match answer_for(&partner_sdp, request.sdp()) {
-            // Without an offer in the request, the partner's SDP becomes our offer.
             Some(answer) => self.respond_with_sdp(index, answer),
+            // Without an offer in the request, the partner's SDP becomes our offer.
             None if request.sdp().is_empty() => return self.respond_with_sdp(index, partner_sdp),
             None if is_replacement => {
                 self.respond_with_sdp(index, placeholder_answer(request.sdp()));

@@ -9,7 +9,7 @@
 //!
 //! [`ActiveState`] holds the parts that exist only while the leg is up, so ending the leg drops
 //! their timers together. Its methods coordinate those parts: a missing ACK may trigger a refresh
-//! as a probe, and a failed probe or an expired session requests a BYE. Only `Leg::end` ends a leg.
+//! as a probe, and a failed probe or an expired session requests a BYE.
 
 use super::await_ack::{AckTimeout, AckWait};
 use super::client_transaction::{ClientOutcome, ClientTx, branch_hash};

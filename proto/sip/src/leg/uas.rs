@@ -3,8 +3,9 @@
 //!
 //! The checks run in a fixed order. A request first goes to its transaction, if it has one. ACK and
 //! CANCEL have their own rules. Any other request must match the dialog, find the leg still up and
-//! have a new CSeq. The leg itself responds to BYE, to most PRACKs and to subscription refreshes.
-//! The application gets the remaining requests, if the offer/answer state admits them.
+//! have a new CSeq, with exceptions for BYE and for REFER subscriptions. The leg itself responds to
+//! BYE, to most PRACKs and to subscription refreshes. The application gets the remaining requests,
+//! if the offer/answer state admits them.
 
 use bytes::Bytes;
 

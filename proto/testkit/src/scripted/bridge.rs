@@ -113,6 +113,10 @@ fn answer(call: &mut Call<'_, AppState>, status: u16, body: &[u8]) {
     let mut caller = call.at(caller);
     if let Some((id, _)) = caller.open_invite() {
         let mut reply = Reply::new(status);
+        if status == 422 {
+            // The bridge forwards no header fields, but RFC 4028 6 requires this one.
+            reply = reply.header("Min-SE", "90");
+        }
         if !body.is_empty() {
             reply = reply.body("application/sdp", body.to_vec());
         }
