@@ -1,6 +1,10 @@
 //! Frames SIP messages on a byte stream by Content-Length, with pipelining, CRLF keep-alives and a
 //! deadline for slow senders (RFC 3261 7.5, 18.3; RFC 5626 3.5.1).
 //!
+//! The framer skips CRLFs between messages, searches for the empty line that ends the head (the
+//! start line and header fields), and then waits for the number of bytes in Content-Length. It
+//! remembers how far it has searched, so a head that arrives in pieces costs linear time.
+//!
 //! Each framed message is then parsed by [`Message::parse`](super::Message::parse), like a
 //! datagram.
 
@@ -13,6 +17,10 @@ use super::parse;
 use super::write::ResponseBuilder;
 use callring_base::limits::{SIP_MESSAGE_BYTES_MAX, STREAM_ASSEMBLY};
 use callring_base::time::Instant;
+
+const CRLF: &[u8] = b"\r\n";
+/// The end of the last header line, and the empty line after it.
+const HEAD_END: &[u8] = b"\r\n\r\n";
 
 /// One unit read from a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,39 +114,53 @@ impl StreamFramer {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Returns the next complete message or ping.
+    /// Returns the next complete message or ping, or `None` if more bytes are needed.
     ///
     /// # Errors
     /// [`StreamFault`] if the stream cannot be framed any further.
     pub fn poll(&mut self) -> Result<Option<Framed>, StreamFault> {
         loop {
             match self.stage {
-                Stage::Between { half_ping } => {
-                    if self.buffer.starts_with(b"\r\n") {
-                        self.buffer.advance(2);
-                        self.started = None;
-                        self.stage = Stage::Between {
-                            half_ping: !half_ping,
-                        };
-                        if half_ping {
-                            return Ok(Some(Framed::Ping));
-                        }
-                    } else if self.buffer.is_empty() {
-                        // Release the last message's allocation.
-                        self.buffer = BytesMut::new();
-                        return Ok(None);
-                    } else {
-                        self.started = self.started.or(Some(self.last_received));
-                        if *self.buffer == *b"\r" {
-                            return Ok(None);
-                        }
-                        self.stage = Stage::Head { searched: 0 };
+                Stage::Between { half_ping } if self.buffer.starts_with(CRLF) => {
+                    self.buffer.advance(CRLF.len());
+                    // If the CR arrived alone, it started the deadline.
+                    self.started = None;
+                    self.stage = Stage::Between {
+                        half_ping: !half_ping,
+                    };
+                    if half_ping {
+                        return Ok(Some(Framed::Ping));
                     }
                 }
+                Stage::Between { .. } if self.buffer.is_empty() => {
+                    // Release the last message's allocation.
+                    self.buffer = BytesMut::new();
+                    return Ok(None);
+                }
+                Stage::Between { .. } => {
+                    self.started = self.started.or(Some(self.last_received));
+                    // A lone CR may yet become a CRLF instead of the start of a message.
+                    if *self.buffer == *b"\r" {
+                        return Ok(None);
+                    }
+                    self.stage = Stage::Head { searched: 0 };
+                }
                 Stage::Head { searched } => {
-                    let Some(length) = self.message_length(searched)? else {
+                    let Some(head_len) = self.find_head_end(searched) else {
+                        if self.buffer.len() > SIP_MESSAGE_BYTES_MAX {
+                            return Err(StreamFault::TooLarge);
+                        }
+
+                        // The buffer may end with an incomplete `HEAD_END`.
+                        let searched = self
+                            .buffer
+                            .len()
+                            .saturating_sub(HEAD_END.len().saturating_sub(1));
+                        self.stage = Stage::Head { searched };
                         return Ok(None);
                     };
+
+                    let length = self.message_length(head_len)?;
                     self.stage = Stage::Body { length };
                 }
                 Stage::Body { length } => {
@@ -155,21 +177,19 @@ impl StreamFramer {
         }
     }
 
-    /// Searches for the end of the head. Once it is found, returns the length of the whole message.
-    fn message_length(&mut self, searched: usize) -> Result<Option<usize>, StreamFault> {
+    /// Returns the length of the head if it is complete. Skips the first `searched` bytes.
+    fn find_head_end(&self, searched: usize) -> Option<usize> {
         let rest = self.buffer.get(searched..).unwrap_or_default();
-        let Some(at) = memmem::find(rest, b"\r\n\r\n") else {
-            if self.buffer.len() > SIP_MESSAGE_BYTES_MAX {
-                return Err(StreamFault::TooLarge);
-            }
+        let offset = memmem::find(rest, HEAD_END)?;
+        Some(
+            searched
+                .saturating_add(offset)
+                .saturating_add(HEAD_END.len()),
+        )
+    }
 
-            // The terminator may start in the last three bytes.
-            let searched = self.buffer.len().saturating_sub(3);
-            self.stage = Stage::Head { searched };
-            return Ok(None);
-        };
-
-        let head_len = searched.saturating_add(at).saturating_add(4);
+    /// Returns the length of the whole message, whose head is the first `head_len` bytes.
+    fn message_length(&self, head_len: usize) -> Result<usize, StreamFault> {
         let head = self.buffer.get(..head_len).unwrap_or_default();
         let head = Bytes::copy_from_slice(head);
         let unframed = |reason| StreamFault::Unframed {
@@ -186,7 +206,7 @@ impl StreamFramer {
         if length > SIP_MESSAGE_BYTES_MAX {
             return Err(StreamFault::TooLarge);
         }
-        Ok(Some(length))
+        Ok(length)
     }
 
     /// The number of buffered bytes of an incomplete message.

@@ -95,10 +95,11 @@ impl Iterator for PlainLines<'_> {
             let around = self.scope.get(from..from.wrapping_add(3));
             let line = match around.and_then(<[u8]>::first_chunk) {
                 Some([last, b'\r', b'\n']) if *last > b' ' => Line::Text(begin, at),
-                _ => match classify_control(self.scope, begin, at)? {
-                    Some(Line::End(len)) => return Some(Line::End(len)),
-                    Some(line) => line,
-                    None => continue,
+                _ => match classify_control(self.scope, begin, at) {
+                    Control::EndsHead { len } => return Some(Line::End(len)),
+                    Control::EndsLine => Line::Untrimmed(begin, at),
+                    Control::InsideLine => continue,
+                    Control::Stray => return None,
                 },
             };
 
@@ -110,15 +111,28 @@ impl Iterator for PlainLines<'_> {
     }
 }
 
-/// Slow path for the control character at `at`, in a line that starts at `begin`. Returns
-/// `Some(None)` if it does not end the line, and `None` if a plain head cannot contain it.
+/// The role of a control character in a head.
+enum Control {
+    /// The CR of the empty line that ends a head of `len` bytes.
+    EndsHead { len: usize },
+    /// The CR of a CRLF after a line's text.
+    EndsLine,
+    /// A character such as a tab, which is part of the line.
+    InsideLine,
+    /// A NUL, or a bare CR or LF, which a plain head cannot contain.
+    Stray,
+}
+
+/// Slow path for the control character at `at`, in a line that starts at `begin`.
 #[cold]
-fn classify_control(scope: &[u8], begin: usize, at: usize) -> Option<Option<Line>> {
-    match scope.get(at..)? {
-        [b'\r', b'\n', ..] if at == begin => Some(Some(Line::End(at.wrapping_add(2)))),
-        [b'\r', b'\n', ..] => Some(Some(Line::Untrimmed(begin, at))),
-        [0 | b'\r' | b'\n', ..] => None,
-        _ => Some(None),
+fn classify_control(scope: &[u8], begin: usize, at: usize) -> Control {
+    match scope.get(at..) {
+        Some([b'\r', b'\n', ..]) if at == begin => Control::EndsHead {
+            len: at.wrapping_add(2),
+        },
+        Some([b'\r', b'\n', ..]) => Control::EndsLine,
+        Some([0 | b'\r' | b'\n', ..]) | None => Control::Stray,
+        Some(_) => Control::InsideLine,
     }
 }
 

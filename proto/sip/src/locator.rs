@@ -15,8 +15,10 @@
 //! branch      "z9hG4bK" text                                       71 characters
 //! ```
 //!
-//! A digest nonce uses the same format to carry its scope and epoch. No Call-ID is in its
-//! associated data, so it is still recognised as ours in another call.
+//! A digest nonce uses the same format, with its scope and epoch in place of the call id. No
+//! Call-ID is in its associated data, so it is still recognised as ours in another call.
+//!
+//! [`Sealer::seal_secret`] encrypts data of any length with the same key, in a layout of its own.
 //!
 //! Stateless final responses use a different To tag (RFC 3261 8.2.7): the digit `0`, which does not
 //! occur in base32, followed by a keyed hash of the request.
@@ -53,7 +55,10 @@ const SIV_BYTES: usize = 16;
 const TOKEN_BYTES: usize = 1 + SIV_BYTES + PLAIN_BYTES;
 /// The prefix of a stateless tag. It is not in the base32 alphabet, so no sealed tag starts with
 /// it.
-const STATELESS_FLAG: char = '0';
+const STATELESS_PREFIX: char = '0';
+
+/// The Call-ID in the associated data of a digest nonce, which is not bound to a leg.
+const NO_CALL_ID: &[u8] = b"";
 
 /// The purpose byte that distinguishes sealed data from tags and branches.
 const SECRET_PURPOSE: u8 = b's';
@@ -77,6 +82,26 @@ pub struct Nonce {
     pub era: u32,
     /// The scope in which it is valid, derived from a [`Sealer::fingerprint`].
     pub place: u64,
+}
+
+impl Nonce {
+    /// Packs the nonce into a [`Locator`], which is the plaintext of a token. The result does not
+    /// identify a call.
+    fn to_payload(self) -> Locator {
+        let call = CallId {
+            position: self.place,
+            nonce: self.era.into(),
+        };
+        Locator { call, hint: 0 }
+    }
+
+    /// The inverse of [`Self::to_payload`].
+    fn from_payload(payload: Locator) -> Option<Self> {
+        Some(Self {
+            era: u32::try_from(payload.call.nonce).ok()?,
+            place: payload.call.position,
+        })
+    }
 }
 
 /// The owner hint for `node`: the low 16 bits of its ID.
@@ -200,12 +225,7 @@ impl Sealer {
     /// unpredictable to outsiders (SIP.md S3.1). Each part is length-prefixed.
     #[must_use]
     pub fn fingerprint(&self, parts: &[&[u8]]) -> u128 {
-        let mut hash = SipHasher24x128::new_with_key(&self.keys.position_secret);
-        for part in parts {
-            hash.write(&u64::try_from(part.len()).unwrap_or(u64::MAX).to_be_bytes());
-            hash.write(part);
-        }
-        u128::from(hash.finish128())
+        hash_parts(&self.keys.position_secret, parts)
     }
 
     /// Creates a local tag of [`TAG_CHARS`] characters for the leg with this Call-ID.
@@ -237,22 +257,14 @@ impl Sealer {
 
     /// Creates a unique digest nonce of [`TAG_CHARS`] characters.
     pub fn seal_nonce(&self, nonce: Nonce, rng: &mut Rng) -> Box<str> {
-        let call = CallId {
-            position: nonce.place,
-            nonce: nonce.era.into(),
-        };
-        let token = self.seal(Purpose::Nonce, b"", Locator { call, hint: 0 }, rng);
+        let token = self.seal(Purpose::Nonce, NO_CALL_ID, nonce.to_payload(), rng);
         token.into_boxed_str()
     }
 
     /// Opens a digest nonce. Returns `None` if this cluster did not issue it.
     #[must_use]
     pub fn open_nonce(&self, text: &str) -> Option<Nonce> {
-        let Locator { call, .. } = self.open(Purpose::Nonce, b"", text)?;
-        Some(Nonce {
-            era: u32::try_from(call.nonce).ok()?,
-            place: call.position,
-        })
+        Nonce::from_payload(self.open(Purpose::Nonce, NO_CALL_ID, text)?)
     }
 
     /// The To tag of a stateless final response (RFC 3261 8.2.7). Every member computes the same
@@ -263,14 +275,8 @@ impl Sealer {
     /// number.
     #[must_use]
     pub fn stateless_tag(&self, parts: &[&[u8]]) -> Box<str> {
-        let mut hash = SipHasher24x128::new_with_key(&self.keys.stateless_secret);
-        for part in parts {
-            hash.write(&u64::try_from(part.len()).unwrap_or(u64::MAX).to_be_bytes());
-            hash.write(part);
-        }
-
-        let digest = u128::from(hash.finish128()).to_be_bytes();
-        format!("{STATELESS_FLAG}{}", to_text(&digest)).into_boxed_str()
+        let digest = hash_parts(&self.keys.stateless_secret, parts).to_be_bytes();
+        format!("{STATELESS_PREFIX}{}", to_text(&digest)).into_boxed_str()
     }
 
     /// Whether `tag` equals [`Sealer::stateless_tag`] for these parts, ignoring case. If so, an ACK
@@ -284,7 +290,15 @@ impl Sealer {
         is_stateless_tag(tag) && self.stateless_tag(parts).eq_ignore_ascii_case(tag)
     }
 
-    fn seal(&self, purpose: Purpose, leg: &[u8], locator: Locator, rng: &mut Rng) -> String {
+    /// Builds the text of a token with the current key. The random nonce makes two tokens for the
+    /// same locator look unrelated.
+    fn seal(
+        &self,
+        purpose: Purpose,
+        leg_call_id: &[u8],
+        locator: Locator,
+        rng: &mut Rng,
+    ) -> String {
         let mut nonce = [0; NONCE_BYTES];
         rng.fill_bytes(&mut nonce);
 
@@ -306,7 +320,7 @@ impl Sealer {
         )]
         let siv = Aes128Siv::new(&key.key.into())
             .encrypt_inout_detached(
-                [&[purpose.byte(), head][..], leg],
+                [&[purpose.byte(), head][..], leg_call_id],
                 body.as_mut_slice().into(),
             )
             .expect("two headers are few enough");
@@ -318,7 +332,9 @@ impl Sealer {
         to_text(&token)
     }
 
-    fn open(&self, purpose: Purpose, leg: &[u8], text: &str) -> Option<Locator> {
+    /// Decrypts the text of a token. Returns `None` if it is malformed, names an unknown key or
+    /// format, or is not authentic for this purpose and Call-ID.
+    fn open(&self, purpose: Purpose, leg_call_id: &[u8], text: &str) -> Option<Locator> {
         let token: [u8; TOKEN_BYTES] = from_text(text)?;
         let ([head], rest) = token.split_first_chunk::<1>()?;
         let (siv, rest) = rest.split_first_chunk::<SIV_BYTES>()?;
@@ -328,7 +344,7 @@ impl Sealer {
 
         Aes128Siv::new(&key.key.into())
             .decrypt_inout_detached(
-                [&[purpose.byte(), *head][..], leg],
+                [&[purpose.byte(), *head][..], leg_call_id],
                 body.as_mut_slice().into(),
                 &(*siv).into(),
             )
@@ -397,8 +413,19 @@ impl Sealer {
 /// local dialog has such a tag, so an ACK with it is absorbed and any other request gets 481.
 #[must_use]
 pub fn is_stateless_tag(tag: &str) -> bool {
-    tag.strip_prefix(STATELESS_FLAG)
+    tag.strip_prefix(STATELESS_PREFIX)
         .is_some_and(|text| from_text::<16>(text).is_some())
+}
+
+/// A keyed hash of `parts`. Each is prefixed with its length, so that moving a byte from one part
+/// to the next changes the input.
+fn hash_parts(secret: &[u8; 16], parts: &[&[u8]]) -> u128 {
+    let mut hash = SipHasher24x128::new_with_key(secret);
+    for part in parts {
+        hash.write(&u64::try_from(part.len()).unwrap_or(u64::MAX).to_be_bytes());
+        hash.write(part);
+    }
+    u128::from(hash.finish128())
 }
 
 /// Lower-case base32.

@@ -17,7 +17,7 @@ use super::message::{CoreFields, FieldSpan, Message, StartLine};
 use super::method::Method;
 use super::scan::{self, Fault, Span, SyntaxError, bad_request};
 use super::utf8::MessageText;
-use super::validate::{DeclaredLength, REPEATED_FIELD, SINGLE, Validator, header_flags};
+use super::validate::{DeclaredLength, REPEATED_FIELD, Validator};
 use callring_base::limits;
 
 pub use super::scan::head_len;
@@ -51,6 +51,18 @@ enum Folds {
     Possible,
     /// The head has been normalised.
     Removed,
+}
+
+/// Why a pass over a head was abandoned. After a pass over the head as received, the parser
+/// normalises it and tries again. After that second pass, it reports [`NO_START_LINE`].
+enum Abandoned {
+    /// The line iterator yielded no request line or status line first.
+    NoStartLine,
+    /// A line continues the previous one.
+    Folded,
+    /// The line iterator stopped before the empty line, because the head is incomplete or has a
+    /// stray control character.
+    Unterminated,
 }
 
 impl Malformed {
@@ -121,8 +133,8 @@ fn parse_message(bytes: Bytes) -> Result<Message, Malformed> {
 #[inline(always)]
 fn parse_in_place(message: &mut Message) -> Option<Fault> {
     match read_head(message, Folds::Possible, PlainLines::new) {
-        Some(summary) => finish(message, &summary, None),
-        None => parse_normalised(message),
+        Ok(summary) => finish(message, &summary, None),
+        Err(_) => parse_normalised(message),
     }
 }
 
@@ -134,28 +146,38 @@ fn parse_normalised(message: &mut Message) -> Option<Fault> {
 
     let lines = |head| NormalisedLines::new(head, normalised.head_len);
     match read_head(message, Folds::Removed, lines) {
-        Some(summary) => finish(message, &summary, normalised.fault),
-        None => Some(bad_request(NO_START_LINE)),
+        Ok(summary) => finish(message, &summary, normalised.fault),
+        Err(_) => Some(bad_request(NO_START_LINE)),
     }
 }
 
 /// Truncates the body to Content-Length. Returns the message's fault, if any.
+///
+/// Faults take precedence in this order: the message's size, a fault found while normalising, a
+/// malformed line, the body's length, and a missing or invalid field.
 #[inline(always)]
-fn finish(message: &mut Message, summary: &HeadSummary, fault: Option<Fault>) -> Option<Fault> {
+fn finish(
+    message: &mut Message,
+    summary: &HeadSummary,
+    normalisation_fault: Option<Fault>,
+) -> Option<Fault> {
     let size = message.bytes().len();
     let too_large = (size > limits::SIP_MESSAGE_BYTES_MAX).then_some(Fault {
         status: 513,
         reason: "the message is too large",
     });
-    let fault = too_large.or(fault).or(summary.syntax_fault);
+    let fault = too_large.or(normalisation_fault).or(summary.syntax_fault);
 
-    match body_length(summary.declared, size.saturating_sub(message.body_start)) {
+    match body_length(
+        summary.content_length,
+        size.saturating_sub(message.body_start),
+    ) {
         Ok(length) => {
             let end = message.body_start.saturating_add(length);
             message.text.truncate(end);
-            fault.or(summary.invalid)
+            fault.or(summary.field_fault)
         }
-        Err(short) => fault.or(Some(short)),
+        Err(length_fault) => fault.or(Some(length_fault)),
     }
 }
 
@@ -193,35 +215,61 @@ fn without_blank_lines(datagram: Bytes) -> Bytes {
 pub fn declared_length(head: &Bytes) -> Result<Option<usize>, SyntaxError> {
     let text = MessageText::new(head.clone());
     let plain = text.scope();
-    if let Some(Ok(length)) = length_in(plain, Folds::Possible, PlainLines::new(plain)) {
+    if let Ok(length) = scan_content_length(plain, Folds::Possible, PlainLines::new(plain)) {
         return Ok(length);
     }
 
+    // An invalid length is retried too, because its value may continue on a folded line.
     let normalised = normalise_head(head.clone());
     let text = MessageText::new(normalised.bytes);
     let unfolded = text.scope();
     let lines = NormalisedLines::new(unfolded, normalised.head_len);
-    length_in(unfolded, Folds::Removed, lines).unwrap_or(Err(SyntaxError::new(NO_START_LINE)))
+    scan_content_length(unfolded, Folds::Removed, lines).map_err(LengthError::to_syntax_error)
 }
 
-/// Finds the Content-Length in `lines`. Returns `None` if the start line is not SIP or the head
-/// needs normalising first.
-fn length_in(
+/// Why [`scan_content_length`] could not determine the length of the body.
+#[derive(Clone, Copy)]
+enum LengthError {
+    /// The head could not be read to its end, for one of the reasons in [`Abandoned`].
+    UnreadableHead,
+    NotANumber,
+    /// Two Content-Length fields have different values.
+    Conflicting,
+}
+
+impl LengthError {
+    const fn to_syntax_error(self) -> SyntaxError {
+        SyntaxError::new(match self {
+            Self::UnreadableHead => NO_START_LINE,
+            Self::NotANumber => "Content-Length is no number",
+            Self::Conflicting => "there are several Content-Lengths",
+        })
+    }
+}
+
+/// Returns the Content-Length in `lines`, or `None` if the head has no such field.
+///
+/// Faults that do not affect framing are ignored here. [`Message::parse`] reports them later.
+fn scan_content_length(
     head: &str,
     folds: Folds,
     mut lines: impl Iterator<Item = Line>,
-) -> Option<Result<Option<usize>, SyntaxError>> {
+) -> Result<Option<usize>, LengthError> {
+    // The contents of the start line are not needed.
     let mut start = StartLine::NONE;
     let mut method = Method::Invite;
-    start_line(head, lines.next(), &mut start, &mut method)?;
+    if let FirstLine::NotSip = start_line(head, lines.next(), &mut start, &mut method) {
+        return Err(LengthError::UnreadableHead);
+    }
 
     let mut declared = None;
     for line in lines {
-        let (Line::Text(at, end) | Line::Untrimmed(at, end)) = line else {
-            return Some(Ok(declared));
+        let (at, end) = match line {
+            Line::Text(at, end) | Line::Untrimmed(at, end) => (at, end),
+            Line::End(_) => return Ok(declared),
         };
         if folds == Folds::Possible && is_continuation(head, at) {
-            return None;
+            return Err(LengthError::UnreadableHead);
         }
 
         let Ok(field) = parse_field(head, at, end) else {
@@ -232,17 +280,15 @@ fn length_in(
         }
 
         let length = scan::number(head.get(field.value.range()).unwrap_or_default())
-            .and_then(|length| usize::try_from(length).ok());
-        if length.is_none() {
-            return Some(Err(SyntaxError::new("Content-Length is no number")));
-        }
-        if declared.is_some() && declared != length {
-            return Some(Err(SyntaxError::new("there are several Content-Lengths")));
+            .and_then(|length| usize::try_from(length).ok())
+            .ok_or(LengthError::NotANumber)?;
+        if declared.is_some_and(|earlier| earlier != length) {
+            return Err(LengthError::Conflicting);
         }
 
-        declared = length;
+        declared = Some(length);
     }
-    None
+    Err(LengthError::UnreadableHead)
 }
 
 /// Whether the line at `at` starts with white space and so continues the previous one (RFC 3261
@@ -256,30 +302,36 @@ struct HeadSummary {
     /// The first malformed line.
     syntax_fault: Option<Fault>,
     /// The first missing or invalid header field.
-    invalid: Option<Fault>,
-    declared: DeclaredLength,
+    field_fault: Option<Fault>,
+    content_length: DeclaredLength,
 }
 
-/// Parses the start line and all header fields into `message`. Returns `None` if the start line is
-/// not SIP or the head needs normalising first.
+/// Parses the start line and all header fields into `message`. `lines` creates the line iterator
+/// for the message's text.
+///
+/// A malformed header line is skipped, and the summary has the first such fault.
 #[inline(always)]
 fn read_head<'a, L: Iterator<Item = Line>>(
     message: &'a mut Message,
     folds: Folds,
     lines: impl FnOnce(&'a str) -> L,
-) -> Option<HeadSummary> {
+) -> Result<HeadSummary, Abandoned> {
     let head = message.text.scope();
     let mut lines = lines(head);
-    let mut syntax_fault = start_line(head, lines.next(), &mut message.start, &mut message.method)?;
+    let mut syntax_fault =
+        match start_line(head, lines.next(), &mut message.start, &mut message.method) {
+            FirstLine::Valid => None,
+            FirstLine::Faulty(fault) => Some(fault),
+            FirstLine::NotSip => return Err(Abandoned::NoStartLine),
+        };
+
     let mut validator = Validator::new(
         head,
         message.start,
         &mut message.method,
         &mut message.core_fields,
     );
-    // The flags that need a check when a field has them: those of the headers to validate, and of
-    // each single-valued header that has already occurred.
-    let mut seen = validator.initial_mask();
+    let mut seen_headers = validator.initial_mask();
 
     // The inline elements are overwritten in order, and the unused ones are cut off at the end.
     // Further fields collect in `overflow`.
@@ -300,21 +352,24 @@ fn read_head<'a, L: Iterator<Item = Line>>(
                     message.fields.extend(overflow);
                 }
 
-                return Some(HeadSummary {
+                return Ok(HeadSummary {
                     syntax_fault,
-                    invalid: validator.fault(seen).map(Fault::from),
-                    declared: validator.content_length,
+                    field_fault: validator.fault(seen_headers).map(Fault::from),
+                    content_length: validator.content_length,
                 });
             }
         };
 
-        let fast = match line {
+        // `fast_field` does not match a continuation line, so folds are detected on the slow path.
+        let canonical_field = match line {
             Line::Text(..) => fast_field(head.as_bytes(), at, end),
             _ => None,
         };
-        let field = match fast {
+        let field = match canonical_field {
             Some(field) => field,
-            None if folds == Folds::Possible && is_continuation(head, at) => return None,
+            None if folds == Folds::Possible && is_continuation(head, at) => {
+                return Err(Abandoned::Folded);
+            }
             None => match parse_field(head, at, end) {
                 Ok(field) => field,
                 Err(reason) => {
@@ -334,13 +389,9 @@ fn read_head<'a, L: Iterator<Item = Line>>(
             }
         }
 
-        let flags = header_flags(field.name);
-        if flags & seen != 0 {
-            validator.check_field(field.name, field.value, flags & seen);
-        }
-        seen |= flags & SINGLE;
+        seen_headers.visit(field.name, field.value, &mut validator);
     }
-    None
+    Err(Abandoned::Unterminated)
 }
 
 /// The maximum number of header fields beyond those that a message stores inline.
@@ -406,22 +457,31 @@ fn fast_field(head: &[u8], at: usize, end: usize) -> Option<FieldSpan> {
     })
 }
 
-/// Parses the first line into `start` and `method`. Returns `None` if it is not a start line, and
-/// `Some(Some(_))` if it is one with a fault.
+/// The outcome of parsing the first line of a head.
+enum FirstLine {
+    /// A request line or status line without a fault.
+    Valid,
+    /// A request line or status line for which the message is rejected.
+    Faulty(Fault),
+    /// The line is missing, or is not recognisable as either kind.
+    NotSip,
+}
+
+/// Parses the first line into `start` and, for a request, `method`.
 fn start_line(
     head: &str,
     line: Option<Line>,
     start: &mut StartLine,
     method: &mut Method,
-) -> Option<Option<Fault>> {
+) -> FirstLine {
     let Some(Line::Text(_, end) | Line::Untrimmed(_, end)) = line else {
-        return None;
+        return FirstLine::NotSip;
     };
 
     let line = head.get(..end).unwrap_or_default();
     if let Some(status) = fast_status_line(line.as_bytes()) {
         *start = status;
-        return Some(None);
+        return FirstLine::Valid;
     }
 
     if line
@@ -431,8 +491,20 @@ fn start_line(
         return status_line(head.as_bytes(), line, start);
     }
 
-    let (name, rest) = scan::cut(line, b' ')?;
-    *method = Method::from_bytes(name.as_bytes())?;
+    request_line(head.as_bytes(), line, start, method)
+}
+
+/// Parses a request line into `start` and `method`.
+#[inline(always)]
+fn request_line(head: &[u8], line: &str, start: &mut StartLine, method: &mut Method) -> FirstLine {
+    let Some((name, rest)) = scan::cut(line, b' ') else {
+        return FirstLine::NotSip;
+    };
+    let Some(parsed_method) = Method::from_bytes(name.as_bytes()) else {
+        return FirstLine::NotSip;
+    };
+    *method = parsed_method;
+
     let (uri, fault) = match rest.strip_suffix(" SIP/2.0") {
         Some(uri) => (uri, uri_fault(uri)),
         None => {
@@ -442,9 +514,9 @@ fn start_line(
     };
 
     *start = StartLine::Request {
-        uri: Span::of(head.as_bytes(), uri),
+        uri: Span::of(head, uri),
     };
-    Some(fault)
+    fault.map_or(FirstLine::Valid, FirstLine::Faulty)
 }
 
 /// Checks the last word of a request line. Returns the fault, if any.
@@ -472,7 +544,7 @@ fn version_fault(version: &str) -> Option<Fault> {
     None
 }
 
-/// RFC 3261 21.4.12.
+/// Checks the length of a Request-URI (RFC 3261 21.4.12). Returns the fault, if any.
 fn uri_fault(uri: &str) -> Option<Fault> {
     if uri.len() <= limits::SIP_URI_BYTES_MAX {
         return None;
@@ -498,16 +570,20 @@ fn fast_status_line(line: &[u8]) -> Option<StartLine> {
         return None;
     };
 
+    // The low four bits of an ASCII digit are its value.
     let add = |sum: u16, digit: &u8| sum.wrapping_mul(10).wrapping_add(u16::from(digit & 15));
     Some(StartLine::Response {
         status: [first, second, third].into_iter().fold(0, add),
-        reason: Span::new(12..line.len()),
+        reason: Span::new("SIP/2.0 200 ".len()..line.len()),
     })
 }
 
-/// Parses a status line into `start`. The result is as for [`start_line`].
-fn status_line(head: &[u8], line: &str, start: &mut StartLine) -> Option<Option<Fault>> {
-    let (version, rest) = scan::cut(line, b' ')?;
+/// Parses a status line into `start`.
+fn status_line(head: &[u8], line: &str, start: &mut StartLine) -> FirstLine {
+    let Some((version, rest)) = scan::cut(line, b' ') else {
+        return FirstLine::NotSip;
+    };
+
     // The space after the code is mandatory, but is often trimmed when the reason is empty.
     let (code, reason) = rest.split_once(' ').unwrap_or((rest, ""));
     let code = if code.len() == 3 {
@@ -532,7 +608,7 @@ fn status_line(head: &[u8], line: &str, start: &mut StartLine) -> Option<Option<
         status: status.unwrap_or_default(),
         reason: Span::of(head, reason),
     };
-    Some(fault)
+    fault.map_or(FirstLine::Valid, FirstLine::Faulty)
 }
 
 /// The body's length. Bytes beyond Content-Length are discarded, and a shorter body is an error

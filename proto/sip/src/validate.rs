@@ -3,9 +3,10 @@
 //!
 //! The parser decides with one bit test per field whether to call the [`Validator`]. Each header
 //! has constant flags: its own bit if it is single-valued, and a bit for whether its value is
-//! validated. The parser keeps a `seen` mask, which starts with the validation bits and gains each
-//! single-valued header's bit at its first occurrence. A field whose flags intersect the mask is
-//! thus either one to validate or a duplicate. At the end, the mask shows which fields are missing.
+//! validated. The parser keeps a mask, [`SeenHeaders`], which starts with the validation bits and
+//! gains each single-valued header's bit at its first occurrence. A field whose flags intersect the
+//! mask is thus either one to validate or a duplicate. At the end, the mask shows which
+//! single-valued fields are missing.
 
 use super::fast_path::FastParser;
 use super::header::{CSeq, HeaderName, NameAddr, Via};
@@ -51,7 +52,7 @@ const VALIDATE: u32 = 1 << 31;
 const VALIDATE_IN_REQUESTS: u32 = 1 << 30;
 
 /// The mask of the flags for single-valued headers, one bit per header.
-pub(super) const SINGLE: u32 = VALIDATE_IN_REQUESTS - 1;
+const SINGLE: u32 = VALIDATE_IN_REQUESTS - 1;
 
 /// The flags of each header: its own bit if it is single-valued, and whether its value is
 /// validated.
@@ -82,8 +83,33 @@ const HEADER_FLAGS: [u32; 256] = {
 };
 
 #[inline(always)]
-pub(super) fn header_flags(name: HeaderName) -> u32 {
+fn header_flags(name: HeaderName) -> u32 {
     HEADER_FLAGS.get(name as usize).copied().unwrap_or_default()
+}
+
+/// The single-valued headers that have occurred in a message so far.
+///
+/// The mask also holds the validation flags that apply to the message, so that one test finds both
+/// duplicates and values to validate.
+#[derive(Clone, Copy)]
+pub(super) struct SeenHeaders(u32);
+
+impl SeenHeaders {
+    /// Passes a field to `validator` if it needs a check, and records that its header has occurred.
+    #[inline(always)]
+    pub(super) fn visit(&mut self, name: HeaderName, value: Span, validator: &mut Validator<'_>) {
+        let flags = header_flags(name);
+        let checks = flags & self.0;
+        if checks != 0 {
+            validator.check_field(name, value, checks);
+        }
+        self.0 |= flags & SINGLE;
+    }
+
+    /// Whether the single-valued header `name` has occurred.
+    fn contains(self, name: HeaderName) -> bool {
+        self.0 & header_flags(name) & SINGLE != 0
+    }
 }
 
 impl<'a> Validator<'a> {
@@ -107,13 +133,13 @@ impl<'a> Validator<'a> {
         }
     }
 
-    /// The initial `seen` mask, which selects the headers to validate.
-    pub(super) const fn initial_mask(&self) -> u32 {
-        if self.is_request() { !SINGLE } else { VALIDATE }
+    /// The mask before the first field, with the validation flags for this kind of message.
+    pub(super) const fn initial_mask(&self) -> SeenHeaders {
+        SeenHeaders(if self.is_request() { !SINGLE } else { VALIDATE })
     }
 
     /// Validates a field that `flags` marks as a duplicate or as needing validation.
-    pub(super) fn check_field(&mut self, name: HeaderName, value: Span, flags: u32) {
+    fn check_field(&mut self, name: HeaderName, value: Span, flags: u32) {
         // Only list headers may occur more than once (RFC 3261 7.3.1).
         let result = if flags & SINGLE != 0 {
             Err(SyntaxError::new(REPEATED_FIELD))
@@ -126,16 +152,16 @@ impl<'a> Validator<'a> {
         }
     }
 
-    /// The first fault, given the `seen` mask after all fields.
-    pub(super) fn fault(&self, seen: u32) -> Option<SyntaxError> {
+    /// The first fault, once `seen` has visited all fields.
+    pub(super) fn fault(&self, seen: SeenHeaders) -> Option<SyntaxError> {
         self.fault
             .or(self.missing(seen))
             .or_else(|| self.check_request_uri().err())
     }
 
     /// The first missing mandatory field (RFC 3261 8.1.1).
-    fn missing(&self, seen: u32) -> Option<SyntaxError> {
-        let has = |name| seen & header_flags(name) & SINGLE != 0;
+    fn missing(&self, seen: SeenHeaders) -> Option<SyntaxError> {
+        let has = |name| seen.contains(name);
         if self.vias == 0 {
             Some(SyntaxError::new("Via is missing"))
         } else if !has(HeaderName::CallId) {

@@ -1,13 +1,17 @@
 //! Locates the SDP in a message body, which may be multipart and also carry location, ISUP or
 //! metadata (RFC 5621 3, RFC 2046 5.1).
 //!
-//! The other parts are opaque and never modified.
+//! A multipart body is a series of *parts*, separated by *delimiter* lines that consist of `--` and
+//! the `boundary` parameter of the Content-Type. A part has header fields, an empty line and its
+//! content, which may itself be multipart. The content of parts other than the SDP is not modified.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
 
+/// The start of a multipart media type.
+const MULTIPART: &str = "multipart/";
 /// The maximum nesting depth of multipart bodies.
 const DEPTH_MAX: u8 = 3;
 
@@ -104,6 +108,9 @@ fn after_each_prefix(content: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// Returns the Content-Type and content of the single part besides the SDP, or `None` if the body
 /// is only SDP. A body with no SDP or with several other parts is returned whole.
+///
+/// The result is also `None` if the single other part lacks a Content-Type, or the empty line after
+/// its header fields.
 #[must_use]
 pub fn strip_sdp(content_type: &str, body: &Bytes) -> Option<(String, Bytes)> {
     let whole = (content_type.to_owned(), body.clone());
@@ -120,9 +127,8 @@ pub fn strip_sdp(content_type: &str, body: &Bytes) -> Option<(String, Bytes)> {
         return Some(whole);
     };
 
-    let (part_type, content_offset) = parse_part(body.get(part.clone())?)?;
-    let start = part.start.checked_add(content_offset)?;
-    Some((part_type, body.slice(start..part.end)))
+    let part = Part::parse(body, part)?;
+    Some((part.content_type, body.slice(part.content)))
 }
 
 /// Finds the SDP, descending into at most `depth` levels of multipart bodies.
@@ -136,20 +142,22 @@ fn search(content_type: &str, body: &[u8], depth: u8) -> Option<Range<usize>> {
         return Some(0..body.len());
     }
 
-    let family = media_type.get(..10)?;
-    if !family.eq_ignore_ascii_case("multipart/") || depth == 0 {
+    let prefix = media_type.get(..MULTIPART.len())?;
+    if !prefix.eq_ignore_ascii_case(MULTIPART) || depth == 0 {
         return None;
     }
 
     let boundary = boundary(content_type)?;
     parts(boundary.as_bytes(), body).find_map(|part| {
-        let (part_type, content_offset) = parse_part(body.get(part.clone())?)?;
-        let start = part.start.checked_add(content_offset)?;
+        let part = Part::parse(body, part)?;
+        let start = part.content.start;
         let inner = search(
-            &part_type,
-            body.get(start..part.end)?,
+            &part.content_type,
+            body.get(part.content)?,
             depth.checked_sub(1)?,
         )?;
+
+        // `inner` is relative to the part's content.
         Some(start.checked_add(inner.start)?..start.checked_add(inner.end)?)
     })
 }
@@ -187,9 +195,11 @@ fn parts<'b>(boundary: &'b [u8], body: &'b [u8]) -> impl Iterator<Item = Range<u
     let delimiters = lines.filter_map(move |(range, line)| {
         let rest = line.strip_prefix(b"--")?.strip_prefix(boundary)?;
         let rest = rest.trim_ascii_end();
+        // The closing delimiter ends with two more dashes.
         (rest.is_empty() || rest == b"--").then_some(range)
     });
 
+    // A part lies between two delimiters, so text before the first or after the last is skipped.
     let mut previous_end: Option<usize> = None;
     delimiters.filter_map(move |delimiter| {
         let from = previous_end.replace(delimiter.end)?;
@@ -200,25 +210,39 @@ fn parts<'b>(boundary: &'b [u8], body: &'b [u8]) -> impl Iterator<Item = Range<u
     })
 }
 
-/// Returns a part's Content-Type and the offset of its content.
-fn parse_part(part: &[u8]) -> Option<(String, usize)> {
-    let mut at = 0_usize;
-    let mut content_type = None;
-    for line in part.split_inclusive(|byte| *byte == b'\n') {
-        at = at.saturating_add(line.len());
-        let line = line.trim_ascii_end();
-        if line.is_empty() {
-            return Some((content_type?, at));
-        }
+/// One part of a multipart body.
+struct Part {
+    content_type: String,
+    /// The range of the part's content in the multipart body.
+    content: Range<usize>,
+}
 
-        let line = std::str::from_utf8(line).unwrap_or_default();
-        if let Some((name, value)) = line.split_once(':')
-            && name.trim().eq_ignore_ascii_case("content-type")
-        {
-            content_type = Some(value.trim().to_owned());
+impl Part {
+    /// Parses the part at `range` of `body`. Returns `None` if it lacks a Content-Type, or the
+    /// empty line after its header fields.
+    fn parse(body: &[u8], range: Range<usize>) -> Option<Self> {
+        let part = body.get(range.clone())?;
+        let mut at = range.start;
+        let mut content_type = None;
+        for line in part.split_inclusive(|byte| *byte == b'\n') {
+            at = at.saturating_add(line.len());
+            let line = line.trim_ascii_end();
+            if line.is_empty() {
+                return Some(Self {
+                    content_type: content_type?,
+                    content: at..range.end,
+                });
+            }
+
+            let line = std::str::from_utf8(line).unwrap_or_default();
+            if let Some((name, value)) = line.split_once(':')
+                && name.trim().eq_ignore_ascii_case("content-type")
+            {
+                content_type = Some(value.trim().to_owned());
+            }
         }
+        None
     }
-    None
 }
 
 // The names of earlier releases.

@@ -5,18 +5,20 @@
 
 use bytes::Bytes;
 
-/// SDP split around the version in its `o=` line.
+/// SDP split around the version in its `o=` line. The fields are in the order of the text.
 struct SplitSdp<'a> {
-    before: &'a [u8],
-    /// From `o=` up to the version.
-    head: &'a [u8],
+    lines_before: &'a [u8],
+    /// `o=<username> <sess-id> `, with the trailing space.
+    session: &'a [u8],
     version: u64,
-    /// From after the version to the end of the line, line end excluded.
-    tail: &'a [u8],
-    after: &'a [u8],
+    /// ` <nettype> <addrtype> <unicast-address>`, with the leading space.
+    address: &'a [u8],
+    /// The line ending of the `o=` line, and the lines after it.
+    lines_after: &'a [u8],
 }
 
 impl<'a> SplitSdp<'a> {
+    /// Returns `None` if there is no `o=` line, or its version is not a decimal `u64`.
     fn parse(body: &'a [u8]) -> Option<Self> {
         let start = if body.starts_with(b"o=") {
             0
@@ -24,32 +26,32 @@ impl<'a> SplitSdp<'a> {
             let found = body.windows(3).position(|window| window == b"\no=")?;
             found.checked_add(1)?
         };
-        let (before, rest) = body.split_at_checked(start)?;
+        let (lines_before, rest) = body.split_at_checked(start)?;
         let end = rest.iter().position(|byte| matches!(byte, b'\r' | b'\n'));
-        let (line, after) = rest.split_at_checked(end.unwrap_or(rest.len()))?;
+        let (line, lines_after) = rest.split_at_checked(end.unwrap_or(rest.len()))?;
 
         // o=<username> <sess-id> <sess-version> <nettype> <addrtype> <unicast-address>
         let mut spaces = line.iter().enumerate().filter(|(_, byte)| **byte == b' ');
-        let (second, _) = spaces.by_ref().nth(1)?;
-        let (third, _) = spaces.next()?;
-        let head = line.get(..=second)?;
-        let number = line.get(second.checked_add(1)?..third)?;
+        let (second_space, _) = spaces.by_ref().nth(1)?;
+        let (third_space, _) = spaces.next()?;
+        let session = line.get(..=second_space)?;
+        let number = line.get(second_space.checked_add(1)?..third_space)?;
         if number.is_empty() || !number.iter().all(u8::is_ascii_digit) {
             return None;
         }
         let version = std::str::from_utf8(number).ok()?;
 
         Some(Self {
-            before,
-            head,
+            lines_before,
+            session,
             version: version.parse().ok()?,
-            tail: line.get(third..)?,
-            after,
+            address: line.get(third_space..)?,
+            lines_after,
         })
     }
 
     fn eq_ignoring_origin(&self, other: &Self) -> bool {
-        (self.before, self.after) == (other.before, other.after)
+        (self.lines_before, self.lines_after) == (other.lines_before, other.lines_after)
     }
 }
 
@@ -82,17 +84,18 @@ pub fn with_next_version(last: &[u8], sdp: &[u8]) -> Bytes {
     }
 
     let version = old.version.saturating_add(1);
-    if (old.head, version, old.tail) == (new.head, new.version, new.tail) {
+    // The new SDP may already have the required `o=` line.
+    if (old.session, version, old.address) == (new.session, new.version, new.address) {
         return unchanged();
     }
 
     let version = version.to_string();
     let parts: [&[u8]; 5] = [
-        new.before,
-        old.head,
+        new.lines_before,
+        old.session,
         version.as_bytes(),
-        old.tail,
-        new.after,
+        old.address,
+        new.lines_after,
     ];
     Bytes::from(parts.concat())
 }

@@ -181,7 +181,7 @@ impl Refresher {
             return Ok(true);
         };
 
-        let fields = self.session.add_fields(&[]);
+        let fields = self.session.with_timer_fields(&[]);
         // An offer whose outcome a previous owner never saw must be repeated unchanged.
         let agreed = &writer.dialog.session.local;
         let local_sdp = writer.negotiation.unsettled().unwrap_or(agreed).clone();
@@ -214,12 +214,12 @@ impl Refresher {
         Ok(true)
     }
 
-    /// See [`SessionTimerState::add_fields`].
+    /// See [`SessionTimerState::with_timer_fields`].
     pub(super) fn add_timer_fields<'a>(
         &self,
         fields: &'a [(String, String)],
     ) -> Cow<'a, [(String, String)]> {
-        self.session.add_fields(fields)
+        self.session.with_timer_fields(fields)
     }
 
     /// See [`SessionTimerState::negotiate`].
@@ -354,7 +354,7 @@ impl Refresher {
     pub(super) fn extend(&mut self, grace: impl FnOnce() -> bool) -> bool {
         let extended = self.session.we_refresh() && grace();
         if extended {
-            self.session.run_out();
+            self.session.postpone_bye();
         }
         extended
     }

@@ -101,7 +101,7 @@ impl Reply {
             .find(|(name, _)| name.eq_ignore_ascii_case(SESSION_EXPIRES))?;
         Some(TimerPreference {
             seconds: value.trim_end_matches(REGISTERED_SUFFIX).parse().ok()?,
-            connected: is_inbound(flow),
+            inbound_connection: is_inbound(flow),
             registered: value.ends_with(REGISTERED_SUFFIX),
         })
     }

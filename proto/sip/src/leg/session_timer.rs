@@ -34,7 +34,7 @@ pub(super) type TimerFields = [(String, String); 2];
 pub(super) struct TimerPreference {
     pub(super) seconds: u32,
     /// Whether the peer has opened a connection to us (FLOWS.md F3.4).
-    pub(super) connected: bool,
+    pub(super) inbound_connection: bool,
     /// Whether the peer is registered with this cluster.
     pub(super) registered: bool,
 }
@@ -43,6 +43,7 @@ pub(super) struct TimerPreference {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SessionTimerState {
     timer: Option<SessionTimer>,
+    /// The largest Min-SE received, in seconds, and at least [`MIN_SE`].
     min_se: u32,
     /// Retries after 422 since the last 2xx. Not replicated.
     retries: u8,
@@ -67,6 +68,7 @@ impl SessionTimerState {
         self.timer
     }
 
+    /// Whether there is a timer and we are its refresher.
     pub(super) fn we_refresh(&self) -> bool {
         self.timer.is_some_and(|timer| timer.ours)
     }
@@ -87,12 +89,18 @@ impl SessionTimerState {
         preference: Option<TimerPreference>,
     ) -> Option<SessionTimer> {
         self.learn_min_se(request);
-        let preferred = || Some(SessionTimer::wanted(preference?.seconds.max(self.min_se)));
-        let timer = SessionTimer::answer(request).or_else(preferred)?;
-        let Some(preference) = preference.filter(|preference| preference.connected) else {
+
+        // A timer that the peer requests takes precedence over our preference.
+        let timer = match SessionTimer::answer(request) {
+            Some(requested) => requested,
+            None => SessionTimer::wanted(preference?.seconds.max(self.min_se)),
+        };
+        let Some(preference) = preference.filter(|preference| preference.inbound_connection) else {
             return Some(timer);
         };
 
+        // A connection that the peer opened gets a shorter interval. It respects the dialog's
+        // minimum, except that it does not exceed the interval chosen above.
         let mut shortened = timer.over_connection(request, preference.registered);
         shortened.interval = shortened.interval.max(self.min_se).min(timer.interval);
         Some(shortened)
@@ -103,12 +111,13 @@ impl SessionTimerState {
         self.timer = timer;
     }
 
+    /// Starts a new session interval at `now`, if there is a timer.
     pub(super) fn restart(&mut self, now: Instant) {
         self.timer = self.timer.map(|timer| timer.started(now));
     }
 
     /// Postpones the BYE to the actual expiry time.
-    pub(super) fn run_out(&mut self) {
+    pub(super) fn postpone_bye(&mut self) {
         if let Some(timer) = &mut self.timer {
             timer.run_out();
         }
@@ -116,15 +125,15 @@ impl SessionTimerState {
 
     /// Completes the header fields of our re-INVITE or UPDATE so that the timer and its refresher
     /// stay unchanged. An application that sets either field negotiates the timer itself.
-    pub(super) fn add_fields<'a>(
+    pub(super) fn with_timer_fields<'a>(
         &self,
         fields: &'a [(String, String)],
     ) -> Cow<'a, [(String, String)]> {
-        let is_set = fields
+        let set_by_application = fields
             .iter()
             .map(|(name, _)| HeaderName::from_bytes(name.as_bytes()))
             .any(|name| matches!(name, HeaderName::SessionExpires | HeaderName::MinSe));
-        if is_set {
+        if set_by_application {
             return fields.into();
         }
         let Some(mut timer) = self.timer else {
@@ -132,10 +141,12 @@ impl SessionTimerState {
         };
 
         timer.interval = timer.interval.max(self.min_se);
-        [fields, &self.fields(timer.in_request())].concat().into()
+        [fields, &self.timer_fields(timer.in_request())]
+            .concat()
+            .into()
     }
 
-    fn fields(&self, session_expires: String) -> TimerFields {
+    fn timer_fields(&self, session_expires: String) -> TimerFields {
         [
             ("Session-Expires".to_owned(), session_expires),
             ("Min-SE".to_owned(), self.min_se.to_string()),
@@ -143,7 +154,8 @@ impl SessionTimerState {
     }
 
     /// Handles the 2xx to our INVITE or UPDATE. A peer that omits Session-Expires will not refresh.
-    /// We then do, so that the call is still cleared if the peer fails.
+    /// We then do, so that the call is still cleared if the peer fails. `request` supplies the
+    /// request that we sent, and is called only in that case.
     pub(super) fn on_2xx_received(
         &mut self,
         request: impl FnOnce() -> Option<Message>,
@@ -163,7 +175,9 @@ impl SessionTimerState {
             parse_session_expires(request).unwrap_or_default();
         // A proxy may shorten the interval down to our Min-SE, so either value can be the cause.
         let shortest = seconds.min(min_se(request).unwrap_or(MIN_SE));
-        if min_se(response)? <= shortest || self.retries >= RETRIES_MAX {
+        let required = min_se(response)?;
+        let already_satisfied = required <= shortest;
+        if already_satisfied || self.retries >= RETRIES_MAX {
             return None;
         }
 
@@ -173,6 +187,6 @@ impl SessionTimerState {
             Some(Refresher::Uas) => ";refresher=uas",
             None => "",
         };
-        Some(self.fields(format!("{}{parameter}", seconds.max(self.min_se))))
+        Some(self.timer_fields(format!("{}{parameter}", seconds.max(self.min_se))))
     }
 }

@@ -52,6 +52,14 @@ pub(super) struct Naptr {
     pub(super) replacement: Name,
 }
 
+/// Whether a record belongs to the record set that is being collected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RecordMatch {
+    /// It has the set's type. Its TTL counts even if the record itself is dropped.
+    InSet,
+    OtherType,
+}
+
 impl DnsAnswer {
     /// Extracts the answer to `question`, or returns `None` if the query failed. The cost is
     /// bounded, because only the first `DNS_RECORDS_MAX` records of each section are read.
@@ -68,7 +76,7 @@ impl DnsAnswer {
         let mut ttl = u32::MAX;
         let owner = canonical_name(question, &answer, &mut ttl);
         let (records, min_ttl) = Records::pick(&owner, question.kind, &answer);
-        let extra = if records.is_empty() {
+        let additional_sets = if records.is_empty() {
             // A negative answer, possibly at the end of a CNAME chain.
             ttl = ttl.min(negative_ttl);
             Vec::new()
@@ -81,7 +89,7 @@ impl DnsAnswer {
         Some(Self {
             records: Arc::new(records),
             ttl,
-            additional: extra,
+            additional: additional_sets,
         })
     }
 
@@ -140,7 +148,7 @@ impl Records {
         };
 
         for record in section.iter().take(DNS_RECORDS_MAX) {
-            if record.owner == *owner && found.add(kind, &record.data) {
+            if record.owner == *owner && found.add(kind, &record.data) == RecordMatch::InSet {
                 ttl = ttl.min(record.ttl);
             }
         }
@@ -151,29 +159,32 @@ impl Records {
         (found, ttl)
     }
 
-    /// Adds the record if it is usable. Returns whether it has the type `kind`.
-    fn add(&mut self, kind: RecordType, data: &RecordData) -> bool {
+    /// Adds the record if it is usable. These records have the type `kind`.
+    fn add(&mut self, kind: RecordType, data: &RecordData) -> RecordMatch {
         match (self, data) {
             (Self::Srv(records), RecordData::Srv(srv)) => {
                 // Port zero is unusable, except in a record that marks the service as unavailable.
                 if srv.port != 0 || srv.target.is_root() {
                     records.push(srv.clone());
                 }
-                true
+                RecordMatch::InSet
             }
             (Self::Addresses(addresses), RecordData::Address(address)) => {
-                let wanted = address.is_ipv6() == (kind == RecordType::Aaaa);
+                if address.is_ipv6() != (kind == RecordType::Aaaa) {
+                    return RecordMatch::OtherType;
+                }
+
                 let has_space = addresses.len() < ADDRESSES_PER_NAME_MAX;
-                if wanted && has_space && is_unicast(*address) && !addresses.contains(address) {
+                if has_space && is_unicast(*address) && !addresses.contains(address) {
                     addresses.push(*address);
                 }
-                wanted
+                RecordMatch::InSet
             }
             (Self::Naptr(records), data @ RecordData::Naptr { .. }) => {
                 records.extend(Naptr::from_data(data));
-                true
+                RecordMatch::InSet
             }
-            _ => false,
+            _ => RecordMatch::OtherType,
         }
     }
 
@@ -198,14 +209,14 @@ impl Records {
             };
 
             // A NAPTR answer may include SRV records and also the addresses of their targets.
-            let indirect = matches!(self, Self::Naptr(_)) && kind != RecordType::Srv;
-            if !indirect && !referenced.contains(&&record.owner) {
+            let may_be_srv_target = matches!(self, Self::Naptr(_)) && kind != RecordType::Srv;
+            if !may_be_srv_target && !referenced.contains(&&record.owner) {
                 continue;
             }
 
             let name = record.owner.to_absolute();
             let records = found.entry(Question { name, kind }).or_insert(empty);
-            if records.add(kind, &record.data) {
+            if records.add(kind, &record.data) == RecordMatch::InSet {
                 *ttl = record.ttl.min(*ttl);
             }
         }

@@ -16,8 +16,14 @@ use callring_base::limits::{
 };
 use callring_base::time::Instant;
 
-/// The result of a query: its answer, or `None` if DNS failed.
-pub(super) type QueryResult = Option<Arc<DnsAnswer>>;
+/// The result of a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum QueryResult {
+    /// An answer, which may be stale or have no records.
+    Answered(Arc<DnsAnswer>),
+    /// The query failed or could not be sent, and no stale answer replaces it.
+    Failed,
+}
 
 /// A shard's DNS cache, by name and record type.
 #[derive(Debug, Default)]
@@ -57,8 +63,8 @@ fn result_key(question: &Question) -> ResultKey {
 /// The result of the latest query for one name and record type.
 #[derive(Debug)]
 struct CachedResult {
-    /// The latest answer, even if it is stale.
-    answer: QueryResult,
+    /// The latest answer, even if it is stale. `None` if only failures have been cached.
+    answer: Option<Arc<DnsAnswer>>,
     /// When to query again.
     fresh_until: Instant,
     /// Until when the answer is served if DNS fails.
@@ -70,10 +76,9 @@ struct CachedResult {
 impl CachedResult {
     /// The answer, unless there is none or it is too old even for a DNS outage.
     fn result(&self, now: Instant) -> QueryResult {
-        if now < self.stale_until {
-            self.answer.clone()
-        } else {
-            None
+        match &self.answer {
+            Some(answer) if now < self.stale_until => QueryResult::Answered(answer.clone()),
+            _ => QueryResult::Failed,
         }
     }
 
@@ -83,7 +88,8 @@ impl CachedResult {
 }
 
 impl Cache {
-    /// The cached result, or `None` if a query is needed.
+    /// The cached result, or `None` if a query is needed. A result that is no longer fresh still
+    /// counts as a use of its name.
     pub(super) fn get(&mut self, question: &Question, now: Instant) -> Option<QueryResult> {
         let cached = self.cached(question)?;
         let fresh = (now < cached.fresh_until).then(|| cached.result(now));
@@ -120,7 +126,7 @@ impl Cache {
             failed: true,
         };
         self.set(question, new);
-        None
+        QueryResult::Failed
     }
 
     /// Whether the latest query for `question` failed.
@@ -202,17 +208,23 @@ mod tests {
         let at = |seconds: u64| Instant::START + Duration::from_secs(seconds);
         assert_eq!(cache.get(&name, at(0)), None);
         cache.put(&name, answer(60), at(0));
-        assert_eq!(cache.get(&name, at(59)), Some(Some(answer(60))));
+        assert_eq!(
+            cache.get(&name, at(59)),
+            Some(QueryResult::Answered(answer(60)))
+        );
         assert_eq!(cache.get(&name, at(60)), None);
-        assert_eq!(cache.fail(&name, at(60)), Some(answer(60)));
-        assert_eq!(cache.get(&name, at(64)), Some(Some(answer(60))));
+        assert_eq!(cache.fail(&name, at(60)), QueryResult::Answered(answer(60)));
+        assert_eq!(
+            cache.get(&name, at(64)),
+            Some(QueryResult::Answered(answer(60)))
+        );
         assert_eq!(cache.get(&name, at(65)), None);
-        assert_eq!(cache.fail(&name, at(86_400)), None);
-        assert_eq!(cache.get(&name, at(86_401)), Some(None));
+        assert_eq!(cache.fail(&name, at(86_400)), QueryResult::Failed);
+        assert_eq!(cache.get(&name, at(86_401)), Some(QueryResult::Failed));
         let other = question("b.example");
-        assert_eq!(cache.fail(&other, at(0)), None);
+        assert_eq!(cache.fail(&other, at(0)), QueryResult::Failed);
         assert!(cache.has_failed(&other));
-        assert_eq!(cache.get(&other, at(4)), Some(None));
+        assert_eq!(cache.get(&other, at(4)), Some(QueryResult::Failed));
         assert_eq!(cache.get(&other, at(5)), None);
     }
 

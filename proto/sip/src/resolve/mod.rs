@@ -52,7 +52,9 @@ pub struct Resolver {
     pending: BTreeMap<Question, PendingQuery>,
     /// The deadlines of the outstanding queries, earliest first.
     deadlines: VecDeque<(Instant, Question)>,
+    /// The queries that [`Resolver::poll_question`] has yet to return.
     questions: VecDeque<Question>,
+    /// The results that [`Resolver::poll_end`] has yet to return.
     done: VecDeque<(ResolutionId, Result<Targets, ResolveError>)>,
 }
 
@@ -63,8 +65,17 @@ struct ActiveResolution {
     until: Instant,
 }
 
+impl ActiveResolution {
+    /// Whether it is still within its limits on queries and time.
+    fn may_query(&self, now: Instant) -> bool {
+        self.resolution.query_count() < QUERIES_PER_RESOLUTION_MAX && now < self.until
+    }
+}
+
+/// An outstanding query. Resolutions that need the same answer share it.
 #[derive(Debug)]
 struct PendingQuery {
+    /// When the query times out.
     until: Instant,
     waiting: BTreeSet<ResolutionId>,
 }
@@ -139,6 +150,7 @@ impl Resolver {
     /// unsolicited one is ignored.
     pub fn on_reply(&mut self, question: &Question, reply: Reply, now: Instant) {
         let pending = self.pending.remove(question);
+        // A query that timed out is no longer pending, but the cache has it marked as failed.
         let is_late = || reply != Reply::Failed && self.cache.has_failed(question);
         if pending.is_none() && !is_late() {
             return;
@@ -148,7 +160,7 @@ impl Resolver {
             Some(answer) => {
                 let answer = Arc::new(answer);
                 self.cache.put(question, answer.clone(), now);
-                Some(answer)
+                QueryResult::Answered(answer)
             }
             None => self.cache.fail(question, now),
         };
@@ -188,6 +200,7 @@ impl Resolver {
         self.done.pop_front()
     }
 
+    /// Records `result` in the resolutions that wait for the query, and advances them.
     fn notify_waiters(
         &mut self,
         pending: Option<PendingQuery>,
@@ -215,19 +228,21 @@ impl Resolver {
                 }
             };
 
+            // Take each result from the cache, or else wait for a query. If nothing has to be
+            // waited for, the loop runs the next step at once.
             let mut waits = false;
             for question in questions {
                 let pending = self.pending.get(&question);
                 if pending.is_some_and(|pending| pending.waiting.contains(&id)) {
-                    // The query was sent before the resolution's deadline.
+                    // A query that is already awaited stays so, even past the limits below.
                     waits = true;
                     continue;
                 }
 
-                let exhausted = running.resolution.query_count() >= QUERIES_PER_RESOLUTION_MAX;
+                let may_query = running.may_query(now);
                 let result = match self.cache.get(&question, now) {
                     Some(result) => result,
-                    None if exhausted || now >= running.until => None,
+                    None if !may_query => QueryResult::Failed,
                     None => {
                         waits = true;
                         let pending = self.pending.entry(question.clone()).or_insert_with(|| {

@@ -32,7 +32,7 @@ use callring_base::sort::DynSort as _;
 pub(super) struct Resolution {
     query: UriQuery,
     /// The address record types for the IP families that this node supports.
-    kinds: Vec<RecordType>,
+    address_types: Vec<RecordType>,
     seed: Seed,
     /// The result of each query; `None` if it failed.
     answers: BTreeMap<Question, Option<Arc<Records>>>,
@@ -48,27 +48,33 @@ pub(super) enum Step {
 impl Resolution {
     pub(super) fn new(query: UriQuery, supported: &SupportedTransports, seed: Seed) -> Self {
         // Query and try every address family that this node has (RFC 7984 4.2).
-        let mut kinds = Vec::new();
+        let mut address_types = Vec::new();
         if supported.ipv6 {
-            kinds.push(RecordType::Aaaa);
+            address_types.push(RecordType::Aaaa);
         }
         if supported.ipv4 {
-            kinds.push(RecordType::A);
+            address_types.push(RecordType::A);
         }
 
         Self {
             query,
-            kinds,
+            address_types,
             seed,
             answers: BTreeMap::new(),
         }
     }
 
     /// Records the result of a query, including its additional records.
-    pub(super) fn record(&mut self, question: &Question, known: &QueryResult) {
-        let records = known.as_ref().map(|answer| answer.records.clone());
-        self.answers.insert(question.clone(), records);
-        for (question, records) in known.iter().flat_map(|answer| &answer.additional) {
+    pub(super) fn record(&mut self, question: &Question, result: &QueryResult) {
+        let QueryResult::Answered(answer) = result else {
+            self.answers.insert(question.clone(), None);
+            return;
+        };
+        self.answers
+            .insert(question.clone(), Some(answer.records.clone()));
+
+        // Additional records do not replace an earlier result.
+        for (question, records) in &answer.additional {
             self.answers
                 .entry(question.clone())
                 .or_insert_with(|| Some(records.clone()));
@@ -122,7 +128,18 @@ enum Stop {
 struct Walk<'a> {
     resolution: &'a Resolution,
     rng: Rng,
+    /// The queries that this run needed and that have no result yet.
     missing: Vec<Question>,
+}
+
+/// What a resolution knows about one query.
+#[derive(Clone, Copy)]
+enum Lookup<'a> {
+    /// There is no result yet.
+    Missing,
+    Failed,
+    /// The records of the answer, possibly none.
+    Answered(&'a Records),
 }
 
 /// A transport and its servers.
@@ -153,6 +170,7 @@ struct SrvResult {
     fallback: Fallback,
 }
 
+/// What to do if no SRV query yields a server. `NotOffered` takes precedence.
 enum Fallback {
     /// The URI's host is used with the default port, for this reason.
     DefaultPort(PortSource),
@@ -160,7 +178,26 @@ enum Fallback {
     NotOffered(Name),
 }
 
+impl Fallback {
+    /// Records an SRV answer without records. A failed query takes precedence as the reason.
+    fn on_empty_answer(&mut self) {
+        if let Self::DefaultPort(port_by) = self
+            && *port_by != PortSource::Unanswered
+        {
+            *port_by = PortSource::NoSrv;
+        }
+    }
+
+    /// Records a failed SRV query.
+    fn on_failed_query(&mut self) {
+        if let Self::DefaultPort(port_by) = self {
+            *port_by = PortSource::Unanswered;
+        }
+    }
+}
+
 impl<'a> Walk<'a> {
+    /// The targets of the most preferred transport that has an address.
     fn targets(&mut self) -> Result<Vec<ResolvedTarget>, Stop> {
         let query = &self.resolution.query;
         let name = match &query.host {
@@ -178,17 +215,23 @@ impl<'a> Walk<'a> {
     }
 
     /// The result of `question`. If there is none yet, the question is added to the missing ones.
-    fn lookup(&mut self, question: Question) -> Option<&'a Option<Arc<Records>>> {
+    fn lookup(&mut self, question: Question) -> Lookup<'a> {
         let resolution: &'a Resolution = self.resolution;
-        let known = resolution.answers.get(&question);
-        if known.is_none() && !self.missing.contains(&question) {
-            self.missing.push(question);
+        match resolution.answers.get(&question) {
+            Some(Some(records)) => Lookup::Answered(records),
+            Some(None) => Lookup::Failed,
+            None => {
+                if !self.missing.contains(&question) {
+                    self.missing.push(question);
+                }
+                Lookup::Missing
+            }
         }
-        known
     }
 
-    /// Stops the run if any answer is missing.
-    fn all_known(&self) -> Result<(), Stop> {
+    /// Stops the run if a result is missing. A stage calls this after all its lookups, so that its
+    /// queries are sent in parallel.
+    fn stop_if_missing(&self) -> Result<(), Stop> {
         if self.missing.is_empty() {
             Ok(())
         } else {
@@ -244,7 +287,7 @@ impl<'a> Walk<'a> {
                 .collect(),
             None => {
                 let from_naptr = self.naptr_services(name)?;
-                let options = self.by_srv(&from_naptr)?.options;
+                let options = self.srv_options(&from_naptr)?.options;
                 if !options.is_empty() {
                     return Ok(options);
                 }
@@ -256,7 +299,7 @@ impl<'a> Walk<'a> {
             }
         };
 
-        let SrvResult { options, fallback } = self.by_srv(&services)?;
+        let SrvResult { options, fallback } = self.srv_options(&services)?;
         if !options.is_empty() {
             return Ok(options);
         }
@@ -291,11 +334,8 @@ impl<'a> Walk<'a> {
             name: name.clone(),
             kind: RecordType::Naptr,
         });
-        self.all_known()?;
-        let Some(Some(records)) = naptr else {
-            return Ok(Vec::new());
-        };
-        let Records::Naptr(records) = &**records else {
+        self.stop_if_missing()?;
+        let Lookup::Answered(Records::Naptr(records)) = naptr else {
             return Ok(Vec::new());
         };
 
@@ -315,7 +355,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Finds the servers of each service (RFC 3263 4.2).
-    fn by_srv(&mut self, services: &[Service]) -> Result<SrvResult, Stop> {
+    fn srv_options(&mut self, services: &[Service]) -> Result<SrvResult, Stop> {
         let mut answers = Vec::new();
         for service in services {
             answers.push(self.lookup(Question {
@@ -323,29 +363,24 @@ impl<'a> Walk<'a> {
                 kind: RecordType::Srv,
             }));
         }
-        self.all_known()?;
+        self.stop_if_missing()?;
 
         let mut options = Vec::new();
         let mut fallback = Fallback::DefaultPort(PortSource::Transport);
         for (service, answer) in services.iter().zip(answers) {
-            let records = match answer.and_then(Option::as_deref) {
-                Some(Records::Srv(records)) if !records.is_empty() => records,
-                Some(_) => {
-                    if let Fallback::DefaultPort(port_by) = &mut fallback
-                        && *port_by != PortSource::Unanswered
-                    {
-                        *port_by = PortSource::NoSrv;
-                    }
+            let records = match answer {
+                Lookup::Answered(Records::Srv(records)) if !records.is_empty() => records,
+                Lookup::Answered(_) => {
+                    fallback.on_empty_answer();
                     continue;
                 }
-                None => {
-                    if let Fallback::DefaultPort(port_by) = &mut fallback {
-                        *port_by = PortSource::Unanswered;
-                    }
+                Lookup::Failed | Lookup::Missing => {
+                    fallback.on_failed_query();
                     continue;
                 }
             };
 
+            // The target "." means that the service is not offered (RFC 2782).
             let servers: Vec<Server> = srv_order::order_servers(records, &mut self.rng)
                 .into_iter()
                 .filter(|srv| !srv.target.is_root())
@@ -377,24 +412,25 @@ impl<'a> Walk<'a> {
     /// The addresses of the option's servers, in order. IPv6 and IPv4 alternate, so that an
     /// unreachable family costs only one attempt.
     fn addresses(&mut self, option: &TransportOption) -> Result<Vec<ResolvedTarget>, Stop> {
-        let mut known = Vec::new();
+        let mut answers_by_server = Vec::new();
         for server in &option.servers {
-            let questions = self.resolution.kinds.iter().map(|kind| Question {
+            let questions = self.resolution.address_types.iter().map(|kind| Question {
                 name: server.host.clone(),
                 kind: *kind,
             });
             let answers: Vec<_> = questions.map(|question| self.lookup(question)).collect();
-            known.push(answers);
+            answers_by_server.push(answers);
         }
 
-        self.all_known()?;
+        self.stop_if_missing()?;
 
+        // An address and port that several servers share is tried once.
         let mut seen = Vec::new();
         let mut hosts = Vec::new();
-        for (server, answers) in option.servers.iter().zip(known) {
+        for (server, answers) in option.servers.iter().zip(answers_by_server) {
             let families: Vec<Vec<IpAddr>> = answers
                 .into_iter()
-                .map(|answer| self.family(answer))
+                .map(|answer| self.shuffled_addresses(answer))
                 .collect();
             let longest = families.iter().map(Vec::len).max().unwrap_or_default();
             let interleaved = (0..longest)
@@ -415,8 +451,8 @@ impl<'a> Walk<'a> {
     }
 
     /// A host's addresses of one family, shuffled.
-    fn family(&mut self, known: Option<&Option<Arc<Records>>>) -> Vec<IpAddr> {
-        let Some(Records::Addresses(addresses)) = known.and_then(Option::as_deref) else {
+    fn shuffled_addresses(&mut self, lookup: Lookup<'_>) -> Vec<IpAddr> {
+        let Lookup::Answered(Records::Addresses(addresses)) = lookup else {
             return Vec::new();
         };
 

@@ -57,7 +57,8 @@ pub enum State<T = Instant> {
     Calling {
         /// The request as sent.
         request: Bytes,
-        /// Timer A, which retransmits the request; `None` on reliable transports.
+        /// Timer A, which retransmits the request; `None` on reliable transports and after
+        /// [`ClientInvite::hush`].
         a: Option<Retransmit<T>>,
         /// Timer B, the transaction timeout.
         b: T,
@@ -139,7 +140,8 @@ impl ClientInvite {
         }
     }
 
-    /// Stops retransmitting a request that is no longer wanted.
+    /// Stops Timer A, so that a request that is no longer wanted is not retransmitted. Timer B
+    /// keeps running, and responses are handled as before.
     pub fn hush(&mut self) {
         if let State::Calling { a, .. } = &mut self.state {
             *a = None;
@@ -256,6 +258,7 @@ impl<T> ClientInvite<T> {
         matches!(self.state, State::Accepted { .. })
     }
 
+    /// Copies the transaction, converting each deadline with `time`.
     fn map<U>(&self, time: impl Fn(&T) -> U) -> ClientInvite<U> {
         let state = match &self.state {
             State::Calling { request, a, b } => State::Calling {

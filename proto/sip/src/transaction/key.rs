@@ -80,7 +80,7 @@ impl TransactionKey {
                 sent_by: sent_by(sent_by_host, sent_by_port),
                 method,
             },
-            None => Self::of_fields(fallback(), method),
+            None => Self::rfc2543(fallback(), method),
         }
     }
 
@@ -107,11 +107,12 @@ impl TransactionKey {
                 sent_by,
                 method,
             },
-            Self::Rfc2543 { fields, .. } => Self::of_fields(*fields, method),
+            Self::Rfc2543 { fields, .. } => Self::rfc2543(*fields, method),
         })
     }
 
-    fn of_fields(mut fields: Rfc2543Fields, method: Method) -> Self {
+    /// Builds an RFC 2543 key. An INVITE's key omits the To tag, so that its ACK matches.
+    fn rfc2543(mut fields: Rfc2543Fields, method: Method) -> Self {
         if method == Method::Invite {
             fields.to_tag = Box::default();
         }
@@ -144,6 +145,7 @@ impl ClientKey {
 
 /// Formats `host[:port]` in lower case. This runs for every request, so it allocates exactly once.
 fn sent_by(host: &str, port: Option<u16>) -> Box<str> {
+    // The length of the colon and the port's digits.
     let port_len = match port {
         None => 0,
         Some(..10) => 2,

@@ -9,7 +9,12 @@
 /// `Terminated`. `backoff` is the method of `Retransmit` that sets the next interval; `retransmit`
 /// and `timeout` name the two timers.
 macro_rules! retransmit_until_acknowledged {
-    ($machine:ident, backoff: $backoff:ident, retransmit: $again:ident, timeout: $end:ident) => {
+    (
+        $machine:ident,
+        backoff: $backoff:ident,
+        retransmit: $retransmit:ident,
+        timeout: $timeout:ident
+    ) => {
         impl $machine {
             /// Starts waiting for the acknowledgement of a response that the transaction has just
             /// sent.
@@ -25,6 +30,7 @@ macro_rules! retransmit_until_acknowledged {
             /// Fires the timers that are due at `now`.
             pub fn on_timeout(&mut self, now: Instant, actions: &mut Vec<Action>) {
                 match self {
+                    // If both timers are due, the timeout wins and nothing is retransmitted.
                     Self::Waiting { gives_up, .. } if *gives_up <= now => {
                         actions.push(Action::Failed(Failure::Timeout));
                         self.terminate(actions);
@@ -46,8 +52,8 @@ macro_rules! retransmit_until_acknowledged {
                     Self::Waiting {
                         again, gives_up, ..
                     } => Some(
-                        Timer::new(TimerName::$end, *gives_up)
-                            .earlier(Timer::new(TimerName::$again, again.at)),
+                        Timer::new(TimerName::$timeout, *gives_up)
+                            .earlier(Timer::new(TimerName::$retransmit, again.at)),
                     ),
                     Self::Terminated => None,
                 }

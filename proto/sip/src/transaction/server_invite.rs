@@ -129,6 +129,7 @@ impl ServerInvite {
             }
             // RFC 6026 7.1: absorbed; the core retransmits the 2xx on its own.
             State::Accepted { .. } => {}
+            // No response has been sent yet, or the ACK shows that the client has it.
             State::Silent { .. } | State::Confirmed { .. } | State::Terminated => {}
         }
     }
@@ -295,6 +296,7 @@ impl ServerInvite {
         snapshot.map(|remaining| remaining.from(now))
     }
 
+    /// Reports the first failure only, since the transaction continues after a transport error.
     fn report_failure(&mut self, failure: Failure, actions: &mut Vec<Action>) {
         if !self.failure_reported {
             self.failure_reported = true;
@@ -327,6 +329,7 @@ impl<T> ServerInvite<T> {
         !matches!(self.state, State::Silent { .. } | State::Proceeding { .. })
     }
 
+    /// Copies the transaction, converting each deadline with `time`.
     fn map<U>(&self, time: impl Fn(&T) -> U) -> ServerInvite<U> {
         let state = match &self.state {
             State::Silent { trying, trying_at } => State::Silent {
