@@ -81,9 +81,12 @@ impl<H> ClaimHandler<'_, H> {
         }
     }
 
-    /// Starts a claim if something permits it (rule 36): a message from outside in `queue`, the
-    /// owner's request, or the majority. Otherwise keeps only the reports that their senders do not
-    /// repeat.
+    /// Starts a claim if something permits it (rule 36): a message from outside the cluster in
+    /// `queue`, the owner's request for a handover, or this member's right to act on its own. A
+    /// named record needs no permission.
+    ///
+    /// Otherwise the call is evaluated again later, and `queue` is dropped except for the reports
+    /// that their senders do not repeat.
     pub(super) fn try_claim(
         &mut self,
         key: CallId,
@@ -140,6 +143,8 @@ impl<H> ClaimHandler<'_, H> {
                 Box::new(Replica::empty(key, now).with_state(payload, now))
             }
             role => {
+                // The call is owned or being claimed here already, or there is nothing to claim
+                // from.
                 entry.role = role;
                 return self.cx.work.route_all(key, queue.take());
             }
@@ -160,9 +165,12 @@ impl<H> ClaimHandler<'_, H> {
 
         // Rule 22: a member that was declared down may have missed any update.
         let may_be_stale = self.cx.topology.may_be_stale(replica.at);
-        // Unlike a named record, a call can be far from its ring position.
+        // Unlike a named record, an originated call can be far from its ring position.
         let is_originated = replica.is_placeholder() && !key.is_name();
-        let ask_all = may_be_stale || is_originated || entry.promised > replica.record.ballot;
+        // The claimant of a higher ballot may have moved the call to members that are not listed
+        // here.
+        let has_promised_higher = entry.promised > replica.record.ballot;
+        let ask_all = may_be_stale || is_originated || has_promised_higher;
 
         // In a handover, the owner's records are stored until it has promised (rule 16).
         if handover_from.is_none() {
@@ -184,6 +192,7 @@ impl<H> ClaimHandler<'_, H> {
         self.advance_claim(key, now);
     }
 
+    /// Adds a member's promise to the claim in progress. A promise for another ballot is ignored.
     pub(super) fn on_promise(&mut self, from: MemberId, promise: Promise, now: Instant) {
         let key = promise.key;
         let claim = self.records.claiming_mut(key);
@@ -242,6 +251,7 @@ impl<H> ClaimHandler<'_, H> {
             RejectionReason::Alive { ballot }
             | RejectionReason::Owner { ballot }
             | RejectionReason::Promised { ballot } => ballot,
+            // This is the reply to a takeover request, and names no ballot to yield to.
             RejectionReason::NoCopy => return true,
         };
 
@@ -250,7 +260,11 @@ impl<H> ClaimHandler<'_, H> {
             let wins_tie = ballot.epoch == rejection.ballot.epoch
                 && ballot < rejection.ballot
                 && matches!(rejection.refusal, RejectionReason::Promised { .. });
-            let epoch = ballot.epoch.saturating_add(wins_tie.into());
+            let epoch = if wins_tie {
+                ballot.epoch.saturating_add(1)
+            } else {
+                ballot.epoch
+            };
             entry.seen_epoch = entry.seen_epoch.max(epoch);
         }
 
@@ -385,7 +399,7 @@ impl<H> ClaimHandler<'_, H> {
     }
 
     /// Reclaims a call that this node was fenced from, if no record of the higher ballot has
-    /// arrived (rule 15).
+    /// arrived (rule 15). Also removes the entry of `key` if it has no record and has expired.
     pub(super) fn advance_orphan(&mut self, key: CallId, now: Instant) {
         self.drop_expired_entry(key, now);
 

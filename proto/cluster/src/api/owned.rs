@@ -66,19 +66,19 @@ impl<H> Cluster<H> {
     /// Restarts the purge timer of an ended call that still has something to send.
     pub fn postpone_purge(&mut self, key: CallId, now: Instant) {
         if let Some(owned) = self.records.owned_mut(key) {
-            owned.ended_at = owned.ended_at.map(|at| at.max(now));
+            owned.purge_at = owned.purge_at.map(|at| at.max(now + T1_X64));
         }
     }
 
     /// Keeps the tombstone of an ended call as if it had ended at `then` (rule 30).
     pub fn keep_tombstone(&mut self, key: CallId, then: Instant, now: Instant) {
         if let Some(owned) = self.records.owned_mut(key)
-            && let Some(at) = &mut owned.ended_at
+            && let Some(purge_at) = &mut owned.purge_at
         {
             let purge = ClusterTimer::Purge(key);
-            self.cx.timers.cancel(*at + T1_X64, purge);
-            *at = then.max(now);
-            self.cx.timers.set(*at + T1_X64, purge);
+            self.cx.timers.cancel(*purge_at, purge);
+            *purge_at = then.max(now) + T1_X64;
+            self.cx.timers.set(*purge_at, purge);
         }
     }
 

@@ -263,7 +263,7 @@ impl<H> Cluster<H> {
     /// Compares a record that another owner has discarded with the one that this member owns.
     /// Returns `None` if the owned record already contains every step of `other`.
     pub fn fork(&mut self, other: &Record) -> Option<Fork> {
-        self.records.owned_mut(other.key)?.fork(other)
+        self.records.owned_mut(other.key)?.compare_with(other)
     }
 
     /// Continues an owned call from the `result` of a fork with `other`, under a new ballot. That

@@ -9,6 +9,9 @@
 //! Contact that begins late suggests that this member's network was down, and that the others have
 //! taken its calls over. It therefore counts only after a *probation*, in which their links return
 //! and they can fence this member.
+//!
+//! [`Initiative::check_contact`] and the queries that use it take `&mut self`, because they request
+//! a probe if there has been no contact. [`Initiative::poll_probe`] passes that on to the shard.
 
 use callring_base::time::{Duration, Instant};
 
@@ -69,8 +72,8 @@ struct Minority {
     contact_from: Option<Instant>,
     /// `contact_from` has been reached.
     has_contact: bool,
-    /// The wait before the next contact counts, if this member has stepped aside (rule 39).
-    probation: Option<Probation>,
+    /// Set when this member returns from stepping aside during this minority (rule 39).
+    after_step_aside: Option<AfterStepAside>,
 }
 
 /// The probes of endpoints during one minority.
@@ -84,11 +87,11 @@ struct ProbeSchedule {
 
 /// What a member that has stepped aside knows about its network.
 #[derive(Clone, Copy, Debug)]
-enum Probation {
-    /// Endpoints reached it, so the next contact counts at once.
-    Waived,
-    /// It has returned at this time, and may have lacked contact only for lack of its address.
-    ShortSince(Instant),
+enum AfterStepAside {
+    /// Endpoints had reached it, so the next contact counts at once.
+    HadContact,
+    /// No endpoint had reached it, possibly just because it lacked the shared address.
+    LackedContact { returned_at: Instant },
 }
 
 /// What this member knows about its own connectivity.
@@ -145,7 +148,7 @@ impl Initiative {
             has_warned: false,
             contact_from: None,
             has_contact: false,
-            probation: None,
+            after_step_aside: None,
         });
         minority.total = total;
         if minority.responding != responding {
@@ -184,10 +187,10 @@ impl Initiative {
     pub(super) fn end_step_aside(&mut self, now: Instant) {
         self.is_aside = false;
         if let Some(minority) = &mut self.minority {
-            minority.probation = Some(if minority.has_contact {
-                Probation::Waived
+            minority.after_step_aside = Some(if minority.has_contact {
+                AfterStepAside::HadContact
             } else {
-                Probation::ShortSince(now)
+                AfterStepAside::LackedContact { returned_at: now }
             });
             minority.has_contact = false;
             minority.contact_from = None;
@@ -205,7 +208,8 @@ impl Initiative {
         self.minority.as_ref().map(|minority| minority.since)
     }
 
-    /// Returns whether this member is in a minority that is not just being joined by the others.
+    /// Returns whether this member is in a minority whose size has not changed for
+    /// `RECONNECT_TIME`. During a heal the size changes, as the links return one by one.
     pub(super) fn is_lasting(&self, now: Instant) -> bool {
         self.minority
             .as_ref()
@@ -306,16 +310,20 @@ impl Initiative {
 
         // Rules 36 and 39: contact counts at once only if nothing suggests that this member's own
         // network was down.
-        let probation = match minority.probation {
-            Some(Probation::Waived) => Duration::ZERO,
-            Some(Probation::ShortSince(at)) if now.since(at) < ADDRESS_RETURN => PROBATION,
-            None if now.since(first_probe) <= timeout && !has_just_returned => Duration::ZERO,
-            _ if minority.total <= 2 || self.is_aside => PROBATION,
-            _ => PROBATION_AMONG_MANY,
+        let probation = match minority.after_step_aside {
+            Some(AfterStepAside::HadContact) => None,
+            Some(AfterStepAside::LackedContact { returned_at })
+                if now.since(returned_at) < ADDRESS_RETURN =>
+            {
+                Some(PROBATION)
+            }
+            None if now.since(first_probe) <= timeout && !has_just_returned => None,
+            _ if minority.total <= 2 || self.is_aside => Some(PROBATION),
+            _ => Some(PROBATION_AMONG_MANY),
         };
 
-        minority.has_contact = probation.is_zero();
-        minority.contact_from = Some(now + probation);
+        minority.has_contact = probation.is_none();
+        minority.contact_from = Some(probation.map_or(now, |wait| now + wait));
         minority.wants_probe = false;
         tracing::debug!(counts_now = minority.has_contact, "an endpoint is in reach");
         minority.has_contact

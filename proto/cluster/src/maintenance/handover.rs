@@ -98,7 +98,7 @@ impl<H> MaintenanceHandler<'_, H> {
             // Only a call with a record can be claimed. It will have one on the next pass.
             return self.cx.effects.push(Effect::Expose { key });
         }
-        if !owned.is_quiescent() || !owned.may_hand_over(now) {
+        if !owned.is_quiescent() || !owned.poll_handover_ready(now) {
             return;
         }
 

@@ -1,6 +1,10 @@
 //! Adoption: successors claim the calls of a member that is gone, at a limited rate and only in a
 //! majority (PROTOCOL.md rules 9 and 19, section 4).
 //!
+//! An *orphan* is a replica whose owner is gone or has been confirmed as failed (rule 34). Its
+//! *successor* is the first member in the record's list that is not silent. The ring is scanned in
+//! steps, and is scanned again until a whole scan finds no orphan.
+//!
 //! This covers calls that receive no message. A SIP message or signal triggers the takeover of a
 //! silent member's call at once; silence alone does so only under rule 34.
 
@@ -25,7 +29,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(2);
 const UNDECIDED_SHARE: usize = 4;
 /// For each place in the record's list, a member lets this many scans pass before it claims an
 /// orphan in place of the successor.
-const SCANS_PER_RANK: usize = 3;
+const SCANS_PER_PLACE: usize = 3;
 /// The longest random delay, in milliseconds, added to `RESCAN_INTERVAL`.
 const RESCAN_JITTER_MS: u64 = 200;
 
@@ -76,7 +80,7 @@ impl<H> MaintenanceHandler<'_, H> {
 
     /// Claims a bounded number of the orphans whose successor is this member.
     pub(crate) fn adopt_some(&mut self, now: Instant) {
-        let found = self.find_orphans();
+        let found = self.continue_scan();
         self.claim_orphans(now);
 
         let pause = if !self.jobs.adoption.own_calls.is_empty() {
@@ -100,7 +104,7 @@ impl<H> MaintenanceHandler<'_, H> {
     }
 
     /// Continues the scan. Returns whether orphans await handling.
-    fn find_orphans(&mut self) -> bool {
+    fn continue_scan(&mut self) -> bool {
         let abandonments = &self.jobs.abandonments;
         let is_orphan =
             |record: &Record| abandonments.is_orphaned(self.cx, record.ballot.owner, record.key);
@@ -132,7 +136,7 @@ impl<H> MaintenanceHandler<'_, H> {
         while claims < limit
             && let Some(key) = self.jobs.adoption.cursor.pop()
         {
-            if self.may_adopt(key, now) {
+            if self.consider_adoption(key, now) {
                 self.jobs.adoption.scans_survived.remove(&key);
                 self.cx.work.claim(key, None);
                 self.jobs.adoption.claimed.push(key);
@@ -142,31 +146,37 @@ impl<H> MaintenanceHandler<'_, H> {
         }
     }
 
-    /// Applies rule 9 and the majority rule. A leave or a new incarnation proves that the owner is
-    /// gone, but `Down` may mean that this member is the one cut off.
-    fn may_adopt(&mut self, key: CallId, now: Instant) -> bool {
+    /// Returns whether this member should claim an orphan now. It must be the successor (rule 9),
+    /// or have waited long enough for the successor. Each check counts towards that wait.
+    ///
+    /// It must also be allowed to claim without a message. A leave or a restart proves that the
+    /// owner is gone, but `Down` may mean that this member is the one cut off.
+    fn consider_adoption(&mut self, key: CallId, now: Instant) -> bool {
         let Some(replica) = self.records.replica(key) else {
             return false;
         };
 
         let owner = replica.record.ballot.owner;
-        self.jobs.abandonments.is_orphaned(self.cx, owner, key)
-            && (self.records.is_successor(key, self.cx) || self.is_successor_overdue(key))
-            && self.cx.may_claim(owner, key, now)
+        if !self.jobs.abandonments.is_orphaned(self.cx, owner, key) {
+            return false;
+        }
+
+        let is_our_turn = self.records.is_successor(key, self.cx) || self.count_survived_scan(key);
+        is_our_turn && self.cx.may_claim(owner, key, now)
     }
 
-    /// Returns whether the successor is so overdue that it probably has no replica. Each later
-    /// listed member waits a little longer before it claims. Rule 9 only serves liveness, so this
-    /// is safe.
-    fn is_successor_overdue(&mut self, key: CallId) -> bool {
+    /// Counts a scan that an orphan has survived. Returns whether its successor is so overdue that
+    /// it probably has no replica. Each later listed member waits a little longer before it claims.
+    /// Rule 9 only serves liveness, so this is safe.
+    fn count_survived_scan(&mut self, key: CallId) -> bool {
         let listed = self.records.members_of(key, self.cx);
-        let rank = listed
+        let place = listed
             .iter()
             .position(|member| *member == self.cx.me())
             .unwrap_or(listed.len());
 
         let scans = self.jobs.adoption.scans_survived.entry(key).or_insert(0);
         *scans = scans.saturating_add(1);
-        usize::try_from(*scans).is_ok_and(|scans| scans > SCANS_PER_RANK * (rank + 1))
+        usize::try_from(*scans).is_ok_and(|scans| scans > SCANS_PER_PLACE * (place + 1))
     }
 }

@@ -20,7 +20,8 @@ use crate::wire::{Members, Record};
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::time::{Instant, micros};
 
-/// Replaces the timestamp of an ack that is too old, once the record has been sent again.
+/// Replaces the timestamp of an ack that is too old, once the record has been sent again. It is the
+/// earliest instant, so the member's next ack of that version replaces this one.
 const RESENT: Instant = Instant::from_nanos(0);
 
 /// The acks that a version needs.
@@ -135,18 +136,21 @@ impl Acks {
                 continue;
             }
 
-            let (mut version, stamp) = match self.get(member) {
-                Some(ack) => (ack.version, ack.stamp),
-                None => (0, now),
-            };
-            let is_valid = cx.is_ack_valid(member, key, stamp, now);
-            if version > 0 && !is_valid && !cx.breaks(Break::StaleAckCounts) {
-                // The member may have promised the call to a claimant since that ack.
-                if !stale.contains(&member) {
-                    stale.push(member);
+            let version = match self.get(member) {
+                Some(ack) if ack.version > 0 => {
+                    let is_valid = cx.is_ack_valid(member, key, ack.stamp, now);
+                    if is_valid || cx.breaks(Break::StaleAckCounts) {
+                        ack.version
+                    } else {
+                        // The member may have promised the call to a claimant since that ack.
+                        if !stale.contains(&member) {
+                            stale.push(member);
+                        }
+                        0
+                    }
                 }
-                version = 0;
-            }
+                _ => 0,
+            };
 
             covered = Some(match (covered, condition) {
                 (None, _) => version,
@@ -260,19 +264,28 @@ impl<H> OwnedCall<H> {
             && !self.gate.is_empty()
     }
 
-    /// Returns whether a version that meets the commit condition may be committed. A member that
-    /// reaches neither members nor endpoints would only commit steps that no endpoint sees (rule
-    /// 36).
-    fn may_commit(&mut self, cx: &mut ClusterContext<H>, is_alone: bool, now: Instant) -> bool {
+    /// Decides whether commits are withheld. A member that reaches neither members nor endpoints
+    /// would commit steps that no endpoint sees (rule 36).
+    fn update_withheld(&mut self, cx: &mut ClusterContext<H>, is_alone: bool, now: Instant) {
         let key = self.record.key;
         let is_unsure = is_alone || cx.readiness.is_aside();
 
-        // After the heal, a new replica may acknowledge before the next owner has fenced this one.
+        // Once withheld, commits stay so until contact returns. An ack is not enough: after the
+        // heal, a new replica may acknowledge before the next owner has fenced this one.
         self.is_withheld = (is_unsure && !key.is_name() && cx.seems_disconnected(now))
             || (self.is_withheld && !cx.is_connected(key, now))
             || self.awaits_retransmission(cx);
+    }
+
+    /// Returns whether a version that meets the commit condition may be committed, and records the
+    /// decision. `is_alone` means that no replica is present to acknowledge it.
+    ///
+    /// The commit is refused while commits are withheld, in which case a retry is scheduled, and
+    /// while the call's first record may still lose to another call of the same INVITE.
+    fn may_commit(&mut self, cx: &mut ClusterContext<H>, is_alone: bool, now: Instant) -> bool {
+        self.update_withheld(cx, is_alone, now);
         if self.is_withheld {
-            cx.retry_initiative(key, now);
+            cx.retry_initiative(self.record.key, now);
             return false;
         }
 
@@ -281,9 +294,9 @@ impl<H> OwnedCall<H> {
         may_commit
     }
 
-    /// Advances the committed version, and releases the outputs that it covers. Returns `false`
-    /// while a new ballot is still activating (rule 14).
-    pub(super) fn commit(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
+    /// Advances the committed version, and releases the outputs that it covers. A claimed call is
+    /// activated instead, once its current version is committed (rule 14).
+    pub(super) fn commit(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
         let mut stale = Members::new();
         let CommitPoint {
             version: mut committed,
@@ -312,31 +325,39 @@ impl<H> OwnedCall<H> {
         };
 
         let is_waiting = releasable < self.record.version;
+        // Evaluate the call again when a replica responds or becomes silent.
         if is_waiting || self.transient.change.is_some() || !self.gate.is_empty() {
             for member in self.record.listed() {
                 cx.watch(member, self.record.key);
             }
         }
-        while is_waiting && !stale.is_empty() {
-            self.refresh_ack(cx, stale.remove(0), now);
+        if is_waiting {
+            for member in stale {
+                self.refresh_ack(cx, member, now);
+            }
         }
 
         if self.stage == Stage::Activating {
             if !is_waiting {
                 self.activated(cx, now);
             }
-            return !is_waiting;
+            return;
         }
 
+        let is_degraded = self.lacks_redundancy(cx, is_alone);
+        self.release(cx, releasable, is_degraded, now);
+    }
+
+    /// Returns whether outputs leave with less redundancy than the policy requires (rule 25).
+    fn lacks_redundancy(&self, cx: &ClusterContext<H>, is_alone: bool) -> bool {
         let wants_off_site = cx.policy.ack == AckPolicy::Site;
         let lacks_off_site =
             wants_off_site && !has_off_site(cx, self.record.key, &self.record.members);
-        let is_degraded = (is_alone || lacks_off_site) && cx.policy.copies > 1;
-        self.release(cx, releasable, is_degraded, now);
-        true
+        (is_alone || lacks_off_site) && cx.policy.copies > 1
     }
 
-    /// Holds `output` until the current version is committed, which may be at once.
+    /// Holds `output` until the current version is committed, which may be at once. An output that
+    /// a timer caused (`by_timer`) also waits until this member may act on its own (rule 36).
     pub(crate) fn hold(
         &mut self,
         cx: &mut ClusterContext<H>,
@@ -375,12 +396,12 @@ impl<H> OwnedCall<H> {
         now: Instant,
     ) {
         let key = self.record.key;
-        let in_minority = self.gate.has_by_timer() && !cx.may_act(key, now);
-        if in_minority {
+        let holds_timer_outputs = self.gate.has_by_timer() && !cx.may_act(key, now);
+        if holds_timer_outputs {
             cx.retry_initiative(key, now);
         }
 
-        while let Some((output, since)) = self.gate.release(committed, in_minority) {
+        while let Some((output, since)) = self.gate.release(committed, holds_timer_outputs) {
             self.released_at = now;
             let held = now.since(since);
             cx.held = cx.held.saturating_sub(1);

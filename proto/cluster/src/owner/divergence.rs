@@ -1,11 +1,26 @@
 //! Tracks what an owner does while another member may be running the same call, and brings the two
 //! together when that member returns (PROTOCOL.md rules 20 and 22).
 //!
-//! An *absent holder* is a former owner or replica that is out of contact and may be running. The
-//! owner lists those in the call's [`Lineage`], and keeps even a tombstone until each has returned
-//! or stopped. It also tracks the last *served step*: the last version that an endpoint caused or
-//! saw. At the heal, [`OwnedCall::fork`] shows which side has served steps that the other lacks,
-//! and the shard selects the state with which [`OwnedCall::reconcile`] continues.
+//! In a partition, each side can own the call under a *ballot* of its own: an epoch that rises with
+//! each change of owner, and the owner's ID. Records are ordered by *rank*, which is the ballot and
+//! then the version. At the heal the lower ballot yields, but its record may be the one that the
+//! endpoints have followed. Each owner therefore tracks its last *served step*, the last version
+//! that an endpoint caused or saw. [`OwnedCall::compare_with`] shows which side has served steps
+//! that the other lacks, and the shard selects the state with which [`OwnedCall::reconcile`]
+//! continues.
+//!
+//! A *holder* is a current or former owner or replica of the call. It can be:
+//!
+//! | term | meaning |
+//! |---|---|
+//! | gone | Membership has it as down or left, or knows a newer incarnation of its node. |
+//! | absent | It is gone, or does not respond to this member. |
+//! | stopped | Its node has left, or is down with its port closed, so it cannot run the call. |
+//! | returned | It was absent, and the current incarnation of its node responds. |
+//!
+//! The call's [`Lineage`] lists the absent holders that may still be running. The owner keeps even
+//! a tombstone until each has returned or stopped, for at most a day. Named records, whose keys
+//! satisfy `is_name`, list no absent holders: their states are merged instead (NAMES.md N3).
 
 use std::cmp::Ordering;
 
@@ -22,6 +37,21 @@ use callring_base::time::{Duration, Instant};
 /// The time for a member that has stored the record to report its own state, with retries.
 const REPORT_TIME: Duration = Duration::from_secs(5);
 
+/// What has become of a holder that the lineage lists as absent.
+#[derive(Clone, Copy, Debug)]
+enum HolderStatus {
+    /// It has neither returned nor stopped.
+    Absent,
+    /// It has returned, but has yet to acknowledge the record or cannot be released yet.
+    Returning,
+    /// It has returned as a replica, and has acknowledged the current version.
+    UpToDate,
+    /// It has returned as this incarnation, which is not a replica and can be released.
+    Releasable(MemberId),
+    /// It has stopped, and will report nothing.
+    Stopped,
+}
+
 /// Why a version counts as a served step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StepCause {
@@ -35,11 +65,12 @@ pub(crate) enum StepCause {
 #[derive(Debug)]
 pub(super) struct Divergence {
     lineage: Lineage,
-    /// The last served step that was committed when `lineage.served` was set.
+    /// The last served step that was committed when `lineage.served` was set. It stands in for
+    /// `lineage.served` until that is committed too.
     served_before: Step,
-    /// A holder has been absent while this member owned the call.
+    /// A holder has been absent since this member took the call over or last reconciled it.
     had_absent: bool,
-    /// When an absent holder last returned.
+    /// When an absent holder last returned. It is cleared when one is found to have stopped.
     returned_at: Option<Instant>,
     /// The previous owner, if the call had already ended there.
     ended_by: Option<MemberId>,
@@ -61,7 +92,7 @@ impl Divergence {
     }
 
     /// Returns the last served step whose outputs could be released.
-    fn served(&self, committed: Version) -> Step {
+    fn committed_served_step(&self, committed: Version) -> Step {
         if self.lineage.served.version <= committed {
             self.lineage.served
         } else {
@@ -97,7 +128,7 @@ pub struct Reconciled {
 impl<H> OwnedCall<H> {
     /// Returns the initial divergence of a call whose steps have not been tracked. All committed
     /// steps count as served.
-    fn untracked(&self) -> Box<Divergence> {
+    fn initial_divergence(&self) -> Box<Divergence> {
         let ballot = self.record.ballot;
         let mut divergence = Divergence::new(Lineage::new((ballot, self.committed)), None);
         if self.is_serving {
@@ -108,7 +139,10 @@ impl<H> OwnedCall<H> {
 
     /// Returns the divergence, and starts to track it if necessary.
     fn divergence(&mut self) -> &mut Divergence {
-        let divergence = self.divergence.take().unwrap_or_else(|| self.untracked());
+        let divergence = self
+            .divergence
+            .take()
+            .unwrap_or_else(|| self.initial_divergence());
         self.divergence.insert(divergence)
     }
 
@@ -123,7 +157,7 @@ impl<H> OwnedCall<H> {
     /// Returns whether this is a tombstone that only an absent holder still needs.
     pub(crate) fn is_kept_for_absent(&self, now: Instant) -> bool {
         self.record.has_ended()
-            && !self.absent().is_empty()
+            && self.has_absent_holder()
             && u128::from(self.age_ms(now)) >= T1_X64.as_millis()
     }
 
@@ -133,7 +167,7 @@ impl<H> OwnedCall<H> {
             .divergence
             .as_ref()
             .and_then(|divergence| divergence.returned_at);
-        !self.absent().is_empty() || returned_at.is_some_and(|at| now.since(at) < REPORT_TIME)
+        self.has_absent_holder() || returned_at.is_some_and(|at| now.since(at) < REPORT_TIME)
     }
 
     /// Returns the revision of the call's CDR.
@@ -143,8 +177,10 @@ impl<H> OwnedCall<H> {
             .map_or(0, |divergence| divergence.lineage.revision)
     }
 
-    /// Notes that the current version is a served step. A member that `is_cut_off` starts a
-    /// lineage, because it finds its replicas absent only later.
+    /// Notes that the current version is a served step.
+    ///
+    /// A call without a lineage normally needs none. If this member is cut off from the others, it
+    /// starts one now, because it finds its replicas absent only later.
     pub(crate) fn note_served(&mut self, cause: StepCause, is_cut_off: bool) {
         if cause == StepCause::Input {
             self.last_input = self.record.version;
@@ -158,32 +194,35 @@ impl<H> OwnedCall<H> {
         let rank = self.record.rank();
         let committed = self.committed;
         let divergence = self.divergence();
-        divergence.served_before = divergence.served(committed);
+        divergence.served_before = divergence.committed_served_step(committed);
         divergence.lineage.served = Step::new(rank);
     }
 
-    /// Remembers a holder of the record if it is absent and may be running.
-    fn note_holder(&mut self, cx: &ClusterContext<H>, member: MemberId) {
+    /// Adds `member` to the absent holders if it is absent and may be running the call.
+    fn note_if_absent(&mut self, cx: &ClusterContext<H>, member: MemberId) {
         let key = self.record.key;
         let ended_by = self
             .divergence
             .as_ref()
             .and_then(|divergence| divergence.ended_by);
-        let knows_end =
+        // A member that has the tombstone will not continue the call.
+        let has_tombstone =
             self.record.has_ended() && (self.is_acked_by(member) || ended_by == Some(member));
-        let is_new = !key.is_name() && !knows_end && !self.absent().contains(&member);
+        if key.is_name() || has_tombstone || self.absent().contains(&member) {
+            return;
+        }
 
-        if is_new && cx.may_run_unseen(member, key) {
+        if cx.may_run_unseen(member, key) {
             let divergence = self.divergence();
             divergence.lineage.add_absent(member);
             divergence.had_absent = true;
         }
     }
 
-    /// Remembers the listed members that are absent, before they are replaced.
-    pub(super) fn note_holders(&mut self, cx: &ClusterContext<H>) {
+    /// Adds the record's absent replicas to the absent holders, before they are replaced.
+    pub(super) fn note_absent_replicas(&mut self, cx: &ClusterContext<H>) {
         for member in self.record.listed().collect::<Members>() {
-            self.note_holder(cx, member);
+            self.note_if_absent(cx, member);
         }
     }
 
@@ -203,50 +242,66 @@ impl<H> OwnedCall<H> {
         })
     }
 
-    /// Forgets the absent holders that have stopped, and contacts those that have returned. Either
-    /// the record or a release then reaches such a member, and the lower ballot yields.
-    pub(super) fn settle_holders(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
-        let key = self.record.key;
-        // Iterate backwards, because settled holders are removed.
-        for index in (0..self.absent().len()).rev() {
-            let member = self.absent()[index];
-            // A tombstone must outlast the report of that member's state. `report_time` is the time
-            // allowed for it, or `None` if the member cannot be forgotten yet.
-            let report_time = match cx.responding_incarnation(member, key) {
-                Some(current) if self.record.lists(current) => {
-                    self.is_acked_by(current).then_some(REPORT_TIME)
+    /// Returns what has become of an absent `holder`.
+    fn holder_status(&self, cx: &ClusterContext<H>, holder: MemberId) -> HolderStatus {
+        match cx.responding_incarnation(holder, self.record.key) {
+            Some(current) if self.record.lists(current) => {
+                if self.is_acked_by(current) {
+                    HolderStatus::UpToDate
+                } else {
+                    HolderStatus::Returning
                 }
-                // Rule 18: other members must have the record first.
-                Some(current) if self.is_quiescent() => {
-                    cx.release_replica(current, key, self.record.rank(), now);
-                    Some(T1_X64)
-                }
-                Some(_) => None,
-                None => cx.has_stopped(member).then_some(Duration::ZERO),
-            };
-
-            let Some(report_time) = report_time else {
-                continue;
-            };
-
-            let divergence = self.divergence();
-            divergence.lineage.absent.remove(index);
-            divergence.returned_at = if report_time.is_zero() {
-                None
-            } else {
-                Some(now)
-            };
-            // The purge is due 64*T1 after `ended_at`, so this moves it to the end of
-            // `report_time`.
-            if let Some(ended_at) = &mut self.ended_at {
-                *ended_at = (*ended_at).max(now + report_time - T1_X64);
-                cx.timers.set(*ended_at + T1_X64, ClusterTimer::Purge(key));
             }
+            // Rule 18: other members must have the record before this one drops it.
+            Some(current) if self.is_quiescent() => HolderStatus::Releasable(current),
+            Some(_) => HolderStatus::Returning,
+            None if cx.has_stopped(holder) => HolderStatus::Stopped,
+            None => HolderStatus::Absent,
         }
     }
 
-    /// Returns whether a member that may have the call is still absent.
-    pub(super) fn has_absent_holder(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
+    /// Forgets the absent holders that have stopped, or have returned and been sent the record or a
+    /// release. Either shows such a member this ballot, and the lower ballot yields.
+    ///
+    /// A member that yields then reports its own state, so a tombstone is kept for that report.
+    pub(super) fn settle_holders(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+        // Iterate backwards, because settled holders are removed.
+        for index in (0..self.absent().len()).rev() {
+            match self.holder_status(cx, self.absent()[index]) {
+                HolderStatus::Absent | HolderStatus::Returning => continue,
+                HolderStatus::UpToDate => {
+                    self.divergence().returned_at = Some(now);
+                    self.purge_no_earlier_than(cx, now + REPORT_TIME);
+                }
+                HolderStatus::Releasable(current) => {
+                    cx.release_replica(current, self.record.key, self.record.rank(), now);
+                    self.divergence().returned_at = Some(now);
+                    self.purge_no_earlier_than(cx, now + T1_X64);
+                }
+                HolderStatus::Stopped => {
+                    self.divergence().returned_at = None;
+                    self.purge_no_earlier_than(cx, now);
+                }
+            }
+
+            self.divergence().lineage.absent.remove(index);
+        }
+    }
+
+    /// If the call has ended, sets the timer for its purge, which is due at `earliest` or later.
+    fn purge_no_earlier_than(&mut self, cx: &mut ClusterContext<H>, earliest: Instant) {
+        if let Some(purge_at) = &mut self.purge_at {
+            *purge_at = (*purge_at).max(earliest);
+            cx.timers
+                .set(*purge_at, ClusterTimer::Purge(self.record.key));
+        }
+    }
+
+    /// Brings the absent holders up to date before a purge.
+    ///
+    /// Besides the record's replicas, this considers *strays*, which may have a replica without
+    /// being listed, and members that have not acknowledged the release of theirs.
+    pub(super) fn update_absent_holders(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
         let gone: Vec<MemberId> = self
             .record
             .listed()
@@ -255,10 +310,14 @@ impl<H> OwnedCall<H> {
             .filter(|holder| cx.view().is_gone(*holder))
             .collect();
         for member in gone {
-            self.note_holder(cx, member);
+            self.note_if_absent(cx, member);
         }
 
         self.settle_holders(cx, now);
+    }
+
+    /// Returns whether the lineage lists an absent holder.
+    pub(super) fn has_absent_holder(&self) -> bool {
         !self.absent().is_empty()
     }
 
@@ -279,7 +338,9 @@ impl<H> OwnedCall<H> {
         let only_timers_ran =
             self.is_withheld && !self.has_committed_alone && self.last_input <= self.committed;
         if only_timers_ran {
-            // Only timers have run since a replica acknowledged the record, with no effect.
+            // No message has been served since a replica acknowledged the record, and the outputs
+            // of the timers were withheld. The next owner therefore lacks nothing that endpoints
+            // saw.
             return None;
         }
 
@@ -294,14 +355,15 @@ impl<H> OwnedCall<H> {
 
         let divergence = self.divergence();
         let mut lineage = divergence.lineage.clone();
-        lineage.served = divergence.served(committed);
+        lineage.served = divergence.committed_served_step(committed);
         lineage.write(&mut record);
 
         record
     }
 
-    /// Compares a discarded record with this one. Returns `None` if this one contains it.
-    pub(crate) fn fork(&mut self, other: &Record) -> Option<Fork> {
+    /// Compares a record that another owner has discarded with this one. Returns `None` if this one
+    /// contains it. The record is unchanged, but the call's lineage is tracked from now on.
+    pub(crate) fn compare_with(&mut self, other: &Record) -> Option<Fork> {
         let our_rank = self.record.rank();
         let committed = self.committed;
         let divergence = self.divergence();
@@ -311,7 +373,7 @@ impl<H> OwnedCall<H> {
             return None;
         }
 
-        let our_step = divergence.served(committed);
+        let our_step = divergence.committed_served_step(committed);
         let their_step = their_lineage.served;
         let they_lack_ours = !their_lineage.contains(other.rank(), our_step);
         let we_lack_theirs = !our_lineage.contains(our_rank, their_step);
@@ -323,8 +385,12 @@ impl<H> OwnedCall<H> {
         })
     }
 
-    /// Replaces the state after a fork with `other`. The version is not replicated: the caller
-    /// claims the call again, which also moves the CSeq numbers above both leases.
+    /// Replaces the state with the `result` of a fork with `other`, so that this record descends
+    /// from both.
+    ///
+    /// The new version is not replicated: the caller claims the call again. A record's *lease* is
+    /// the limit of the CSeq numbers that its owner may use (rule 23), and that claim continues
+    /// above the leases of both records.
     pub(crate) fn reconcile(&mut self, other: &Record, result: Reconciled, now: Instant) {
         self.keep_state(result.state, now);
         let before = Step::new(self.record.rank());

@@ -108,8 +108,8 @@ pub(super) struct OwnedCall<H> {
     divergence: Option<Box<Divergence>>,
     /// When an output was last released. [`FirstRecord`] gives its meaning before that.
     released_at: Instant,
-    /// When the call ended. Its tombstone is purged 64*T1 later.
-    pub(super) ended_at: Option<Instant>,
+    /// When the tombstone may be purged: 64*T1 after the call ended, unless that was postponed.
+    pub(super) purge_at: Option<Instant>,
 }
 
 /// The result of a successful claim.
@@ -149,7 +149,7 @@ impl<H> OwnedCall<H> {
             transient: LazyTransient::default(),
             divergence: None,
             released_at: now,
-            ended_at: None,
+            purge_at: None,
         }
     }
 
@@ -288,7 +288,7 @@ impl<H> OwnedCall<H> {
 
         self.keep_state(state, now);
         if end != Ending::No {
-            self.ended_at.get_or_insert(now);
+            self.purge_at.get_or_insert(now + T1_X64);
         }
 
         let ends_call = end > self.record.end;
@@ -397,7 +397,11 @@ impl<H> OwnedCall<H> {
 
         // This terminates: each iteration completes a reconfiguration, and another starts only for
         // a present member that is not listed.
-        while self.commit(cx, now) && self.finish_change(cx, now) {
+        loop {
+            self.commit(cx, now);
+            if self.stage == Stage::Activating || !self.finish_change(cx, now) {
+                break;
+            }
             self.repair(cx, now);
         }
 
@@ -434,7 +438,7 @@ impl<H> OwnedCall<H> {
         };
 
         if record.has_ended() {
-            self.ended_at = Some(now);
+            self.purge_at = Some(now + T1_X64);
             cx.timers.set(now + T1_X64, ClusterTimer::Purge(key));
         }
 
@@ -533,26 +537,29 @@ impl<H> OwnedCall<H> {
         cx: &mut ClusterContext<H>,
         now: Instant,
     ) -> Option<ReleaseMark> {
-        // If the purge was postponed, its timer is already set.
-        if self.ended_at? > now {
+        // A tombstone that is kept for longer than usual already has a timer for its purge.
+        if self.purge_at? > now + T1_X64 {
             return None;
         }
 
         let key = self.record.key;
         let is_old = u128::from(self.age_ms(now)) >= ABSENCE_MAX.as_millis();
         let may_wait = !is_old && !cx.sabotage.reverts(Revert::PurgeWhileAbsent);
-        if may_wait && self.has_absent_holder(cx, now) && !cx.breaks(Break::PurgeEarly) {
-            cx.timers.set(now + T1_X64, ClusterTimer::Purge(key));
-            return None;
+        if may_wait {
+            self.update_absent_holders(cx, now);
+            if self.has_absent_holder() && !cx.breaks(Break::PurgeEarly) {
+                cx.timers.set(now + T1_X64, ClusterTimer::Purge(key));
+                return None;
+            }
         }
 
-        // Settling the absent holders may have postponed `ended_at`.
-        let ended_at = self.ended_at?;
+        // Settling the absent holders may have postponed the purge.
+        let purge_at = self.purge_at?;
         let all_acked = self
             .record
             .listed()
             .all(|member| cx.view().is_gone(member) || self.is_acked_by(member));
-        let is_due = now.since(ended_at) >= T1_X64 && all_acked;
+        let is_due = now >= purge_at && all_acked;
         if !is_due && !cx.breaks(Break::PurgeEarly) {
             cx.timers.set(now + T1_X64 / 8, ClusterTimer::Purge(key));
             return None;
@@ -580,8 +587,9 @@ impl<H> OwnedCall<H> {
         }
     }
 
-    /// Whether the call is idle, or a handover has waited long enough for that.
-    pub(super) fn may_hand_over(&mut self, now: Instant) -> bool {
+    /// Returns whether a handover may proceed: the call is not busy, or the handover has waited
+    /// [`BUSY_WAIT`] for that. The first poll of a busy call starts the wait.
+    pub(super) fn poll_handover_ready(&mut self, now: Instant) -> bool {
         !self.busy || now.since(*self.transient.handover_since.get_or_insert(now)) >= BUSY_WAIT
     }
 

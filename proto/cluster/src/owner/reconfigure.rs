@@ -16,9 +16,14 @@ use crate::wire::Members;
 use callring_base::time::Instant;
 
 impl<H> OwnedCall<H> {
+    /// Returns whether the call is active and has no `old` replicas left from an earlier change.
+    fn can_reconfigure(&self) -> bool {
+        self.stage == Stage::Active && self.record.old.is_empty()
+    }
+
     /// Returns whether a replica must be replaced, and no other reconfiguration is in progress.
     pub(super) fn needs_repair(&self, cx: &ClusterContext<H>) -> bool {
-        if self.stage != Stage::Active || !self.record.old.is_empty() {
+        if !self.can_reconfigure() {
             return false;
         }
 
@@ -61,8 +66,8 @@ impl<H> OwnedCall<H> {
 
     /// Replaces missing replicas if there are candidates. Only one reconfiguration runs at a time.
     pub(crate) fn repair(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
-        self.note_holders(cx);
-        if self.stage != Stage::Active || !self.record.old.is_empty() {
+        self.note_absent_replicas(cx);
+        if !self.can_reconfigure() {
             return;
         }
 
@@ -93,7 +98,7 @@ impl<H> OwnedCall<H> {
 
     /// Moves the replicas to the ring's proposal, unless any member involved is absent.
     pub(crate) fn move_replicas(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
-        if self.stage != Stage::Active || !self.record.old.is_empty() {
+        if !self.can_reconfigure() {
             return;
         }
 
@@ -146,15 +151,16 @@ impl<H> OwnedCall<H> {
     }
 
     /// Completes a reconfiguration once it is committed in both lists, and releases the old
-    /// replicas (rule 17). Returns whether it completed.
+    /// replicas (rule 17). If no new replica has acknowledged anything, the old ones are kept
+    /// instead. Returns whether the reconfiguration has ended in either way.
     pub(super) fn finish_change(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
         let change = self.transient.change;
         if change.is_none_or(|change| self.committed < change) {
             return false;
         }
 
-        self.note_holders(cx);
-        if cx.policy.copies > 1 && self.has_no_acks() {
+        self.note_absent_replicas(cx);
+        if cx.policy.copies > 1 && self.has_no_acks_from_members() {
             self.keep_silent_replicas(cx, now);
             return true;
         }
@@ -163,6 +169,13 @@ impl<H> OwnedCall<H> {
             return false;
         }
 
+        self.release_old_replicas(cx, now);
+        true
+    }
+
+    /// Writes the second version of a change, which empties `old`, and releases the old replicas
+    /// and strays that are not among the new ones.
+    fn release_old_replicas(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
         self.transient.change = None;
         // The leaving members may have been sent records up to this version.
         let latest = self.record.rank();
@@ -186,7 +199,6 @@ impl<H> OwnedCall<H> {
         for member in leaving {
             cx.release_replica(member, self.record.key, latest, now);
         }
-        true
     }
 
     /// Returns whether a present member has yet to acknowledge the change. The release must wait
@@ -200,7 +212,7 @@ impl<H> OwnedCall<H> {
 
     /// Returns whether no new member has acknowledged anything of this ballot, so that the change
     /// is committed only because all are absent.
-    fn has_no_acks(&self) -> bool {
+    fn has_no_acks_from_members(&self) -> bool {
         self.record
             .members
             .iter()

@@ -5,6 +5,10 @@
 //! unreachable, because any one of them may have the only copy of the latest version. A promise
 //! with a newer record can list further members, which are then asked too. A promise with a release
 //! mark can show that the best record is obsolete.
+//!
+//! A *release mark* is the ballot and version up to which an owner has released a member from
+//! holding a replica. The *best* record is the one with the highest rank: ballot first, and then
+//! version.
 
 use smallvec::SmallVec;
 
@@ -40,6 +44,13 @@ struct Transmission {
     stamp: Instant,
 }
 
+/// A promise from a member whose replica has been released.
+#[derive(Clone, Copy, Debug)]
+struct ReleasedReplica {
+    member: MemberId,
+    mark: ReleaseMark,
+}
+
 /// A claim by this member that is not decided yet.
 #[derive(Debug)]
 pub(crate) struct PendingClaim {
@@ -55,8 +66,8 @@ pub(crate) struct PendingClaim {
     retransmit_at: Instant,
     /// The members that have promised.
     promised_by: Members,
-    /// Members that promised without a record, each with its release mark (rule 13).
-    released: SmallVec<[(MemberId, ReleaseMark); 2]>,
+    /// Members that promised with a release mark in place of a record (rule 13).
+    released: SmallVec<[ReleasedReplica; 2]>,
     /// Members that promised with a record.
     holders: Members,
     /// Ask all members, because a newer record than the local replica may be anywhere.
@@ -268,7 +279,10 @@ impl PendingClaim {
         match record {
             PromiseRecord::Known(record) => self.add_promised_record(cx, from, record, now),
             PromiseRecord::Released { ballot, version } => {
-                self.released.push((from, (ballot, version)));
+                self.released.push(ReleasedReplica {
+                    member: from,
+                    mark: (ballot, version),
+                });
             }
             PromiseRecord::Unknown => {}
         }
@@ -354,22 +368,11 @@ impl PendingClaim {
         if is_complete && self.best.record.is_nothing() && !key.is_name() {
             return self.evaluate_new_call(cx);
         }
-        if wins_by_sabotage || (is_complete && !self.awaits_majority(cx, now)) {
+        if wins_by_sabotage || (is_complete && !self.must_postpone_win(cx, now)) {
             return ClaimStatus::Won;
         }
 
-        // A handover times out sooner. The owner has then either kept the call or is silent, in
-        // which case an ordinary claim will do.
-        let min_timeout = if self.awaits_owner_promise() {
-            HANDOVER_TIMEOUT
-        } else {
-            CLAIM_TIMEOUT
-        };
-        let timeout = missing
-            .iter()
-            .map(|member| cx.claim_timeout(*member, key))
-            .fold(min_timeout, Duration::max);
-        if now.since(self.since) >= timeout {
+        if now.since(self.since) >= self.timeout(cx, &missing) {
             return ClaimStatus::Lost(self.replica.record.ballot);
         }
 
@@ -385,9 +388,26 @@ impl PendingClaim {
         ClaimStatus::Open
     }
 
-    /// Returns whether the members that have not promised may be the majority, or may be the
-    /// only ones that reach endpoints (rule 36).
-    fn awaits_majority<H>(&self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
+    /// Returns how long the claim may stay undecided while the promises of `missing` are awaited.
+    fn timeout<H>(&self, cx: &ClusterContext<H>, missing: &Members) -> Duration {
+        // A handover times out sooner. The owner has then either kept the call or is silent, in
+        // which case an ordinary claim will do.
+        let min_timeout = if self.awaits_owner_promise() {
+            HANDOVER_TIMEOUT
+        } else {
+            CLAIM_TIMEOUT
+        };
+
+        let key = self.replica.record.key;
+        missing
+            .iter()
+            .map(|member| cx.claim_timeout(*member, key))
+            .fold(min_timeout, Duration::max)
+    }
+
+    /// Returns whether a claim that has the promises of the reachable members must still wait. The
+    /// unreachable ones may be the majority, or may be the ones that reach endpoints (rule 36).
+    fn must_postpone_win<H>(&self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
         let key = self.best.record.key;
         if key.is_name() {
             return false;
@@ -401,7 +421,9 @@ impl PendingClaim {
         is_outnumbered || cx.seems_disconnected(now) || self.awaits_retransmission(cx)
     }
 
-    /// Returns whether the claim is only for datagrams that do not show contact with endpoints.
+    /// Returns whether the owner may still be running, and the queued messages are datagrams that
+    /// may have arrived before this member lost its network. A retransmission would show that it
+    /// has not.
     fn awaits_retransmission<H>(&self, cx: &mut ClusterContext<H>) -> bool {
         let best = &self.best.record;
         cx.may_run_unseen(best.ballot.owner, best.key)
@@ -417,7 +439,10 @@ impl PendingClaim {
         let used_epoch = self
             .released
             .iter()
-            .map(|(_, (ballot, _))| ballot.epoch)
+            .map(|released| {
+                let (ballot, _) = released.mark;
+                ballot.epoch
+            })
             .max();
         match used_epoch.filter(|epoch| *epoch >= self.ballot.epoch) {
             Some(epoch) => ClaimStatus::EpochUsed(epoch),
@@ -434,15 +459,20 @@ impl PendingClaim {
             return None; // NAMES.md N6, rule 30
         }
 
-        let (_, mark) = self.released.iter().find(|(member, mark)| {
-            let (ballot, version) = *mark;
-            let is_named = best.members.contains(member) || best.ballot.owner == *member;
+        // Rule 31: if the best record is from a store, the members that had later versions may have
+        // lost them. Only the end of the call makes it obsolete then.
+        let is_stored = best.ballot.owner == MemberId::DARK;
+        let obsoletes_best = |released: &&ReleasedReplica| {
+            let ReleasedReplica { member, mark } = **released;
+            let (ballot, version) = mark;
+            let is_holder = best.members.contains(&member) || best.ballot.owner == member;
             let is_purged = version == ENDED && ballot >= best.ballot;
-            // Rule 31: the members that had later versions may have lost them.
-            let is_stored = best.ballot.owner == MemberId::DARK;
-            (is_named && !is_stored && *mark >= best.rank()) || is_purged
-        })?;
-        Some(*mark)
+            (is_holder && !is_stored && mark >= best.rank()) || is_purged
+        };
+        self.released
+            .iter()
+            .find(obsoletes_best)
+            .map(|released| released.mark)
     }
 
     /// Returns the members whose promise is missing. These include all that were asked, not only

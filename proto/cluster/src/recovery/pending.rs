@@ -24,7 +24,8 @@ use callring_base::limits::{CSEQ_LEASE, T1_X64};
 use callring_base::sort::DynSort as _;
 use callring_base::time::{Duration, Instant};
 
-/// The first key of a `LocateAll` that asks about pending records. No call has it.
+/// The first key of a `LocateAll` that asks about pending records. The frame has no flag for
+/// that, so this key, which no call has, takes its place.
 pub(crate) const QUERY_MARKER: CallId = CallId {
     position: 0,
     nonce: 0,
@@ -72,16 +73,16 @@ struct PendingRecord {
 /// A member's reply about a pending record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RecoveryReply {
+    /// The member knows nothing of the call.
     Unknown,
     /// The member has purged the call's tombstone at this ballot.
     Ended(Ballot),
+    /// The member owns the call under this ballot.
     Owner(Ballot),
     /// The member holds a replica that did not come from a store.
     Replica,
     /// The member has loaded the record from its store too.
-    Stored {
-        outdated: bool,
-    },
+    Stored { outdated: bool },
 }
 
 impl From<&LocateResult> for RecoveryReply {
@@ -89,8 +90,7 @@ impl From<&LocateResult> for RecoveryReply {
         match *result {
             LocateResult::Unknown { let_go } => let_go.map_or(Self::Unknown, Self::Ended),
             LocateResult::Owner { ballot } => Self::Owner(ballot),
-            // A pending record is reported with the placeholder owner, and `owner_silent` then
-            // means that it is not outdated; see `PendingRecords::locate_result`.
+            // This is the encoding that `pending_locate_result` writes.
             LocateResult::Copy {
                 ballot,
                 owner_silent,
@@ -100,6 +100,21 @@ impl From<&LocateResult> for RecoveryReply {
             },
             LocateResult::Copy { .. } => Self::Replica,
         }
+    }
+}
+
+/// Encodes [`RecoveryReply::Stored`] for the wire, where [`LocateResult`] has no variant for it.
+///
+/// It is sent as a replica of the placeholder owner, in epoch 0 so that a real ballot takes
+/// precedence. `owner_silent` then means that the record is not outdated.
+fn pending_locate_result(me: MemberId, outdated: bool) -> LocateResult {
+    LocateResult::Copy {
+        ballot: Ballot {
+            epoch: 0,
+            owner: MemberId::DARK,
+        },
+        members: Members::from_iter([me]),
+        owner_silent: !outdated,
     }
 }
 
@@ -192,21 +207,14 @@ impl PendingRecords {
         has_room
     }
 
-    /// Returns the reply to a `Locate`. Its epoch is 0, so that any real ballot takes precedence.
+    /// Returns the reply to a `Locate`, if messages for `key` wait here.
     pub(crate) fn locate_result(&self, key: CallId, me: MemberId) -> Option<LocateResult> {
         if !self.parks(key) {
             return None;
         }
 
         let pending = self.records.get(&key)?;
-        Some(LocateResult::Copy {
-            ballot: Ballot {
-                epoch: 0,
-                owner: MemberId::DARK,
-            },
-            members: Members::from_iter([me]),
-            owner_silent: !pending.outdated,
-        })
+        Some(pending_locate_result(me, pending.outdated))
     }
 
     /// The record for a promise, because it may be newer than the claimant's.
@@ -250,8 +258,11 @@ impl PendingRecords {
 /// The decision about a pending record; see [`RecoveryCounts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
+    /// It becomes a replica.
     Restored,
+    /// It is dropped, because it has an owner, has ended or has expired.
     Superseded,
+    /// It is dropped, because it is outdated and no endpoint confirmed it.
     Unconfirmed,
 }
 
@@ -275,6 +286,7 @@ impl<H> RecoveryHandler<'_, H> {
         }
 
         let key = record.key;
+        // A record that names other nodes shows that this node is part of a larger cluster.
         if holders(&record).any(|holder| holder.node != self.cx.me().node) {
             self.cx.majority.expect_others(&self.cx.topology);
             self.cx.update_initiative(now);
@@ -321,7 +333,7 @@ impl<H> RecoveryHandler<'_, H> {
                 break;
             };
             self.pending.schedule(key, now + RETRANSMIT_INTERVAL);
-            if self.is_superseded_here(key, now) {
+            if self.offer_to_local_record(key, now) {
                 self.resolve(key, Outcome::Superseded, now);
                 continue;
             }
@@ -350,13 +362,18 @@ impl<H> RecoveryHandler<'_, H> {
     /// Decides a pending call whose owner has sent its record. The stored one may have steps that
     /// the owner lacks, and their report must precede the messages that are relayed from now on.
     pub(crate) fn on_replicated(&mut self, key: CallId, now: Instant) {
-        if self.is_superseded_here(key, now) {
+        if self.offer_to_local_record(key, now) {
             self.resolve(key, Outcome::Superseded, now);
         }
     }
 
-    /// Whether this member has received a later state than the pending record.
-    fn is_superseded_here(&mut self, key: CallId, now: Instant) -> bool {
+    /// Compares a pending record with this member's record table, and returns whether the pending
+    /// one is no longer needed.
+    ///
+    /// For a call, a record or a release mark in the table is enough. A named record is needed
+    /// until it expires or the table has all of its state. If this member owns it, the state is
+    /// merged in.
+    fn offer_to_local_record(&mut self, key: CallId, now: Instant) -> bool {
         let Some(pending) = self.pending.records.get(&key) else {
             return true;
         };
@@ -379,7 +396,8 @@ impl<H> RecoveryHandler<'_, H> {
             .is_some_and(|owned| owned.merge_from(self.cx, me, &request, now).is_some())
     }
 
-    /// Decides the record if every member has answered. Returns those that have not.
+    /// Takes the next step for a record once the members have answered. Returns those whose answer
+    /// is still awaited, in which case nothing has changed.
     fn decide(&mut self, key: CallId, now: Instant) -> Members {
         let Some(pending) = self.pending.records.get(&key) else {
             return Members::new();
@@ -387,12 +405,12 @@ impl<H> RecoveryHandler<'_, H> {
 
         let cx = &*self.cx;
         let view = cx.view();
-        let waits = now < pending.wait_until;
+        let awaits_absent = now < pending.wait_until;
         let unanswered: Members = view
             .live()
             .map(|info| info.id)
             .filter(|member| *member != cx.me() && !pending.answered.contains(member))
-            .filter(|member| waits || !cx.is_absent(*member, key))
+            .filter(|member| awaits_absent || !cx.is_absent(*member, key))
             .collect();
         if !unanswered.is_empty() {
             return unanswered;
@@ -403,16 +421,18 @@ impl<H> RecoveryHandler<'_, H> {
                 .node(holder.node)
                 .is_some_and(|info| info.state.is_live())
         };
-        // No member owns the call.
+        // No member has answered that it owns the call.
         let record = &pending.replica.record;
         if self.records.has_role(key) {
             self.defer(key, now);
-        } else if waits && !key.is_name() && holders(record).any(is_down) {
+        } else if awaits_absent && !key.is_name() && holders(record).any(is_down) {
+            // A node that is still down may have a later version in its store.
             self.pending
                 .restart(key, Stage::Querying, now + RETRY_DELAY);
         } else if !pending.outdated {
             self.resolve(key, Outcome::Restored, now);
         } else if record.has_ended() {
+            // An outdated tombstone has no call that an endpoint could confirm.
             self.resolve(key, Outcome::Superseded, now);
         } else if self.cx.may_act(key, now) {
             self.start_probe(key);
@@ -461,12 +481,13 @@ impl<H> RecoveryHandler<'_, H> {
         };
 
         let record = &pending.replica.record;
-        // With a running replica, ordinary lookups get replies too, and their marks are less
-        // conclusive.
-        let is_query = pending.stage == Stage::Querying && !key.is_name();
+        // While a running member has a replica, the replies to ordinary lookups arrive here too.
+        // Their release marks are less conclusive, and do not drop the record.
+        let trusts_release_mark = pending.stage == Stage::Querying && !key.is_name();
 
         match reply {
             RecoveryReply::Owner(_) if key.is_name() => {
+                // The owner merges the stored state. Its ack resolves the record in `on_merge_ack`.
                 let request = pending.replica.merge_request(now);
                 self.cx.send(from, key, Frame::Offer(request));
                 return self.defer(key, now);
@@ -475,11 +496,14 @@ impl<H> RecoveryHandler<'_, H> {
                 self.cx.report_ended(record, ballot);
                 return self.resolve(key, Outcome::Superseded, now);
             }
-            RecoveryReply::Ended(ballot) if is_query && ballot.epoch >= record.ballot.epoch => {
+            RecoveryReply::Ended(ballot)
+                if trusts_release_mark && ballot.epoch >= record.ballot.epoch =>
+            {
                 return self.resolve(key, Outcome::Superseded, now);
             }
             RecoveryReply::Replica => return self.defer(key, now),
-            // The call is restored anyway, and this version may be the newest.
+            // If the other member's record is not outdated, the call is restored anyway. This one
+            // then needs no probe either, and its version may be the newest.
             RecoveryReply::Stored { outdated } => pending.outdated &= outdated,
             RecoveryReply::Ended(_) | RecoveryReply::Unknown => {
                 if !pending.lacking.contains(&from) {

@@ -46,7 +46,7 @@ impl<H> ReplicaHandler<'_, H> {
         // Rule 16: the call has sent a request since the handover was requested.
         if let Some(owned) = self.records.owned_mut(key)
             && owned.has_requested_handover(from, now)
-            && !owned.may_hand_over(now)
+            && !owned.poll_handover_ready(now)
         {
             return;
         }

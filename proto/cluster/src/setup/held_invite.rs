@@ -8,6 +8,10 @@
 //! the cases that S3.8 lists. Each compares the time for which the INVITE has been held with T1,
 //! after which the caller has retransmitted, or with [`HOLD_MAX`], after which it may have failed
 //! over.
+//!
+//! The *fallback response* is the failure response that the owner puts in its reservation, for the
+//! arbiters to send if the owner is lost. A call is *tentative* if its first record is overdue, so
+//! that another call of the same INVITE may have replaced it (S3.9).
 
 use std::collections::BTreeSet;
 
@@ -32,7 +36,7 @@ const HOLD_MAX: Duration = Duration::from_secs(4);
 
 impl<H> SetupHandler<'_, H> {
     /// Returns whether a test has reverted the rule that this module implements.
-    fn serves_held(&self) -> bool {
+    fn is_rule_reverted(&self) -> bool {
         self.cx.sabotage.reverts(Revert::HeldInviteServed)
     }
 
@@ -41,7 +45,7 @@ impl<H> SetupHandler<'_, H> {
         self.setup.own.get(&key).is_some_and(|own| {
             let has_others = own.arbiters.iter().any(|arbiter| *arbiter != self.cx.me());
             let is_held = has_others && own.in_doubt && !own.was_granted;
-            is_held && now.since(own.open_since) >= HOLD_MAX && !self.serves_held()
+            is_held && now.since(own.open_since) >= HOLD_MAX && !self.is_rule_reverted()
         })
     }
 
@@ -96,7 +100,7 @@ impl<H> SetupHandler<'_, H> {
             .any(|arbiter| cx.is_present(arbiter, key) && !own.abstained.contains(&arbiter));
         let in_minority = !cx.detector.is_in_grace_period() && !cx.holds_majority(key);
 
-        others().any(is_skipped) && (is_alone || in_minority) && !self.serves_held()
+        others().any(is_skipped) && (is_alone || in_minority) && !self.is_rule_reverted()
     }
 
     /// Returns whether a grant is unsafe, because the caller has had time to retransmit to the
@@ -121,7 +125,7 @@ impl<H> SetupHandler<'_, H> {
     /// in a minority. The member that the request was meant for may be serving it on the other side
     /// of the partition, so it must not be submitted again.
     pub(super) fn may_be_served_across_partition(&self, kept: &KeptRequest) -> bool {
-        let was_held = self.setup.isolated_at >= Some(kept.since + T1) && !self.serves_held();
+        let was_held = self.setup.isolated_at >= Some(kept.since + T1) && !self.is_rule_reverted();
         was_held && self.cx.may_be_cut_off(kept.to.member) && self.cx.is_in_minority()
     }
 
@@ -129,7 +133,7 @@ impl<H> SetupHandler<'_, H> {
     /// The other side of a partition may have that call, and may have responded long ago.
     pub(super) fn is_relayed_too_long_ago(&self, routed: &RoutedMessage, now: Instant) -> bool {
         let is_old = !routed.miss_is_final && now.since(routed.since) >= HOLD_MAX;
-        is_old && self.cx.is_in_minority() && !self.serves_held()
+        is_old && self.cx.is_in_minority() && !self.is_rule_reverted()
     }
 
     /// Arbitrates ringing calls again once the majority is back, because the other side may have
@@ -147,11 +151,11 @@ impl<H> SetupHandler<'_, H> {
         let Some(since) = self.setup.minority_since.take() else {
             return;
         };
-        if now.since(since) < T1 || self.serves_held() {
+        if now.since(since) < T1 || self.is_rule_reverted() {
             return;
         }
 
-        let is_forgotten = |own: &OwnReservation| {
+        let is_forgotten_by_arbiters = |own: &OwnReservation| {
             own.open_since <= since
                 && now.since(since) >= T1_X64
                 && own
@@ -163,7 +167,7 @@ impl<H> SetupHandler<'_, H> {
             .setup
             .own
             .iter()
-            .filter(|(_, own)| is_forgotten(own))
+            .filter(|(_, own)| is_forgotten_by_arbiters(own))
             .map(|(key, _)| *key)
             .collect();
 
