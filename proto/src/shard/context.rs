@@ -23,6 +23,7 @@ use callring_app::{Apps, FlowLost, PeerTable};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::map::KeyedState;
+use callring_base::quota::Quotas;
 use callring_base::rng::{self, Rng};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::Cluster;
@@ -267,10 +268,15 @@ impl ShardContext {
         self.cluster.report_discarded(has_lineage);
     }
 
+    /// Returns the node's resource quotas, if any are configured.
+    pub(crate) fn quotas(&self) -> Option<&Quotas> {
+        self.apps.granted()
+    }
+
     /// Returns whether `calls` reaches this shard's part of the limit on legless calls, which are
     /// those that continue without any dialog.
     pub(crate) fn is_legless_limit_reached(&self, calls: u32) -> bool {
-        let max = self.apps.granted().map(|quotas| quotas.legless_calls);
+        let max = self.quotas().map(|quotas| quotas.legless_calls);
         max.is_some_and(|max| calls >= max.div_ceil(self.node.shards.into()))
     }
 

@@ -37,7 +37,7 @@ impl Duties {
 
     /// Reassigns the duties after a change of members or of peer addresses.
     pub(crate) fn reassign(&mut self, cx: &mut ShardContext, now: Instant) {
-        if !self.startup.is_active(cx, now) {
+        if !self.startup.poll_active(cx, now) {
             self.pings.update(cx, now);
             self.trunks.reassign(cx, now);
         }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::auth::LookupStatus;
 use super::call_state::{ActiveCall, IndexEntry, PendingSetup, SendBudget, SourceHash};
 use super::calls::{CallTable, DeniedCall};
 use super::context::ShardContext;
@@ -85,7 +86,7 @@ pub(crate) fn create(
     let exceeded_limit = if cx.is_legless_limit_reached(calls.legless()) && selected.app.lingers() {
         Some("legless_calls")
     } else {
-        rejection_reason(cx, calls, source, &reservation, &initial)
+        exceeded_call_limit(cx, calls, source, &reservation, &initial)
     };
     if let Some(reason) = exceeded_limit {
         cx.reject_unavailable(invite, flow, reason);
@@ -189,6 +190,38 @@ pub(crate) struct SelectedApp {
     nonce_hash: Option<u64>,
 }
 
+/// Why no application serves a request.
+enum NotServed {
+    /// The sender claims an identity that it may not use.
+    Impersonation,
+    /// The selection of the application has panicked.
+    Panic,
+    /// The selection of the application has returned this status. A 401 requests a challenge.
+    Status(u16),
+}
+
+impl NotServed {
+    /// Sends the rejection or challenge. `auth` is the result of the request's authentication.
+    fn respond(self, cx: &mut ShardContext, request: &Message, flow: &Flow, auth: &AuthResult) {
+        let (status, reason) = match self {
+            Self::Impersonation => (403, Reason::Forbidden),
+            Self::Panic => (500, Reason::ApplicationFailed),
+            Self::Status(status) => {
+                let is_challenged =
+                    status == 401 && cx.authenticator().challenge(request, flow, auth);
+                if !is_challenged {
+                    cx.reject(request, flow, status, "not_served");
+                }
+                return;
+            }
+        };
+
+        cx.admission()
+            .log_rejection_as(request, flow, status, "not_served", reason);
+        cx.sender().respond(request, flow, status);
+    }
+}
+
 /// Authenticates `request` and selects its application. Returns `None` if the request was rejected,
 /// challenged or is waiting for a user lookup.
 pub(crate) fn select_app(
@@ -196,7 +229,7 @@ pub(crate) fn select_app(
     request: &Message,
     flow: &Flow,
 ) -> Option<SelectedApp> {
-    if !cx.authenticator().ensure_credentials(request, flow) {
+    if cx.authenticator().fetch_credentials(request, flow) != LookupStatus::Ready {
         return None;
     }
 
@@ -213,16 +246,16 @@ pub(crate) fn select_app(
             .auth
             .is_impersonating(apps, sealer, request, flow, source)
         {
-            return Err((403, Some(Reason::Forbidden)));
+            return Err(NotServed::Impersonation);
         }
         match cx.apps.choose(request, source) {
             Ok((app, early)) => Ok((Arc::clone(app), early)),
-            Err(status) => Err((status, None)),
+            Err(status) => Err(NotServed::Status(status)),
         }
     };
     let chosen = catch_unwind(AssertUnwindSafe(choose)).unwrap_or_else(|_| {
         tracing::error!("panic while choosing an application; rejecting the call with 500");
-        Err((500, Some(Reason::ApplicationFailed)))
+        Err(NotServed::Panic)
     });
 
     let nonce_hash = match auth {
@@ -236,22 +269,15 @@ pub(crate) fn select_app(
             user,
             nonce_hash,
         }),
-        Err((401, _)) if cx.authenticator().challenge(request, flow, &auth) => None,
-        Err((status, Some(reason))) => {
-            cx.admission()
-                .log_rejection_as(request, flow, status, "not_served", reason);
-            cx.sender().respond(request, flow, status);
-            None
-        }
-        Err((status, None)) => {
-            cx.reject(request, flow, status, "not_served");
+        Err(not_served) => {
+            not_served.respond(cx, request, flow, &auth);
             None
         }
     }
 }
 
 /// Returns the counter label of the limit that prevents this call, if any.
-fn rejection_reason(
+fn exceeded_call_limit(
     cx: &mut ShardContext,
     calls: &CallTable,
     source: SourceHash,
@@ -261,25 +287,25 @@ fn rejection_reason(
     let cluster = &cx.cluster;
     let policy = &cx.policy;
     if calls.at_position(reservation.key.position) >= policy.calls_per_position {
-        Some("calls_per_position")
-    } else if policy.alone == AlonePolicy::Refuse && cluster.is_alone(reservation.key) {
-        Some("alone")
-    } else if cluster.held_total() >= HELD_OUTPUTS_MAX {
-        // Established calls have priority: their requests wait at the gate, while new calls are
-        // rejected.
-        Some("gate")
-    } else {
-        let InitialInvite { flow, invite, .. } = initial;
-        let is_gate_crowded = cluster.held_total() >= HELD_OUTPUTS_MAX / 4 * 3;
-        if is_gate_crowded && cx.sources.is_heavy(flow) {
-            return Some("gate");
-        }
-
-        let load = calls.load(source);
-        calls
-            .exceeded_setup_limit(source)
-            .or_else(|| cx.admission().check_capacity(flow, invite, load))
+        return Some("calls_per_position");
     }
+    if policy.alone == AlonePolicy::Refuse && cluster.is_alone(reservation.key) {
+        return Some("alone");
+    }
+
+    // Established calls have priority: their requests wait at the gate, while new calls are
+    // rejected. A heavy source is rejected earlier, when the gate is three quarters full.
+    let InitialInvite { flow, invite, .. } = initial;
+    let held = cluster.held_total();
+    let is_gate_crowded = held >= HELD_OUTPUTS_MAX / 4 * 3;
+    if held >= HELD_OUTPUTS_MAX || (is_gate_crowded && cx.sources.is_heavy(flow)) {
+        return Some("gate");
+    }
+
+    let load = calls.load(source);
+    calls
+        .exceeded_setup_limit(source)
+        .or_else(|| cx.admission().check_capacity(flow, invite, load))
 }
 
 /// Forwards the requests of a denied call to the call that won, or rejects a merged INVITE.
@@ -353,6 +379,7 @@ pub(crate) fn reject_held(
     }
 }
 
+/// Encodes the [`FallbackResponse`] for an INVITE. Empty bytes mean that there is none.
 fn encode_fallback(invite: &Message, flow: &Flow, tag: &str) -> Bytes {
     let response = ResponseBuilder::new(invite, 500).source(flow.remote);
     let Ok(bytes) = response.to_tag(tag).build() else {

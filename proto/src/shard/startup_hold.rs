@@ -16,9 +16,9 @@ pub(crate) struct StartupHold {
 }
 
 impl StartupHold {
-    /// Returns whether SIP must still be dropped. Senders retransmit (RFC 3261 17.1.1.2), and by
-    /// then the other members can be queried.
-    pub(crate) fn is_active(&mut self, cx: &ShardContext, now: Instant) -> bool {
+    /// Extends or ends the hold, and returns whether SIP must still be dropped. Senders retransmit
+    /// (RFC 3261 17.1.1.2), and by then the other members can be queried.
+    pub(crate) fn poll_active(&mut self, cx: &ShardContext, now: Instant) -> bool {
         let Some(until) = self.until else {
             return false;
         };

@@ -4,7 +4,7 @@
 //! A nonce needs no shared state: it is authenticated under the cluster key, and covers the
 //! Call-ID, the source address and the nonce epoch. The password hash comes from the user table or,
 //! for a user who is not listed there, from the HTTP directory. A caller must therefore run
-//! [`Authenticator::ensure_credentials`] before [`Authenticator::authenticate`].
+//! [`Authenticator::fetch_credentials`] before [`Authenticator::authenticate`].
 
 use super::connection_auth::asserted_identity;
 use super::http_directory::{Account, LookupStatus};
@@ -54,10 +54,14 @@ impl Authenticator<'_> {
         let address = flow.remote.ip();
         let source = Source { request, address };
         let account = state.account(sealer, request, flow);
-        if let Some(claim) = state.directory_claim(sealer, request, flow)
-            && account.is_none_or(|account| account.hash().is_some_and(|hash| hash != claim.hash))
-        {
-            return (AuthResult::Stale, None); // challenge again, with the right algorithm
+        if let Some(claim) = state.directory_claim(sealer, request, flow) {
+            // The directory has the user's password hash for one algorithm. If the UA has used
+            // another, or no lookup result is cached, a stale nonce makes the UA try again.
+            let is_other_algorithm =
+                |account: &Account| account.hash().is_some_and(|hash| hash != claim.hash);
+            if account.is_none_or(is_other_algorithm) {
+                return (AuthResult::Stale, None);
+            }
         }
 
         let secret = |user: &str, hash| {
@@ -163,14 +167,15 @@ impl Authenticator<'_> {
         }
     }
 
-    /// Returns whether `request` can be authenticated now. If not, it is waiting or has been
-    /// rejected.
-    pub(crate) fn ensure_credentials(&mut self, request: &Message, flow: &Flow) -> bool {
+    /// Like [`Authenticator::look_up_user`], but also responds with 503 if the lookup has failed.
+    /// Unless the status is `Ready`, the caller must stop processing the request.
+    #[must_use]
+    pub(crate) fn fetch_credentials(&mut self, request: &Message, flow: &Flow) -> LookupStatus {
         let status = self.look_up_user(request, flow);
         if status == LookupStatus::Failed {
             self.reject_unverifiable(request, flow);
         }
-        status == LookupStatus::Ready
+        status
     }
 
     /// Responds with 503 when credentials cannot be checked. After a 401 or 403, a UA would treat

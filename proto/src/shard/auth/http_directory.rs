@@ -124,6 +124,14 @@ pub(crate) struct FinishedLookup {
     pub(crate) invalid: Option<String>,
 }
 
+/// The result of a finished lookup.
+enum CachedLookup {
+    /// The directory has responded. The account is empty if the user is unknown.
+    Account(Account),
+    /// The request to the directory failed, or its response was invalid.
+    Failed,
+}
+
 /// One shard's pending directory lookups and cached results.
 #[derive(Default)]
 pub(crate) struct Directory {
@@ -132,8 +140,10 @@ pub(crate) struct Directory {
     open: BTreeMap<u32, PendingLookup>,
     /// The number of the latest task.
     last_task_number: u32,
-    /// Results by request hash, newer generation first. `None` marks a failed lookup.
-    cache: [BTreeMap<u128, Option<Account>>; 2],
+    /// The results since the cache was last rotated, by [`request_hash`].
+    recent: BTreeMap<u128, CachedLookup>,
+    /// The generation before `recent`, which the next rotation drops.
+    older: BTreeMap<u128, CachedLookup>,
     /// Whether the last lookup failed.
     failing: bool,
 }
@@ -167,14 +177,19 @@ impl Directory {
     }
 
     fn rotate_cache(&mut self) {
-        self.cache[1] = std::mem::take(&mut self.cache[0]);
+        self.older = std::mem::take(&mut self.recent);
     }
 
-    /// Returns `None` if there is no result yet, and `Some(None)` if the lookup has failed.
-    pub(super) fn cached(&self, hash: u128) -> Option<&Option<Account>> {
-        self.cache
-            .iter()
-            .find_map(|generation| generation.get(&hash))
+    fn cached(&self, hash: u128) -> Option<&CachedLookup> {
+        self.recent.get(&hash).or_else(|| self.older.get(&hash))
+    }
+
+    /// Returns the account that was looked up for the request with this [`request_hash`].
+    pub(super) fn account(&self, hash: u128) -> Option<&Account> {
+        match self.cached(hash)? {
+            CachedLookup::Account(account) => Some(account),
+            CachedLookup::Failed => None,
+        }
     }
 
     /// Returns the status of the lookup for a request, and starts it if needed.
@@ -187,8 +202,8 @@ impl Directory {
     ) -> LookupStatus {
         let hash = request_hash(&sender.ids.sealer, request, flow);
         match self.cached(hash) {
-            Some(Some(_)) => return LookupStatus::Ready,
-            Some(None) => return LookupStatus::Failed,
+            Some(CachedLookup::Account(_)) => return LookupStatus::Ready,
+            Some(CachedLookup::Failed) => return LookupStatus::Failed,
             None => {}
         }
 
@@ -196,9 +211,11 @@ impl Directory {
             .open
             .values()
             .filter(|lookup| lookup.flow.remote.ip() == flow.remote.ip());
+        // A retransmission shares the lookup of the original request.
         if of_source.clone().any(|lookup| lookup.hash == hash) {
             return LookupStatus::Pending;
         }
+
         if self.open.len() >= OPEN_MAX || of_source.count() >= OPEN_PER_SOURCE_MAX {
             // Refreshes must not queue up behind an unresponsive server.
             if self.failing {
@@ -252,10 +269,12 @@ impl Directory {
         }
         self.failing = account.is_err();
 
-        if self.cache[0].len() >= CACHED_MAX {
+        if self.recent.len() >= CACHED_MAX {
             self.rotate_cache();
         }
-        self.cache[0].insert(open.hash, account.ok());
+        let result = account.map_or(CachedLookup::Failed, CachedLookup::Account);
+        self.recent.insert(open.hash, result);
+
         Some(FinishedLookup {
             request: (open.flow, open.bytes),
             invalid,

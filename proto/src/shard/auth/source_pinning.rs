@@ -33,14 +33,18 @@ type LegKey = (CallId, LegId);
 /// The result of probing a leg's old address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OldAddress {
+    /// There is no result yet. This is also returned if a probe could not be started.
     Probing,
+    /// The address has responded or has sent a message for the call, so the UA is still there.
     Responsive,
+    /// The address has not responded to the probe, or the caller has found that none is needed.
     Silent,
 }
 
+/// The OPTIONS probe of one leg's old address, and the requests that wait for it.
 #[derive(Debug)]
 struct PinProbe {
-    old: OldAddress,
+    status: OldAddress,
     /// The flow to the old address.
     flow: Flow,
     /// The Call-ID of the OPTIONS request.
@@ -54,16 +58,16 @@ struct PinProbe {
 }
 
 impl PinProbe {
+    /// Keeps a request until the probe has a result, unless it is a duplicate or does not fit.
     fn buffer(&mut self, request: &Message, flow: &Flow) {
+        if self.status != OldAddress::Probing {
+            return;
+        }
+
         let arrival = (flow.clone(), request.bytes().clone());
-        let bytes: usize = self
-            .waiting
-            .iter()
-            .chain([&arrival])
-            .map(|(_, bytes)| bytes.len())
-            .sum();
-        if self.old == OldAddress::Probing && bytes <= BYTES_MAX && !self.waiting.contains(&arrival)
-        {
+        let buffered_bytes: usize = self.waiting.iter().map(|(_, bytes)| bytes.len()).sum();
+        let fits = buffered_bytes + request.bytes().len() <= BYTES_MAX;
+        if fits && !self.waiting.contains(&arrival) {
             self.waiting.push(arrival);
         }
     }
@@ -97,7 +101,7 @@ impl PinProbes {
         for (_, probe) in of_call {
             let same_call_id = probe.call_id == message.call_id();
             if same_call_id || probe.flow.remote == flow.remote {
-                probe.old = OldAddress::Responsive;
+                probe.status = OldAddress::Responsive;
             }
             is_response |= same_call_id;
         }
@@ -119,7 +123,7 @@ impl PinProbes {
             probe.buffer(request, flow);
             // If the UA has moved since, the result does not apply to its current address.
             return if probe.flow == dialog.flow {
-                probe.old
+                probe.status
             } else {
                 OldAddress::Probing
             };
@@ -138,7 +142,7 @@ impl PinProbes {
         {
             sender.send_sip(Some(key), out_flow.clone(), bytes.clone());
             let mut probe = PinProbe {
-                old: OldAddress::Probing,
+                status: OldAddress::Probing,
                 flow: out_flow,
                 call_id,
                 bytes,
@@ -166,11 +170,11 @@ impl PinProbes {
             };
 
             probe.ticks += 1;
-            if probe.old == OldAddress::Probing && probe.ticks >= ATTEMPTS {
-                probe.old = OldAddress::Silent;
+            if probe.status == OldAddress::Probing && probe.ticks >= ATTEMPTS {
+                probe.status = OldAddress::Silent;
             }
 
-            if probe.old == OldAddress::Probing {
+            if probe.status == OldAddress::Probing {
                 sender.send_sip(Some(key), probe.flow.clone(), probe.bytes.clone());
             } else {
                 decided.append(&mut probe.waiting);

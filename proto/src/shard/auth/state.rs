@@ -132,7 +132,7 @@ impl AuthState {
     ) -> Option<&Account> {
         let directory = self.directory.as_ref()?;
         let hash = request_hash(sealer, request, flow);
-        directory.cached(hash)?.as_ref()
+        directory.account(hash)
     }
 
     pub(super) fn user_query(

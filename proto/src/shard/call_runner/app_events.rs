@@ -11,6 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use super::CallRunner;
+use super::dial::Resolution;
 use super::requests::DEFER_TIMEOUT;
 use crate::io::Step;
 use crate::shard::call_state::{InstantCount, bounded};
@@ -319,7 +320,7 @@ impl CallRunner<'_> {
     /// Handles the DNS result for a leg's INVITE, and counts the failures at one instant. A cached
     /// failure takes no time, so an application that always redials would loop for ever.
     pub(crate) fn on_target_resolved(&mut self, id: LegId, found: DnsResult, now: Instant) {
-        if !self.dialer().on_target_resolved(id, found) {
+        if self.dialer().on_target_resolved(id, found) != Resolution::Failed {
             return;
         }
 

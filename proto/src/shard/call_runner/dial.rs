@@ -21,6 +21,26 @@ use callring_sip::leg::{CallError, Dial};
 use callring_sip::message::Message;
 use callring_sip::resolve::{Target, TargetSet, retry_after};
 
+/// When the flow for an outgoing INVITE is selected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FlowSelection {
+    /// When the leg is created.
+    Immediate,
+    /// When the INVITE is built, because a peer's rules may select another listener or transport.
+    Deferred,
+}
+
+/// What a DNS result has done to the leg that requested it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Resolution {
+    /// The leg has its targets and can send its INVITE.
+    Resolved,
+    /// The lookup failed, and the leg has ended.
+    Failed,
+    /// The leg no longer waits for a result, for example because it was cancelled.
+    Obsolete,
+}
+
 /// Borrows the part of a call that is needed to start its outgoing legs.
 pub(crate) struct Dialer<'a> {
     pub(super) key: CallId,
@@ -41,12 +61,15 @@ impl Dialer<'_> {
         now: Instant,
     ) -> Option<Event> {
         let has_pbx_rules = peer.is_some_and(|peer| self.cx.apps.pbx_rules().contains_key(peer));
-        let defers_flow = apply_peer_rules(self.cx, dial, peer) || has_pbx_rules;
+        let mut selection = apply_peer_rules(self.cx, dial, peer);
+        if has_pbx_rules {
+            selection = FlowSelection::Deferred;
+        }
 
         // `way` is the flow of a binding, if the leg calls a registered endpoint.
         let started = match udp_destination(&dial.target, &dial.routes) {
             _ if dial.way.is_some() => self.begin_to_binding(id, dial),
-            Some(remote) => self.begin_leg(id, dial, remote, defers_flow),
+            Some(remote) => self.begin_leg(id, dial, remote, selection),
             None => self.begin_unresolved(id, dial, now),
         };
 
@@ -61,14 +84,14 @@ impl Dialer<'_> {
         })
     }
 
-    /// Starts a leg to an IP address. If `defers_flow`, its flow is selected when the INVITE is
-    /// built.
+    /// Starts a leg to an IP address. If that address is overloaded, the selection of the flow is
+    /// deferred regardless of `selection`.
     fn begin_leg(
         &mut self,
         id: LegId,
         dial: &Dial,
         remote: SocketAddr,
-        defers_flow: bool,
+        selection: FlowSelection,
     ) -> Result<(), CallError> {
         let first_flow = &self.sip.first().dialog().flow;
         let flow = self
@@ -77,7 +100,7 @@ impl Dialer<'_> {
             .flow_near(first_flow, remote)
             .ok_or_else(|| CallError::NoAddress(dial.target.clone()))?;
 
-        if !defers_flow && !self.cx.peers.is_overloaded(remote) {
+        if selection == FlowSelection::Immediate && !self.cx.peers.is_overloaded(remote) {
             return self.begin_on(id, dial, flow);
         }
 
@@ -166,19 +189,18 @@ impl Dialer<'_> {
         }
     }
 
-    /// Handles the DNS result for a leg's INVITE. Addresses that are down are tried last. Returns
-    /// whether the lookup failed and ended the leg.
-    pub(super) fn on_target_resolved(&mut self, id: LegId, found: DnsResult) -> bool {
+    /// Handles the DNS result for a leg's INVITE. Addresses that are down are tried last.
+    pub(super) fn on_target_resolved(&mut self, id: LegId, found: DnsResult) -> Resolution {
         let key = self.key;
         let leg = self.sip.leg_mut(id);
         let Some(leg) = leg.filter(|leg| leg.uri_to_resolve().is_some()) else {
-            return false; // the leg was cancelled
+            return Resolution::Obsolete;
         };
 
         match found {
             Ok(targets) => {
                 leg.set_targets(usable_first(&targets, &self.cx.peers));
-                false
+                Resolution::Resolved
             }
             Err(error) => {
                 tracing::info!(
@@ -190,7 +212,7 @@ impl Dialer<'_> {
                 self.cx
                     .explain(key, format!("it cannot resolve {hop}: {error}"));
                 leg.end_early_fork(EndCause::Rejected);
-                true
+                Resolution::Failed
             }
         }
     }
@@ -225,17 +247,26 @@ impl Dialer<'_> {
     }
 }
 
-/// Routes an INVITE without a route set through its peer's outbound proxy. Returns whether the
-/// peer's rules may also affect its listener or transport.
-pub(crate) fn apply_peer_rules(cx: &ShardContext, dial: &mut Dial, named: Option<&str>) -> bool {
-    let Some(peer) = cx.flows(None).egress_rules(named, &dial.target) else {
-        return false;
+/// Routes an INVITE without a route set through its peer's outbound proxy, and returns when the
+/// peer's rules allow its flow to be selected.
+pub(crate) fn apply_peer_rules(
+    cx: &ShardContext,
+    dial: &mut Dial,
+    peer_name: Option<&str>,
+) -> FlowSelection {
+    let Some(peer) = cx.flows(None).egress_rules(peer_name, &dial.target) else {
+        return FlowSelection::Immediate;
     };
 
     if dial.routes.is_empty() && dial.way.is_none() {
         dial.routes.extend(peer.route_to(&dial.target));
     }
-    peer.identity.is_some() || peer.udp_max.is_some()
+
+    if peer.identity.is_some() || peer.udp_max.is_some() {
+        FlowSelection::Deferred
+    } else {
+        FlowSelection::Immediate
+    }
 }
 
 /// Applies the Retry-After of a 503 to the peer address that the initial INVITE was sent to (RFC

@@ -1,10 +1,15 @@
 //! Authenticates in-dialog requests that arrive from a new address (FLOWS.md F2.2).
 //!
 //! Tags can be sniffed, and such a request would redirect the call. It may end the call, but
-//! changes nothing else until its sender has authenticated as the original UA did. An
-//! unauthenticated UA is pinned to its address for as long as that address responds.
+//! changes nothing else until its sender has authenticated as the original UA did: with a
+//! certificate for the same name, with the same user's password, or from the same peer.
+//!
+//! A UA that did not authenticate may be *pinned* to its address. A request from elsewhere then
+//! waits while [`PinProbes`] probes the old address, and is rejected if that address responds.
+//!
+//! In this file, `known` is the flow in the leg's dialog and `flow` is that of the request.
 
-use crate::shard::auth::{OldAddress, PinProbes};
+use crate::shard::auth::{LookupStatus, OldAddress, PinProbes};
 use crate::shard::call_state::ActiveCall;
 use crate::shard::context::ShardContext;
 use callring_base::flow::{Flow, Transport};
@@ -15,6 +20,34 @@ use callring_sip::dialog::next_hop_of;
 use callring_sip::digest::AuthResult;
 use callring_sip::message::Message;
 
+/// What the check of its sender has done with an in-dialog request.
+#[must_use]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SenderCheck {
+    /// The request may be passed to the SIP layer. No response has been sent.
+    Accepted,
+    /// The request was rejected with 403, or with 503 if the user directory has failed.
+    Rejected,
+    /// The request was challenged with 401.
+    Challenged,
+    /// A user lookup or a probe of the old address must finish first. The request is redelivered
+    /// then, or has to be retransmitted if there was no room to buffer it.
+    Deferred,
+    /// The request was discarded without a response, because its source is banned.
+    Dropped,
+}
+
+/// Whether a UA that has not authenticated with a password may continue from a new address.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AddressChange {
+    /// The UA is not pinned, or has moved between the addresses of a peer without a pinning rule.
+    Allowed,
+    /// The UA is pinned, so its old address must have stopped responding.
+    IfOldAddressSilent,
+    /// The UA is a peer, and the new address is not one of that peer's.
+    Forbidden,
+}
+
 /// Borrows what is needed to check the sender of a call's in-dialog requests.
 pub(crate) struct InDialogAuth<'a> {
     pub(crate) key: CallId,
@@ -24,62 +57,86 @@ pub(crate) struct InDialogAuth<'a> {
 }
 
 impl InDialogAuth<'_> {
-    /// Returns whether an in-dialog request comes from the leg's UA. If not, it has been rejected,
-    /// challenged, dropped or buffered.
-    pub(crate) fn verify_sender(&mut self, request: &Message, flow: &Flow, now: Instant) -> bool {
+    /// Checks that a new in-dialog request comes from the leg's UA, and sends the rejection or
+    /// challenge if one is due.
+    pub(crate) fn verify_sender(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+        now: Instant,
+    ) -> SenderCheck {
+        // `leg_of` falls back to the call's first leg, so this lookup does not fail.
         let id = self.call.sip.leg_of(request);
         let Some(leg) = self.call.sip.leg(id) else {
-            return true;
+            return SenderCheck::Accepted;
         };
 
         let known = &leg.dialog().flow;
         if known == flow {
-            return true;
+            return SenderCheck::Accepted;
         }
-        // It will get a 481. Its leg has gone, so it must not be compared with the remaining leg's
-        // UA.
+
+        // A lingering call outlives its legs. If the request's leg has gone, `leg` belongs to
+        // another UA and must not be compared with the sender. The SIP layer responds with 481.
         if self.call.lingering.is_some() && !leg.dialog().matches(request) {
-            return true;
+            return SenderCheck::Accepted;
         }
 
         if !has_same_tls_identity(known, flow) {
-            return reject(self.cx, request, flow);
+            return reject_unproven(self.cx, request, flow);
         }
         if is_same_source(known, flow) {
-            return true;
+            return SenderCheck::Accepted;
         }
+
+        // A banned source may continue its own calls, which the checks above have accepted.
         if self.cx.sources.is_banned(flow, now) {
-            return false; // a banned source may only continue its own calls
+            return SenderCheck::Dropped;
         }
 
-        if let Some((_, user)) = self.call.user.as_deref().filter(|(leg, _)| *leg == id) {
-            return authenticates_as(self.cx, user, request, flow);
+        if let Some((user_leg, user)) = self.call.user.as_deref()
+            && *user_leg == id
+        {
+            return require_user(self.cx, user, request, flow);
         }
 
-        match pin_of(self.cx, known, flow) {
-            Some(SourcePinning::None) => true,
-            None => reject(self.cx, request, flow),
-            Some(SourcePinning::Source) => {
-                let old = self.check_old_address(request, flow, now);
-                if old == OldAddress::Responsive {
+        match address_change(self.cx, known, flow) {
+            AddressChange::Allowed => SenderCheck::Accepted,
+            AddressChange::Forbidden => reject_unproven(self.cx, request, flow),
+            AddressChange::IfOldAddressSilent => match self.check_old_address(request, flow, now) {
+                OldAddress::Silent => SenderCheck::Accepted,
+                OldAddress::Probing => SenderCheck::Deferred,
+                OldAddress::Responsive => {
                     self.cx.reject(request, flow, 403, "pinned");
+                    SenderCheck::Rejected
                 }
-                old == OldAddress::Silent
-            }
+            },
         }
     }
 
-    /// Like `verify_sender`, for messages that cannot be rejected or challenged but can redirect
+    /// Checks the sender of a request that cannot be rejected or challenged but can redirect
     /// traffic. A retransmission redirects responses, and an ACK with SDP redirects media.
-    pub(crate) fn may_redirect(&mut self, request: &Message, flow: &Flow, now: Instant) -> bool {
-        let leg = self.call.sip.leg(self.call.sip.leg_of(request));
-        let Some(known) = leg.map(|leg| &leg.dialog().flow) else {
+    ///
+    /// Returns whether the request may be passed to the SIP layer. No response is sent, but the
+    /// request may start a probe of the old address and be buffered until that has finished.
+    pub(crate) fn verify_redirect(&mut self, request: &Message, flow: &Flow, now: Instant) -> bool {
+        // As in `verify_sender`, this lookup does not fail.
+        let Some(leg) = self.call.sip.leg(self.call.sip.leg_of(request)) else {
             return true;
         };
-        is_same_source(known, flow)
-            || self.cx.apps.granted().is_none()
-            || pin_of(self.cx, known, flow) == Some(SourcePinning::None)
-            || self.check_old_address(request, flow, now) == OldAddress::Silent
+
+        // Pinning is configured as part of the quotas.
+        let known = &leg.dialog().flow;
+        if is_same_source(known, flow) || self.cx.quotas().is_none() {
+            return true;
+        }
+
+        match address_change(self.cx, known, flow) {
+            AddressChange::Allowed => true,
+            AddressChange::IfOldAddressSilent | AddressChange::Forbidden => {
+                self.check_old_address(request, flow, now) == OldAddress::Silent
+            }
+        }
     }
 
     /// Determines whether the leg's UA has left its old address for that of `flow`.
@@ -119,53 +176,58 @@ fn is_downgrade(known: &Flow, flow: &Flow) -> bool {
     !flow.is_stream() && !matches!(known.transport(), Transport::Udp | Transport::Tcp)
 }
 
+/// Returns whether both flows have the same remote IP address, and `flow` is not a downgrade.
 pub(super) fn is_same_source(known: &Flow, flow: &Flow) -> bool {
     known.remote.ip().to_canonical() == flow.remote.ip().to_canonical()
         && !is_downgrade(known, flow)
 }
 
-/// Returns the pinning rule for a move from `known` to `flow`, or `None` if it leaves a peer's
-/// addresses.
-fn pin_of(cx: &ShardContext, known: &Flow, flow: &Flow) -> Option<SourcePinning> {
-    let quotas = cx.apps.granted();
+/// Returns the rule for a UA that moves from `known` to `flow`. It is configured per peer and, for
+/// other UAs, per listener.
+fn address_change(cx: &ShardContext, known: &Flow, flow: &Flow) -> AddressChange {
+    let quotas = cx.quotas();
     let Some(peer) = cx.peer_of(known) else {
-        let index = cx.transport.listener_like(known).unwrap_or_default();
-        let pinned = quotas.is_some_and(|quotas| !quotas.unpinned.contains(&index));
-        return Some(if pinned {
-            SourcePinning::Source
+        let listener = cx.transport.listener_like(known).unwrap_or_default();
+        let is_pinned = quotas.is_some_and(|quotas| !quotas.unpinned.contains(&listener));
+        return if is_pinned {
+            AddressChange::IfOldAddressSilent
         } else {
-            SourcePinning::None
-        });
+            AddressChange::Allowed
+        };
     };
 
-    let pin = quotas
+    let configured = quotas
         .iter()
         .flat_map(|quotas| &quotas.pins)
         .find(|(name, _)| name == peer)
-        .map(|(_, pin)| *pin);
-    if cx.peer_of(flow) == Some(peer) {
-        pin.or(Some(SourcePinning::None))
-    } else {
-        pin.filter(|pin| *pin == SourcePinning::None)
+        .map(|(_, pinning)| *pinning);
+    let is_same_peer = cx.peer_of(flow) == Some(peer);
+    match configured {
+        // The operator has turned pinning off for this peer.
+        Some(SourcePinning::None) => AddressChange::Allowed,
+        _ if !is_same_peer => AddressChange::Forbidden,
+        Some(SourcePinning::Source) => AddressChange::IfOldAddressSilent,
+        None => AddressChange::Allowed,
     }
 }
 
-/// Rejects an unverified request with 403. Always returns false.
-fn reject(cx: &mut ShardContext, request: &Message, flow: &Flow) -> bool {
+/// Responds with 403 to a sender that lacks the UA's certificate or peer address.
+fn reject_unproven(cx: &mut ShardContext, request: &Message, flow: &Flow) -> SenderCheck {
     cx.reject(request, flow, 403, "not_proven");
-    false
+    SenderCheck::Rejected
 }
 
-/// Returns whether `request` is authenticated as `user`. If not, it has been challenged or
-/// deferred.
-fn authenticates_as(cx: &mut ShardContext, user: &str, request: &Message, flow: &Flow) -> bool {
-    if !cx.authenticator().ensure_credentials(request, flow) {
-        return false;
+/// Accepts `request` if it is authenticated as `user`, and otherwise challenges it.
+fn require_user(cx: &mut ShardContext, user: &str, request: &Message, flow: &Flow) -> SenderCheck {
+    match cx.authenticator().fetch_credentials(request, flow) {
+        LookupStatus::Ready => {}
+        LookupStatus::Pending => return SenderCheck::Deferred,
+        LookupStatus::Failed => return SenderCheck::Rejected,
     }
 
     let (auth, name) = cx.authenticator().authenticate(request, flow);
     if name.as_deref() == Some(user) {
-        return true;
+        return SenderCheck::Accepted;
     }
 
     // Another user's valid credentials count as wrong.
@@ -173,7 +235,12 @@ fn authenticates_as(cx: &mut ShardContext, user: &str, request: &Message, flow: 
         AuthResult::Known { user, .. } => AuthResult::Wrong { user },
         auth => auth,
     };
-    !cx.authenticator().challenge(request, flow, &auth)
+    if cx.authenticator().challenge(request, flow, &auth) {
+        SenderCheck::Challenged
+    } else {
+        // This member has no digest configuration with which to challenge the request.
+        SenderCheck::Accepted
+    }
 }
 
 /// Returns whether the certificate on `flow` has a name in common with that on `known`, if `known`

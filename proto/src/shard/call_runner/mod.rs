@@ -23,8 +23,8 @@ use bytes::Bytes;
 
 pub(crate) use self::after_takeover::PendingLeg;
 use self::dial::Dialer;
-pub(crate) use self::dial::{apply_peer_rules, note_overload};
-pub(crate) use self::in_dialog_auth::InDialogAuth;
+pub(crate) use self::dial::{FlowSelection, apply_peer_rules, note_overload};
+pub(crate) use self::in_dialog_auth::{InDialogAuth, SenderCheck};
 use self::reconnect::FlowRepair;
 use self::requests::RequestSender;
 use super::call_state::{ActiveCall, InstantCount};
@@ -152,7 +152,7 @@ impl CallRunner<'_> {
             self.call.sip.compact();
         }
 
-        let has_faulted = self.write_record_if_changed(has_changed, now);
+        let has_faulted = self.write_record_if_changed(has_changed, now).has_faulted();
         if let Some(expiry) = self.call.sip.refer_expiry() {
             // The record of an ended call is kept for as long as a NOTIFY may arrive.
             self.cx.cluster.postpone_purge(self.key, expiry - T1_X64);

@@ -30,66 +30,96 @@ enum FirstRecord {
     Now,
 }
 
+/// The result of trying to write a call's record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecordWrite {
+    /// Nothing was written: the call is unchanged, needs no record, or must not have one yet.
+    Skipped,
+    /// The call needs a record, but there is no member to replicate it to. It is marked so that it
+    /// is encoded later.
+    Deferred,
+    /// The record was passed to the cluster layer for replication.
+    Written,
+    /// The application's state was too large. The record was written with the reset state, and the
+    /// call must be driven again to hang up.
+    Faulted,
+}
+
+impl RecordWrite {
+    pub(crate) fn has_faulted(self) -> bool {
+        self == Self::Faulted
+    }
+}
+
 impl CallRunner<'_> {
-    /// Writes the record of a call that has changed. Returns whether the application's state could
-    /// not be written, which ends the call.
-    pub(crate) fn write_record(&mut self, now: Instant) -> bool {
+    /// Writes the record of a call that has changed, if the call needs one.
+    pub(crate) fn write_record(&mut self, now: Instant) -> RecordWrite {
         let has_changed = true;
         self.write_record_if_changed(has_changed, now)
     }
 
-    /// Like [`CallRunner::write_record`], but only if the SIP state has changed or the rest of the
-    /// call `has_changed`.
-    pub(super) fn write_record_if_changed(&mut self, has_changed: bool, now: Instant) -> bool {
+    /// Like [`CallRunner::write_record`], but skips an unchanged call. The SIP layer tracks its own
+    /// changes, and `has_changed` covers the rest of the call.
+    pub(super) fn write_record_if_changed(
+        &mut self,
+        has_changed: bool,
+        now: Instant,
+    ) -> RecordWrite {
         self.write_record_if_needed(has_changed, FirstRecord::WhenRequired, now)
     }
 
     /// Like [`CallRunner::write_record`], but also for a ringing call, once its reservation is
     /// granted.
-    pub(crate) fn replicate_early(&mut self, now: Instant) -> bool {
+    pub(crate) fn replicate_early(&mut self, now: Instant) -> RecordWrite {
+        if self.call.pending_setup.is_some() {
+            return RecordWrite::Skipped;
+        }
+
         let has_changed = true;
-        self.call.pending_setup.is_none()
-            && self.write_record_if_needed(has_changed, FirstRecord::Now, now)
+        self.write_record_if_needed(has_changed, FirstRecord::Now, now)
     }
 
-    /// Writes the record if the call has changed and needs one. Returns whether the application's
-    /// state was too large.
+    /// Writes the record if the call has changed and needs one.
     fn write_record_if_needed(
         &mut self,
         has_changed: bool,
         first: FirstRecord,
         now: Instant,
-    ) -> bool {
+    ) -> RecordWrite {
         let wire = self.cx.node.common_wire();
         let has_no_record = self.cx.cluster.is_early(self.key);
         let call = &mut *self.call;
         if call.pending_setup.is_some() && has_no_record {
             // SIP.md S3.1: a successor would respond to an INVITE that another call may own.
-            return false;
+            return RecordWrite::Skipped;
         }
 
         let changed = call.sip.take_changed() || has_changed;
+
         // An existing record is always kept current. `when` only decides when the first one is
         // written (SIP.md S4).
-        let by_policy = self.cx.policy.when == ReplicateFrom::Early;
-        let early = call.replicates_early.unwrap_or(by_policy);
-        let is_recorded = early || !has_no_record || self.cx.cluster.is_unreplicated(self.key);
+        let is_early_by_policy = self.cx.policy.when == ReplicateFrom::Early;
+        let replicates_early = call.replicates_early.unwrap_or(is_early_by_policy);
+        let is_recorded =
+            replicates_early || !has_no_record || self.cx.cluster.is_unreplicated(self.key);
+
         // A successor that responds to the caller must know of the ringing outgoing legs.
         let is_needed_by_successor =
             call.sip.is_confirmed() || !call.sip.is_plain() || !call.tasks.is_empty();
+
         // A successor must be able to deliver the CDR, also that of a rejected call.
         let has_cdr = call.accounting.cdr.is_some() && call.sip.ended().is_some();
         let needs_record =
             first == FirstRecord::Now || is_recorded || is_needed_by_successor || has_cdr;
         if !changed || !(needs_record || call.sip.is_open()) {
-            return false;
+            return RecordWrite::Skipped;
         }
 
         if has_no_record && self.cx.cluster.has_no_replica_target() {
             // Encoding is deferred until another member could read it.
             let end = ending(call);
             self.cx.cluster.mark_unreplicated(self.key, end);
-            return false;
+            return RecordWrite::Deferred;
         }
 
         // An answer that a timer or a task has caused is written before the call has run.
@@ -104,7 +134,12 @@ impl CallRunner<'_> {
         if self.call.accounting.is_answer_held || is_rejected {
             self.cx.cluster.note_final_response(self.key);
         }
-        has_faulted
+
+        if has_faulted {
+            RecordWrite::Faulted
+        } else {
+            RecordWrite::Written
+        }
     }
 
     /// Encodes the application's state. If it is too large, ends the call and returns the reset
@@ -119,11 +154,11 @@ impl CallRunner<'_> {
         }
 
         tracing::error!(
-                    key = ?self.key,
-                    bytes = app_state.len(),
-        most = APP_STATE_BYTES_MAX,
-                    "the application's state exceeds the size limit; ending the call"
-                );
+            key = ?self.key,
+            bytes = app_state.len(),
+            most = APP_STATE_BYTES_MAX,
+            "the application's state exceeds the size limit; ending the call"
+        );
         self.on_app_fault("app_state");
         AppState {
             bytes: self.call.app_state(),

@@ -47,8 +47,7 @@ fn size(bytes: &[u8]) -> u16 {
 impl SendBudget {
     /// Returns `None` if no budget applies: for a peer, over a connection, or without quotas.
     pub(crate) fn of(cx: &ShardContext, request: &Message, flow: &Flow) -> Option<Box<Self>> {
-        let is_unknown =
-            cx.apps.granted().is_some() && !flow.is_stream() && cx.peer_of(flow).is_none();
+        let is_unknown = cx.quotas().is_some() && !flow.is_stream() && cx.peer_of(flow).is_none();
         if !is_unknown {
             return None;
         }

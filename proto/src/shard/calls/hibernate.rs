@@ -3,8 +3,8 @@
 //! A hibernated call exists only as the serialised state in its record. It is resumed by the
 //! decoder that a takeover uses, so every long call exercises that path.
 
-use super::CallsHandler;
 use super::table::HibernatedCall;
+use super::{CallsHandler, Drive};
 use crate::shard::call_runner::next_wakeup;
 use crate::shard::call_state::ActiveCall;
 use callring_base::ids::CallId;
@@ -21,7 +21,6 @@ const IDLE_MIN: Duration = Duration::from_millis(250);
 const HIBERNATE_MIN: Duration = Duration::from_secs(8);
 
 /// The result of trying to hibernate a call.
-#[derive(PartialEq)]
 enum Hibernation {
     /// The call stays active. If it is idle, it is checked again after `IDLE_MIN`.
     Active,
@@ -32,17 +31,19 @@ enum Hibernation {
 }
 
 impl CallsHandler<'_> {
-    /// Hibernates or removes a call that has just run, or else sets its deadline. Returns whether
-    /// it must be driven again.
-    pub(super) fn hibernate_or_schedule(&mut self, key: CallId, now: Instant) -> bool {
-        let result = self.try_hibernate(key, now);
-        if result == Hibernation::Active {
-            self.calls.schedule(key, |call| {
-                let idle_check = call.index.idle_since.map(|since| since + IDLE_MIN);
-                next_wakeup(call, idle_check, now)
-            });
+    /// Hibernates or removes a call that has just run, or else sets its deadline.
+    pub(super) fn hibernate_or_schedule(&mut self, key: CallId, now: Instant) -> Drive {
+        match self.try_hibernate(key, now) {
+            Hibernation::Active => {
+                self.calls.schedule(key, |call| {
+                    let idle_check = call.index.idle_since.map(|since| since + IDLE_MIN);
+                    next_wakeup(call, idle_check, now)
+                });
+                Drive::Done
+            }
+            Hibernation::Inactive => Drive::Done,
+            Hibernation::Faulty => Drive::Again,
         }
-        result == Hibernation::Faulty
     }
 
     /// Hibernates or removes a call that has just run, if it has nothing left to do.
@@ -52,8 +53,10 @@ impl CallsHandler<'_> {
             return Hibernation::Inactive;
         };
 
-        if call.sip.is_over() && cluster.is_early(key) && !cluster.is_holding(key) {
-            self.cx.cluster.forget(key); // it was never replicated
+        // A call that is over, has no record and has no output at the gate leaves nothing behind.
+        let has_no_record = || cluster.is_early(key);
+        if call.sip.is_over() && has_no_record() && !cluster.is_holding(key) {
+            self.cx.cluster.forget(key);
             self.drop_call(key, now);
             return Hibernation::Inactive;
         }
@@ -103,11 +106,13 @@ impl CallsHandler<'_> {
         self.calls.ended.add(key, &dialogs, now);
     }
 
+    /// Stores an idle call's encoded state in its record, and drops the decoded call.
     fn hibernate(&mut self, key: CallId, now: Instant) -> Hibernation {
         let Some(mut runner) = self.runner(key) else {
             return Hibernation::Inactive;
         };
 
+        // A state that cannot be decoded would lose the call when it is resumed.
         let app_state = runner.app_state();
         if app_state.has_faulted || !runner.verify_round_trip(&app_state.bytes) {
             return Hibernation::Faulty;

@@ -8,10 +8,10 @@
 
 use bytes::Bytes;
 
-use super::CallsHandler;
 use super::target_refresh::RefreshReason;
+use super::{CallsHandler, Drive};
 use crate::io::{Output, Step};
-use crate::shard::call_runner::{CallRunner, InDialogAuth};
+use crate::shard::call_runner::{CallRunner, InDialogAuth, SenderCheck};
 use crate::shard::call_state::ActiveCall;
 use crate::shard::common::{GatedOutput, Requester, RunId, Trigger};
 use crate::shard::context::ShardContext;
@@ -29,7 +29,6 @@ use callring_base::time::Instant;
 use callring_sip::call::ResponseDisposition;
 use callring_sip::dialog::{DialogState, has_sdp};
 use callring_sip::effect::LegId;
-
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 
@@ -39,6 +38,62 @@ pub(crate) enum SignalAck {
     Immediate,
     /// When the gate releases it, so that an acknowledged signal survives this member's failure.
     Gated,
+}
+
+/// The kind of a request to a call, which decides the checks that it must pass.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RequestKind {
+    /// It starts a transaction. It needs room at the gate, and its sender is authenticated.
+    New,
+    /// It belongs to an existing transaction, whose responses it could redirect.
+    Retransmission,
+    /// An ACK, CANCEL or BYE. These are exempt from authentication (FLOWS.md F2.2) and from the
+    /// limit on held outputs.
+    Exempt,
+}
+
+impl RequestKind {
+    fn of(request: &Message, call: &ActiveCall) -> Self {
+        if matches!(request.method(), Method::Ack | Method::Cancel | Method::Bye) {
+            Self::Exempt
+        } else if call.sip.has_transaction(request) {
+            Self::Retransmission
+        } else {
+            Self::New
+        }
+    }
+}
+
+/// Applies the checks for a request's kind, and returns whether it has passed them. If not, a
+/// response has been sent where one is due.
+fn admit_request(
+    mut auth: InDialogAuth<'_>,
+    kind: RequestKind,
+    request: &Message,
+    flow: &Flow,
+    now: Instant,
+) -> bool {
+    let can_redirect = match kind {
+        RequestKind::New => {
+            if auth.cx.cluster.held(auth.key) >= HELD_OUTPUTS_PER_CALL_MAX {
+                auth.cx.stats.rejected.count("held_outputs");
+                let retry = [("Retry-After", "1")];
+                auth.cx
+                    .sender()
+                    .respond_with(request, flow, 500, None, &retry);
+                return false;
+            }
+            return auth.verify_sender(request, flow, now) == SenderCheck::Accepted;
+        }
+        RequestKind::Retransmission => true,
+        RequestKind::Exempt => *request.method() == Method::Ack && has_sdp(request),
+    };
+
+    if can_redirect && !auth.verify_redirect(request, flow, now) {
+        auth.cx.stats.rejected.count("pinned");
+        return false;
+    }
+    true
 }
 
 /// Handles the caller's ACK in a call that is not answered.
@@ -74,21 +129,22 @@ impl CallsHandler<'_> {
         let cx = &mut *self.cx;
         call.update_send_budget(&request, flow);
 
-        // Retransmissions, ACK, CANCEL and BYE are exempt from the limit and from authentication.
-        let is_exempt = matches!(request.method(), Method::Ack | Method::Cancel | Method::Bye);
-        let is_new = !is_exempt && !call.sip.has_transaction(&request);
-        let is_initial = *request.method() == Method::Invite && request.to_tag().is_none();
+        let kind = RequestKind::of(&request, call);
+        let is_initial_invite = *request.method() == Method::Invite && request.to_tag().is_none();
+        if is_initial_invite {
+            match kind {
+                RequestKind::New if is_internal(flow) => {
+                    return CallRunner { key, call, cx }.add_internal_leg(&request, flow, now);
+                }
+                // A member has forwarded its copy of the INVITE again (SIP.md S3.8).
+                RequestKind::New if call.accounting.answered_ms.is_some() => return false,
+                RequestKind::Retransmission if !is_internal(flow) => {
+                    cx.cluster.on_invite_retransmitted(key, now);
+                }
+                _ => {}
+            }
+        }
 
-        if is_new && is_initial && is_internal(flow) {
-            return CallRunner { key, call, cx }.add_internal_leg(&request, flow, now);
-        }
-        if is_new && is_initial && call.accounting.answered_ms.is_some() {
-            return false; // A member has forwarded its copy of the INVITE again (SIP.md S3.8).
-        }
-
-        if is_initial && !is_new && !is_internal(flow) {
-            cx.cluster.on_invite_retransmitted(key, now);
-        }
         if *request.method() == Method::Ack
             && call.accounting.answered_ms.is_none()
             && call.sip.first().dialog().matches(&request)
@@ -97,31 +153,17 @@ impl CallsHandler<'_> {
             on_early_ack(cx, key, call, now);
         }
 
-        if is_new && cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
-            cx.stats.rejected.count("held_outputs");
-            let retry = [("Retry-After", "1")];
-            cx.sender().respond_with(&request, flow, 500, None, &retry);
-            return false;
-        }
-
-        let mut auth = InDialogAuth {
+        let auth = InDialogAuth {
             key,
             call,
             pins,
             cx,
         };
-        if is_new && !auth.verify_sender(&request, flow, now) {
+        if !admit_request(auth, kind, &request, flow, now) {
             return false;
         }
 
-        let is_ack = *request.method() == Method::Ack;
-        let may_redirect = !is_new && (!is_exempt || (is_ack && has_sdp(&request)));
-        if may_redirect && !auth.may_redirect(&request, flow, now) {
-            cx.stats.rejected.count("pinned");
-            return false;
-        }
-
-        if is_exempt
+        if kind == RequestKind::Exempt
             && cx.tracer.rules.is_some()
             && !call.sip.has_transaction(&request)
             && let Some(step) = reason_step(&request, flow)
@@ -359,21 +401,23 @@ impl CallsHandler<'_> {
         let task = call.and_then(|call| call.tasks.begin(number, now));
 
         // The task may have been cancelled meanwhile.
-        if let (Some((id, task)), Some(epoch)) = (task, epoch) {
-            let runner = self.runner(key);
-            let Some(task) = runner.and_then(|mut runner| runner.with_payload(id, task)) else {
-                return self.drive(key, Trigger::Input, now);
-            };
+        let (Some((id, task)), Some(epoch)) = (task, epoch) else {
+            return;
+        };
 
-            self.cx.outbox.push(Output::Task(TaskRun {
-                key,
-                number,
-                epoch,
-                task,
-            }));
-            if self.update_indexes(key, now) {
-                self.drive(key, Trigger::Input, now);
-            }
+        let runner = self.runner(key);
+        let Some(task) = runner.and_then(|mut runner| runner.with_payload(id, task)) else {
+            return self.drive(key, Trigger::Input, now);
+        };
+
+        self.cx.outbox.push(Output::Task(TaskRun {
+            key,
+            number,
+            epoch,
+            task,
+        }));
+        if self.finish_run(key, now) == Drive::Again {
+            self.drive(key, Trigger::Input, now);
         }
     }
 

@@ -39,6 +39,16 @@ use callring_cluster::wire::InviteOutcome;
 use callring_sip::effect::{LegId, Outgoing};
 use callring_sip::leg::Leg;
 
+/// Whether a call has more to do after a step.
+#[must_use]
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Drive {
+    /// The step has left the call nothing to do.
+    Done,
+    /// The application has faulted during the step, so the call must run again to hang up.
+    Again,
+}
+
 /// Borrows the shard state that is needed to run calls.
 pub(crate) struct CallsHandler<'a> {
     pub(crate) cx: &'a mut ShardContext,
@@ -124,58 +134,60 @@ impl CallsHandler<'_> {
                 setup.hold(outputs, trigger);
             } else {
                 for output in outputs {
-                    must_repeat |= self.submit(key, output, trigger, now);
+                    must_repeat |= self.submit(key, output, trigger, now) == Drive::Again;
                 }
             }
 
             if !has_faulted {
                 trigger = Trigger::Input;
             }
-            if !must_repeat && !self.update_indexes(key, now) {
+            if !must_repeat && self.finish_run(key, now) == Drive::Done {
                 return;
             }
         }
     }
 
-    /// Submits an output to the gate, and sends it if it need not wait. Returns whether the call
-    /// must be driven again.
-    #[must_use]
-    fn submit(&mut self, key: CallId, output: GatedOutput, trigger: Trigger, now: Instant) -> bool {
+    /// Submits an output to the gate, and sends it if it need not wait.
+    fn submit(
+        &mut self,
+        key: CallId,
+        output: GatedOutput,
+        trigger: Trigger,
+        now: Instant,
+    ) -> Drive {
         match output.submit(&mut self.cx.cluster, key, trigger, now) {
             Some((leg, outgoing)) => self.emit(key, leg, outgoing, now),
-            None => false,
+            None => Drive::Done,
         }
     }
 
-    /// Sends a message that has passed the gate. Returns whether the call must be driven again.
-    #[must_use]
-    fn emit(&mut self, key: CallId, leg: LegId, outgoing: Outgoing, now: Instant) -> bool {
+    /// Sends a message that has passed the gate.
+    fn emit(&mut self, key: CallId, leg: LegId, outgoing: Outgoing, now: Instant) -> Drive {
         if let Some(mut runner) = self.runner(key) {
             runner.emit(leg, outgoing, now);
-            return self.update_indexes(key, now);
+            return self.finish_run(key, now);
         }
 
         // The call has hibernated meanwhile, which only outputs that leave no state in it allow.
         if let Some((flow, bytes)) = outgoing.into_bare() {
             self.cx.sender().send_sip(Some(key), flow, bytes);
         }
-        false
+        Drive::Done
     }
 
     /// Sends a message that the gate has released.
     pub(crate) fn release(&mut self, key: CallId, leg: LegId, outgoing: Outgoing, now: Instant) {
-        if self.emit(key, leg, outgoing, now) {
+        if self.emit(key, leg, outgoing, now) == Drive::Again {
             self.drive(key, Trigger::Input, now);
         }
     }
 
-    /// Updates the indexes, counters and deadline of a call that has just run. Returns whether it
-    /// must be driven again.
-    #[must_use]
-    fn update_indexes(&mut self, key: CallId, now: Instant) -> bool {
+    /// Updates the indexes and counters of a call that has just run, and reports its end and its
+    /// INVITE's outcome. The call is then hibernated, removed or given its next deadline.
+    fn finish_run(&mut self, key: CallId, now: Instant) -> Drive {
         let Some(call) = self.calls.get_mut(key) else {
             self.refreshes.forget(key);
-            return false;
+            return Drive::Done;
         };
 
         let cx = &mut *self.cx;
@@ -190,11 +202,7 @@ impl CallsHandler<'_> {
         }
         self.refreshes.update(runner.cx, key, runner.call, now);
 
-        // Each outcome of the INVITE is reported only once.
-        let reported = &runner.call.index.reported_outcome;
-        let outcome =
-            invite_outcome(runner.call).filter(|new_outcome| *reported != Some(*new_outcome));
-        runner.call.index.reported_outcome = outcome.or(*reported);
+        let outcome = take_new_invite_outcome(runner.call);
 
         let has_just_ended = self.calls.recount(&mut self.cx.peers, key, now);
         if has_just_ended
@@ -222,13 +230,32 @@ impl CallsHandler<'_> {
     }
 }
 
-/// Returns the INVITE transaction's outcome, if there is one to report.
+/// Returns the INVITE transaction's outcome if it differs from the one last reported, and marks it
+/// as reported.
+fn take_new_invite_outcome(call: &mut ActiveCall) -> Option<InviteOutcome> {
+    let outcome = invite_outcome(call)?;
+    let previous = call.index.reported_outcome.replace(outcome);
+    if previous == Some(outcome) {
+        None
+    } else {
+        Some(outcome)
+    }
+}
+
+/// Returns the outcome of the INVITE that created the call. There is none while its final response
+/// has yet to be released by the gate.
 fn invite_outcome(call: &ActiveCall) -> Option<InviteOutcome> {
     let invite = call.index.invite.as_ref()?;
-    match call.sip.outcome_of(invite) {
-        None => Some(InviteOutcome::Over),
-        Some(_) if !call.sip.is_invite_answered(invite) => None,
-        Some(true) => Some(InviteOutcome::Answered),
-        Some(false) => Some(InviteOutcome::Refused),
+    let Some(is_accepted) = call.sip.outcome_of(invite) else {
+        return Some(InviteOutcome::Over); // the transaction has terminated
+    };
+
+    let has_final_response = call.sip.is_invite_answered(invite);
+    if !has_final_response {
+        None
+    } else if is_accepted {
+        Some(InviteOutcome::Answered)
+    } else {
+        Some(InviteOutcome::Refused)
     }
 }

@@ -5,7 +5,7 @@
 //! one continues. That call writes its record and releases the outputs that it has held. The others
 //! are dropped, and cancel any legs that they have dialled.
 
-use super::CallsHandler;
+use super::{CallsHandler, Drive};
 use crate::io::Step;
 use crate::shard::call_state::PendingSetup;
 use crate::shard::common::Trigger;
@@ -40,7 +40,7 @@ impl CallsHandler<'_> {
             return self.cx.cluster.publish(key, now);
         }
         if let Some(mut runner) = self.runner(key)
-            && runner.replicate_early(now)
+            && runner.replicate_early(now).has_faulted()
         {
             self.drive(key, Trigger::Input, now);
         }
@@ -63,15 +63,15 @@ impl CallsHandler<'_> {
             runner.report_end(now);
         }
 
-        let mut must_drive = runner.write_record(now);
+        let mut must_drive = runner.write_record(now).has_faulted();
         if let Some((flow, bytes)) = setup.trying {
             runner.send_trying(flow, bytes, now);
         }
         for (outgoing, trigger) in setup.held {
-            must_drive |= self.submit(key, outgoing, trigger, now);
+            must_drive |= self.submit(key, outgoing, trigger, now) == Drive::Again;
         }
 
-        if must_drive || self.update_indexes(key, now) {
+        if must_drive || self.finish_run(key, now) == Drive::Again {
             self.drive(key, Trigger::Input, now);
         }
     }

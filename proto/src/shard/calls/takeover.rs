@@ -80,21 +80,7 @@ impl CallsHandler<'_> {
         }
 
         for leg in &pending {
-            if let Some(leg) = self.leg_mut(key, leg.id) {
-                leg.retransmit_ack(); // the UA may not have received it
-            }
-
-            let reason = if leg.has_pending_invite {
-                RefreshReason::OfferPending
-            } else if takeover.is_from_store() {
-                RefreshReason::Returned
-            } else {
-                RefreshReason::AddressLost
-            };
-            self.migrate_leg(key, leg.id, reason, now);
-            if let Some(mut runner) = self.runner(key) {
-                runner.repair().retransmit_bye(leg.id);
-            }
+            self.recover_leg(key, leg, takeover, now);
         }
 
         if let Some(mut runner) = self.runner(key) {
@@ -102,6 +88,27 @@ impl CallsHandler<'_> {
             runner.repair().detect_lost_flows(now);
         }
         self.drive(key, Trigger::Input, now);
+    }
+
+    /// Moves one leg of a call that was just taken over to this member, and retransmits the ACK and
+    /// BYE that its UA may not have received from the previous owner.
+    fn recover_leg(&mut self, key: CallId, pending: &PendingLeg, takeover: Takeover, now: Instant) {
+        if let Some(leg) = self.leg_mut(key, pending.id) {
+            leg.retransmit_ack();
+        }
+
+        let reason = if pending.has_pending_invite {
+            RefreshReason::OfferPending
+        } else if takeover.is_from_store() {
+            RefreshReason::Returned
+        } else {
+            RefreshReason::AddressLost
+        };
+        self.migrate_leg(key, pending.id, reason, now);
+
+        if let Some(mut runner) = self.runner(key) {
+            runner.repair().retransmit_bye(pending.id);
+        }
     }
 
     /// Returns a leg of an active call.
@@ -114,16 +121,16 @@ impl CallsHandler<'_> {
             return;
         }
 
-        let stored = takeover.is_from_store();
-        let silent = match takeover.previous_owner {
-            Some(owner) if !stored => Some(self.cx.node.view.name(owner.node).to_string()),
+        let is_from_store = takeover.is_from_store();
+        let previous_node = match takeover.previous_owner {
+            Some(owner) if !is_from_store => Some(self.cx.node.view.name(owner.node).to_string()),
             _ => None,
         };
         let step = Step::TookOver {
             epoch: record.ballot.epoch,
             version: record.version,
-            silent,
-            stored,
+            silent: previous_node,
+            stored: is_from_store,
             asked: takeover.requested_at.is_some(),
         };
         self.cx.trace_step(record.key, step);
@@ -131,19 +138,30 @@ impl CallsHandler<'_> {
 
     /// Continues the scan for lost addresses, and schedules and sends the refreshes that are due.
     pub(crate) fn on_refresh_timeout(&mut self, now: Instant) {
-        let mut due = self.refreshes.take_due(self.calls, now);
+        self.scan_for_lost_addresses(now);
+        self.queue_second_refreshes(now);
+        self.send_due_refreshes(now);
+    }
+
+    /// Checks the addresses of the next batch of calls.
+    fn scan_for_lost_addresses(&mut self, now: Instant) {
+        let due = self.refreshes.take_due(self.calls, now);
+
         // Like a timeout, a lost address may only show that this member is cut off.
-        if due
-            .first()
-            .is_some_and(|key| !self.cx.cluster.may_act(*key, now))
+        if let Some(first) = due.first()
+            && !self.cx.cluster.may_act(*first, now)
         {
-            self.refreshes.postpone(std::mem::take(&mut due), now);
+            self.refreshes.postpone(due, now);
+            return;
         }
+
         for key in due {
             self.check_addresses(key, now);
         }
+    }
 
-        // The second refreshes join the queue of the window.
+    /// Moves a batch of the second refreshes that are due to the queue of the refresh window.
+    fn queue_second_refreshes(&mut self, now: Instant) {
         for _ in 0..BATCH {
             let Some((key, id)) = self.refreshes.second.pop_due(now) else {
                 break;
@@ -155,8 +173,11 @@ impl CallsHandler<'_> {
             }
             self.drive(key, Trigger::Timer, now);
         }
+    }
 
-        // Each leg to which the window has given a slot sends its refresh.
+    /// Lets a batch of the legs that have a slot in the refresh window send their refresh. A leg
+    /// that has gone or no longer needs one releases its slot.
+    fn send_due_refreshes(&mut self, now: Instant) {
         for _ in 0..BATCH {
             let Some((key, id)) = self.refreshes.window.pop_due(now) else {
                 break;
@@ -176,7 +197,7 @@ impl CallsHandler<'_> {
         self.resume(key, now);
         let is_queued = |(id, leg)| self.refreshes.is_queued(key, id, leg);
         let call = self.calls.get(key);
-        let are_queued = call.is_some_and(|call| call.sip.legs().all(is_queued));
+        let all_legs_queued = call.is_some_and(|call| call.sip.legs().all(is_queued));
 
         let Some(mut runner) = self.runner(key) else {
             return;
@@ -186,14 +207,15 @@ impl CallsHandler<'_> {
         }
 
         runner.repair().detect_lost_flows(now);
-        let flow_lost = runner.call.sip.legs().any(|(_, leg)| leg.is_disconnected());
-        if are_queued && !flow_lost {
+        let has_lost_flow = runner.call.sip.legs().any(|(_, leg)| leg.is_disconnected());
+        // A leg whose refresh is already queued needs no other.
+        if all_legs_queued && !has_lost_flow {
             return;
         }
 
         let legs = runner.repair().legs_with_lost_address();
         if legs.is_empty() {
-            if flow_lost {
+            if has_lost_flow {
                 self.drive(key, Trigger::Timer, now);
             }
             return;

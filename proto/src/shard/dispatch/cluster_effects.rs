@@ -19,7 +19,9 @@ use crate::shard::common::{GatedOutput, Requester, RunId, is_user, position_key}
 use crate::shard::context::NO_REPLY;
 use crate::shard::originate::{self, OriginateRequest};
 use crate::shard::orphan_dialogs::OrphanDialogs;
-use crate::shard::partition::{DialogRepair, DiscardedRecord, Reconciler, SupersededLegs};
+use crate::shard::partition::{
+    DialogRepair, DiscardedRecord, Reconciler, SenderAction, SupersededLegs,
+};
 use crate::shard::peers::PORT_CHECKS;
 use crate::shard::shared_record::{self, SharedMessage};
 use crate::shard::subscriptions::is_subscription;
@@ -184,7 +186,8 @@ impl Shard {
     /// Reconciles a call with a record that another owner has given up.
     fn reconcile(&mut self, discarded: &DiscardedRecord, requester: Requester, now: Instant) {
         let (calls, _, cdrs) = self.partition_parts();
-        if (Reconciler { calls, cdrs }).reconcile(discarded, now) {
+        let action = Reconciler { calls, cdrs }.reconcile(discarded, now);
+        if action == SenderAction::Forget {
             self.confirm_discarded(requester, now);
         }
     }

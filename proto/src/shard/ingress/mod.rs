@@ -107,7 +107,7 @@ impl IngressHandler<'_> {
         };
 
         self.cx.stats.sip_in.count(label(&bytes));
-        if self.startup.is_active(self.cx, now) {
+        if self.startup.poll_active(self.cx, now) {
             self.cx.stats.rejected.count("joining");
             return None;
         }
@@ -115,7 +115,8 @@ impl IngressHandler<'_> {
         if self.cx.cluster.is_aside() && self.refuse_while_aside(&message, &flow, now) {
             return None;
         }
-        if self.reject_large_sdp(&message, &flow) {
+        if self.is_sdp_too_large(&message) {
+            self.reject_large_sdp(&message, &flow);
             return self.end_rejected_dialog(flow, &message, now);
         }
 
@@ -127,41 +128,54 @@ impl IngressHandler<'_> {
         }
 
         let Some(tag) = message.to_tag() else {
-            // The INVITE or CANCEL of an internal dialog names its call in the Request-URI (SIP.md
-            // S7.2).
-            if is_internal(&flow) {
-                let call = internal_dialog::call_in(message.request_uri())?;
-                let hint = owner_hint(self.cx.node.me().node);
-                return self.on_located(Locator { call, hint }, flow, bytes, message, now);
-            }
-
-            let cx = &*self.cx;
-            let asserted = self
-                .logins
-                .assert_identity(&cx.auth, &cx.ids, &cx.node, &message, &flow, now);
-            let (bytes, request) = match asserted {
-                Some(asserted) => (asserted.bytes().clone(), asserted),
-                None => (bytes, message),
-            };
-
-            let inbound = InboundRequest {
-                flow,
-                bytes,
-                request,
-                hops: 0,
-            };
-            return self.on_out_of_dialog(inbound, now);
+            return self.on_untagged_request(flow, bytes, message, now);
         };
 
         let call_id = message.call_id().as_bytes();
-        match self.cx.ids.sealer.open_tag(call_id, tag) {
-            Some(locator) => self.on_located(locator, flow, bytes, message, now),
-            None if self.proxy().on_in_dialog(&message, &flow, now) => None,
-            None => {
-                self.on_foreign_tag(&message, &flow);
-                None
-            }
+        if let Some(locator) = self.cx.ids.sealer.open_tag(call_id, tag) {
+            return self.on_located(locator, flow, bytes, message, now);
         }
+
+        // The dialog of a proxied subscription has its server's tag, which is not a locator.
+        let is_proxied = self.proxy().on_in_dialog(&message, &flow, now);
+        if !is_proxied {
+            self.on_foreign_tag(&message, &flow);
+        }
+        None
+    }
+
+    /// Routes a request that has no To tag.
+    fn on_untagged_request(
+        &mut self,
+        flow: Flow,
+        bytes: Bytes,
+        request: Message,
+        now: Instant,
+    ) -> Option<IngressRoute> {
+        // The INVITE or CANCEL of an internal dialog names its call in the Request-URI (SIP.md
+        // S7.2).
+        if is_internal(&flow) {
+            let call = internal_dialog::call_in(request.request_uri())?;
+            let hint = owner_hint(self.cx.node.me().node);
+            return self.on_located(Locator { call, hint }, flow, bytes, request, now);
+        }
+
+        let cx = &*self.cx;
+        let asserted = self
+            .logins
+            .assert_identity(&cx.auth, &cx.ids, &cx.node, &request, &flow, now);
+        let (bytes, request) = match asserted {
+            Some(asserted) => (asserted.bytes().clone(), asserted),
+            None => (bytes, request),
+        };
+
+        let inbound = InboundRequest {
+            flow,
+            bytes,
+            request,
+            hops: 0,
+        };
+        self.on_out_of_dialog(inbound, now)
     }
 
     /// Handles bytes that are not a valid SIP message: STUN, a keep-alive or a malformed message.
@@ -190,23 +204,22 @@ impl IngressHandler<'_> {
         }
     }
 
-    /// Rejects a message with oversized SDP, which would be stored and replicated for the whole
-    /// call. Returns whether it did.
-    fn reject_large_sdp(&mut self, message: &Message, flow: &Flow) -> bool {
-        let quotas = self.cx.apps.granted();
+    /// Returns whether a message's SDP exceeds the quota. It would be stored and replicated for the
+    /// whole call.
+    fn is_sdp_too_large(&self, message: &Message) -> bool {
+        let quotas = self.cx.quotas();
         let max = quotas.map_or(usize::MAX, |quotas| quotas.sdp_bytes);
-        let is_too_large =
-            message.bytes().len() > max && has_sdp(message) && sdp_of(message).len() > max;
+        message.bytes().len() > max && has_sdp(message) && sdp_of(message).len() > max
+    }
 
-        if is_too_large {
-            self.cx
-                .admission()
-                .log_rejection(message, flow, 413, "sdp_bytes");
-            if message.is_request() {
-                self.cx.sender().respond(message, flow, 413);
-            }
+    /// Logs a message with oversized SDP, and responds with 413 if it is a request.
+    fn reject_large_sdp(&mut self, message: &Message, flow: &Flow) {
+        self.cx
+            .admission()
+            .log_rejection(message, flow, 413, "sdp_bytes");
+        if message.is_request() {
+            self.cx.sender().respond(message, flow, 413);
         }
-        is_too_large
     }
 
     /// Sends ACK and BYE if the rejected message is a 2xx to our INVITE (RFC 3261 13.2.2.4). The
@@ -258,6 +271,7 @@ impl IngressHandler<'_> {
         self.cx.sender().respond(request, flow, 481);
     }
 
+    /// Routes a response by the locator in its branch. Without one, it is offered to the proxy.
     fn on_response(
         &mut self,
         flow: Flow,
@@ -267,12 +281,15 @@ impl IngressHandler<'_> {
     ) -> Option<IngressRoute> {
         let branch = response.branch().unwrap_or_default();
         let call_id = response.call_id().as_bytes();
-        match self.cx.ids.sealer.open_branch(call_id, branch) {
-            Some(locator) => return self.on_located(locator, flow, bytes, response, now),
-            None if self
-                .proxy()
-                .on_response(&flow, &response, Arrival::Direct, now) => {}
-            None => self.cx.admission().log_drop("stray_response", &flow),
+        if let Some(locator) = self.cx.ids.sealer.open_branch(call_id, branch) {
+            return self.on_located(locator, flow, bytes, response, now);
+        }
+
+        let is_proxied = self
+            .proxy()
+            .on_response(&flow, &response, Arrival::Direct, now);
+        if !is_proxied {
+            self.cx.admission().log_drop("stray_response", &flow);
         }
         None
     }
@@ -350,6 +367,7 @@ impl IngressHandler<'_> {
         } else if self.calls.ended.contains(key) {
             self.on_ended_call(key, &message, &flow, now);
         } else {
+            // The call does not run here. The cluster layer finds its owner, or takes it over.
             self.discarded.resend(self.cx, key, locator.hint, now);
             let message = wire::RelayPayload::Sip { flow, bytes };
             self.cx.cluster.route(key, Some(locator.hint), message, now);

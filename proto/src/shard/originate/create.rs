@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use crate::shard::call_runner::apply_peer_rules;
+use crate::shard::call_runner::{FlowSelection, apply_peer_rules};
 use crate::shard::call_state::{ActiveCall, IndexEntry};
 use crate::shard::calls::CallTable;
 use crate::shard::context::ShardContext;
@@ -35,7 +35,7 @@ pub(crate) fn create(
     let begun = catch_unwind(AssertUnwindSafe(|| app.begin(order))).map_err(|_| on_panic(cx))?;
     let (mut dial, state) = begun.map_err(|error| OriginateError::Order(error.to_string()))?;
 
-    let is_deferred = apply_peer_rules(cx, &mut dial, None);
+    let is_deferred = apply_peer_rules(cx, &mut dial, None) == FlowSelection::Deferred;
     let hop = next_hop_uri(&dial.target, &dial.routes);
     let no_address = |error: ResolveError| OriginateError::NoAddress(error.to_string());
     let remote = udp_destination(&dial.target, &dial.routes);

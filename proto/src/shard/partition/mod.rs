@@ -10,6 +10,6 @@ mod superseded_legs;
 
 pub(crate) use self::contact_probe::ContactProbes;
 pub(crate) use self::discarded::{DiscardedRecord, DiscardedRecords};
-pub(crate) use self::reconcile::Reconciler;
+pub(crate) use self::reconcile::{Reconciler, SenderAction};
 pub(crate) use self::repair::DialogRepair;
 pub(crate) use self::superseded_legs::SupersededLegs;

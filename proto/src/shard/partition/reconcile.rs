@@ -3,6 +3,9 @@
 //!
 //! The ballots have decided who owns the call. What the endpoints have seen decides its state. The
 //! call continues under a new ballot, so a takeover restores it and its CSeq numbers.
+//!
+//! Each record is decoded as a [`Branch`]: `ours` is the owner's and `theirs` is the sender's. One
+//! is `kept`, and takes what it needs from the `lost` one, such as accounting and CDR delivery.
 
 use super::discarded::DiscardedRecord;
 use super::fork::Branch;
@@ -16,6 +19,16 @@ use callring_base::time::{Duration, Instant, millis};
 use callring_cluster::Reconciled;
 use callring_cluster::wire::Record;
 
+/// What the member that sent a discarded record is to do with it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SenderAction {
+    /// The owner has no further use for the record, and confirms it.
+    Forget,
+    /// The record is not confirmed, so the sender keeps it and sends it again. This protects the
+    /// result of a reconciliation until that is replicated.
+    Resend,
+}
+
 /// Borrows the shard state that a reconciliation needs.
 pub(crate) struct Reconciler<'a> {
     pub(crate) calls: CallsHandler<'a>,
@@ -23,30 +36,35 @@ pub(crate) struct Reconciler<'a> {
 }
 
 impl Reconciler<'_> {
-    /// Returns whether the sender may forget the record. Otherwise it sends the record again, which
-    /// protects the result until it is replicated.
-    pub(crate) fn reconcile(mut self, discarded: &DiscardedRecord, now: Instant) -> bool {
+    /// Compares a discarded record with the owner's, and merges them if they have diverged.
+    pub(crate) fn reconcile(mut self, discarded: &DiscardedRecord, now: Instant) -> SenderAction {
         let other = &discarded.record;
         let cluster = &mut self.calls.cx.cluster;
         let key = other.key;
         if !cluster.is_active(key) {
-            return false;
+            return SenderAction::Resend;
         }
         let Some((own, _)) = cluster.record(key) else {
-            return false;
+            return SenderAction::Resend;
         };
 
         let mut own = own.clone();
         own.age_ms = cluster.state_age_ms(key, now);
         let Some(fork) = cluster.fork(other) else {
-            return cluster.is_committed(key);
+            // Our record already contains each step of theirs, but may not be replicated yet.
+            return if cluster.is_committed(key) {
+                SenderAction::Forget
+            } else {
+                SenderAction::Resend
+            };
         };
 
         let (Some(ours), Some(theirs)) = (
             self.decode(&own, fork.ours, self.cdrs.is_delivering(key), now),
             self.decode(other, fork.theirs, discarded.is_delivering_cdr, now),
         ) else {
-            return true;
+            // A state that cannot be decoded cannot be merged, so the owner's continues.
+            return SenderAction::Forget;
         };
 
         let takes_theirs = theirs.prevails_over(&ours);
@@ -65,9 +83,9 @@ impl Reconciler<'_> {
             // The application has used the call's media session for that leg.
             || (theirs.call.lingering.is_some() && theirs.has_leg_unknown_to(&ours))
             || theirs.has_ended_leg_of(&ours);
-        if !takes_theirs && !has_effect && !self.is_overtaken(key, &ours, &theirs, now) {
+        if !takes_theirs && !has_effect && !self.check_cseq_overtaken(key, &ours, &theirs, now) {
             self.send_repair(key, &DialogRepair::of_unknown_legs(&ours, &theirs), now);
-            return true;
+            return SenderAction::Forget;
         }
 
         let (mut kept, lost) = if takes_theirs {
@@ -75,6 +93,7 @@ impl Reconciler<'_> {
         } else {
             (ours, theirs)
         };
+
         // A record that has waited on its way seems younger than it is.
         kept.call.started = kept.call.started.min(lost.call.started);
         let both_served = kept.served.is_some() && lost.served.is_some();
@@ -85,15 +104,7 @@ impl Reconciler<'_> {
         }
 
         kept.call.app.on_reconciled(&mut *kept.call.state);
-        let accounting = &mut kept.call.accounting;
-        let age_ms = millis(now.since(kept.call.started));
-        if kept.served.is_none()
-            && accounting.end.is_none()
-            && lost.call.accounting.answered_ms.is_none()
-        {
-            // The answer was never committed, so it leaves only now.
-            accounting.answered_ms = accounting.answered_ms.map(|_| age_ms);
-        }
+        redate_uncommitted_answer(&mut kept, &lost, now);
 
         kept.drop_overtaken_byes(&lost);
         let repair = DialogRepair::new(&kept, &lost);
@@ -102,7 +113,7 @@ impl Reconciler<'_> {
         self.calls.calls.ended.remove(key);
         self.calls.cx.cluster.reconcile(other, result, now);
         self.send_repair(key, &repair, now);
-        false
+        SenderAction::Resend
     }
 
     fn send_repair(&mut self, key: CallId, repair: &DialogRepair, now: Instant) {
@@ -148,8 +159,14 @@ impl Reconciler<'_> {
     }
 
     /// Returns whether `theirs` has used CSeq numbers that would make an endpoint reject our
-    /// requests.
-    fn is_overtaken(&mut self, key: CallId, ours: &Branch, theirs: &Branch, now: Instant) -> bool {
+    /// requests. This may resume a hibernated call.
+    fn check_cseq_overtaken(
+        &mut self,
+        key: CallId,
+        ours: &Branch,
+        theirs: &Branch,
+        now: Instant,
+    ) -> bool {
         // Only an active call knows its floor, so most calls are not resumed.
         if !theirs.has_overtaken(ours, 0) {
             return false;
@@ -177,19 +194,20 @@ impl Reconciler<'_> {
         cx.explain(key, text);
     }
 
-    /// Encodes the kept branch. Its CDR is delivered again if a sink has a different one, or
-    /// if only one branch `is_revised`.
+    /// Encodes the kept branch. Its CDR is delivered again if a sink has a different one, or if
+    /// the branches have different revisions of the CDR.
     fn encode(
         &self,
         kept: &mut Branch,
         lost: &Branch,
-        is_revised: bool,
+        revisions_differ: bool,
         now: Instant,
     ) -> Reconciled {
-        let sent = if kept.has_sent_cdr { kept.cdr() } else { None };
+        let sent_cdr = if kept.has_sent_cdr { kept.cdr() } else { None };
         kept.merge_accounting(lost);
         kept.adopt_delivery(lost);
-        let corrects_cdr = lost.has_sent_other_cdr(kept) || (sent.is_some() && sent != kept.cdr());
+        let corrects_cdr =
+            lost.has_sent_other_cdr(kept) || (sent_cdr.is_some() && sent_cdr != kept.cdr());
 
         let cx = &*self.calls.cx;
         let delivery = kept
@@ -198,7 +216,7 @@ impl Reconciler<'_> {
             .cdr
             .as_mut()
             .and_then(|cdr| cdr.delivery.as_mut());
-        if (corrects_cdr || is_revised)
+        if (corrects_cdr || revisions_differ)
             && let Some(delivery) = delivery
         {
             delivery.pending = sink_bits(cx.apps.cdr_sinks());
@@ -211,5 +229,18 @@ impl Reconciler<'_> {
             end: kept.end,
             corrects_cdr,
         }
+    }
+}
+
+/// Sets the answer time of a call that continues to `now`, if its answer was never committed and
+/// therefore leaves the cluster only now.
+fn redate_uncommitted_answer(kept: &mut Branch, lost: &Branch, now: Instant) {
+    let accounting = &mut kept.call.accounting;
+    if kept.served.is_none()
+        && accounting.end.is_none()
+        && lost.call.accounting.answered_ms.is_none()
+        && let Some(answered_ms) = &mut accounting.answered_ms
+    {
+        *answered_ms = millis(now.since(kept.call.started));
     }
 }

@@ -288,7 +288,7 @@ impl Subscriptions {
         }
 
         new.kept_ms = new.lasts_ms.max(millis(T1_X64));
-        if new.order() > old.order() {
+        if new.precedence() > old.precedence() {
             cx.cluster
                 .replicate(key, old.join(new).write(), Ending::No, now);
             self.on_changed(cx, key, now);

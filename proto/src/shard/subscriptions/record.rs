@@ -43,7 +43,17 @@ pub(super) struct Subscription {
     pub(super) dialog: Option<SubscriptionDialog>,
 }
 
+/// Orders the states of one subscription: the greater is the later. The fields are compared in
+/// order, so an end is final.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Precedence {
+    has_ended: bool,
+    cseq: u32,
+    has_dialog: bool,
+}
+
 impl Subscription {
+    /// Decodes a state, and subtracts its age from the remaining times.
     pub(super) fn read(aged: AgedState<'_>) -> Self {
         let mut subscription: Self = postcard::from_bytes(aged.state).unwrap_or_default();
         subscription.lasts_ms = subscription.lasts_ms.saturating_sub(aged.age_ms);
@@ -64,14 +74,18 @@ impl Subscription {
         }
     }
 
-    /// The greater value is the later state. An end is final.
-    pub(super) const fn order(&self) -> (bool, u32, bool) {
-        (self.has_ended, self.cseq, self.dialog.is_some())
+    pub(super) const fn precedence(&self) -> Precedence {
+        Precedence {
+            has_ended: self.has_ended,
+            cseq: self.cseq,
+            has_dialog: self.dialog.is_some(),
+        }
     }
 
+    /// Returns the later of two states, with the longer of their retention times.
     pub(super) fn join(self, other: Self) -> Self {
         let kept_ms = self.kept_ms.max(other.kept_ms);
-        let later = std::cmp::max_by_key(self, other, |state| (state.order(), state.lasts_ms));
+        let later = std::cmp::max_by_key(self, other, |state| (state.precedence(), state.lasts_ms));
         Self { kept_ms, ..later }
     }
 }
@@ -88,7 +102,7 @@ impl NamedRecordMerge for SubscriptionMerge {
     }
 
     fn has_all(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> bool {
-        Subscription::read(one).order() >= Subscription::read(other).order()
+        Subscription::read(one).precedence() >= Subscription::read(other).precedence()
     }
 
     fn inherit(&self, _: u8, state: AgedState<'_>) -> Bytes {

@@ -16,6 +16,7 @@ use self::register::Servers;
 pub(super) use self::response::{Arrival, as_accepted_notify};
 use self::transactions::{Exchange, Purpose, Transaction, Transactions};
 use self::turns::Turns;
+use crate::shard::auth::LookupStatus;
 use crate::shard::context::ShardContext;
 use crate::shard::registrar::send_message;
 use crate::shard::subscriptions::Alternatives;
@@ -59,6 +60,16 @@ pub(crate) struct ProxyState {
 pub(crate) struct Proxy<'a> {
     pub(super) cx: &'a mut ShardContext,
     pub(super) state: &'a mut ProxyState,
+}
+
+/// What the configured routes decide for a request.
+enum Routing {
+    /// The request is proxied by this route.
+    Proxy(ProxyRoute),
+    /// The request is the proxy's to handle, and is rejected.
+    Reject(Rejection),
+    /// No route proxies the request.
+    NotProxied,
 }
 
 /// Where a proxied request is sent.
@@ -165,16 +176,22 @@ impl Proxy<'_> {
             return false;
         }
 
+        // The proxy does not authenticate a REGISTER. Another request may have to wait for its
+        // user's credentials, or has been rejected because their lookup failed.
         if *request.method() != Method::Register
-            && !self.cx.authenticator().ensure_credentials(request, flow)
+            && self.cx.authenticator().fetch_credentials(request, flow) != LookupStatus::Ready
         {
             return true;
         }
-        let Some(route) = self.route(request, flow) else {
-            return false;
+
+        let route = match self.route(request, flow) {
+            Routing::Proxy(route) => Ok(route),
+            Routing::Reject(rejection) => Err(rejection),
+            Routing::NotProxied => return false,
         };
 
         if !self.forward_to_other_shard(request, flow) {
+            // A failed validation takes precedence over the route's rejection.
             let result = self
                 .validate(request)
                 .and(route)
@@ -243,8 +260,8 @@ impl Proxy<'_> {
         admitted.map_err(|label| (503, label))
     }
 
-    /// Returns `None` if no route passes the request on.
-    fn route(&mut self, request: &Message, flow: &Flow) -> Option<Result<ProxyRoute, Rejection>> {
+    /// Authenticates a request other than REGISTER, and selects the request's route.
+    fn route(&mut self, request: &Message, flow: &Flow) -> Routing {
         let cx = &mut *self.cx;
         let method = request.method();
         let is_register = *method == Method::Register;
@@ -259,41 +276,42 @@ impl Proxy<'_> {
             ..cx.peers.source_of(flow)
         };
 
-        let named = cx
+        let by_method = cx
             .apps
             .proxying(method)
             .and_then(|app| app.proxy_route(request, source));
-        let route = named.or_else(|| {
-            if *method != Method::Message {
-                return None;
+        let route = match by_method {
+            Some(route) => route,
+            // A MESSAGE is proxied even if no route names its method.
+            None if *method == Method::Message => {
+                cx.apps.pass(request, source).map(|route| ProxyRoute {
+                    targets: route.targets,
+                    headers: route.headers,
+                    peer: None,
+                    is_unverified: false,
+                    has_spares: false,
+                })
             }
-            let route = cx.apps.pass(request, source);
-            Some(route.map(|route| ProxyRoute {
-                targets: route.targets,
-                headers: route.headers,
-                peer: None,
-                is_unverified: false,
-                has_spares: false,
-            }))
-        })?;
+            None => return Routing::NotProxied,
+        };
 
         if cx
             .auth
             .is_impersonating(&cx.apps, &cx.ids.sealer, request, flow, source)
         {
-            return Some(Err((403, "not_served")));
+            return Routing::Reject((403, "not_served"));
         }
 
-        Some(match route {
+        match route {
             Ok(mut route) => {
                 cx.auth.strip_own_auth(&mut route.headers);
-                Ok(route)
+                Routing::Proxy(route)
             }
             // A route has matched, so its `permit` is the cause.
-            Err(403) if cx.apps.is_unverified(request, source) => Err((403, "permit")),
-            Err(403) if is_register => Err((403, "no_server")),
-            Err(status) => Err((status, "no_route")),
-        })
+            Err(403) if cx.apps.is_unverified(request, source) => Routing::Reject((403, "permit")),
+            Err(403) if is_register => Routing::Reject((403, "no_server")),
+            Err(status) => Routing::Reject((status, "no_route")),
+        }
     }
 
     /// Returns the first target that is up, or the active server of a PBX. If that has none, the
@@ -416,7 +434,13 @@ impl Proxy<'_> {
         let first = usable_first(&targets, &self.cx.peers)
             .target()
             .ok_or(NO_ROUTE)?;
-        let route = self.route(request, flow).ok_or(NO_ROUTE)??;
+
+        // The route was not kept during the DNS lookup.
+        let route = match self.route(request, flow) {
+            Routing::Proxy(route) => route,
+            Routing::Reject(rejection) => return Err(rejection),
+            Routing::NotProxied => return Err(NO_ROUTE),
+        };
         self.forward_request(request, flow, target, first, route, now)
     }
 

@@ -12,7 +12,7 @@
 use bytes::Bytes;
 
 use super::turns::{Refresh, Turn};
-use super::{BAD_REQUEST, NO_ROUTE, Proxy, Rejection};
+use super::{BAD_REQUEST, NO_ROUTE, Proxy, Rejection, Routing};
 use crate::shard::context::ShardContext;
 use crate::shard::registrar::{AcceptedRegister, ServerOutcome, ServerVerdict, store_accepted};
 use callring_app::ProxyRoute;
@@ -371,7 +371,7 @@ impl Proxy<'_> {
         let Some(target) = attempt.preferred(self.cx).cloned() else {
             return false;
         };
-        let Some(Ok(route)) = self.route(request, flow) else {
+        let Routing::Proxy(route) = self.route(request, flow) else {
             return false;
         };
 
