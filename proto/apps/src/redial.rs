@@ -29,12 +29,11 @@ const ROUND_PAUSE: Ms = 2_000;
 const RELEASE_LIMIT: Ms = 3_000;
 const RELEASE_CHECK: Ms = 100;
 
-/// The header fields by which a server resumes a call. The first names the call.
-pub(crate) const HEADERS: [&str; 3] = [
-    "X-Callring-Call",
-    "X-Callring-Resumed",
-    "X-Callring-Elapsed",
-];
+/// The header field that names the call, in the first INVITE and in those of its redials.
+pub(crate) const CALL_HEADER: &str = "X-Callring-Call";
+/// The header fields by which a server resumes a call: its ID, the number of the redial, and the
+/// age of the call in seconds.
+pub(crate) const HEADERS: [&str; 3] = [CALL_HEADER, "X-Callring-Resumed", "X-Callring-Elapsed"];
 
 /// The replicated redial state of one outgoing leg.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,10 +42,11 @@ pub(crate) struct Redial {
     pub(crate) targets: Vec<String>,
     /// The number of redials that have started.
     pub(crate) number: u8,
+    /// `None` while no redial is running.
     progress: Option<Progress>,
 }
 
-/// The progress of the redial that is running.
+/// The progress of the redial that is running. Its times are ages of the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Progress {
     /// When the redial fails.
@@ -54,14 +54,68 @@ struct Progress {
     deadline: Ms,
     /// The earliest time of the next attempt.
     not_before: Ms,
+    /// The number of INVITEs so far.
     attempts: u8,
+}
+
+impl Progress {
+    /// Returns whether both time and attempts are left.
+    fn has_budget(&self, now: Ms) -> bool {
+        now < self.deadline && self.attempts < ATTEMPTS_MAX
+    }
+
+    /// Uses up the remaining time, so that the next step gives up.
+    fn expire(&mut self) {
+        self.deadline = 0;
+    }
+
+    /// Returns whether the first attempt may still wait for the lost server's calls to end.
+    fn may_await_release(&self, now: Ms) -> bool {
+        // This is `now < start + RELEASE_LIMIT`, where the start is `deadline - TIME_LIMIT`.
+        self.attempts == 0 && now + TIME_LIMIT < self.deadline + RELEASE_LIMIT
+    }
 }
 
 /// The next step of a redial that has no INVITE outstanding.
 pub(crate) enum RedialStep {
+    /// Send an INVITE to this target.
     Dial(String),
+    /// Take the next step when the call has this age.
     WaitUntil(Ms),
+    /// The redial has failed.
     GiveUp,
+}
+
+/// The result of the search for a target that can be dialled now.
+enum Availability<'r> {
+    /// The target with this index is the first that can.
+    Target(usize),
+    /// The targets that are up belong to peers at a limit. This is the first of those peers.
+    PeerAtLimit(&'r str),
+    /// No target is up.
+    AllDown,
+}
+
+impl<'r> Availability<'r> {
+    /// Searches `targets` in order. `peer_at_limit` returns a target's peer if that is at a limit.
+    fn of(
+        targets: &[String],
+        is_down: impl Fn(&str) -> bool,
+        peer_at_limit: impl Fn(&str) -> Option<&'r str>,
+    ) -> Self {
+        let mut first_peer = None;
+        for (index, target) in targets.iter().enumerate() {
+            if is_down(target) {
+                continue;
+            }
+            match peer_at_limit(target) {
+                Some(peer) => first_peer = first_peer.or(Some(peer)),
+                None => return Self::Target(index),
+            }
+        }
+
+        first_peer.map_or(Self::AllDown, Self::PeerAtLimit)
+    }
 }
 
 impl Redial {
@@ -86,7 +140,7 @@ impl Redial {
 
     /// Starts a redial after the loss of the current leg, which went to `lost`. Returns false if
     /// the call has had too many.
-    pub(crate) fn start<S>(&mut self, call: &mut Call<'_, S>, lost: &str) -> bool {
+    pub(crate) fn try_start<S>(&mut self, call: &mut Call<'_, S>, lost: &str) -> bool {
         if self.number >= REDIALS_MAX {
             call.push_command(Command::Redial(self.number + 1, RedialStage::Failed));
             return false;
@@ -100,6 +154,7 @@ impl Redial {
             attempts: 0,
         });
 
+        // Move the lost server to the end, so that the others are tried first.
         self.targets.dyn_sort_by_key(|target| target == lost);
         call.push_command(Command::Redial(self.number, RedialStage::Started));
         true
@@ -112,8 +167,7 @@ impl Redial {
         peer_of: impl Fn(&str) -> Option<&'r str>,
     ) -> RedialStep {
         let now = ms(call.age());
-        let has_budget =
-            |progress: &&mut Progress| now < progress.deadline && progress.attempts < ATTEMPTS_MAX;
+        let has_budget = |progress: &&mut Progress| progress.has_budget(now);
         let Some(progress) = self.progress.as_mut().filter(has_budget) else {
             self.finish(call, RedialStage::Failed);
             return RedialStep::GiveUp;
@@ -122,12 +176,9 @@ impl Redial {
             return RedialStep::WaitUntil(progress.not_before);
         }
 
-        // Before the first attempt, the lost server is the last of the targets.
         let peers = peer_table(call);
-        // The deadline is `TIME_LIMIT` after the start, so the wait ends at `RELEASE_LIMIT`.
-        let may_wait =
-            progress.attempts == 0 && now + TIME_LIMIT < progress.deadline + RELEASE_LIMIT;
-        if may_wait
+        // Before the first attempt, the lost server is the last of the targets.
+        if progress.may_await_release(now)
             && self
                 .targets
                 .last()
@@ -136,27 +187,17 @@ impl Redial {
             return RedialStep::WaitUntil(now + RELEASE_CHECK);
         }
 
-        let mut found = None;
-        let mut peer_at_limit = None;
-        for (index, target) in self.targets.iter().enumerate() {
-            if call.is_target_down(target) {
-                continue;
-            }
-            match peer_of(target) {
-                Some(peer) if peers.room(peer, 0, call.context().now).is_err() => {
-                    peer_at_limit = peer_at_limit.or(Some(peer));
-                }
-                _ => {
-                    found = Some(index);
-                    break;
-                }
-            }
-        }
-        let Some(index) = found else {
-            if let Some(peer) = peer_at_limit {
+        let is_down = |target: &str| call.is_target_down(target);
+        let peer_at_limit = |target: &str| {
+            peer_of(target).filter(|peer| peers.room(peer, 0, call.context().now).is_err())
+        };
+        let index = match Availability::of(&self.targets, is_down, peer_at_limit) {
+            Availability::Target(index) => index,
+            Availability::PeerAtLimit(peer) => {
                 call.push_command(Command::AwaitPeer(peer.to_owned()));
+                return RedialStep::WaitUntil(now + NO_TARGET_DELAY);
             }
-            return RedialStep::WaitUntil(now + NO_TARGET_DELAY);
+            Availability::AllDown => return RedialStep::WaitUntil(now + NO_TARGET_DELAY),
         };
 
         progress.attempts += 1;
@@ -192,7 +233,7 @@ impl Redial {
         if let Some(progress) = &mut self.progress
             && !has_other
         {
-            progress.deadline = 0;
+            progress.expire();
         }
     }
 
@@ -204,7 +245,7 @@ impl Redial {
     }
 
     /// Adds the header fields by which a server resumes the call, and the time limit of a redial.
-    pub(crate) fn complete<S>(&self, call: &Call<'_, S>, dial: &mut Dial) {
+    pub(crate) fn prepare_invite<S>(&self, call: &Call<'_, S>, dial: &mut Dial) {
         // A caller must not be able to resume another's session.
         dial.headers.retain(|(name, _)| !is_among(name, &HEADERS));
         let [key, resumed, elapsed] = HEADERS.map(str::to_owned);

@@ -8,6 +8,10 @@
 //!
 //! A transfer dials its target with the same code. The transferee then has the caller's role, and
 //! [`respond_to_caller`] reports the responses to the transferor instead.
+//!
+//! An *internal leg* goes to another call of this cluster, which has the dialog that the INVITE
+//! replaces (see `replacement`). It is dialled before the targets. An *unverified* caller is one
+//! that callring has not authenticated, because the route's servers do that.
 
 use callring_app::{
     Callee, Command, Dial, EndCause, HangupOptions, Message, Reason, Reliability, Reply, RequestId,
@@ -178,6 +182,7 @@ pub(super) fn dial_dialog(
         .cloned();
     let may_dial_directly = !is_unverified && found.is_callable(call, router);
     let executes_transfers = found.executes_transfers || transfer::executes_refer(router, call);
+    // A Replaces that is forwarded is executed by its recipient, and needs no internal leg.
     let is_forwarded = !executes_transfers && (may_dial_directly || routed_target.is_some());
 
     // A caller that only the route's servers authenticate must reach nothing else.
@@ -201,6 +206,8 @@ pub(super) fn dial_dialog(
         explain(call, 403, Reason::Forbidden);
         call.respond(id, Reply::new(403));
     } else {
+        // The route's targets receive the dialog's ID. For an unverified caller, that is limited to
+        // the server that has the dialog.
         if routed_target.is_some() || !is_unverified {
             call.state.pass_dialog_id(found.location.name);
         }
@@ -239,12 +246,13 @@ fn dial_internal(
     call.state.callee = target.start_leg(call, router, dial, Priority::NewCall).ok();
 }
 
-/// Handles the failure of an internal leg. Returns false if another kind of leg has failed.
-fn on_internal_failure(call: &mut Call<'_>, status: u16) -> bool {
-    if call.state.tail.extension().internal_target.is_none() {
-        return false;
-    }
+/// Returns whether the current attempt is an internal leg.
+fn is_dialling_internal(call: &Call<'_>) -> bool {
+    call.state.tail.extension().internal_target.is_some()
+}
 
+/// Handles the failure of the internal leg.
+fn on_internal_failure(call: &mut Call<'_>, status: u16) {
     call.state
         .tail
         .update(|extension| extension.internal_target = None);
@@ -254,8 +262,6 @@ fn on_internal_failure(call: &mut Call<'_>, status: u16) -> bool {
         call.state.targets.clear();
         call.state.record_failure(Reply::new(status));
     }
-
-    true
 }
 
 /// Tries no further target, because the current leg has taken the call.
@@ -365,9 +371,9 @@ fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
         if !has_route_set {
             target = resolve_local(call, target);
         }
-        match try_target(router, call, invite, &target) {
-            Ok(()) => return,
-            Err(status) => call.state.record_failure(Reply::new(status)),
+        match start_attempt(router, call, invite, &target) {
+            AttemptStart::Running | AttemptStart::Looped => return,
+            AttemptStart::Failed(status) => call.state.record_failure(Reply::new(status)),
         }
     }
 
@@ -376,21 +382,30 @@ fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
     respond_to_caller(call, rejection.unwrap_or_else(|| Reply::new(480)));
 }
 
-/// Dials `target`. The error is the status of an attempt that could not start. `Ok` means that no
-/// further target is to be tried now: the attempt is running, or the call was rejected as a loop.
-fn try_target(
+/// The immediate result of dialling a target.
+enum AttemptStart {
+    /// The INVITE is on its way, or the user's bindings are being looked up.
+    Running,
+    /// The target would close a loop. The call has been rejected, and no target is left.
+    Looped,
+    /// The attempt could not start. It counts as a failure with this status.
+    Failed(u16),
+}
+
+/// Makes `target` the current target, and dials it as a registered user or as a server.
+fn start_attempt(
     router: &dyn Router,
     call: &mut Call<'_>,
     invite: &Message,
     target: &str,
-) -> Result<(), u16> {
+) -> AttemptStart {
     let (uri, _) = peers::split(target);
     if call.state.is_looped_back && uri == invite.request_uri() {
         // RFC 3261 16.3: the Request-URI is unchanged, so this is a loop.
         call.state.targets.clear();
         explain(call, 482, Reason::Loop);
         respond_to_caller(call, Reply::new(482));
-        return Ok(());
+        return AttemptStart::Looped;
     }
 
     call.state.redirect_history.record(target);
@@ -406,7 +421,7 @@ fn try_target(
 
     if let Some(callee) = Callee::of(target) {
         forking::begin(call, callee.user);
-        return Ok(());
+        return AttemptStart::Running;
     }
 
     let dial = Dial::new(uri, &call.at(call.state.caller).dialog().remote_uri);
@@ -415,7 +430,7 @@ fn try_target(
     challenges::select_credentials(router, call, invite, &mut dial);
     silent_pbx::begin_wait(router, call, &mut dial);
     if let Some(redial) = &call.state.tail.redial {
-        redial.schedule.complete(call, &mut dial);
+        redial.schedule.prepare_invite(call, &mut dial);
     }
 
     let dialog = call.state.replaces.clone();
@@ -425,15 +440,18 @@ fn try_target(
         },
         _ => ChosenBy::Route,
     };
-    let leg = Target::new(target, chosen_by).start_leg(call, router, dial, Priority::NewCall)?;
-    call.state.callee = Some(leg);
+    match Target::new(target, chosen_by).start_leg(call, router, dial, Priority::NewCall) {
+        Ok(leg) => call.state.callee = Some(leg),
+        Err(status) => return AttemptStart::Failed(status),
+    }
 
+    // The last target gets no progress timeout, because no other could take its place.
     if let Some(timeout) = call.state.tail.extension().failover.progress_timeout
         && !call.state.targets.is_empty()
     {
         call.set_timer(PROGRESS_TIMER, timeout);
     }
-    Ok(())
+    AttemptStart::Running
 }
 
 fn stop_progress_timer(call: &mut Call<'_>) {
@@ -537,7 +555,8 @@ fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Op
         return; // The INVITE was cancelled.
     };
 
-    if on_internal_failure(call, status) {
+    if is_dialling_internal(call) {
+        on_internal_failure(call, status);
         return dial_next(router, call, &invite);
     }
     if !call.state.is_fork(leg) && transfer::retries_without_replaces(call.state, status) {
@@ -580,6 +599,7 @@ fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Op
         let failure = failure.unwrap_or_else(|| Reply::new(status));
         call.state.record_failure(failure);
     } else {
+        // The targets of a redirect are dialled even if the redirecting server has rung.
         call.state
             .tail
             .update(|extension| extension.has_rung = false);
@@ -656,7 +676,8 @@ fn on_callee_ended(
         };
         return call.at(call.state.caller).hang_up_with(options);
     }
-    if on_internal_failure(call, 503) {
+    if is_dialling_internal(call) {
+        on_internal_failure(call, 503);
         return try_next(router, call);
     }
 

@@ -21,7 +21,7 @@ use super::{challenges, peers};
 use crate::common::{ms, retry_later};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::dialler::router::{FarmOptions, Router};
-use crate::redial::{HEADERS, Redial, RedialStep, server_lost};
+use crate::redial::{CALL_HEADER, HEADERS, Redial, RedialStep, server_lost};
 
 /// Fires when the next attempt is due.
 const REDIAL_TIMER: TimerId = 7;
@@ -44,7 +44,8 @@ pub(super) fn prepare(call: &mut Call<'_>, options: FarmOptions, invite: &Messag
         let text = "the INVITE is larger than 16 KiB, so the call cannot be redialled";
         tracing::warn!(key = ?call.id(), "{text}");
         call.push_command(Command::Warning(text.to_owned()));
-        let key = (HEADERS[0].to_owned(), call.id().to_string());
+        // The server still receives the call's ID, as it would with a redial state.
+        let key = (CALL_HEADER.to_owned(), call.id().to_string());
         call.state.header_policy.add.push(key);
     } else {
         call.state.tail.redial = Some(Box::new(RedialState {
@@ -70,7 +71,8 @@ pub(super) fn keep_targets(call: &mut Call<'_>) {
     }
 }
 
-/// Handles an event if it belongs to a redial, and returns whether it does.
+/// Handles an event that concerns a redial. Returns true if the event is consumed, and false if it
+/// needs the B2BUA's ordinary handling.
 pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) -> bool {
     let Some(redial) = &call.state.tail.redial else {
         return false;
@@ -85,15 +87,12 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
     match event {
         // The caller has left. The event also needs its ordinary handling, so it is not consumed.
         Event::Ended { .. } if call.leg() == call.state.caller => {
-            with_redial(call, |call, redial| {
-                redial.schedule.finish(call, RedialStage::Cancelled);
-            });
-            call.state.tail.redial = None;
-            call.cancel_timer(REDIAL_TIMER);
+            cancel(call);
             return false;
         }
         Event::Ended { cause, .. } if is_callee && is_loss(call, *cause) => {
-            if !start(call) {
+            // Without a redial, the ordinary handling hangs up the caller.
+            if !try_start(call) {
                 return false;
             }
         }
@@ -117,20 +116,8 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
             method: Method::Invite,
             message,
         } if is_attempt => {
-            let is_answered = message
-                .as_ref()
-                .is_some_and(|response| response.status() < Some(300));
             with_redial(call, |call, redial| {
-                redial.leg = None;
-
-                if is_answered {
-                    call.state.callee = Some(call.leg());
-                    redial.schedule.finish(call, RedialStage::Connected);
-                } else if let Some(status @ (401 | 407)) =
-                    message.as_ref().and_then(Message::status)
-                {
-                    redial.schedule.on_challenge(call, status);
-                }
+                on_attempt_response(call, redial, message.as_ref());
             });
         }
         // The attempt has ended without a final response. `Elsewhere` ends only one early dialog.
@@ -139,12 +126,40 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
         {
             with_redial(call, |_, redial| redial.leg = None);
         }
+        // The wait is over, and the step below is all that is due.
         Event::Timer(REDIAL_TIMER) => {}
         _ => return false,
     }
 
     with_redial(call, |call, redial| advance(router, call, redial));
     true
+}
+
+/// Ends a running redial, and discards the state for later ones.
+fn cancel(call: &mut Call<'_>) {
+    with_redial(call, |call, redial| {
+        redial.schedule.finish(call, RedialStage::Cancelled);
+    });
+    call.state.tail.redial = None;
+    call.cancel_timer(REDIAL_TIMER);
+}
+
+/// Handles the final response to an attempt. A timeout has no `response`.
+fn on_attempt_response(call: &mut Call<'_>, redial: &mut RedialState, response: Option<&Message>) {
+    redial.leg = None;
+    let Some(response) = response else {
+        return;
+    };
+
+    match response.status() {
+        Some(status @ (401 | 407)) => redial.schedule.on_challenge(call, status),
+        // The target stays in the rotation.
+        Some(300..) => {}
+        _ => {
+            call.state.callee = Some(call.leg());
+            redial.schedule.finish(call, RedialStage::Connected);
+        }
+    }
 }
 
 /// Returns whether the callee's leg has ended although no party has hung up. callring sends its own
@@ -165,13 +180,16 @@ fn with_redial<T>(
     Some(result)
 }
 
-/// Detaches the caller from its lost callee. Returns false if the call cannot be redialled.
-fn start(call: &mut Call<'_>) -> bool {
+/// Starts a redial, and detaches the caller from its lost callee. Returns false if the call has no
+/// redial state or has had too many redials.
+fn try_start(call: &mut Call<'_>) -> bool {
     let lost = call.state.current_target.clone();
-    if with_redial(call, |call, redial| redial.schedule.start(call, &lost)) != Some(true) {
+    let has_started = with_redial(call, |call, redial| redial.schedule.try_start(call, &lost));
+    if !has_started.unwrap_or(false) {
         return false;
     }
 
+    // The lost callee will not respond to the requests that were forwarded to it.
     let mut call = call.at(call.state.caller);
     for request in std::mem::take(&mut call.state.pending) {
         if request.from == call.leg() {
@@ -206,7 +224,7 @@ fn advance(router: &dyn Router, call: &mut Call<'_>, redial: &mut RedialState) {
             let (uri, _) = peers::split(&target);
             let dial = Dial::new(uri, &dialog.remote_uri);
             let mut dial = complete_invite(call, dial, &redial.invite).offer(dialog.session.remote);
-            redial.schedule.complete(call, &mut dial);
+            redial.schedule.prepare_invite(call, &mut dial);
             challenges::select_credentials(router, call, &redial.invite, &mut dial);
 
             let target = Target::new(&target, ChosenBy::Route);

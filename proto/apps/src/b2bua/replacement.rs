@@ -53,7 +53,8 @@ fn substitute(state: &mut State, old: LegId, new: LegId, party: Party) -> Party 
     }
 }
 
-/// Handles an event if it belongs to a replacement, and returns whether it does.
+/// Handles an event that concerns a replacement. Returns true if the event is consumed, and false
+/// if it needs the B2BUA's ordinary handling.
 pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) -> bool {
     if let Event::Request {
         id,
@@ -79,10 +80,16 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
         (Event::Timer(RETRY_TIMER), ReplacementStage::Paused) => {
             set_stage(call.state, ReplacementStage::Due);
         }
+        // The replacement has failed or was cancelled.
         (Event::Ended { .. }, _) if call.leg() == replacement.waiting => {
             call.state.set_replacement(None);
-            return restore(call, replacement);
+            // Without an answered party to return to, the event ends the call as usual.
+            let Some((replaced, party)) = replacement.replaced else {
+                return false;
+            };
+            restore(call, replacement.waiting, replaced, party);
         }
+        // The previous owner failed before the re-INVITE was sent, so it is due again.
         (Event::Adopted, ReplacementStage::Sent(mark)) if !was_sent(call, mark) => {
             set_stage(call.state, ReplacementStage::Due);
             return false;
@@ -97,10 +104,16 @@ fn replaced_leg(call: &mut Call<'_>, request: &ReplacementRequest) -> Result<Leg
     let leg = request.leg(call).ok_or(NOT_REPLACEABLE)?;
     let dialled = call.at(leg).dialled();
     let state = &*call.state;
-    let remaining = match leg == state.caller {
-        true if state.transfer().is_none() => state.callee,
-        false if state.is_callee(leg) || state.is_callee(dialled) => Some(state.caller),
-        _ => return Err(NOT_REPLACEABLE),
+    // The party that stays in the call. A caller has none while no single callee is being dialled.
+    let remaining = if leg == state.caller {
+        if state.transfer().is_some() {
+            return Err(NOT_REPLACEABLE);
+        }
+        state.callee
+    } else if state.is_callee(leg) || state.is_callee(dialled) {
+        Some(state.caller)
+    } else {
+        return Err(NOT_REPLACEABLE);
     };
 
     let has_left = remaining.map_or(state.answered, |remaining| !is_present(call, remaining));
@@ -119,6 +132,7 @@ fn replaced_leg(call: &mut Call<'_>, request: &ReplacementRequest) -> Result<Leg
 }
 
 /// Puts the current leg, which is internal, in the place of the leg that its INVITE names.
+/// The error is the status with which to reject that INVITE.
 fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u16> {
     let request = ReplacementRequest::of(invite).ok_or(400_u16)?;
     let old = replaced_leg(call, &request)?;
@@ -158,7 +172,7 @@ fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u1
     } else if side == CallSide::Caller {
         call.push_command(Command::ContinueCall);
         call.respond(id, Reply::new(180));
-        respond(call, old, Reply::new(487)); // RFC 3891 3
+        respond_to_invite(call, old, Reply::new(487)); // RFC 3891 3
     } else {
         replacement.waiting = pick_up(call, old, id, invite);
     }
@@ -188,7 +202,7 @@ fn pick_up(call: &mut Call<'_>, ringing: LegId, id: RequestId, invite: &Message)
 }
 
 /// Responds to the INVITE that is open on `leg`, if there is one.
-fn respond(call: &mut Call<'_>, leg: LegId, reply: Reply) {
+fn respond_to_invite(call: &mut Call<'_>, leg: LegId, reply: Reply) {
     if let Some((id, _)) = call.at(leg).open_invite() {
         call.at(leg).respond(id, reply);
     }
@@ -230,27 +244,57 @@ pub(super) fn advance(call: &mut Call<'_>) {
     call.state.set_replacement(Some(replacement));
 }
 
-/// Handles the final response to the re-INVITE. `None` means a timeout.
+/// What follows from the final response to the re-INVITE.
+enum ReinviteOutcome<'m> {
+    /// The other leg has accepted with this 2xx.
+    Accepted(&'m Message),
+    /// The failure may be temporary, so the re-INVITE is repeated after [`RETRY_DELAY`].
+    Retry,
+    /// The waiting INVITE is rejected with this status.
+    Failed(u16),
+}
+
+impl<'m> ReinviteOutcome<'m> {
+    /// Classifies the response to the last of `tries` re-INVITEs. A timeout has no `response`.
+    fn of(response: Option<&'m Message>, tries: u8) -> Self {
+        let has_retry_after =
+            response.is_some_and(|response| response.header_named("Retry-After").is_some());
+
+        match (response, response.and_then(Message::status)) {
+            (Some(response), Some(..300)) => Self::Accepted(response),
+            // PJSIP rejects an offer with a bare 500. A busy UA adds Retry-After (RFC 3261 14.2).
+            (_, Some(500)) if !has_retry_after && tries > 1 => Self::Failed(488),
+            (_, None | Some(491 | 500 | 503 | 504)) if tries < TRIES_MAX => Self::Retry,
+            (_, Some(488 | 606)) => Self::Failed(488),
+            _ => Self::Failed(480),
+        }
+    }
+}
+
+/// Handles the final response to the re-INVITE. A timeout has no `response`.
 fn on_response(
     router: &dyn Router,
     call: &mut Call<'_>,
     replacement: Replacement,
     response: Option<&Message>,
 ) {
-    let has_retry_after =
-        response.is_some_and(|response| response.header_named("Retry-After").is_some());
-    let response = match (response, response.and_then(Message::status)) {
-        (Some(response), Some(..300)) => response,
-        // PJSIP rejects an offer in this way. A busy UA adds the field (RFC 3261 14.2).
-        (_, Some(500)) if !has_retry_after && replacement.tries > 1 => return fail(call, 488),
-        (_, None | Some(491 | 500 | 503 | 504)) if replacement.tries < TRIES_MAX => {
+    match ReinviteOutcome::of(response, replacement.tries) {
+        ReinviteOutcome::Accepted(response) => complete(router, call, replacement, response),
+        ReinviteOutcome::Retry => {
             call.set_timer(RETRY_TIMER, RETRY_DELAY);
-            return set_stage(call.state, ReplacementStage::Paused);
+            set_stage(call.state, ReplacementStage::Paused);
         }
-        (_, Some(488 | 606)) => return fail(call, 488),
-        _ => return fail(call, 480),
-    };
+        ReinviteOutcome::Failed(status) => fail(call, status),
+    }
+}
 
+/// Answers the waiting INVITE with the 2xx to the re-INVITE, and hangs up the replaced party.
+fn complete(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    replacement: Replacement,
+    response: &Message,
+) {
     let is_delayed_offer = call
         .at(replacement.waiting)
         .dialog()
@@ -266,7 +310,7 @@ fn on_response(
     transfer::on_bridged(router, call);
     note_joined(call);
     note_joined(&mut call.at(replacement.waiting));
-    respond(call, replacement.waiting, reply);
+    respond_to_invite(call, replacement.waiting, reply);
 
     if let Some((replaced, _)) = replacement.replaced {
         call.at(replaced).hang_up();
@@ -279,22 +323,18 @@ pub(super) fn fail(call: &mut Call<'_>, status: u16) {
     if let Some(replacement) = call.state.replacement() {
         let text = format!("the parties of two joined calls have agreed on no session: {status}");
         transfer::warn(call, &text);
-        respond(call, replacement.waiting, Reply::new(status));
+        respond_to_invite(call, replacement.waiting, Reply::new(status));
         set_stage(call.state, ReplacementStage::Paused);
     }
 }
 
-/// Gives the call back to the replaced party after a failed replacement. Returns false if that
-/// party had not answered, in which case the event ends the call as usual.
-fn restore(call: &mut Call<'_>, replacement: Replacement) -> bool {
-    let Some((replaced, party)) = replacement.replaced else {
-        return false;
-    };
-    substitute(call.state, replacement.waiting, replaced, party);
+/// Gives the role of the leg `ended` back to the party that it has replaced. Ends the call if that
+/// party or the remaining one has left meanwhile.
+fn restore(call: &mut Call<'_>, ended: LegId, replaced: LegId, party: Party) {
+    substitute(call.state, ended, replaced, party);
 
     let other = call.state.other_leg(replaced);
     if !is_present(call, replaced) || !other.is_some_and(|other| is_present(call, other)) {
         call.hang_up_all();
     }
-    true
 }

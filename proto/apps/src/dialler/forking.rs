@@ -7,6 +7,13 @@
 //!
 //! The core reports the bindings whenever a UA registers. This module also polls while the call
 //! waits, because the member that held the query may have failed.
+//!
+//! A *fork* is one INVITE to one binding, and a *flow* is the connection or address pair over which
+//! the binding was registered. Three terms describe a fork that fails or stalls:
+//!
+//! - *unresponsive*: it is still running, but has had no provisional response with a To tag.
+//! - *unreachable*: it has failed without reaching the UA, so the call waits for a new REGISTER.
+//! - *rejected*: the UA has declined it, after which the call waits for no unreachable UA.
 
 use std::time::Duration;
 
@@ -26,8 +33,6 @@ pub(crate) const FORKS_MAX: usize = 20;
 
 /// How many failed push requests of one call are repeated.
 const PUSH_RETRIES_MAX: usize = 2;
-/// Takes the place of a device in `notified_devices` whose push request has failed.
-const PUSH_FAILED: DeviceId = 0;
 
 /// A [`Binding::id`], which is stable while the binding keeps its flow.
 type BindingId = u64;
@@ -118,12 +123,13 @@ pub(crate) struct Forking<Id> {
     /// The fork whose early media the caller receives.
     #[serde(rename = "heard")]
     early_media_fork: Option<Id>,
-    /// The dialled devices that support push notifications, and the hashes of [`proxied::follow`].
+    /// The dialled devices that support push notifications. The layout has no field for the hashes
+    /// of [`proxied::follow`], so they share this list. Both are only searched by value.
     #[serde(rename = "sleepers")]
     push_devices: Vec<DeviceId>,
-    /// The devices for which a push notification was sent.
+    /// The push notifications that were requested.
     #[serde(rename = "woken")]
-    notified_devices: Vec<DeviceId>,
+    pushes: PushRequests,
     /// Forks sent directly to the Contact of a binding whose flow is lost, including ended ones,
     /// each with the ID of that binding.
     #[serde(rename = "sought")]
@@ -140,6 +146,47 @@ struct Fork<Id> {
     /// The device that has registered this binding.
     #[serde(rename = "phone")]
     device: DeviceId,
+}
+
+/// The push requests of one call: the device of each, at the index that is the number of its task.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+struct PushRequests(Vec<DeviceId>);
+
+impl PushRequests {
+    /// Takes the place of a device whose request has failed. Removing the entry would renumber the
+    /// later tasks.
+    const FAILED: DeviceId = 0;
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Records a request for `device`, and returns the number of its task. Returns `None` if the
+    /// device has one already, or the call has made too many.
+    fn try_add(&mut self, device: DeviceId) -> Option<TaskId> {
+        if self.0.len() >= FORKS_MAX || self.0.contains(&device) {
+            return None;
+        }
+
+        let number = TaskId::try_from(self.0.len()).unwrap_or_default();
+        self.0.push(device);
+        Some(number)
+    }
+
+    /// Lets the device of a failed task be added again, unless the retries are used up.
+    fn allow_retry(&mut self, number: TaskId) {
+        let failures = self
+            .0
+            .iter()
+            .filter(|device| **device == Self::FAILED)
+            .count();
+        if let Some(device) = self.0.get_mut(usize::from(number))
+            && failures < PUSH_RETRIES_MAX
+        {
+            *device = Self::FAILED;
+        }
+    }
 }
 
 /// Records a failure with callring's own status, and returns it as the end of the forking.
@@ -200,7 +247,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         self.direct_forks.iter().any(|(leg, _)| *leg == fork)
     }
 
-    /// Returns whether the caller receives this fork's early media. The first to send any wins.
+    /// Makes `fork` the source of the caller's early media, unless another fork is. Returns whether
+    /// `fork` is the source.
     pub(crate) fn claim_early_media(&mut self, fork: Id) -> bool {
         *self.early_media_fork.get_or_insert(fork) == fork
     }
@@ -215,7 +263,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
     }
 
     /// Handles the result of a location lookup: dials the bindings that have not been dialled yet.
-    /// `target` is the `registered:` target, which may select one device.
+    /// `target` is the `registered:` target, which may select one device. Returns `None` while
+    /// forking continues.
     pub(crate) fn on_bindings(
         &mut self,
         driver: &mut impl ForkDialler<Id>,
@@ -224,14 +273,14 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
     ) -> Option<ForkingEnd> {
         let callee = Callee::of(target)?;
         if callee.user != lookup.user || self.user != lookup.user {
-            return None;
+            return None; // The result is for another user, such as an earlier target.
         }
 
         let bindings: &[Binding] =
             &proxied::follow(callee, lookup.bindings, &mut self.push_devices);
         self.update_unresponsive(driver, bindings);
         // Allow one poll interval for a response.
-        let silent = if self.polls > 0 {
+        let unresponsive = if self.polls > 0 {
             self.unresponsive(driver)
         } else {
             Vec::new()
@@ -249,8 +298,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             .filter(|binding| self.is_awaited(binding))
             .collect();
         // A UA that wakes up may remove its old binding before it registers the new one.
-        let is_waking =
-            bindings.is_empty() && !self.notified_devices.is_empty() && !self.has_rejection;
+        let is_waking = bindings.is_empty() && !self.pushes.is_empty() && !self.has_rejection;
         let waits = is_waking || !awaited.is_empty();
 
         let min_weight = self.update_min_weight(&reachable);
@@ -265,8 +313,9 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         }
 
         // A suspended UA leaves its connection open.
-        let is_silent = |binding: &&Binding| silent.iter().any(|fork| fork.binding == binding.id);
-        for binding in bindings.iter().filter(is_silent) {
+        let is_unresponsive =
+            |binding: &&Binding| unresponsive.iter().any(|fork| fork.binding == binding.id);
+        for binding in bindings.iter().filter(is_unresponsive) {
             self.send_push(driver, binding);
         }
 
@@ -377,16 +426,18 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         let has_push = self.push_devices.contains(&fork.device);
 
         // A UA that cannot be reached has not rejected the call. It may still wake up and register.
-        let cause = match &rejection {
-            None if has_push => Some(EndCause::Lost),
-            Some(rejection) if Binding::is_unreached(rejection.status, has_push) => {
-                Some(EndCause::Rejected)
+        match &rejection {
+            // After a timeout, the binding may be dialled again.
+            None if has_push => {
+                self.on_ended(driver, leg, EndCause::Lost);
+                return None;
             }
-            _ => None,
-        };
-        if let Some(cause) = cause {
-            self.on_ended(driver, leg, cause);
-            return None;
+            // The status comes from the path to the UA, so the binding becomes unreachable.
+            Some(rejection) if Binding::is_unreached(rejection.status, has_push) => {
+                self.on_ended(driver, leg, EndCause::Rejected);
+                return None;
+            }
+            _ => {}
         }
 
         self.remove(leg);
@@ -426,16 +477,17 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         driver.look_up(&self.user); // Finds a new flow or the next q-value.
     }
 
+    /// Handles an expired timer. Returns `None` while forking continues.
     pub(crate) fn on_timer(
         &mut self,
         driver: &mut impl ForkDriver<Id>,
         timer: ForkTimer,
     ) -> Option<ForkingEnd> {
-        let silent = self.unresponsive(driver).len();
+        let unresponsive = self.unresponsive(driver).len();
 
         match timer {
             // A UA that has not responded may have another flow.
-            ForkTimer::Probe if silent > 0 => driver.look_up(&self.user),
+            ForkTimer::Probe if unresponsive > 0 => driver.look_up(&self.user),
             ForkTimer::Probe => {}
             // A UA may have registered without the call's owner being notified.
             ForkTimer::Poll => {
@@ -446,7 +498,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             ForkTimer::Ring => {
                 let (status, reason) = match self.forks.len() {
                     0 => (480, Reason::NotRegistered),
-                    all if silent < all => (408, Reason::NoAnswer),
+                    all if unresponsive < all => (408, Reason::NoAnswer),
                     _ => (408, Reason::NoResponse),
                 };
                 self.cancel(driver, &HangupOptions::default());
@@ -459,8 +511,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
     /// Returns the forks that have received no provisional response with a To tag.
     fn unresponsive(&self, driver: &impl ForkDriver<Id>) -> Vec<Fork<Id>> {
         let has_no_tag = |leg: &Leg| leg.dialog().remote_tag.is_empty();
-        let is_silent = |fork: &&Fork<Id>| driver.leg(fork.leg).is_some_and(has_no_tag);
-        self.forks.iter().filter(is_silent).copied().collect()
+        let is_unresponsive = |fork: &&Fork<Id>| driver.leg(fork.leg).is_some_and(has_no_tag);
+        self.forks.iter().filter(is_unresponsive).copied().collect()
     }
 
     /// Handles unresponsive forks whose UA has registered again or lost its flow. The UA must ring
@@ -514,30 +566,16 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
 
     /// Sends one push notification to a UA that requested them (RFC 8599 5.6.2).
     fn send_push(&mut self, driver: &mut impl ForkDriver<Id>, binding: &Binding) {
-        let is_fresh = self.notified_devices.len() < FORKS_MAX
-            && !self.notified_devices.contains(&binding.phone);
         if let Some(task) = &binding.wake
-            && is_fresh
+            && let Some(number) = self.pushes.try_add(binding.phone)
         {
-            let number = TaskId::try_from(self.notified_devices.len()).unwrap_or_default();
-            self.notified_devices.push(binding.phone);
             driver.push(number, task.clone());
         }
     }
 
     /// Handles a failed push request. It is retried at the next lookup of the bindings.
     pub(crate) fn on_push_failed(&mut self, number: TaskId) {
-        let failures = self
-            .notified_devices
-            .iter()
-            .filter(|device| **device == PUSH_FAILED)
-            .count();
-        if let Some(device) = self.notified_devices.get_mut(usize::from(number))
-            && failures < PUSH_RETRIES_MAX
-        {
-            // The entry is not removed, because the indexes are the numbers of the tasks.
-            *device = PUSH_FAILED;
-        }
+        self.pushes.allow_retry(number);
     }
 }
 

@@ -10,7 +10,7 @@
 use callring_app::TaskOutcome;
 
 use super::arguments::{self, StringList};
-use super::conference_command::{Coached, ConferenceCommand};
+use super::conference_command::{Change, Coached, ConferenceCommand};
 use super::events::{AppEvent, StoredEvent};
 use super::inbox::InboxEntry;
 use super::legs::Legs;
@@ -44,19 +44,19 @@ pub(super) fn enter(setup: &mut LegSetup<'_>, index: usize, mut command: Confere
         return setup.legs.warn(&reason, "a conference command is skipped");
     }
 
-    let named = command.bot.as_ref().and_then(Option::as_ref);
+    let named = command.bot.value();
     let following = named.and_then(|bot| streams::take_bot(&mut setup.legs.parties[index], bot));
     if is_entry {
         start(setup, index, room, following.is_some());
     }
 
     let legs = &mut setup.legs;
-    // An absent `bot` changes nothing, and `null` removes.
-    match command.bot.take() {
+    match std::mem::take(&mut command.bot) {
+        // The leg is connected to that bot already, so the host opens no new connection.
         _ if following.is_some() => legs.parties[index].room_bot = following,
-        Some(Some(bot)) => add_bot(legs, index, bot),
-        Some(None) => remove_bots(legs, index),
-        None => {}
+        Change::Set(bot) => add_bot(legs, index, bot),
+        Change::Remove => remove_bots(legs, index),
+        Change::Keep => {}
     }
     if let Some(records) = command.record {
         set_recorded(legs, index, records, is_entry);
@@ -211,9 +211,12 @@ fn set_options(legs: &mut Legs<'_>, index: usize, command: ConferenceCommand) {
     }
     participant.max = command.max.unwrap_or(participant.max);
 
-    if let Some(coach) = command.coach {
-        let own_call = legs.call.id();
-        participant.coaches = coach.map(|Coached { call, leg }| (call.unwrap_or(own_call), leg.0));
+    match command.coach {
+        Change::Set(Coached { call, leg }) => {
+            participant.coaches = Some((call.unwrap_or(legs.call.id()), leg.0));
+        }
+        Change::Remove => participant.coaches = None,
+        Change::Keep => {}
     }
     if let Some(prompts) = command.play {
         participant.prompt = Some((legs.numbers.next(), prompts.0));

@@ -1,9 +1,9 @@
 //! The arguments of the `conference` command.
 
 use callring_base::ids::CallId;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
-use super::arguments::{self, Name, StringList, check_prompt, deserialize_present, ensure};
+use super::arguments::{self, Name, StringList, check_prompt, ensure};
 use crate::media::commands::DTMF_PREFIX;
 use crate::media::conference::PARTICIPANTS_MAX;
 
@@ -16,16 +16,43 @@ pub(super) struct Coached {
     pub(super) leg: Name,
 }
 
+/// An argument for which `null` differs from absence.
+#[derive(Debug, Default)]
+pub(super) enum Change<T> {
+    /// The argument is absent, so the current value stays.
+    #[default]
+    Keep,
+    /// The argument is `null`, which removes the current value.
+    Remove,
+    Set(T),
+}
+
+impl<T> Change<T> {
+    /// Returns the value that is set, if there is one.
+    pub(super) fn value(&self) -> Option<&T> {
+        match self {
+            Self::Set(value) => Some(value),
+            Self::Keep | Self::Remove => None,
+        }
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Change<T> {
+    /// Reads an argument that is present. `serde(default)` supplies an absent one.
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Option::deserialize(deserializer)?.map_or(Self::Remove, Self::Set))
+    }
+}
+
 /// The arguments of `conference`. One that is absent keeps its value.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[expect(clippy::option_option, reason = "null resets an argument")]
 pub(super) struct ConferenceCommand {
     pub(super) name: Name,
     pub(super) muted: Option<bool>,
     pub(super) hold: Option<bool>,
-    #[serde(default, deserialize_with = "deserialize_present")]
-    pub(super) coach: Option<Option<Coached>>,
+    #[serde(default)]
+    pub(super) coach: Change<Coached>,
     pub(super) tone: Option<bool>,
     pub(super) music: Option<String>,
     pub(super) start_on_entry: Option<bool>,
@@ -34,8 +61,8 @@ pub(super) struct ConferenceCommand {
     pub(super) record: Option<bool>,
     pub(super) pass_digits: Option<bool>,
     pub(super) play: Option<StringList>,
-    #[serde(default, deserialize_with = "deserialize_present")]
-    pub(super) bot: Option<Option<arguments::Stream>>,
+    #[serde(default)]
+    pub(super) bot: Change<arguments::Stream>,
 }
 
 impl ConferenceCommand {
@@ -62,12 +89,12 @@ impl ConferenceCommand {
                 .map_err(|reason| format!("{field}: {reason}"))?;
         }
 
-        self.bot.iter().flatten().try_for_each(|bot| {
-            let is_plain =
-                bot.listen.is_none() && bot.connect_first.is_none() && bot.name.is_none();
-            ensure(is_plain, "expected only url and parameters")
-                .and_then(|()| bot.check())
-                .map_err(|reason| format!("bot: {reason}"))
-        })
+        let Some(bot) = self.bot.value() else {
+            return Ok(());
+        };
+        let is_plain = bot.listen.is_none() && bot.connect_first.is_none() && bot.name.is_none();
+        ensure(is_plain, "expected only url and parameters")
+            .and_then(|()| bot.check())
+            .map_err(|reason| format!("bot: {reason}"))
     }
 }

@@ -209,7 +209,7 @@ impl EventContext<'_> {
             Event::Ended { cause, .. } => match party {
                 Some(index) => {
                     let is_redialled =
-                        cause == EndCause::Lost && redial::start(&mut self.legs(), index);
+                        cause == EndCause::Lost && redial::try_start(&mut self.legs(), index);
                     if !is_redialled {
                         self.legs().on_ended(index, cause);
                     }

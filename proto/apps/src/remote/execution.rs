@@ -57,8 +57,9 @@ impl Protected {
         }
     }
 
-    /// Returns whether a command for `target` is skipped. A `hangup` without a leg never is.
-    fn skips(&mut self, verb: &Verb, target: Option<usize>, parties: &Parties) -> bool {
+    /// Returns whether a command for `target` must be skipped. A `hangup` without a leg is not
+    /// tested here, because it is executed for the unprotected parties.
+    fn blocks(&self, verb: &Verb, target: Option<usize>, parties: &Parties) -> bool {
         // Find the parties that the command concerns, and whether it would interrupt them.
         let (concerned, interrupts) = match verb {
             Verb::Timer(_) | Verb::Tell { .. } | Verb::Shared(_) => return false,
@@ -87,11 +88,17 @@ impl Protected {
             .iter()
             .flatten()
             .any(|index| self.parties.contains(index));
-
-        // What follows a prompt depends on it, as the recording of a message does.
-        self.is_strict |= is_protected && matches!(verb, Verb::Play(_));
         is_protected && (interrupts || self.is_strict)
     }
+}
+
+/// What a `hangup` command applies to.
+#[derive(Clone, Copy)]
+enum HangupScope {
+    /// The command names no leg, so it ends the parties that are not [`Protected`].
+    Call,
+    /// The command names one leg.
+    Leg,
 }
 
 impl EventContext<'_> {
@@ -120,7 +127,11 @@ impl EventContext<'_> {
         }
     }
 
-    /// Runs the fallback for the first waiting party. Returns whether it did anything.
+    /// Runs the fallback for the first party that waits for the application.
+    ///
+    /// If the fallback's commands are missing, invalid or have run already, a ringing caller is
+    /// rejected. Another party is then hung up if a fallback is configured, and otherwise keeps
+    /// waiting. Returns false if the party keeps waiting, or if no party waits.
     pub(super) fn fall_back(&mut self) -> bool {
         let Some(index) = self.state.first_waiting() else {
             return false;
@@ -132,26 +143,28 @@ impl EventContext<'_> {
         let fallback = self.settings.fallback.as_deref();
         let commands = match fallback {
             Some(json) if !self.state.events.in_fallback => {
-                Some(self.fallback_commands(json, party))
+                match self.fallback_commands(json, party) {
+                    Ok(commands) => Some(commands),
+                    Err(reason) => {
+                        let message = "the `fallback` commands are not valid for this call";
+                        self.legs().warn(&reason, message);
+                        None
+                    }
+                }
             }
             _ => None,
         };
-
-        if let Some(Err(reason)) = &commands {
-            let message = "the `fallback` commands are not valid for this call";
-            self.legs().warn(reason, message);
-        }
 
         let protected = Protected::by_fallback(&self.state.parties);
         if protected.parties.is_empty() {
             self.call.explain_end(APP_FAILED);
         }
         match commands {
-            Some(Ok(commands)) => drop(self.execute_protecting(commands, Some(number), protected)),
-            _ if is_ringing => self.legs().reject(unavailable()),
-            // The fallback has already run.
-            _ if fallback.is_some() => self.legs().hang_up(index),
-            _ => return false,
+            Some(commands) => drop(self.execute_protecting(commands, Some(number), protected)),
+            None if is_ringing => self.legs().reject(unavailable()),
+            // The fallback is invalid, or has already run.
+            None if fallback.is_some() => self.legs().hang_up(index),
+            None => return false,
         }
 
         self.state.events.in_fallback = true;
@@ -199,7 +212,9 @@ impl EventContext<'_> {
             };
 
             let ends_all = matches!(verb, Verb::Hangup {}) && leg.is_none();
-            if !ends_all && protected.skips(&verb, target, parties) {
+            if !ends_all && protected.blocks(&verb, target, parties) {
+                // What follows a prompt depends on it, as the recording of a message does.
+                protected.is_strict |= matches!(verb, Verb::Play(_));
                 skipped.push(position);
                 continue;
             }
@@ -214,23 +229,18 @@ impl EventContext<'_> {
                 prompted.push(index);
             }
 
-            if !matches!(verb, Verb::Hangup {}) {
-                self.execute_verb(verb, target);
-                continue;
-            }
-
-            if ends_all && !protected.parties.is_empty() {
-                skipped.push(position);
-            }
-            let ends = |index: &usize| {
-                if ends_all {
-                    !protected.parties.contains(index)
-                } else {
-                    target == Some(*index)
+            if ends_all {
+                if !protected.parties.is_empty() {
+                    skipped.push(position);
                 }
-            };
-            let ending = Vec::from_iter(self.state.parties.indexes().filter(ends));
-            self.hang_up(ending, &prompted, ends_all);
+                let is_unprotected = |index: &usize| !protected.parties.contains(index);
+                let ending = Vec::from_iter(self.state.parties.indexes().filter(is_unprotected));
+                self.hang_up(ending, &prompted, HangupScope::Call);
+            } else if matches!(verb, Verb::Hangup {}) {
+                self.hang_up(Vec::from_iter(target), &prompted, HangupScope::Leg);
+            } else {
+                self.execute_verb(verb, target);
+            }
         }
 
         // A prompt that was requested together with a join plays to its end before the bridge.
@@ -241,7 +251,7 @@ impl EventContext<'_> {
     }
 
     /// Hangs up parties, each when its endpoint has played its prompt.
-    fn hang_up(&mut self, ending: Vec<usize>, prompted: &[usize], ends_all: bool) {
+    fn hang_up(&mut self, ending: Vec<usize>, prompted: &[usize], scope: HangupScope) {
         let parties = &self.state.parties;
         // The hang-up waits for a prompt from this list, or for the end of one that is still in the
         // endpoint's jitter buffer.
@@ -255,10 +265,9 @@ impl EventContext<'_> {
             self.state.parties[index].is_leaving = true;
         }
         for index in immediately {
-            if ends_all {
-                self.legs().hang_up(index);
-            } else {
-                self.legs().hang_up_on_command(index);
+            match scope {
+                HangupScope::Call => self.legs().hang_up(index),
+                HangupScope::Leg => self.legs().hang_up_on_command(index),
             }
         }
     }
@@ -288,6 +297,8 @@ impl EventContext<'_> {
         }
     }
 
+    /// Executes a command other than `hangup`. One that needs a present party is ignored if its
+    /// `target` is unknown or has left.
     fn execute_verb(&mut self, verb: Verb, target: Option<usize>) {
         let present = target.filter(|index| self.state.parties[*index].is_present());
         let mut legs = self.legs();

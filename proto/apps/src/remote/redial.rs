@@ -8,8 +8,20 @@ use super::negotiation::Negotiation;
 use super::party::{LOST, PartyStage};
 use crate::redial::RedialStep;
 
-/// Starts the redial of a party whose leg has ended. Returns false if it has none.
-pub(super) fn start(legs: &mut Legs<'_>, index: usize) -> bool {
+/// Whether a party that needs a target can dial one now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NextTarget {
+    /// Dialling continues with the party's untried targets, to which a redial has added its own.
+    Proceed,
+    /// The redial waits for its next attempt.
+    Wait,
+    /// The redial has failed, and the party has been ended.
+    GaveUp,
+}
+
+/// Starts the redial of a party whose leg was lost. Returns false, so that the party ends, if it is
+/// being hung up, was dialled without `redial`, or has had too many redials.
+pub(super) fn try_start(legs: &mut Legs<'_>, index: usize) -> bool {
     let party = &mut legs.parties[index];
     if party.is_leaving {
         return false;
@@ -17,7 +29,7 @@ pub(super) fn start(legs: &mut Legs<'_>, index: usize) -> bool {
     let Some(redial) = &mut party.redial else {
         return false;
     };
-    if !redial.schedule.start(&mut legs.call, &party.cdr.to) {
+    if !redial.schedule.try_start(&mut legs.call, &party.cdr.to) {
         return false;
     }
 
@@ -48,16 +60,14 @@ pub(super) fn start(legs: &mut Legs<'_>, index: usize) -> bool {
     true
 }
 
-/// Selects the next target of a party that is being redialled. Returns false if the redial must
-/// wait or has failed, and true if dialling can continue, also for a party that is not being
-/// redialled.
-pub(super) fn select_target(legs: &mut Legs<'_>, index: usize) -> bool {
+/// Takes the next step of the party's redial, if one is running.
+pub(super) fn advance(legs: &mut Legs<'_>, index: usize) -> NextTarget {
     let party = &mut legs.parties[index];
     let (Some(redial), Some(dialing)) = (&mut party.redial, &mut party.dialing) else {
-        return true;
+        return NextTarget::Proceed;
     };
     if !redial.schedule.is_running() {
-        return true;
+        return NextTarget::Proceed;
     }
 
     redial.wait = None;
@@ -67,15 +77,18 @@ pub(super) fn select_target(legs: &mut Legs<'_>, index: usize) -> bool {
     {
         RedialStep::Dial(target) => {
             dialing.add_target(target);
-            return true;
+            NextTarget::Proceed
         }
-        RedialStep::WaitUntil(time) => redial.wait = Some(time),
+        RedialStep::WaitUntil(time) => {
+            redial.wait = Some(time);
+            NextTarget::Wait
+        }
         RedialStep::GiveUp => {
             party.cdr.status = dialing.status;
             legs.call
                 .explain_end(Reason::DialogLost.by(EndedBy::Callee));
             legs.end_party(index, LOST);
+            NextTarget::GaveUp
         }
     }
-    false
 }

@@ -20,6 +20,7 @@ use super::display_name::{display_name, with_display_name};
 use super::events::{AppEvent, LegCdr, truncate};
 use super::legs::Legs;
 use super::party::{FAILED, Party, PartyStage};
+use super::redial::NextTarget;
 use super::{commands, redial, routed};
 use crate::b2bua::identity::{self, IdentityFilter, Trust};
 use crate::b2bua::{HeaderPolicy, peers};
@@ -206,7 +207,9 @@ impl LegSetup<'_> {
                     && let Some(fork) = unsent
                 {
                     self.invite(fork.line, self.legs.direct_offer(index));
-                } else if dialing.needs_target() && redial::select_target(&mut self.legs, index) {
+                } else if dialing.needs_target()
+                    && redial::advance(&mut self.legs, index) == NextTarget::Proceed
+                {
                     self.next_target(index);
                 } else {
                     break;
@@ -391,7 +394,7 @@ impl LegSetup<'_> {
 
         let mut priority = Priority::NewCall;
         if let Some(redial) = &party.redial {
-            redial.schedule.complete(&legs.call, &mut dial);
+            redial.schedule.prepare_invite(&legs.call, &mut dial);
             if redial.schedule.is_running() {
                 priority = Priority::Redial;
             }

@@ -16,7 +16,8 @@ use callring_sip::digest::relay::server_id;
 use super::dry_run::{self, DryRun};
 use super::index::RouteIndex;
 use super::lookup::Lookup;
-use super::matching::MatchInput;
+use super::matching::{MatchInput, Origin};
+use super::proxy::{self, ProxyDecision};
 use super::route_entry::TableSettings;
 use super::{Peer, Routes, TestCall};
 use crate::b2bua::peers;
@@ -145,7 +146,11 @@ impl Choose for DialPlan {
         request: &Message,
         source: Source<'_>,
     ) -> Option<Result<ProxyRoute, u16>> {
-        super::proxy::route(self, request, source)
+        match proxy::decide(self, request, source) {
+            ProxyDecision::Forward(route) => Some(Ok(route)),
+            ProxyDecision::Reject(status) => Some(Err(status)),
+            ProxyDecision::NotProxied => None,
+        }
     }
 
     fn is_unverified(&self, request: &Message, source: Source<'_>) -> bool {
@@ -179,7 +184,7 @@ impl Router for DialPlan {
         let invite = call.invite(&self.table, &caller, "0.0.0.0")?;
 
         let mut input = MatchInput::new(&invite, None);
-        input.is_of_application = true;
+        input.origin = Origin::Application;
         match self.lookup().plan_of(&input, caller.source()) {
             Ok(routed) => Ok(routed.plan),
             Err(rejection) => Err(rejection.reason),
@@ -200,7 +205,7 @@ impl Router for DialPlan {
     }
 
     fn is_caller_unverified(&self, invite: &Message, source: Source<'_>) -> bool {
-        self.settings.has_open_route
+        self.settings.has_authenticating_server
             && source.user.is_none()
             && self.peer_from(source).is_none()
             && self

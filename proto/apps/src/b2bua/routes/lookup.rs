@@ -14,7 +14,7 @@ use callring_sip::registrar::proxied;
 use serde::{Deserialize, Serialize};
 
 use super::index::RouteIndex;
-use super::matching::{Groups, MatchInput};
+use super::matching::{Groups, MatchInput, Origin};
 use super::route_entry::{RouteEntry, TableSettings};
 use super::variables::Variables;
 use super::{REGISTERED, Routes};
@@ -58,6 +58,30 @@ pub(super) struct RoutedPlan<'t> {
     pub(super) plan: Plan,
 }
 
+/// The device that a Contact from a proxied REGISTER stands for. A PBX sends its requests for the
+/// device to that Contact, whose token encodes these values.
+struct ProxiedContact {
+    user: String,
+    /// Selects the device among the user's bindings. See [`Callee::instance`].
+    instance: String,
+}
+
+impl ProxiedContact {
+    /// Returns the target that rings the device, if the request has come from a peer.
+    fn target(&self, input: &MatchInput<'_>) -> Result<String, RouteRejection> {
+        if input.peer.is_none() {
+            let reason = "only the servers at which an endpoint has registered may use its Contact";
+            return Err(RouteRejection::new(403, reason));
+        }
+
+        let callee = Callee {
+            user: &self.user,
+            instance: Some(&self.instance),
+        };
+        Ok(callee.to_string())
+    }
+}
+
 /// A routing table with its settings, and with its index if it has one.
 #[derive(Clone, Copy)]
 pub(super) struct Lookup<'t> {
@@ -85,12 +109,15 @@ impl<'t> Lookup<'t> {
     fn find<'m>(self, input: &'m MatchInput<'m>) -> Option<(RouteEntry<'t>, Groups<'m>)> {
         let test = |position: usize| {
             let route = self.route_at(position)?;
-            if input.is_restricted && !route.options.server_authenticates {
+            let is_eligible = match input.origin {
+                Origin::Admitted => true,
+                Origin::Unverified => route.options.server_authenticates,
+                Origin::Application => !route.targets.is_empty(),
+            };
+            if !is_eligible {
                 return None;
             }
-            if input.is_of_application && route.targets.is_empty() {
-                return None;
-            }
+
             Some((route, route.conditions.test(input).ok()?))
         };
 
@@ -109,24 +136,28 @@ impl<'t> Lookup<'t> {
     where
         't: 'm,
     {
-        let peer = self.table.admit(source);
-        // An unknown source is still admitted if it matches a route whose servers authenticate it.
-        if peer.is_err() && self.settings.has_open_route {
-            let mut input = MatchInput::new(request, None);
-            input.is_restricted = true;
-            if self.find(&input).is_some() {
-                return Ok(input);
-            }
+        match self.table.admit(source) {
+            // The request may select another of several peers at one address.
+            Ok(Some(_)) => Ok(MatchInput::new(request, self.table.caller(request, source))),
+            // The sender is no peer, but it has authenticated or the table is open.
+            Ok(None) => Ok(MatchInput::new(request, None)),
+            Err(status) => self.admit_unverified(request).ok_or_else(|| {
+                let reason = "the caller is neither a peer nor an authenticated user";
+                RouteRejection::new(status, reason)
+            }),
+        }
+    }
+
+    /// Admits the request of an unknown source if it matches a route whose servers authenticate it.
+    fn admit_unverified(self, request: &Message) -> Option<MatchInput<'_>> {
+        if !self.settings.has_authenticating_server {
+            return None;
         }
 
-        let reason = "the caller is neither a peer nor an authenticated user";
-        let peer = match peer {
-            // The request may select another of several peers at one address.
-            Ok(Some(_)) => self.table.caller(request, source),
-            Ok(None) => None,
-            Err(status) => return Err(RouteRejection::new(status, reason)),
-        };
-        Ok(MatchInput::new(request, peer))
+        let mut input = MatchInput::new(request, None);
+        input.origin = Origin::Unverified;
+        self.find(&input)?;
+        Some(input)
     }
 
     /// Returns the route that matches a request, if its sender is admitted.
@@ -135,6 +166,7 @@ impl<'t> Lookup<'t> {
         self.find(&input).map(|(route, _)| route)
     }
 
+    /// Returns the placement constraint of the matching route.
     /// See [`callring_app::Choose::placing`].
     pub(super) fn placement(self, request: &Message, source: Source<'_>) -> PlacementHint<'t> {
         let has_placement = match self.index {
@@ -152,12 +184,14 @@ impl<'t> Lookup<'t> {
         }
     }
 
+    /// Admits the sender, and returns the application and replication mode of the matching route.
     /// See [`callring_app::Choose::choose`].
     pub(super) fn application(
         self,
         request: &Message,
         source: Source<'_>,
     ) -> Result<AppSelection, u16> {
+        // Test the source first, which spares a known sender the preparation of a `MatchInput`.
         if self.table.admit(source).is_err() {
             self.admit(request, source)
                 .map_err(|rejection| rejection.status)?;
@@ -175,7 +209,7 @@ impl<'t> Lookup<'t> {
         Ok(route.map(|route| route.selection).unwrap_or_default())
     }
 
-    /// See [`callring_app::Choose::pass`].
+    /// Routes a MESSAGE outside a dialog. See [`callring_app::Choose::pass`].
     pub(super) fn message_route(
         self,
         request: &Message,
@@ -247,7 +281,8 @@ impl<'t> Lookup<'t> {
         let Some((route, groups)) = self.find(input) else {
             return Err(RouteRejection::new(404, "no route matches"));
         };
-        if !input.is_of_application
+        // `permit` restricts the source address, which a call dialled by an application lacks.
+        if input.origin != Origin::Application
             && let Some(user) = Permit::denied_user(&route.options.permit, request, source.address)
         {
             let reason = format!("`permit` does not allow {user} from {}", source.address);
@@ -322,9 +357,9 @@ impl<'t> Lookup<'t> {
         };
 
         if user.is_empty()
-            && let Some(target) = self.token_target(variables.input)
+            && let Some(contact) = self.proxied_contact(variables.input)
         {
-            return target;
+            return contact.target(variables.input);
         }
 
         // `registered:USER` names the user, and `registered` takes it from the Request-URI. An IP
@@ -337,26 +372,15 @@ impl<'t> Lookup<'t> {
         self.registered_target(&named, request)
     }
 
-    /// Returns the target of a request that a PBX sends to a Contact from a proxied REGISTER. That
-    /// Contact holds a token, which names the user and the device. Returns `None` if there is no
-    /// token.
-    fn token_target(self, input: &MatchInput<'_>) -> Option<Result<String, RouteRejection>> {
+    /// Decodes the token in the Request-URI, if it has one and some route proxies REGISTER.
+    fn proxied_contact(self, input: &MatchInput<'_>) -> Option<ProxiedContact> {
         if !self.settings.proxied_methods.contains(&Method::Register) {
             return None;
         }
 
         let token = proxied::token_in(&input.request.uri().ok()?)?;
         let (user, instance) = proxied::read_token(&token, input.peer.unwrap_or_default())?;
-        if input.peer.is_none() {
-            let reason = "only the servers at which an endpoint has registered may use its Contact";
-            return Some(Err(RouteRejection::new(403, reason)));
-        }
-
-        let callee = Callee {
-            user: user.as_str(),
-            instance: Some(instance.as_str()),
-        };
-        Some(Ok(callee.to_string()))
+        Some(ProxiedContact { user, instance })
     }
 
     /// Returns the target for the registered user in the URI `named`. Many UAs address the server

@@ -53,10 +53,18 @@ pub(super) struct MatchInput<'m> {
     pub(super) uris: [String; 3],
     /// The calling peer.
     pub(super) peer: Option<&'m str>,
-    /// Whether the sender may use only the routes whose servers authenticate it.
-    pub(super) is_restricted: bool,
-    /// Whether an application has dialled it, so that only routes with targets apply.
-    pub(super) is_of_application: bool,
+    pub(super) origin: Origin,
+}
+
+/// Where a request comes from, as far as that limits the routes that it may match.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// A peer, an authenticated user or a source of an open table. No route is excluded.
+    Admitted,
+    /// An unknown source. It may use only the routes whose servers authenticate it.
+    Unverified,
+    /// An application that dials a number. It may use only the routes that have targets.
+    Application,
 }
 
 impl<'m> MatchInput<'m> {
@@ -67,8 +75,7 @@ impl<'m> MatchInput<'m> {
             request,
             uris,
             peer,
-            is_restricted: false,
-            is_of_application: false,
+            origin: Origin::Admitted,
         }
     }
 }

@@ -2,8 +2,7 @@
 //! and OPTIONS, and any MESSAGE that only its server authenticates (SIP.md S14).
 //!
 //! These requests do not become calls. The core forwards them as a proxy, and this module supplies
-//! the targets and header fields. A result of `None` leaves the request to callring's own handling,
-//! such as its registrar.
+//! the targets and header fields.
 
 use callring_app::{Message, Method, ProxyRoute, Source};
 use callring_sip::header::HeaderName;
@@ -25,43 +24,43 @@ const END_TO_END: [HeaderName; 5] = [
     HeaderName::Require,
 ];
 
-/// See [`callring_app::Choose::proxy_route`].
-pub(super) fn route(
-    dial_plan: &DialPlan,
-    request: &Message,
-    source: Source<'_>,
-) -> Option<Result<ProxyRoute, u16>> {
+/// What the core does with a request that a route might proxy.
+pub(super) enum ProxyDecision {
+    /// The request is forwarded to these targets.
+    Forward(ProxyRoute),
+    /// The request is rejected with this status.
+    Reject(u16),
+    /// The request is left to callring's own handling, such as its registrar.
+    NotProxied,
+}
+
+/// Decides whether a request is proxied. See [`callring_app::Choose::proxy_route`].
+pub(super) fn decide(dial_plan: &DialPlan, request: &Message, source: Source<'_>) -> ProxyDecision {
     let lookup = dial_plan.lookup();
     let method = request.method();
     let domains = &lookup.table.domains;
 
     // The built-in registrar serves its own domains. An IP address in To stands for the first.
     if *method == Method::Register && aor_in(request, domains).is_some() {
-        return None;
+        return ProxyDecision::NotProxied;
     }
 
     let RoutedPlan { route, mut plan } = match lookup.routed_plan(request, source) {
         Ok(found) => found,
         Err(rejection) => {
             let has_route = lookup.route(request, source).is_some();
-            let status = match method {
-                Method::Message => return None,
-                Method::Subscribe | Method::Options if !has_route => return None,
-                // callring's own users cannot respond for another domain.
-                Method::Register if !has_route => 403,
-                _ => rejection.status,
-            };
-            return Some(Err(status));
+            return without_plan(method, rejection.status, has_route);
         }
     };
     if !route.options.is_proxy {
-        return None;
+        return ProxyDecision::NotProxied;
     }
 
     let is_unknown = source.user.is_none() && dial_plan.peer_from(source).is_none();
     let is_unverified = route.options.server_authenticates && is_unknown;
+    // Any other MESSAGE is routed by `Choose::pass`.
     if *method == Method::Message && !is_unverified {
-        return None;
+        return ProxyDecision::NotProxied;
     }
 
     // A retry with credentials, and a PUBLISH with an entity tag, must reach the same server.
@@ -83,11 +82,23 @@ pub(super) fn route(
         .targets
         .first()
         .and_then(|target| dial_plan.peer_of(target));
-    Some(Ok(ProxyRoute {
+    ProxyDecision::Forward(ProxyRoute {
         targets: proxied.targets,
         headers: proxied.headers,
         peer: peer.map(str::to_owned),
         is_unverified,
         has_spares: !spreads,
-    }))
+    })
+}
+
+/// Decides on a request that the lookup has rejected with `status`. `has_route` is true if a route
+/// matches it nevertheless, for example one whose templates cannot be expanded.
+fn without_plan(method: &Method, status: u16, has_route: bool) -> ProxyDecision {
+    match method {
+        Method::Message => ProxyDecision::NotProxied,
+        Method::Subscribe | Method::Options if !has_route => ProxyDecision::NotProxied,
+        // The REGISTER is for a domain that neither the built-in registrar nor a route serves.
+        Method::Register if !has_route => ProxyDecision::Reject(403),
+        _ => ProxyDecision::Reject(status),
+    }
 }

@@ -1,7 +1,19 @@
-//! A route as the lookup works with it, whichever constructor has supplied its parts.
+//! Joins the parts of a route into the one view that the lookup reads.
 //!
-//! The public [`Route`] cannot gain fields, so a [`DialPlan`](super::DialPlan) receives the rest of
-//! a route through its `with_` methods. [`RouteEntry::new`] joins the two.
+//! The public [`Route`] cannot gain fields, so the settings of one route are stored in two places.
+//! Five types are involved:
+//!
+//! | type | holds | stored in |
+//! |---|---|---|
+//! | [`Route`] | the conditions, targets and header policy | [`Routes`](super::Routes) |
+//! | [`FarmOptions`] | load balancing and redial | [`RouteSettings`] |
+//! | [`RouteOptions`] | failover, transfers, proxying and authentication | [`RouteSettings`] |
+//! | [`RouteSettings`] | the route's name, and the two kinds of options | [`TableSettings`] |
+//! | [`RouteEntry`] | a borrowed view of a [`Route`] and its [`RouteSettings`] | built on demand |
+//!
+//! A route and its settings are paired by their position in the table. A
+//! [`DialPlan`](super::DialPlan) fills in the settings through its `with_` methods. The routes of a
+//! bare `Routes` have the default settings.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -17,6 +29,7 @@ use crate::dialler::router::{FarmOptions, Redirects, RouteOptions};
 /// The parts of a route for which [`Route`] has no field.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RouteSettings {
+    /// The name by which the operator refers to the route.
     pub(super) name: Option<String>,
     pub(super) farm: FarmOptions,
     pub(super) options: RouteOptions,
@@ -36,20 +49,29 @@ pub(super) struct RouteEntry<'t> {
     pub(super) conditions: &'t Matches,
     /// The templates of the Request-URIs. A route that leads to an application has none.
     pub(super) targets: &'t [String],
+    /// The relative probability that each target is tried first. Empty for the listed order.
     pub(super) weights: &'t [u16],
+    /// How long each target may ring.
     pub(super) ring_timeout: Duration,
     pub(super) redirects: Redirects,
     /// The header policy, whose added values and addresses are templates.
     pub(super) header_policy: &'t HeaderPolicy,
+    /// The webhook that is queried before dialling. It may replace the targets or reject the call.
     pub(super) webhook: Option<&'t Hook>,
     /// The application and the replication mode, where they differ from the node's.
+    ///
+    /// Its field `early` is unrelated to early media. It selects whether a call is replicated
+    /// before it is answered, which lets another member take it over while it rings. `None` leaves
+    /// that to the node's replication policy.
     pub(super) selection: AppSelection,
+    /// Constrains which member first owns the route's calls.
     pub(super) placement: &'t PlacementRule,
     pub(super) farm: &'t FarmOptions,
     pub(super) options: &'t RouteOptions,
 }
 
 impl<'t> RouteEntry<'t> {
+    /// Joins the route at `position` with its settings, or with the defaults if it has none.
     pub(super) fn new(
         position: usize,
         route: &'t Route,
@@ -114,11 +136,12 @@ pub(super) struct TableSettings {
     pub(super) has_farms: bool,
     /// Whether any route has [`RouteOptions`]. If not, a call needs no lookup for them.
     pub(super) has_options: bool,
-    /// Whether the servers of some route authenticate unknown sources.
-    pub(super) has_open_route: bool,
-    /// The methods that some route passes on.
+    /// Whether some route has [`RouteOptions::server_authenticates`]. If not, a request from an
+    /// unknown source needs no lookup to be rejected.
+    pub(super) has_authenticating_server: bool,
+    /// The union of the routes' [`RouteEntry::proxied_methods`].
     pub(super) proxied_methods: Vec<Method>,
-    /// The target templates of the routes that pass REGISTER on.
+    /// The target templates of the routes that proxy REGISTER. Such a target counts as a PBX.
     pub(super) pbx_targets: Vec<String>,
 }
 
@@ -128,7 +151,7 @@ impl TableSettings {
         routes: Vec::new(),
         has_farms: false,
         has_options: false,
-        has_open_route: false,
+        has_authenticating_server: false,
         proxied_methods: Vec::new(),
         pbx_targets: Vec::new(),
     };
@@ -141,12 +164,14 @@ impl TableSettings {
         }
     }
 
+    /// Sets the names of the routes, by position.
     pub(super) fn set_names(&mut self, names: &[Option<String>]) {
         for (position, route) in self.routes.iter_mut().enumerate() {
             route.name = names.get(position).cloned().flatten();
         }
     }
 
+    /// Replaces the farm options of all routes. [`FarmOptions::route`] is the position of each.
     pub(super) fn set_farms(&mut self, farms: Vec<FarmOptions>) {
         self.has_farms = !farms.is_empty();
         for route in &mut self.routes {
@@ -160,14 +185,15 @@ impl TableSettings {
         }
     }
 
-    /// Sets the options of the routes in `table`, by position.
+    /// Sets the options of the routes in `table`, by position, and recomputes what they imply.
     pub(super) fn set_options(
         &mut self,
         table: &[Route],
         mut options: BTreeMap<usize, RouteOptions>,
     ) {
         self.has_options = !options.is_empty();
-        self.has_open_route = options.values().any(|options| options.server_authenticates);
+        self.has_authenticating_server =
+            options.values().any(|options| options.server_authenticates);
         self.proxied_methods.clear();
         self.pbx_targets.clear();
 
