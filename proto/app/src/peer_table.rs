@@ -10,13 +10,20 @@
 //! divided among the shards according to their reported demand.
 //!
 //! One shard pings each peer with OPTIONS, and the others adopt its list of down addresses.
+//!
+//! [`PeerTable::is_down`] covers three reasons for which new calls avoid an address:
+//! - It *fails pings*: it does not respond to OPTIONS.
+//! - It is *overloaded*: it has responded with 503, and its Retry-After period is running.
+//! - It is *drained*: the operator has taken it out of service.
 
+mod call_rate;
+mod counters;
 mod local_domains;
 mod outages;
 mod servers;
 mod timed_addresses;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use callring_base::flow::{Flow, Transport};
@@ -27,6 +34,7 @@ use callring_sip::digest::relay::RecentChallenges;
 use callring_sip::resolve::Target;
 use callring_sip::uri::Uri;
 
+use self::call_rate::CallRate;
 use self::outages::Outages;
 use self::servers::Servers;
 use self::timed_addresses::TimedAddresses;
@@ -38,7 +46,6 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 const DECAY_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest Retry-After that is honoured, which bounds the outage that one response can cause.
 const RETRY_AFTER_MAX: Duration = Duration::from_mins(5);
-const SECOND: Duration = Duration::from_secs(1);
 /// How long an address still identifies a peer after DNS last returned it.
 const ADDRESS_RETENTION: Duration = Duration::from_secs(3_600);
 /// The maximum number of addresses kept per host name. The least recently returned is evicted
@@ -90,10 +97,8 @@ struct PeerEntry {
     rules: PeerRules,
     /// The calls with the peer that this shard runs.
     calls: u32,
-    /// The start times of the most recently admitted calls, at most `max_cps` of them.
-    admitted: VecDeque<Instant>,
-    /// This shard's demand, including rejected calls.
-    attempts: AttemptCounter,
+    /// This shard's recent calls, for `max_cps`.
+    rate: CallRate,
     /// The merged reports of the other shards and members.
     remote: PeerReport,
     /// The addresses that do not respond to OPTIONS.
@@ -121,69 +126,6 @@ pub struct PeerTarget {
     pub target: Target,
     /// The host name that resolved to the address, if any.
     pub host: Option<String>,
-}
-
-/// Counts call attempts in the current and the previous second.
-#[derive(Clone, Debug)]
-struct AttemptCounter {
-    /// The start of the current second.
-    since: Instant,
-    current: u32,
-    previous: u32,
-}
-
-impl AttemptCounter {
-    fn record(&mut self, now: Instant) {
-        let elapsed = now.since(self.since);
-        if elapsed >= SECOND {
-            self.previous = if elapsed < SECOND * 2 {
-                self.current
-            } else {
-                0
-            };
-            self.current = 0;
-            self.since = now;
-        }
-        self.current = self.current.saturating_add(1);
-    }
-
-    /// Returns the attempts per second. The current second is incomplete, so the previous one
-    /// counts if it had more.
-    fn rate(&self, now: Instant) -> u32 {
-        match now.since(self.since) {
-            elapsed if elapsed < SECOND => self.current.max(self.previous),
-            elapsed if elapsed < SECOND * 2 => self.current,
-            _ => 0,
-        }
-    }
-}
-
-/// A call rate, as a fraction.
-struct Rate {
-    calls: u32,
-    seconds: u32,
-}
-
-/// Computes the max-min fair share of `limit` for a shard with unbounded demand, given the other
-/// shards' `rates`: what they leave, but at least an equal share.
-fn fair_share(limit: u32, rates: &[u32]) -> Rate {
-    let mut rates = rates.to_vec();
-    rates.sort_unstable();
-
-    let mut remaining = limit.max(1);
-    let mut sharers = 1 + u32::try_from(rates.len()).unwrap_or(u32::MAX - 1);
-    // A shard that needs no more than an equal share keeps its rate, and the rest is divided anew.
-    for rate in rates {
-        if rate > remaining / sharers {
-            break;
-        }
-        remaining -= rate;
-        sharers -= 1;
-    }
-    Rate {
-        calls: remaining,
-        seconds: sharers,
-    }
 }
 
 fn has_egress_rules(rules: &PeerRules) -> bool {
@@ -216,12 +158,7 @@ impl PeerEntry {
             resolved: vec![ResolvedAddresses::default(); rules.names.len()],
             rules,
             calls: 0,
-            admitted: VecDeque::new(),
-            attempts: AttemptCounter {
-                since: Instant::from_nanos(0),
-                current: 0,
-                previous: 0,
-            },
+            rate: CallRate::new(),
             remote: PeerReport::default(),
             down: Vec::new(),
             pings: false,
@@ -240,8 +177,7 @@ impl PeerEntry {
         }
 
         self.calls = previous.calls;
-        self.admitted = previous.admitted;
-        self.attempts = previous.attempts;
+        self.rate = previous.rate;
         self.remote = previous.remote;
 
         // Without pings, a down address would never be marked up again.
@@ -278,24 +214,12 @@ impl PeerEntry {
             return Err(PeerLimitExceeded::Calls);
         }
 
-        let Some(limit) = self.rules.max_cps else {
-            return Ok(());
-        };
-
-        // This shard's share of the rate allows `burst` calls within any `window`.
-        let share = fair_share(limit, &self.remote.rates);
-        let burst = (share.calls / share.seconds).max(1);
-        let window = SECOND * burst * share.seconds / share.calls;
-        if pending >= burst {
+        if let Some(max_cps) = self.rules.max_cps
+            && !self.rate.allows(max_cps, &self.remote.rates, pending, now)
+        {
             return Err(PeerLimitExceeded::Rate);
         }
-
-        // The oldest call of the burst must have left the window.
-        let available = burst - pending;
-        match self.admitted.iter().rev().nth(available as usize - 1) {
-            Some(started) if now.since(*started) < window => Err(PeerLimitExceeded::Rate),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     /// Returns the peer's destinations, both configured and resolved, or else those of its outbound
@@ -341,7 +265,7 @@ impl PeerEntry {
     }
 
     fn report(&self, now: Instant) -> PeerReport {
-        let rate = self.attempts.rate(now);
+        let rate = self.rate.demand(now);
         let reports_rate = self.rules.max_cps.is_some() && rate > 0;
         PeerReport {
             calls: self.calls,
@@ -641,15 +565,14 @@ impl PeerTable {
         }
     }
 
-    /// Returns a peer's entry in order to change it, and schedules a report.
-    fn entry_mut(&mut self, peer: &str, now: Instant) -> Option<&mut PeerEntry> {
-        self.schedule_report(now);
+    fn entry_mut(&mut self, peer: &str) -> Option<&mut PeerEntry> {
         self.peers.get_mut(*self.indexes.get(peer)?)
     }
 
     /// Counts a call with `peer` that this shard has started to run.
     pub fn begin(&mut self, peer: &str, now: Instant) {
-        let calls = match self.entry_mut(peer, now) {
+        self.schedule_report(now);
+        let calls = match self.entry_mut(peer) {
             Some(entry) => &mut entry.calls,
             None => self.unconfigured_calls.entry(peer.to_owned()).or_default(),
         };
@@ -658,15 +581,16 @@ impl PeerTable {
 
     /// Stops counting a call with `peer` that has ended or left this shard.
     pub fn end(&mut self, peer: &str, now: Instant) {
-        if let Some(entry) = self.entry_mut(peer, now) {
+        self.schedule_report(now);
+        if let Some(entry) = self.entry_mut(peer) {
             debug_assert!(entry.calls > 0, "{peer}: a call ended that was not counted");
             entry.calls = entry.calls.saturating_sub(1);
-        } else if let Some(calls) = self
-            .unconfigured_calls
-            .remove(peer)
-            .filter(|calls| *calls > 1)
-        {
-            self.unconfigured_calls.insert(peer.to_owned(), calls - 1);
+        } else if let Some(calls) = self.unconfigured_calls.get_mut(peer) {
+            if *calls > 1 {
+                *calls -= 1;
+            } else {
+                self.unconfigured_calls.remove(peer);
+            }
         }
     }
 
@@ -706,20 +630,14 @@ impl PeerTable {
 
     /// Records a call attempt with `peer`, and whether it was admitted.
     pub fn wanted(&mut self, peer: &str, admitted: bool, now: Instant) {
-        let Some(entry) = self.entry_mut(peer, now) else {
-            return;
-        };
-        entry.attempts.record(now);
-        if !admitted {
-            return;
-        }
-        let Some(limit) = entry.rules.max_cps else {
+        self.schedule_report(now);
+        let Some(entry) = self.entry_mut(peer) else {
             return;
         };
 
-        entry.admitted.push_back(now);
-        while entry.admitted.len() > limit as usize {
-            entry.admitted.pop_front();
+        entry.rate.record_attempt(now);
+        if admitted && let Some(max_cps) = entry.rules.max_cps {
+            entry.rate.record_admission(max_cps, now);
         }
     }
 
@@ -793,6 +711,8 @@ impl PeerTable {
         if let Some(report) = self.overloaded.report(now) {
             reports.insert(OVERLOAD_REPORT.to_owned(), report);
         }
+
+        // Rates decay and periods end without an input, so they set the time of the next report.
         let is_decaying = reports.values().any(|report| !report.rates.is_empty());
         let servers_deadline = self.servers.report(&mut reports, now);
 

@@ -1,14 +1,30 @@
-//! Configured peers (mostly trunks), and the load and health reports that members exchange about
-//! them.
+//! Configured peers (mostly trunks), and the reports that members exchange about them.
 //!
-//! Reports are a map from a peer's name to a [`PeerReport`]. The same map carries other
-//! cluster-wide state under keys that begin with a tab. No peer has such a name, so a member of an
-//! older release ignores them. Each of those keys uses one field of its report: `calls` for a
-//! counter or a drain setting, or `down` for a set of addresses.
+//! [`PeerRules`] is a peer's configuration. A *server* is one address of a peer. A
+//! [`PeerReportMap`] carries the load and health of peers and servers between shards and members,
+//! and [`merge_reports`] combines several of them.
 
-use std::collections::BTreeMap;
+mod drain;
+mod keys;
+mod port_check;
+mod report;
+
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
+
+pub use self::drain::{DrainMode, DrainSetting};
+#[doc(hidden)]
+pub use self::keys::{CLOSED_REPORT, REPLACED_REPORT, STALLED_REPORT, placed_report};
+pub use self::keys::{MISSED_REPORT, OVERLOAD_REPORT, REDIALS_REPORT, calls_report};
+pub use self::port_check::PORT_CHECK_TASK;
+#[doc(hidden)]
+pub use self::port_check::TCP_PORT_CHECK_TASK;
+pub use self::report::{PeerReport, PeerReportMap, merge_reports};
+
+/// How long a silent server that nothing replaces keeps its calls. A request to it would time out
+/// 2 s later.
+#[doc(hidden)]
+pub const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// The configuration of a peer, whose calls are counted across the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -123,171 +139,6 @@ impl PeerName {
     pub fn is_of(&self, host: &str) -> bool {
         self.host().eq_ignore_ascii_case(host)
     }
-}
-
-/// The load and health of a peer, as reported by a shard, a member or several members.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PeerReport {
-    /// The number of calls with the peer that the reporter owns.
-    pub calls: u32,
-    /// The call attempts per second, including rejected ones, for each shard that had any.
-    pub rates: Vec<u32>,
-    /// The peer's unresponsive addresses, or `None` if the reporter does not ping it.
-    pub down: Option<Vec<SocketAddr>>,
-}
-
-/// The key of the report whose `down` lists the addresses within a Retry-After period.
-pub const OVERLOAD_REPORT: &str = "\toverloaded";
-
-/// The key of the addresses that have just missed a ping.
-pub const MISSED_REPORT: &str = "\tmissed";
-/// The key of the set with one address of each peer whose limits delay redials.
-pub const REDIALS_REPORT: &str = "\tredials";
-/// The key of the addresses that stopped responding less than [`STALL_MAX`] ago.
-#[doc(hidden)]
-pub const STALLED_REPORT: &str = "\tstalled";
-/// The key of the silent addresses whose calls are being redialled.
-#[doc(hidden)]
-pub const REPLACED_REPORT: &str = "\treplaced";
-/// The key of the addresses whose UDP port has just been found closed.
-#[doc(hidden)]
-pub const CLOSED_REPORT: &str = "\tclosed";
-/// How long a silent server that nothing replaces keeps its calls. A request to it would time out
-/// 2 s later.
-#[doc(hidden)]
-pub const STALL_MAX: Duration = Duration::from_secs(30);
-/// The keys whose `down` is the union of all reports.
-const ADDRESS_SETS: &[&str] = &[
-    OVERLOAD_REPORT,
-    MISSED_REPORT,
-    REDIALS_REPORT,
-    STALLED_REPORT,
-    REPLACED_REPORT,
-    CLOSED_REPORT,
-];
-/// The prefix of the keys whose `calls` is a [`DrainSetting`].
-const DRAIN_PREFIX: &str = "\tdrain ";
-/// A drain setting has its mode in this many low bits, and its version above them. The higher value
-/// is therefore the newer setting.
-const DRAIN_MODE_BITS: u32 = 2;
-
-/// The task that checks a UDP port. Its payload is the address, which it returns if the port is
-/// closed.
-pub const PORT_CHECK_TASK: &str = "callring-port-check";
-/// The same for a TCP port.
-#[doc(hidden)]
-pub const TCP_PORT_CHECK_TASK: &str = "callring-tcp-port-check";
-
-/// Returns the key of the report whose `calls` counts the outgoing legs to a server.
-#[must_use]
-pub fn calls_report(server: SocketAddr) -> String {
-    format!("\tcalls {server}")
-}
-
-/// The name of the report that counts the calls that a server has placed.
-#[doc(hidden)]
-#[must_use]
-pub fn placed_report(server: SocketAddr) -> String {
-    format!("\tplaced {server}")
-}
-
-/// Whether the operator has taken a server out of service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum DrainMode {
-    /// It gets new calls.
-    #[default]
-    Off,
-    /// It gets no new calls.
-    Drain,
-    /// It gets no new calls, and its calls are redialled elsewhere.
-    Move,
-}
-
-/// A server's drain mode. Every member reports the highest version that it knows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DrainSetting {
-    /// Increases with each change.
-    pub version: u32,
-    /// The mode.
-    pub mode: DrainMode,
-}
-
-impl DrainSetting {
-    /// Returns the settings among these reports.
-    pub fn all(reports: &PeerReportMap) -> impl Iterator<Item = (SocketAddr, Self)> {
-        reports.iter().filter_map(|(name, report)| {
-            let server = name.strip_prefix(DRAIN_PREFIX)?.parse().ok()?;
-            let mode = match report.calls % (1 << DRAIN_MODE_BITS) {
-                0 => DrainMode::Off,
-                1 => DrainMode::Drain,
-                _ => DrainMode::Move,
-            };
-            let version = report.calls >> DRAIN_MODE_BITS;
-            Some((server, Self { version, mode }))
-        })
-    }
-
-    /// Returns the report for `server`, with its key.
-    #[must_use]
-    pub fn report(self, server: SocketAddr) -> (String, PeerReport) {
-        let value = (self.version << DRAIN_MODE_BITS) | self.mode as u32;
-        (
-            format!("{DRAIN_PREFIX}{server}"),
-            PeerReport::counter(value),
-        )
-    }
-}
-
-/// The reports for all peers by name, and those whose keys begin with a tab.
-pub type PeerReportMap = BTreeMap<String, PeerReport>;
-
-impl PeerReport {
-    /// Creates a report that has only a count.
-    #[must_use]
-    pub fn counter(calls: u32) -> Self {
-        Self {
-            calls,
-            ..Self::default()
-        }
-    }
-
-    /// Merges another report into this one. Two members may both report while pinging moves between
-    /// them; an address is then down only if both list it.
-    pub fn add(&mut self, other: &Self) {
-        self.calls = self.calls.saturating_add(other.calls);
-        self.rates.extend(&other.rates);
-        match (&mut self.down, &other.down) {
-            (Some(down), Some(reported)) => down.retain(|address| reported.contains(address)),
-            (None, Some(reported)) => self.down = Some(reported.clone()),
-            (_, None) => {}
-        }
-    }
-}
-
-/// Merges the reports of several shards or members.
-#[must_use]
-pub fn merge_reports<'n>(parts: impl IntoIterator<Item = &'n PeerReportMap>) -> PeerReportMap {
-    let mut sum = PeerReportMap::new();
-    for (name, report) in parts.into_iter().flatten() {
-        match sum.get_mut(name) {
-            // The newer drain setting wins.
-            Some(merged) if name.starts_with(DRAIN_PREFIX) => {
-                merged.calls = merged.calls.max(report.calls);
-            }
-            // One member's observation is enough.
-            Some(merged) if ADDRESS_SETS.contains(&&**name) => {
-                let down = merged.down.get_or_insert_default();
-                down.extend(report.down.iter().flatten());
-                down.sort_unstable();
-                down.dedup();
-            }
-            Some(merged) => merged.add(report),
-            None => {
-                sum.insert(name.clone(), report.clone());
-            }
-        }
-    }
-    sum
 }
 
 // The names of earlier releases.

@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use callring_base::time::{Duration, Instant};
-use callring_sip::digest::relay::server_id;
 
 use super::PeerTable;
+use super::counters::{Counter, Substitution};
 
 /// How long a silent server keeps its endpoints after the pings have found it down.
 const STALL_PERIOD: Duration = Duration::from_secs(4);
@@ -26,46 +26,89 @@ const TAKEOVER_PERIOD: Duration = Duration::from_secs(15);
 /// and a refresh of their registration does not change that. This is FreePBX's default interval
 /// plus its timeout, after which it has qualified them all again.
 const REQUALIFY_PERIOD: Duration = Duration::from_secs(63);
-/// The prefix of the reports that count the users who need a [`Substitution`].
-const REPORT_PREFIX: &str = "\tsubstitute ";
 
-/// A server that lacks a registration, and a less preferred one that has it, as their `server_id`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Substitution {
-    preferred: u32,
-    substitute: u32,
+/// Whether a server that is down still keeps its endpoints.
+#[derive(Clone, Copy, Debug)]
+enum Phase {
+    /// It may keep them until the end of its [`STALL_PERIOD`].
+    Stalled { until: Instant },
+    /// It has lost them for the rest of this outage.
+    Lost,
 }
 
-impl Substitution {
-    fn new(preferred: &str, substitute: &str) -> Self {
-        Self {
-            preferred: server_id(preferred),
-            substitute: server_id(substitute),
+impl Phase {
+    fn deadline(self) -> Option<Instant> {
+        match self {
+            Self::Stalled { until } => Some(until),
+            Self::Lost => None,
         }
     }
+}
 
-    fn from_report_name(name: &str) -> Option<Self> {
-        let (preferred, substitute) = name.strip_prefix(REPORT_PREFIX)?.split_once(' ')?;
-        Some(Self {
-            preferred: preferred.parse().ok()?,
-            substitute: substitute.parse().ok()?,
-        })
-    }
+/// Why a substitution is in force.
+#[derive(Clone, Copy, Debug)]
+enum SubstitutionState {
+    /// A shard counts users that need it.
+    Needed,
+    /// No shard counts such users, but a member has failed and its records are being taken over.
+    Expiring { at: Instant },
+}
 
-    fn report_name(self) -> String {
-        format!("{REPORT_PREFIX}{} {}", self.preferred, self.substitute)
+impl SubstitutionState {
+    fn deadline(self) -> Option<Instant> {
+        match self {
+            Self::Needed => None,
+            Self::Expiring { at } => Some(at),
+        }
     }
 }
 
 /// The state of a server that the pings have found down.
 #[derive(Clone, Copy, Debug)]
 struct Outage {
-    /// When [`STALL_PERIOD`] ends. It is `None` once the server is lost.
-    stall_ends_at: Option<Instant>,
+    phase: Phase,
     /// When [`RESTART_PERIOD`] ends. It is `None` while all servers of the peer are down.
     restart_assumed_at: Option<Instant>,
     /// Whether its port was found closed, so that it returns as a new process.
     was_closed: bool,
+}
+
+impl Outage {
+    fn new(now: Instant) -> Self {
+        Self {
+            phase: Phase::Stalled {
+                until: now + STALL_PERIOD,
+            },
+            restart_assumed_at: None,
+            was_closed: false,
+        }
+    }
+
+    /// Starts the [`STALL_PERIOD`] again, unless the server is already lost.
+    fn extend_stall(&mut self, now: Instant) {
+        if let Phase::Stalled { until } = &mut self.phase {
+            *until = now + STALL_PERIOD;
+        }
+    }
+
+    /// Marks the server as lost if its [`STALL_PERIOD`] has ended or its port is closed.
+    fn update_phase(&mut self, is_closed: bool, now: Instant) {
+        self.was_closed |= is_closed;
+        if let Phase::Stalled { until } = self.phase
+            && (until <= now || is_closed)
+        {
+            self.phase = Phase::Lost;
+        }
+    }
+
+    /// Runs the [`RESTART_PERIOD`] while another server of the peer is up, and otherwise resets it.
+    fn update_restart_period(&mut self, is_another_up: bool, now: Instant) {
+        if is_another_up {
+            self.restart_assumed_at.get_or_insert(now + RESTART_PERIOD);
+        } else {
+            self.restart_assumed_at = None;
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -75,8 +118,8 @@ pub(super) struct Outages {
     restarting: BTreeSet<SocketAddr>,
     /// The servers that have returned from a long silence, with the end of [`REQUALIFY_PERIOD`].
     requalifying: BTreeMap<SocketAddr, Instant>,
-    /// The substitutions in force. One that no member reports any longer has the time of its end.
-    substitutions: BTreeMap<Substitution, Option<Instant>>,
+    /// The substitutions in force.
+    substitutions: BTreeMap<Substitution, SubstitutionState>,
 }
 
 impl Outages {
@@ -110,25 +153,21 @@ impl PeerTable {
                 .any(|address| !entry.down.contains(&address));
 
             for &server in &entry.down {
-                let mut outage = before.get(&server).copied().unwrap_or_else(|| Outage {
-                    stall_ends_at: Some(now + STALL_PERIOD),
-                    restart_assumed_at: None,
-                    was_closed: false,
-                });
+                let mut outage = before
+                    .get(&server)
+                    .copied()
+                    .unwrap_or_else(|| Outage::new(now));
 
                 // The stall period counts only while another server is up, so it restarts until
                 // an update has found one.
-                if outage.restart_assumed_at.is_none() && self.is_stalled(server) {
-                    outage.stall_ends_at = outage.stall_ends_at.and(Some(now + STALL_PERIOD));
+                let was_another_up = outage.restart_assumed_at.is_some();
+                if !was_another_up && self.is_stalled(server) {
+                    outage.extend_stall(now);
                 }
+                outage.update_phase(self.servers.closed.contains(server), now);
+                outage.update_restart_period(is_another_up, now);
 
-                let is_closed = self.servers.closed.contains(server);
-                outage.was_closed |= is_closed;
-                outage.stall_ends_at.take_if(|at| *at <= now || is_closed);
-
-                let restart_at = outage.restart_assumed_at.unwrap_or(now + RESTART_PERIOD);
-                outage.restart_assumed_at = is_another_up.then_some(restart_at);
-                if is_another_up && restart_at <= now {
+                if outage.restart_assumed_at.is_some_and(|at| at <= now) {
                     self.outages.restarting.insert(server);
                 }
                 self.outages.by_server.insert(server, outage);
@@ -138,7 +177,7 @@ impl PeerTable {
         self.outages
             .by_server
             .values()
-            .flat_map(|outage| [outage.stall_ends_at, outage.restart_assumed_at])
+            .flat_map(|outage| [outage.phase.deadline(), outage.restart_assumed_at])
             .flatten()
             .filter(|at| *at > now)
             .min()
@@ -158,12 +197,21 @@ impl PeerTable {
     ) -> Option<Instant> {
         let taken_over_at = member_failed_at.map_or(now, |at| at + TAKEOVER_PERIOD);
         let substitutions = &mut self.outages.substitutions;
-        substitutions.retain(|_, end| *end.get_or_insert(taken_over_at) > now);
 
-        let names = self.servers.positive_counters(REPORT_PREFIX);
-        let reported = names.filter_map(Substitution::from_report_name);
-        substitutions.extend(reported.map(|substitution| (substitution, None)));
-        substitutions.values().flatten().copied().min()
+        // Each substitution starts to expire here. Those that are still needed are renewed below.
+        substitutions.retain(|_, state| {
+            let at = state.deadline().unwrap_or(taken_over_at);
+            *state = SubstitutionState::Expiring { at };
+            at > now
+        });
+        for substitution in self.servers.counters.needed_substitutions() {
+            substitutions.insert(substitution, SubstitutionState::Needed);
+        }
+
+        substitutions
+            .values()
+            .filter_map(|state| state.deadline())
+            .min()
     }
 
     /// Changes this shard's count of users that are registered at `substitute` but not at
@@ -175,8 +223,9 @@ impl PeerTable {
         change: i32,
         now: Instant,
     ) {
-        let name = Substitution::new(preferred, substitute).report_name();
-        self.servers.add(name, change);
+        let counter = Counter::Substitution(Substitution::new(preferred, substitute));
+        let users = self.servers.counters.local_mut(counter);
+        *users = users.saturating_add_signed(change);
         self.schedule_report(now);
     }
 
@@ -213,7 +262,7 @@ impl PeerTable {
     #[must_use]
     pub fn keeps_endpoints(&self, server: SocketAddr) -> bool {
         let outage = self.outages.by_server.get(&server);
-        outage.is_none_or(|outage| outage.stall_ends_at.is_some())
+        outage.is_none_or(|outage| matches!(outage.phase, Phase::Stalled { .. }))
             && self.is_stalled(server)
             && !self.is_drained(server)
             && !self.is_overloaded(server)

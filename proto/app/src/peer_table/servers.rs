@@ -2,20 +2,26 @@
 //! waiting redials.
 //!
 //! A *server* is one address of a peer. A *redial* replaces a leg whose server was lost. This state
-//! travels in peer reports whose names begin with a tab, which no peer's name does. A report is
-//! either a counter, which is summed over all shards, or a set of addresses.
+//! travels in peer reports, as [`Counters`], drain settings and [`TimedAddresses`].
+//!
+//! The terms for a server that does not respond are:
+//! - It has *missed* a ping, and may have restarted. This lasts for [`MISSED_PERIOD`].
+//! - It *fails pings* while the pings have it marked down.
+//! - It is *stalled* while it fails pings and may only be slow, for at most [`STALL_MAX`].
+//! - It is *replaced* for [`STALL_MAX`] after one of its calls was redialled for its silence.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use callring_base::peer::{
-    CLOSED_REPORT, DrainMode, DrainSetting, MISSED_REPORT, PeerReport, PeerReportMap,
-    REDIALS_REPORT, REPLACED_REPORT, STALL_MAX, STALLED_REPORT, calls_report, placed_report,
+    CLOSED_REPORT, DrainMode, DrainSetting, MISSED_REPORT, PeerReportMap, REDIALS_REPORT,
+    REPLACED_REPORT, STALL_MAX, STALLED_REPORT,
 };
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
 use callring_sip::uri::Uri;
 
+use super::counters::{Counter, Counters};
 use super::timed_addresses::TimedAddresses;
 use super::{PeerEntry, PeerTable};
 
@@ -28,10 +34,7 @@ const TURNS_MAX: u32 = 1 << 20;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Servers {
-    /// This shard's counters, by the name of their report.
-    counters: BTreeMap<String, u32>,
-    /// The sums of the other shards' and members' counters.
-    remote: BTreeMap<String, u32>,
+    pub(super) counters: Counters,
     /// The operator's drain settings.
     drains: BTreeMap<SocketAddr, DrainMode>,
     /// The servers that have just missed a ping.
@@ -47,36 +50,9 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    /// Returns the cluster-wide value of a counter.
-    fn count(&self, name: &str) -> u32 {
-        let local = self.counters.get(name).copied().unwrap_or(0);
-        let remote = self.remote.get(name).copied().unwrap_or(0);
-        local.saturating_add(remote)
-    }
-
-    pub(super) fn add(&mut self, name: String, change: i32) {
-        let count = self.counters.entry(name).or_default();
-        *count = count.saturating_add_signed(change);
-    }
-
-    /// Returns the names with this prefix whose counters are above zero on any shard.
-    pub(super) fn positive_counters(&self, prefix: &'static str) -> impl Iterator<Item = &str> {
-        [&self.counters, &self.remote]
-            .into_iter()
-            .flat_map(move |counters| {
-                counters
-                    .range(prefix.to_owned()..)
-                    .take_while(move |(name, _)| name.starts_with(prefix))
-            })
-            .filter(|(_, count)| **count > 0)
-            .map(|(name, _)| name.as_str())
-    }
-
+    /// Takes the merged reports of the other shards and members.
     pub(super) fn on_reports(&mut self, reports: &PeerReportMap) {
-        self.remote = reports
-            .iter()
-            .map(|(name, report)| (name.clone(), report.calls))
-            .collect();
+        self.counters.on_reports(reports);
         self.drains = DrainSetting::all(reports)
             .map(|(address, setting)| (address, setting.mode))
             .collect();
@@ -90,9 +66,7 @@ impl Servers {
 
     /// Adds this shard's reports, and returns when they next change by themselves.
     pub(super) fn report(&mut self, reports: &mut PeerReportMap, now: Instant) -> Option<Instant> {
-        for (name, count) in &self.counters {
-            reports.insert(name.clone(), PeerReport::counter(*count));
-        }
+        self.counters.report(reports);
 
         let sets = [
             (MISSED_REPORT, &mut self.missed),
@@ -112,12 +86,8 @@ impl Servers {
     }
 }
 
-/// Returns the name of the counter of a round-robin route.
-fn turn_report(route: usize) -> String {
-    format!("\tturn {route}")
-}
-
 impl PeerTable {
+    /// Returns the configured addresses of `peer`, and the latest DNS results for its host names.
     pub(super) fn addresses_of(&self, peer: &str) -> impl Iterator<Item = SocketAddr> + Clone {
         self.entry(peer).into_iter().flat_map(|entry| {
             let resolved = entry.resolved.iter().flat_map(|found| &found.targets);
@@ -149,14 +119,14 @@ impl PeerTable {
 
     /// Sets the number of this shard's legs with a server.
     pub fn set_server_calls(&mut self, server: SocketAddr, calls: u32, now: Instant) {
-        self.servers.counters.insert(calls_report(server), calls);
+        *self.servers.counters.local_mut(Counter::Legs(server)) = calls;
         self.schedule_report(now);
     }
 
     /// Sets how many of those legs the server has placed.
     #[doc(hidden)]
     pub fn set_placed_calls(&mut self, server: SocketAddr, calls: u32, now: Instant) {
-        self.servers.counters.insert(placed_report(server), calls);
+        *self.servers.counters.local_mut(Counter::PlacedLegs(server)) = calls;
         self.schedule_report(now);
     }
 
@@ -165,14 +135,16 @@ impl PeerTable {
     #[must_use]
     pub fn has_placed_calls(&self, target: &str) -> bool {
         self.any_server(target, |server| {
-            !self.is_drained(server) && self.servers.count(&placed_report(server)) > 0
+            !self.is_drained(server) && self.servers.counters.total(Counter::PlacedLegs(server)) > 0
         })
     }
 
     /// Returns the cluster's legs with the servers of the SIP URI `target`.
     #[must_use]
     pub fn calls_to(&self, target: &str) -> u32 {
-        self.sum_over(target, |address| self.servers.count(&calls_report(address)))
+        self.sum_over(target, |address| {
+            self.servers.counters.total(Counter::Legs(address))
+        })
     }
 
     /// Returns whether `predicate` holds for any server that the SIP URI `target` leads to.
@@ -205,12 +177,12 @@ impl PeerTable {
     /// Returns the number of calls that the cluster has sent over a round-robin route.
     #[must_use]
     pub fn turn(&self, route: usize) -> u32 {
-        self.servers.count(&turn_report(route))
+        self.servers.counters.total(Counter::Turns(route))
     }
 
     /// Counts a call of a round-robin route.
     pub fn take_turn(&mut self, route: usize, now: Instant) {
-        let turn = self.servers.counters.entry(turn_report(route)).or_default();
+        let turn = self.servers.counters.local_mut(Counter::Turns(route));
         *turn = (*turn + 1) % TURNS_MAX;
         self.schedule_report(now);
     }

@@ -1,5 +1,6 @@
 //! Tests of the limits and the address health of peers.
 
+use super::call_rate::{SECOND, fair_share};
 use super::*;
 use callring_base::peer::merge_reports;
 
