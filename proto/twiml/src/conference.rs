@@ -24,7 +24,17 @@ use crate::session::{Activity, Fetch, Room, RoomCallbacks};
 use crate::sid::{conference_sid, room_name};
 use crate::webhook::{Params, Target, params};
 
+/// The first word in the name of the shared record with a conference's callback URLs.
+const CALLBACKS_RECORD: &str = "room";
+/// The first word in the name of the shared record whose writer reports the conference's start.
+const START_RECORD: &str = "start";
+
 impl Room {
+    /// Returns whether the leg has received `conference_joined`.
+    pub(crate) fn has_entered(&self) -> bool {
+        !self.id.is_empty()
+    }
+
     /// Returns the `Conference` element, whose attributes are the participant's current options.
     pub(crate) fn noun(&self) -> Option<&Element> {
         self.verb.children.first()
@@ -179,15 +189,15 @@ impl Interpreter<'_> {
     /// that participant reports the start of the conference.
     fn claim_start(&mut self, room: &Room) {
         let RoomCallbacks { status, recording } = &room.callbacks;
-        let is_wanted = status
+        let has_subscriber = status
             .iter()
             .any(|callback| callback.subscribes_to("start"))
             || recording
                 .iter()
                 .any(|callback| callback.subscribes_to("in-progress"));
 
-        if room.is_reported && room.has_started && is_wanted {
-            let name = format!("start {}", room.id);
+        if room.is_entry_reported && room.has_started && has_subscriber {
+            let name = format!("{START_RECORD} {}", room.id);
             self.command(json!({"shared": {"name": name, "value": true, "if_version": null}}));
         }
     }
@@ -209,15 +219,12 @@ impl Interpreter<'_> {
     }
 
     /// Replaces the current side document with the one at `target`, which may be an audio file.
-    fn start_side_document(&mut self, leg_name: &str, room: &mut Room, target: Option<Target>) {
+    fn start_side_document(&mut self, leg_name: &str, room: &mut Room, target: Target) {
         self.stop_side_document(leg_name, room);
         let leg = self.leg(leg_name);
         if leg.activity != Activity::Passive {
             return;
         }
-        let Some(target) = target else {
-            return;
-        };
 
         room.suspended = Some(std::mem::take(&mut leg.program));
         leg.instant_documents = 0;
@@ -231,10 +238,14 @@ impl Interpreter<'_> {
         }
     }
 
-    /// Starts the document of `HoldUrl` or `waitUrl`, if one applies. The room plays their audio.
+    /// Replaces the current side document with that of `HoldUrl` or `waitUrl`, or stops it if
+    /// neither applies. An audio file needs no document, because the room plays it as music.
     fn play_background(&mut self, leg_name: &str, room: &mut Room) {
-        let target = room.background().filter(|target| !target.is_audio());
-        self.start_side_document(leg_name, room, target.cloned());
+        let document = room.background().filter(|target| !target.is_audio());
+        match document.cloned() {
+            Some(target) => self.start_side_document(leg_name, room, target),
+            None => self.stop_side_document(leg_name, room),
+        }
     }
 
     /// Handles the end or the failure of a side document.
@@ -259,33 +270,39 @@ impl Interpreter<'_> {
         };
 
         match kind {
-            "conference_joined" => {
-                self.event_text("conference_id").clone_into(&mut room.id);
-
-                // A participant with callbacks stores them unless the record exists. Any other only
-                // reads it. The result goes to `on_callbacks_read` in both cases.
-                let mut shared = json!({"name": format!("room {}", room.id)});
-                if room.callbacks != RoomCallbacks::default() {
-                    shared["value"] = json!(room.callbacks);
-                    shared["if_version"] = Value::Null;
-                }
-                self.command(json!({"shared": shared}));
-
-                self.publish_leg(leg_name);
-                self.find_coached(&room);
-                self.leg(leg_name).instant_documents = 0;
-            }
-            "conference_started" => {
-                room.has_started = true;
-                if !room.is_held && !room.is_announcing {
-                    self.stop_side_document(leg_name, &mut room);
-                }
-                self.claim_start(&room);
-            }
+            "conference_joined" => self.on_room_joined(leg_name, &mut room),
+            "conference_started" => self.on_room_started(leg_name, &mut room),
             _ => return self.on_room_left(leg_name, room),
         }
 
         self.leg(leg_name).room = Some(room);
+    }
+
+    /// Handles the leg's entry. It is reported later, once the room's callbacks have been read.
+    fn on_room_joined(&mut self, leg_name: &str, room: &mut Room) {
+        self.event_text("conference_id").clone_into(&mut room.id);
+
+        // A participant with callbacks stores them unless the record exists. Any other only
+        // reads it. The result goes to `on_callbacks_read` in both cases.
+        let mut shared = json!({"name": format!("{CALLBACKS_RECORD} {}", room.id)});
+        if room.callbacks != RoomCallbacks::default() {
+            shared["value"] = json!(room.callbacks);
+            shared["if_version"] = Value::Null;
+        }
+        self.command(json!({"shared": shared}));
+
+        self.publish_leg(leg_name);
+        self.find_coached(room);
+        self.leg(leg_name).instant_documents = 0;
+    }
+
+    /// Handles the start of the conference, which ends the document of `waitUrl`.
+    fn on_room_started(&mut self, leg_name: &str, room: &mut Room) {
+        room.has_started = true;
+        if !room.is_held && !room.is_announcing {
+            self.stop_side_document(leg_name, room);
+        }
+        self.claim_start(room);
     }
 
     /// Handles the result of a `shared` command. A record's name is its kind, a space and an ID.
@@ -298,7 +315,7 @@ impl Interpreter<'_> {
             SEQUENCE => self.on_sequence_record(),
             ENDING => self.on_ending_read(id),
             COACHED => self.on_coached_read(id),
-            "start" => self.on_start_claimed(id),
+            START_RECORD => self.on_start_claimed(id),
             _ => self.on_callbacks_read(id),
         }
     }
@@ -328,7 +345,7 @@ impl Interpreter<'_> {
     fn on_callbacks_read(&mut self, id: &str) {
         let waiting = self.session.legs.iter().find_map(|(leg_name, leg)| {
             let room = leg.room.as_ref()?;
-            (room.id == id && !room.is_reported).then(|| (leg_name.clone(), room.clone()))
+            (room.id == id && !room.is_entry_reported).then(|| (leg_name.clone(), room.clone()))
         });
         let Some((leg_name, mut room)) = waiting else {
             return;
@@ -337,7 +354,7 @@ impl Interpreter<'_> {
         let stored = RoomCallbacks::deserialize(&self.event["value"]).unwrap_or_default();
         room.callbacks.status = stored.status.or(room.callbacks.status.take());
         room.callbacks.recording = stored.recording.or(room.callbacks.recording.take());
-        room.is_reported = true;
+        room.is_entry_reported = true;
 
         self.report_participant(&room, &leg_name, RoomEvent::JOIN);
         self.claim_start(&room);
@@ -361,12 +378,12 @@ impl Interpreter<'_> {
         }
 
         // A leg that has never entered has nothing to report.
-        if room.id.is_empty() {
+        if !room.has_entered() {
             return room;
         }
 
         // The leg leaves before the room's record was read, so its entry is still unreported.
-        if !room.is_reported {
+        if !room.is_entry_reported {
             self.report_participant(&room, leg_name, RoomEvent::JOIN);
         }
         self.report_participant(&room, leg_name, RoomEvent::LEAVE);
@@ -390,7 +407,7 @@ impl Interpreter<'_> {
             ("DialCallStatus", status),
             ("DialBridged", &(!has_failed).to_string()),
         ]);
-        if !room.id.is_empty() {
+        if room.has_entered() {
             extra_params.push(("ConferenceSid".into(), room.sid()));
         }
 
@@ -426,11 +443,11 @@ impl Interpreter<'_> {
                 self.warn("a participant that has not answered gets no announcement".into());
             }
             Some(target) => {
-                self.start_side_document(leg_name, &mut room, Some(target));
+                self.start_side_document(leg_name, &mut room, target);
                 room.is_announcing = true;
             }
             // The document starts at the entry, or after the announcement.
-            None if !room.is_reported || room.is_announcing => {}
+            None if !room.is_entry_reported || room.is_announcing => {}
             None if room.background() != before.background() => {
                 self.play_background(leg_name, &mut room);
             }
@@ -440,7 +457,7 @@ impl Interpreter<'_> {
         if room.coach() != before.coach() {
             self.find_coached(&room);
         }
-        if room.is_reported {
+        if room.is_entry_reported {
             self.report_changes(leg_name, &before, &room);
         }
         self.leg(leg_name).room = Some(room);

@@ -158,13 +158,13 @@ impl Interpreter<'_> {
         match sequencer.waiting.len() {
             1 => self.write_number(),
             // The operation in progress then applies to the next callback in the queue.
-            length if length > WAITING_MAX => self.send_numbered(self.session.sequencer.number + 1),
+            length if length > WAITING_MAX => self.send_with_guessed_number(),
             _ => {}
         }
     }
 
     /// Returns the value that marks a write as this call's, for its oldest queued callback.
-    fn writer(&self) -> String {
+    fn write_mark(&self) -> String {
         format!(
             "{} {}",
             self.event_text("call"),
@@ -174,7 +174,7 @@ impl Interpreter<'_> {
 
     /// Tries to take the next number for the first waiting callback.
     fn write_number(&mut self) {
-        let writer = self.writer();
+        let writer = self.write_mark();
         let sequencer = &mut self.session.sequencer;
         let Some((id, _)) = sequencer.waiting.front() else {
             return;
@@ -220,38 +220,56 @@ impl Interpreter<'_> {
         self.queue_effect(Effect::Callback(request));
     }
 
+    /// Sends the first waiting callback with a number that it has not taken from the record.
+    fn send_with_guessed_number(&mut self) {
+        self.send_numbered(self.session.sequencer.number + 1);
+    }
+
     /// Handles the result of an operation on the record.
     pub(crate) fn on_sequence_record(&mut self) {
         let event = self.event;
-        let writer = self.writer();
-        let jitter = digest(self.event_text("id"));
-        let sequencer = &mut self.session.sequencer;
-
         if event["error"].is_string() {
-            sequencer.errors += 1;
-            if sequencer.errors == ERRORS_MAX {
-                self.warn("cannot number a conference's callback; it may repeat a number".into());
-                self.send_numbered(self.session.sequencer.number + 1);
-            }
-            return self.write_number();
+            return self.on_sequence_error();
         }
 
+        let sequencer = &mut self.session.sequencer;
         sequencer.number = event["value"]["number"].as_u64().unwrap_or(0);
         sequencer.version = event["version"].as_str().map(str::to_owned);
 
         // The write has succeeded if the record has this call's mark. That also covers a successor
         // that repeats the write after a takeover, and finds the result of the first attempt.
-        if event["value"]["writer"] == writer {
+        if event["value"]["writer"] == self.write_mark() {
             self.send_numbered(self.session.sequencer.number);
-        } else if !sequencer.is_reading {
-            sequencer.conflicts += 1;
-            // The first attempt has only guessed the version, so its conflict is retried at once.
-            if sequencer.conflicts > 1 {
-                let ms = jitter % (BACKOFF_MS << sequencer.conflicts.min(DOUBLINGS_MAX));
-                return self.command(json!({"timer": {SEQUENCE: Value::from(ms as f64 / 1e3)}}));
-            }
+            self.write_number();
+        } else if self.session.sequencer.is_reading {
+            self.write_number();
+        } else {
+            self.on_sequence_conflict();
+        }
+    }
+
+    /// Retries after a failed operation. At [`ERRORS_MAX`], it goes on to the next callback.
+    fn on_sequence_error(&mut self) {
+        self.session.sequencer.errors += 1;
+        if self.session.sequencer.errors == ERRORS_MAX {
+            self.warn("cannot number a conference's callback; it may repeat a number".into());
+            self.send_with_guessed_number();
+        }
+        self.write_number();
+    }
+
+    /// Retries a write that was rejected because the record had another version.
+    fn on_sequence_conflict(&mut self) {
+        self.session.sequencer.conflicts += 1;
+        let conflicts = self.session.sequencer.conflicts;
+
+        // The first attempt has only guessed the version, so its conflict is retried at once.
+        if conflicts <= 1 {
+            return self.write_number();
         }
 
-        self.write_number();
+        let jitter = digest(self.event_text("id"));
+        let ms = jitter % (BACKOFF_MS << conflicts.min(DOUBLINGS_MAX));
+        self.command(json!({"timer": {SEQUENCE: Value::from(ms as f64 / 1e3)}}));
     }
 }

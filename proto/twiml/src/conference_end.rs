@@ -7,7 +7,7 @@
 //! If there is no such record, the REST API has ended the conference.
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::conference_callbacks::RoomEvent;
 use crate::interpreter::Interpreter;
@@ -31,6 +31,18 @@ pub(crate) struct EndedRoom {
     id: String,
     /// The state of its last participant, which has the callback URLs.
     room: Room,
+}
+
+/// `note_exit` stores the reason in [`Room::ending`] first, and the `CallSid` second.
+impl Room {
+    fn ending_reason(&self) -> Option<&str> {
+        self.ending.first().map(|(_, reason)| reason.as_str())
+    }
+
+    /// Returns the `CallSid` of the participant whose exit has ended the conference.
+    fn ending_call_sid(&self) -> Option<&str> {
+        self.ending.get(1).map(|(_, sid)| sid.as_str())
+    }
 }
 
 impl Interpreter<'_> {
@@ -69,12 +81,14 @@ impl Interpreter<'_> {
             room: room.unwrap_or_default(),
         };
 
-        let joined_id = &ended.room.id;
-        if joined_id.is_empty() || !ended.room.ending.is_empty() {
+        // The record is named after the room's ID, which a leg has only once it has entered.
+        let is_reason_known = ended.room.ending_reason().is_some();
+        if is_reason_known || !ended.room.has_entered() {
             return self.report_end(&ended);
         }
 
-        self.command(json!({"timer": {format!("{ENDING} {joined_id}"): WAIT_S}}));
+        let record = format!("{ENDING} {}", ended.room.id);
+        self.command(json!({"timer": {record: WAIT_S}}));
         self.session.ended_rooms.push(ended);
     }
 
@@ -103,19 +117,13 @@ impl Interpreter<'_> {
     fn report_end(&mut self, ended: &EndedRoom) {
         let EndedRoom { name, id, room } = ended;
         if self.settings.has_storage {
-            // `note_exit` puts the reason first and the `CallSid` second.
-            let ending = |index: usize| {
-                room.ending
-                    .get(index)
-                    .map(|(_, value)| Value::from(&**value))
-            };
             let base_fields = json!({
                 "sid": conference_sid(name, id),
                 "friendly_name": name,
                 "status": "completed",
                 "date_updated": date(self.now),
-                "reason_conference_ended": ending(0),
-                "call_sid_ending_conference": ending(1),
+                "reason_conference_ended": room.ending_reason(),
+                "call_sid_ending_conference": room.ending_call_sid(),
             });
             let resource = complete_resource(&self.settings.account_sid, base_fields);
             self.queue_effect(Effect::Archive(resource));

@@ -9,7 +9,11 @@
 //! meanwhile, and a separate `join` command follows.
 //!
 //! The `Dial` ends when its bridged callee ends, or when no callee is left. Its `action` is then
-//! requested with `DialCallStatus`.
+//! requested with `DialCallStatus`. Four methods take part in that:
+//! - `end_dial` hangs the callees up, and the `Dial` continues until their events arrive.
+//! - `stop_dial` stops what the `Dial` has started, and does not request the `action`.
+//! - `finish_dial` calls `stop_dial`, and continues with the `action` or the next verb.
+//! - `abandon_dial` calls `finish_dial` when the parent itself has ended.
 
 use serde_json::{Value, json};
 
@@ -26,6 +30,24 @@ use crate::webhook::{Params, Target, params};
 const STAR_WAIT_S: u64 = 86_400;
 /// The default `timeLimit` of a `Dial`, in seconds.
 const TIME_LIMIT_DEFAULT_S: u64 = 14_400;
+
+/// The result of dialling the next nouns of a `Dial`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DialProgress {
+    /// At least one new callee is being dialled.
+    Dialled,
+    /// No noun is left, or the leg is not running a `Dial`.
+    NothingToDial,
+    /// A noun is invalid. Those before it have been dialled.
+    InvalidNoun,
+}
+
+/// A leg that a noun is about to dial.
+struct Callee {
+    leg: Leg,
+    /// The arguments of its `dial` command that follow from the noun and the verb.
+    arguments: Value,
+}
 
 /// Returns how Twilio names the party with this URI: by its number, or else by the URI.
 fn party(settings: &Settings, uri: &str) -> String {
@@ -147,13 +169,13 @@ impl Interpreter<'_> {
         }
     }
 
-    /// Returns the leg that a noun dials, and the arguments of its `dial` command.
-    fn callee(
+    /// Builds the callee for a noun of this leg's `Dial`.
+    fn prepare_callee(
         &mut self,
         leg_name: &str,
         verb: &Element,
         noun: &Element,
-    ) -> Result<(Leg, Value), String> {
+    ) -> Result<Callee, String> {
         let destination = Destination::of(self.settings, noun)?;
         let caller_id = verb.get("callerId").filter(|id| !id.is_empty());
         let from = caller_id
@@ -192,7 +214,7 @@ impl Interpreter<'_> {
         let ring_s = verb.number("timeout").unwrap_or(30);
         let arguments =
             json!({"to": destination.target, "headers": destination.headers, "ring_s": ring_s});
-        Ok((leg, arguments))
+        Ok(Callee { leg, arguments })
     }
 
     /// Runs a `Dial` whose nouns are numbers, SIP URIs or clients.
@@ -254,18 +276,21 @@ impl Interpreter<'_> {
             .dialling(leg_name)
             .is_some_and(|dialling| dialling.is_screened);
         let is_needed = is_screened && self.event_text("why") != "failed";
-        match self.leg(leg_name).answered_at {
-            _ if !is_needed => {}
+        let answered_at = self.leg(leg_name).answered_at;
+        if !is_needed {
+            return;
+        }
+
+        match answered_at {
             Some(_) => self.command_for(leg_name, "play", json!("tone:ringing")),
             None => self.command_for(leg_name, "ring", json!({})),
         }
     }
 
-    /// Dials the remaining nouns, or with `sequential` the first. Returns false if there is none,
-    /// or if one is invalid.
-    fn dial_next(&mut self, leg_name: &str) -> bool {
+    /// Dials the remaining nouns, or with `sequential` the first of them.
+    fn dial_next(&mut self, leg_name: &str) -> DialProgress {
         let Some(dialling) = self.dialling(leg_name) else {
-            return false;
+            return DialProgress::NothingToDial;
         };
 
         let remaining = dialling.verb.children.len();
@@ -279,34 +304,46 @@ impl Interpreter<'_> {
         let is_screened = dialling.is_screened;
 
         for noun in &nouns {
-            let Ok((leg, mut dial)) = self.callee(leg_name, &verb, noun) else {
-                return false;
-            };
-            self.session.last_leg_number = self.session.last_leg_number % LEGS_MAX + 1;
-            let callee = sid::leg_name(self.session.last_leg_number);
-
-            dial["as"] = json!(callee);
-            // Without `from`, the callee gets the caller's From, including its display name and its
-            // privacy. That works only if the command joins the callee to the incoming leg.
-            let parent = self.leg(leg_name);
-            if is_screened || parent.direction != "inbound" || leg.caller_id != parent.caller_id {
-                dial["from"] =
-                    json!(Some(&leg.caller_id).filter(|id| is_uri(id) && id.contains(':')));
+            match self.prepare_callee(leg_name, &verb, noun) {
+                Ok(callee) => self.dial_callee(leg_name, callee, is_screened),
+                Err(_) => return DialProgress::InvalidNoun,
             }
-
-            if !is_screened {
-                dial["join"] = json!(leg_name);
-                dial["keep"] = json!(leg_name);
-                dial["early_media"] = json!(parent.answered_at.is_none());
-            }
-
-            self.command(json!({"dial": dial}));
-            self.note(leg_name, &format!("dialled {} as {callee}", leg.to));
-            *self.leg(&callee) = leg;
-            self.update_status(&callee, "initiated", "initiated", Vec::new());
         }
 
-        !nouns.is_empty()
+        if nouns.is_empty() {
+            DialProgress::NothingToDial
+        } else {
+            DialProgress::Dialled
+        }
+    }
+
+    /// Names a callee, adds it to the session and emits its `dial` command.
+    fn dial_callee(&mut self, parent_name: &str, callee: Callee, is_screened: bool) {
+        let Callee { leg, mut arguments } = callee;
+        self.session.last_leg_number = self.session.last_leg_number % LEGS_MAX + 1;
+        let callee_name = sid::leg_name(self.session.last_leg_number);
+        arguments["as"] = json!(callee_name);
+
+        // Without `from`, the callee gets the caller's From, including its display name and its
+        // privacy. That works only if the command joins the callee to the incoming leg.
+        let parent = self.leg(parent_name);
+        let inherits_from =
+            !is_screened && parent.direction == "inbound" && leg.caller_id == parent.caller_id;
+        if !inherits_from {
+            let from = Some(&leg.caller_id).filter(|id| is_uri(id) && id.contains(':'));
+            arguments["from"] = json!(from);
+        }
+
+        if !is_screened {
+            arguments["join"] = json!(parent_name);
+            arguments["keep"] = json!(parent_name);
+            arguments["early_media"] = json!(parent.answered_at.is_none());
+        }
+
+        self.command(json!({"dial": arguments}));
+        self.note(parent_name, &format!("dialled {} as {callee_name}", leg.to));
+        *self.leg(&callee_name) = leg;
+        self.update_status(&callee_name, "initiated", "initiated", Vec::new());
     }
 
     /// Handles `answered` for a dialled leg: starts its time limit and recording, then its verbs.
@@ -381,12 +418,16 @@ impl Interpreter<'_> {
     /// Collects the next digit, if the `Dial` has `hangupOnStar`.
     pub(crate) fn await_star(&mut self, leg_name: &str, verb: &Element) {
         if verb.flag("hangupOnStar", false) {
-            self.command_for(
-                leg_name,
-                "collect",
-                json!({"max": 1, "first_s": STAR_WAIT_S}),
-            );
+            self.collect_one_digit(leg_name);
         }
+    }
+
+    fn collect_one_digit(&mut self, leg_name: &str) {
+        self.command_for(
+            leg_name,
+            "collect",
+            json!({"max": 1, "first_s": STAR_WAIT_S}),
+        );
     }
 
     /// Ends what [`Self::start_dial_limits`] has started.
@@ -399,14 +440,15 @@ impl Interpreter<'_> {
 
     /// Handles a digit that `hangupOnStar` has collected. A `*` ends the `Dial`.
     pub(crate) fn on_dial_digit(&mut self, leg_name: &str) {
-        match self.event_text("digits") {
-            _ if self.leg(leg_name).room.is_none() && self.dialling(leg_name).is_none() => {}
-            "*" => self.end_dial(leg_name),
-            _ => self.command_for(
-                leg_name,
-                "collect",
-                json!({"max": 1, "first_s": STAR_WAIT_S}),
-            ),
+        let is_in_dial = self.leg(leg_name).room.is_some() || self.dialling(leg_name).is_some();
+        if !is_in_dial {
+            return;
+        }
+
+        if self.event_text("digits") == "*" {
+            self.end_dial(leg_name);
+        } else {
+            self.collect_one_digit(leg_name);
         }
     }
 
@@ -519,7 +561,7 @@ impl Interpreter<'_> {
             None if !self.session.callees(leg_name).is_empty() => false,
             None if !self.is_present(leg_name) => true,
             // A sequential `Dial` continues with its next noun.
-            None => !self.dial_next(leg_name),
+            None => self.dial_next(leg_name) != DialProgress::Dialled,
         };
 
         if is_over {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::document::Element;
 use crate::interpreter::Interpreter;
-use crate::prompts::ALL_PLAYED;
+use crate::prompts::PromptCursor;
 use crate::requests::WithoutAction;
 use crate::webhook::params;
 
@@ -118,7 +118,12 @@ impl Interpreter<'_> {
     }
 
     /// Handles `digits` or `speech` during a `Gather`, whose prompts continue at `next_prompt`.
-    pub(crate) fn on_gathered(&mut self, leg_name: &str, mut verb: Element, next_prompt: usize) {
+    pub(crate) fn on_gathered(
+        &mut self,
+        leg_name: &str,
+        mut verb: Element,
+        next_prompt: PromptCursor,
+    ) {
         let digits = self.event_text("digits");
         let text = self.event_text("text");
         let reason = self.event_text("why");
@@ -126,12 +131,12 @@ impl Interpreter<'_> {
         // If speech recognition has failed, the verb starts again and collects only digits.
         if reason == "failed" && has_input(&verb, "dtmf") {
             verb.attributes.insert(WITHOUT_SPEECH.into(), String::new());
-            return self.play(leg_name, verb, 0);
+            return self.play(leg_name, verb, PromptCursor::START);
         }
 
         let is_empty = digits.is_empty() && text.is_empty();
         // The timeout marks only the end of a batch of prompts.
-        if is_empty && reason == "time" && next_prompt != ALL_PLAYED {
+        if is_empty && reason == "time" && next_prompt != PromptCursor::END {
             return self.play(leg_name, verb, next_prompt);
         }
         if is_empty && !verb.flag("actionOnEmptyResult", false) {

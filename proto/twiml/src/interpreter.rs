@@ -35,6 +35,74 @@ pub(crate) const DIAL_LIMIT_TIMER: &str = "limit ";
 /// With a leg's name appended, the timer for the REST API's `TimeLimit`, which hangs the leg up.
 pub(crate) const LEG_LIMIT_TIMER: &str = "end ";
 
+/// The purpose of a timer, which its name encodes.
+enum Timer<'a> {
+    /// The `timeLimit` of this leg's `Dial`.
+    DialLimit(&'a str),
+    /// The `TimeLimit` of this leg.
+    LegLimit(&'a str),
+    /// The wait after a conflict over the number of a conference's callback.
+    SequenceBackoff,
+    /// The wait before the reason for a conference's end is read from the record with this name.
+    ConferenceEnding(&'a str),
+    /// A `Pause` or a deferred step of this leg.
+    Resume(&'a str),
+}
+
+impl<'a> Timer<'a> {
+    fn parse(name: &'a str) -> Self {
+        if let Some(leg) = name.strip_prefix(DIAL_LIMIT_TIMER) {
+            Self::DialLimit(leg)
+        } else if let Some(leg) = name.strip_prefix(LEG_LIMIT_TIMER) {
+            Self::LegLimit(leg)
+        } else if name == SEQUENCE {
+            Self::SequenceBackoff
+        } else if name.starts_with(ENDING) {
+            Self::ConferenceEnding(name)
+        } else {
+            Self::Resume(name)
+        }
+    }
+}
+
+/// The kind of document that a leg runs, which determines its verbs and what follows its end.
+#[derive(Clone, Copy)]
+enum DocumentKind {
+    /// The leg's own document. Its end hangs the leg up.
+    Main,
+    /// The document of a participant's `waitUrl`, `HoldUrl` or `AnnounceUrl`.
+    Side,
+    /// The document that a callee runs before it is bridged.
+    Screening,
+}
+
+impl DocumentKind {
+    fn of(leg: &Leg) -> Self {
+        if leg.room.is_some() {
+            Self::Side
+        } else if leg.is_callee {
+            Self::Screening
+        } else {
+            Self::Main
+        }
+    }
+
+    /// Checks that such a document may have this verb. The error is the text of a warning.
+    fn check_verb(self, verb: &Element) -> Result<(), String> {
+        let allowed = match self {
+            Self::Main => return Ok(()),
+            Self::Side => "Say Play Pause Redirect",
+            Self::Screening => "Say Play Pause Gather Record Redirect Hangup Reject Start Stop",
+        };
+
+        if allowed.split(' ').any(|name| name == verb.name) {
+            Ok(())
+        } else {
+            Err(verb.fault(&format!("this document can have only {allowed}")))
+        }
+    }
+}
+
 /// The settings of a TwiML application.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
@@ -388,7 +456,6 @@ impl<'a> Interpreter<'a> {
     /// Dispatches the event: first the kinds that concern the call, then those of one leg.
     fn on_event(&mut self) {
         let kind = self.event_text("event");
-        let leg_name = self.event_text("leg");
         let first_leg = self.session.legs.get(FIRST_LEG);
         // Only a call that the REST API has just created is still queued.
         if first_leg.is_some_and(|leg| leg.status == "queued") {
@@ -409,7 +476,11 @@ impl<'a> Interpreter<'a> {
         if self.has_fallback_ended() {
             self.command(json!({"hangup": {}}));
         }
+        self.on_leg_event(self.event_text("leg"), kind);
+    }
 
+    /// Dispatches an event of one leg by its kind and the leg's activity.
+    fn on_leg_event(&mut self, leg_name: &str, kind: &str) {
         let Some(activity) = self
             .session
             .legs
@@ -454,31 +525,37 @@ impl<'a> Interpreter<'a> {
                 self.play_ringback(leg_name);
             }
             ("digits", _) => self.on_dial_digit(leg_name),
+            // The leg's activity is not waiting for this event.
             _ => {}
         }
     }
 
-    /// Handles a timer. One that has the name of a leg continues that leg's activity.
     fn on_timer(&mut self, name: &str) {
-        if let Some(leg) = name.strip_prefix(DIAL_LIMIT_TIMER) {
-            return self.end_dial(leg);
+        match Timer::parse(name) {
+            Timer::DialLimit(leg) => self.end_dial(leg),
+            Timer::LegLimit(leg) => self.hang_up(leg),
+            Timer::SequenceBackoff => self.read_number(),
+            Timer::ConferenceEnding(record) => self.read_ending(record),
+            Timer::Resume(leg) => self.resume(leg),
         }
-        if let Some(leg) = name.strip_prefix(LEG_LIMIT_TIMER) {
-            return self.hang_up(leg);
-        }
-        if name == SEQUENCE {
-            return self.read_number();
-        }
-        if name.starts_with(ENDING) {
-            return self.read_ending(name);
-        }
+    }
 
-        match self.session.legs.get(name).map(|leg| leg.activity.clone()) {
+    /// Runs the step that the leg's activity has stored for its timer.
+    fn resume(&mut self, leg_name: &str) {
+        match self
+            .session
+            .legs
+            .get(leg_name)
+            .map(|leg| leg.activity.clone())
+        {
             // A queued update will replace the leg's verbs or end it, so the failure waits for it.
-            Some(Activity::Failed(_)) if self.is_interrupted(name) => self.set_timer(name, Some(0)),
-            Some(Activity::Next) => self.run_next_verb(name),
-            Some(Activity::Fetch(fetch)) => self.fetch(name, fetch),
+            Some(Activity::Failed(_)) if self.is_interrupted(leg_name) => {
+                self.set_timer(leg_name, Some(0))
+            }
+            Some(Activity::Next) => self.run_next_verb(leg_name),
+            Some(Activity::Fetch(fetch)) => self.fetch(leg_name, fetch),
             Some(Activity::Failed(reason)) => self.failure = Some(reason),
+            // The leg is not waiting for its timer.
             _ => {}
         }
     }
@@ -504,12 +581,13 @@ impl<'a> Interpreter<'a> {
             return self.defer(leg_name, Activity::Next);
         }
 
-        // The end of a document hangs up, except for a participant and a screened callee.
-        let Some(mut verb) = self.leg(leg_name).program.verbs.pop_front() else {
-            return match self.leg(leg_name) {
-                leg if leg.room.is_some() => self.on_room_document_ended(leg_name),
-                leg if leg.is_callee => self.bridge(leg_name),
-                _ => self.hang_up(leg_name),
+        let leg = self.leg(leg_name);
+        let document = DocumentKind::of(leg);
+        let Some(mut verb) = leg.program.verbs.pop_front() else {
+            return match document {
+                DocumentKind::Main => self.hang_up(leg_name),
+                DocumentKind::Side => self.on_room_document_ended(leg_name),
+                DocumentKind::Screening => self.bridge(leg_name),
             };
         };
 
@@ -518,23 +596,13 @@ impl<'a> Interpreter<'a> {
             self.note(leg_name, &format!("<{}> in line {}", verb.name, verb.line));
         }
 
-        // A participant's side document and a callee's screening document allow only some verbs.
-        let leg = self.leg(leg_name);
-        let allowed = match (leg.room.is_some(), leg.is_callee) {
-            (true, _) => "Say Play Pause Redirect",
-            (_, true) => "Say Play Pause Gather Record Redirect Hangup Reject Start Stop",
-            _ => &verb.name,
-        };
-        if !allowed
-            .split(' ')
-            .any(|allowed_verb| allowed_verb == verb.name)
-        {
-            self.warn(verb.fault(&format!("this document can have only {allowed}")));
+        if let Err(warning) = document.check_verb(&verb) {
+            self.warn(warning);
             return self.defer(leg_name, Activity::Next);
         }
 
         self.remove_invalid_nouns(leg_name, &mut verb);
-        if let Err(reason) = self.start(leg_name, verb.clone()) {
+        if let Err(reason) = self.start_verb(leg_name, verb.clone()) {
             self.fail_verb(leg_name, &verb, &reason);
         }
     }
@@ -573,7 +641,8 @@ impl<'a> Interpreter<'a> {
             .map_err(|reason| reason.splitn(3, ": ").last().unwrap_or_default().to_owned())
     }
 
-    fn start(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
+    /// Starts a verb. An error is the reason why it cannot run, which fails the document.
+    fn start_verb(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
         match &*verb.name {
             "Dial" if verb.children.is_empty() => self.fail_dial(leg_name, &verb),
             "Refer" | "Connect" | "Start" if verb.children.is_empty() => {
@@ -596,6 +665,7 @@ impl<'a> Interpreter<'a> {
             "Connect" => self.connect_stream(leg_name, verb)?,
             "Start" => self.start_listener(leg_name, &verb),
             "Stop" => self.stop_stream(leg_name, &verb),
+            // This is `Hangup`, or `Reject` after the answer.
             _ => self.hang_up(leg_name),
         }
         Ok(())
@@ -643,7 +713,6 @@ impl<'a> Interpreter<'a> {
 
     /// Handles `left` and `failed`.
     fn on_ended(&mut self, leg_name: &str) {
-        let now = self.now;
         let code = self.event["status"].as_u64();
         let status = self.final_status(leg_name, code);
 
@@ -654,15 +723,32 @@ impl<'a> Interpreter<'a> {
             _ => {}
         }
 
+        // The timer without a prefix is the one that resumes the leg.
         let timers = ["", DIAL_LIMIT_TIMER, LEG_LIMIT_TIMER]
             .map(|kind| (format!("{kind}{leg_name}"), Value::Null));
         self.command(json!({"timer": Value::from_iter(timers)}));
 
+        let now = self.now;
         let leg = self.leg(leg_name);
         leg.ended_at = Some(now);
         leg.activity = Activity::Ending;
         leg.program = Program::default();
 
+        self.report_leg_end(leg_name, status, code);
+        self.on_callee_ended(leg_name);
+
+        // The leg is kept only for the REST API, which needs none of these.
+        let leg = self.leg(leg_name);
+        leg.callback = None;
+        leg.fallback = None;
+        leg.options_at_answer = None;
+        self.forget_oldest_ended_leg();
+    }
+
+    /// Sends a leg's last status callback, and stores its REST resource if there is storage.
+    fn report_leg_end(&mut self, leg_name: &str, status: &str, code: Option<u64>) {
+        let now = self.now;
+        let leg = self.leg(leg_name);
         let seconds = leg.duration(now);
         let mut extra_params = params([
             ("CallDuration", &seconds.to_string()),
@@ -678,15 +764,6 @@ impl<'a> Interpreter<'a> {
             let resource = leg.resource(account_sid, self.event_text("call"), leg_name);
             self.queue_effect(Effect::Archive(resource));
         }
-
-        self.on_callee_ended(leg_name);
-
-        // The leg is kept only for the REST API, which needs none of these.
-        let leg = self.leg(leg_name);
-        leg.callback = None;
-        leg.fallback = None;
-        leg.options_at_answer = None;
-        self.forget_oldest_ended_leg();
     }
 
     /// Removes the dialled leg that has ended first, if too many are kept.

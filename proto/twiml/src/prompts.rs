@@ -5,6 +5,7 @@
 //! voice, so the sequence is played in batches. The leg's activity stores only the verb and the
 //! index of its next prompt, and each batch is computed from those.
 
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::document::Element;
@@ -22,8 +23,22 @@ const LIST_BYTES_MAX: usize = 4_096;
 const LOOPS_MAX: u64 = 1_000;
 /// The longest prompt of silence, in seconds.
 const SILENCE_MAX_S: u64 = 60;
-/// Stands for the index of a verb's next prompt when none is left.
-pub(crate) const ALL_PLAYED: usize = usize::MAX;
+
+/// The position of a verb's next prompt. It is stored as that prompt's index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct PromptCursor(usize);
+
+impl PromptCursor {
+    /// No prompt has been started yet.
+    pub(crate) const START: Self = Self(0);
+    /// No prompt is left. A `Gather` stores this with its last batch.
+    pub(crate) const END: Self = Self(usize::MAX);
+
+    fn advanced_by(self, count: usize) -> Self {
+        Self(self.0 + count)
+    }
+}
 
 /// Splits a text into parts that a speech server gets at once, if possible after a sentence.
 fn speech_prompts(mut text: &str) -> Vec<String> {
@@ -91,11 +106,11 @@ struct PromptList<'e> {
     has_more: bool,
 }
 
-/// Returns the prompts for the verb's next `play` command, after the first `skipped`.
+/// Returns the prompts for the verb's next `play` command, starting at `cursor`.
 fn next_prompts<'e>(
     document_url: &str,
     verb: &'e Element,
-    mut skipped: usize,
+    cursor: PromptCursor,
 ) -> Result<PromptList<'e>, String> {
     let parts = if verb.name == "Gather" {
         &verb.children[..]
@@ -103,6 +118,8 @@ fn next_prompts<'e>(
         std::slice::from_ref(verb)
     };
 
+    // The number of prompts, from the current part on, that earlier batches have played.
+    let PromptCursor(mut skipped) = cursor;
     let mut list = PromptList::default();
     let mut bytes = 0;
     for part in parts {
@@ -162,25 +179,30 @@ impl Interpreter<'_> {
 
         self.action(leg_name, &verb)?;
         self.check_speech(&mut verb)?;
-        self.play(leg_name, verb, 0);
+        self.play(leg_name, verb, PromptCursor::START);
         Ok(())
     }
 
-    /// Plays the verb's prompts from the index `first`. After the last, the verb has ended.
-    pub(crate) fn play(&mut self, leg_name: &str, verb: Element, first: usize) {
+    /// Plays the verb's prompts from `cursor` on. After the last, the verb has ended.
+    pub(crate) fn play(&mut self, leg_name: &str, verb: Element, cursor: PromptCursor) {
+        let is_first_batch = cursor == PromptCursor::START;
         // The rest of a verb whose prompt has failed would fail in the same way.
-        let has_failed = first > 0 && self.event.get("prompt_failed").is_some();
-        let skipped = if has_failed { ALL_PLAYED } else { first };
+        let has_failed = !is_first_batch && self.event.get("prompt_failed").is_some();
+        let from = if has_failed {
+            PromptCursor::END
+        } else {
+            cursor
+        };
         let PromptList {
             prompts,
             voice,
             has_more,
-        } = next_prompts(&self.leg(leg_name).program.url, &verb, skipped).unwrap_or_default();
+        } = next_prompts(&self.leg(leg_name).program.url, &verb, from).unwrap_or_default();
 
         let count = prompts.len();
         let is_gather = verb.name == "Gather";
         if count == 0 && !is_gather {
-            if first == 0 {
+            if is_first_batch {
                 self.defer(leg_name, Activity::Next);
             } else {
                 self.run_next_verb(leg_name);
@@ -214,9 +236,9 @@ impl Interpreter<'_> {
             leg.instant_documents = 0;
         }
         let next = if is_gather && !has_more {
-            ALL_PLAYED
+            PromptCursor::END
         } else {
-            first + count
+            cursor.advanced_by(count)
         };
         leg.activity = Activity::Prompts(verb, next);
     }

@@ -141,6 +141,27 @@ pub(crate) fn recording_mode(verb: &Element) -> Option<&str> {
         .filter(|mode| !matches!(*mode, "do-not-record" | "false"))
 }
 
+/// Returns the arguments of the `record` command that end the recording of a `Record` verb, and
+/// that request its transcription.
+fn record_arguments(verb: &Element, is_transcribed: bool) -> Value {
+    // A `timeout` of zero means that silence does not end the recording.
+    let silence =
+        Some(verb.number("timeout").unwrap_or(5).min(SILENCE_MAX_S)).filter(|seconds| *seconds > 0);
+    let end = verb
+        .get("finishOnKey")
+        .unwrap_or(FINISH_KEYS)
+        .replace(|key| !FINISH_KEYS.contains(key), "");
+    let max_s = verb
+        .number("maxLength")
+        .unwrap_or(if is_transcribed { 120 } else { 3_600 });
+
+    let mut arguments = json!({"max_s": max_s, "silence_s": silence, "end": end});
+    if is_transcribed {
+        arguments["transcribe"] = json!(true);
+    }
+    arguments
+}
+
 /// Returns the `RecordingDuration` of a `recorded` event.
 fn recorded_seconds(event: &Value) -> String {
     ((event["ms"].as_u64().unwrap_or(0) + 500) / 1_000).to_string()
@@ -266,7 +287,8 @@ impl Interpreter<'_> {
         ])
     }
 
-    /// Starts the recording that the attribute `record` of a `Dial` requests, if any.
+    /// Starts the recording that the attribute `record` of a `Dial` requests, and returns its name.
+    /// Returns `Ok(None)` if the verb requests none, or if the leg has ended.
     pub(crate) fn record_call(
         &mut self,
         leg_name: &str,
@@ -285,6 +307,10 @@ impl Interpreter<'_> {
     /// Starts, pauses, resumes or stops a recording for the REST API.
     pub(crate) fn update_recording(&mut self, leg: &str, update: &RecordingUpdate) {
         let RecordingUpdate { sid, form } = update;
+        if !is_sid(sid, "RE") {
+            return self.warn("the SID of a recording is invalid".to_owned());
+        }
+
         let running = self
             .session
             .running_recordings
@@ -293,16 +319,7 @@ impl Interpreter<'_> {
 
         // A form without `Status` starts a recording, and one with `Status` changes it.
         match (running, form.get("Status")) {
-            _ if !is_sid(sid, "RE") => self.warn("the SID of a recording is invalid".to_owned()),
-            (None, None) => {
-                let options = options_of(form).map_err(|(_, reason)| reason);
-                let arguments = json!({"max_s": LENGTH_MAX_S});
-                let started =
-                    options.and_then(|verb| self.record(leg, sid, &verb, REST_API, arguments));
-                for warning in form.ignored(START_PARAMS).into_iter().chain(started.err()) {
-                    self.warn(warning);
-                }
-            }
+            (None, None) => self.start_rest_recording(leg, sid, form),
             (None, Some(_)) => self.warn("a recording has ended before its update".to_owned()),
             // The request has been repeated.
             (Some(_), None) => {}
@@ -312,14 +329,32 @@ impl Interpreter<'_> {
                 if running.is_paused && form.get("PauseBehavior") == Some("skip") {
                     self.output.skipped_pause = Some(name.clone());
                 }
-                match status {
-                    "paused" => self.command_for(leg, "pause_recording", json!({"name": name})),
-                    "stopped" => {
-                        self.command_for(leg, "stop", json!({"what": "record", "name": name}));
-                    }
-                    _ => self.command_for(leg, "resume_recording", json!({"name": name})),
-                }
+                self.control_recording(leg, &name, status);
             }
+        }
+    }
+
+    /// Starts the recording that a REST form requests. A failure becomes a warning.
+    fn start_rest_recording(&mut self, leg: &str, sid: &str, form: &Form) {
+        let started = match options_of(form) {
+            Ok(verb) => self.record(leg, sid, &verb, REST_API, json!({"max_s": LENGTH_MAX_S})),
+            Err((_, reason)) => Err(reason),
+        };
+
+        for warning in form.ignored(START_PARAMS) {
+            self.warn(warning);
+        }
+        if let Err(reason) = started {
+            self.warn(reason);
+        }
+    }
+
+    /// Emits the command that gives the recording with this name the REST API's `status`.
+    fn control_recording(&mut self, leg: &str, name: &str, status: &str) {
+        match status {
+            "paused" => self.command_for(leg, "pause_recording", json!({"name": name})),
+            "stopped" => self.command_for(leg, "stop", json!({"what": "record", "name": name})),
+            _ => self.command_for(leg, "resume_recording", json!({"name": name})),
         }
     }
 
@@ -355,28 +390,17 @@ impl Interpreter<'_> {
         }
     }
 
+    /// Runs a `Record` verb.
     pub(crate) fn start_record(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
+        // An invalid `action` or missing storage fails the verb now, before the beep.
         self.action(leg_name, &verb)?;
         self.check_recording(leg_name, &verb)?;
         if verb.flag("playBeep", true) {
             self.command_for(leg_name, "play", json!("tone:beep"));
         }
 
-        let silence = Some(verb.number("timeout").unwrap_or(5).min(SILENCE_MAX_S))
-            .filter(|seconds| *seconds > 0);
-        let end = verb
-            .get("finishOnKey")
-            .unwrap_or(FINISH_KEYS)
-            .replace(|key| !FINISH_KEYS.contains(key), "");
         let is_transcribed = transcription::is_requested(&verb);
-        let max_s = verb
-            .number("maxLength")
-            .unwrap_or(if is_transcribed { 120 } else { 3_600 });
-        let mut arguments = json!({"max_s": max_s, "silence_s": silence, "end": end});
-        if is_transcribed {
-            arguments["transcribe"] = json!(true);
-        }
-
+        let arguments = record_arguments(&verb, is_transcribed);
         let sid = self.new_recording_sid(leg_name, "RecordVerb");
         let recording = self.record(leg_name, &sid, &verb, "RecordVerb", arguments)?;
         if is_transcribed {

@@ -27,11 +27,14 @@ const REQUEST_INTERVAL_MS: u64 = 1_000;
 /// How far a leg may run ahead of the steady rate, which allows a burst of ten requests.
 const BURST_ALLOWANCE_MS: u64 = 10 * REQUEST_INTERVAL_MS;
 
-// Twilio's error codes, which the fallback URL gets as `ErrorCode`.
-const RETRIEVAL_FAILED: u16 = 11_200;
-const TOO_MANY_REDIRECTS: u16 = 11_215;
-const PARSE_FAILED: u16 = 12_100;
-const INVALID_VERB: u16 = 12_200;
+/// Twilio's error codes, which the fallback URL gets as `ErrorCode`.
+#[derive(Clone, Copy)]
+enum ErrorCode {
+    RetrievalFailed = 11_200,
+    TooManyRedirects = 11_215,
+    ParseFailed = 12_100,
+    InvalidVerb = 12_200,
+}
 
 /// What follows a verb that has no `action`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -63,12 +66,14 @@ pub(crate) fn verbs_of(target: &Target, reply: &Reply) -> Result<Document, Strin
 /// The rate limit of a leg's requests. It is a leaky bucket: each paced request moves
 /// `paced_until` one interval ahead, and a request waits while that is too far in the future.
 impl Leg {
-    /// Returns for how many ms this request must wait.
-    fn request_delay_ms(&mut self, fetch: &Fetch, now: u64) -> u64 {
-        // The clock of a previous owner may have been ahead.
+    /// Bounds `paced_until`, because the clock of a previous owner may have been ahead.
+    fn clamp_pacing(&mut self, now: u64) {
         let latest = now + BURST_ALLOWANCE_MS + REQUEST_INTERVAL_MS;
         self.paced_until = self.paced_until.min(latest);
+    }
 
+    /// Returns for how many ms this request must wait.
+    fn request_delay_ms(&self, fetch: &Fetch, now: u64) -> u64 {
         // A caller's digits never wait, and instant documents have a limit of their own.
         let has_digits = fetch
             .params
@@ -120,7 +125,10 @@ impl Interpreter<'_> {
         }
 
         let now = self.now;
-        let delay_ms = self.leg(leg_name).request_delay_ms(&fetch, now);
+        let leg = self.leg(leg_name);
+        leg.clamp_pacing(now);
+        let delay_ms = leg.request_delay_ms(&fetch, now);
+
         if delay_ms == 0 && self.has_no_output() && !self.is_interrupted(leg_name) {
             self.fetching = Some((leg_name.to_owned(), fetch));
             self.has_fetched = true;
@@ -168,7 +176,7 @@ impl Interpreter<'_> {
     /// Handles the result of [`Self::request`]. An error is the reason why there is no response.
     pub fn on_reply(&mut self, reply: Result<Reply, String>, now: u64) {
         self.now = now;
-        let Some((leg_name, mut fetch)) = self.fetching.take() else {
+        let Some((leg_name, fetch)) = self.fetching.take() else {
             return;
         };
 
@@ -177,7 +185,7 @@ impl Interpreter<'_> {
         let shown_url = fetch.target.shown();
         let reply = match reply {
             Ok(reply) => reply,
-            Err(reason) => return self.fail(leg_name, &fetch, RETRIEVAL_FAILED, &reason),
+            Err(reason) => return self.fail(leg_name, &fetch, ErrorCode::RetrievalFailed, &reason),
         };
 
         let method = fetch.target.method();
@@ -191,20 +199,36 @@ impl Interpreter<'_> {
             }
         }
 
-        let (code, reason) = match reply.redirect(&fetch.target) {
-            None if (200..300).contains(&status) => return self.load(leg_name, &fetch, &reply),
-            None => (RETRIEVAL_FAILED, format!("the status is {status}")),
-            Some(_) if fetch.redirects == HTTP_REDIRECTS_MAX => {
-                (TOO_MANY_REDIRECTS, "more than 10 HTTP redirects".to_owned())
+        match reply.redirect(&fetch.target) {
+            Some(location) => self.follow_redirect(leg_name, fetch, location),
+            None if (200..300).contains(&status) => self.load(leg_name, &fetch, &reply),
+            None => {
+                let reason = format!("the status is {status}");
+                self.fail(leg_name, &fetch, ErrorCode::RetrievalFailed, &reason);
             }
-            Some(Ok(target)) => {
+        }
+    }
+
+    /// Repeats a request at the `location` of an HTTP redirect, or fails it if that is invalid.
+    fn follow_redirect(
+        &mut self,
+        leg_name: &str,
+        mut fetch: Fetch,
+        location: Result<Target, String>,
+    ) {
+        if fetch.redirects == HTTP_REDIRECTS_MAX {
+            let reason = "more than 10 HTTP redirects";
+            return self.fail(leg_name, &fetch, ErrorCode::TooManyRedirects, reason);
+        }
+
+        match location {
+            Ok(target) => {
                 fetch.target = target;
                 fetch.redirects += 1;
-                return self.fetch(leg_name, fetch);
+                self.fetch(leg_name, fetch);
             }
-            Some(Err(reason)) => (RETRIEVAL_FAILED, reason),
-        };
-        self.fail(leg_name, &fetch, code, &reason);
+            Err(reason) => self.fail(leg_name, &fetch, ErrorCode::RetrievalFailed, &reason),
+        }
     }
 
     /// Runs a successful response.
@@ -214,12 +238,12 @@ impl Interpreter<'_> {
         leg.count_document(now);
         if leg.instant_documents > INSTANT_DOCUMENTS_MAX {
             let reason = "30 documents in a row have only redirected";
-            return self.fail(leg_name, fetch, TOO_MANY_REDIRECTS, reason);
+            return self.fail(leg_name, fetch, ErrorCode::TooManyRedirects, reason);
         }
 
         let mut document = match verbs_of(&fetch.target, reply) {
             Ok(document) => document,
-            Err(reason) => return self.fail(leg_name, fetch, PARSE_FAILED, &reason),
+            Err(reason) => return self.fail(leg_name, fetch, ErrorCode::ParseFailed, &reason),
         };
 
         // An audio response to `waitUrl` or `HoldUrl` is music, so its one `Play` verb loops.
@@ -250,13 +274,13 @@ impl Interpreter<'_> {
         self.fail(
             leg_name,
             &Fetch::of(target),
-            INVALID_VERB,
+            ErrorCode::InvalidVerb,
             &verb.fault(reason),
         );
     }
 
     /// Continues after the failure of a request or of its document.
-    fn fail(&mut self, leg_name: &str, fetch: &Fetch, code: u16, reason: &str) {
+    fn fail(&mut self, leg_name: &str, fetch: &Fetch, code: ErrorCode, reason: &str) {
         let reason = match fetch.target.shown() {
             // A document without a URL was passed to the REST API in the parameter `Twiml`.
             shown_url if shown_url.is_empty() => format!("Twiml: {reason}"),
@@ -280,7 +304,7 @@ impl Interpreter<'_> {
             // The fallback URL gets the failed request's parameters and supplies a new document.
             let mut extra_params = fetch.params.clone();
             extra_params.extend(params([
-                ("ErrorCode", &code.to_string()),
+                ("ErrorCode", &(code as u16).to_string()),
                 ("ErrorUrl", &fetch.target.split_login().0),
             ]));
             let fetch = Fetch {

@@ -12,6 +12,7 @@ use crate::conference_callbacks::Sequencer;
 use crate::conference_end::EndedRoom;
 use crate::cookies::Cookies;
 use crate::document::Element;
+use crate::prompts::PromptCursor;
 use crate::recording::RunningRecording;
 use crate::sid::{call_sid, leg_number};
 use crate::transcription::Transcription;
@@ -137,8 +138,8 @@ pub(crate) enum Activity {
     Next,
     /// The leg's timer will send this request.
     Fetch(Fetch),
-    /// A `Say`, `Play` or `Gather`, and the number of its prompts that have been started.
-    Prompts(Element, usize),
+    /// A `Say`, `Play` or `Gather`, and its next prompt.
+    Prompts(Element, PromptCursor),
     /// A `Record`, and the recording's name.
     Record(Element, String),
     Dial(Dialling),
@@ -172,11 +173,12 @@ pub(crate) struct RoomCallbacks {
 pub(crate) struct Room {
     /// The `Dial`, whose noun has the participant's current options.
     pub(crate) verb: Element,
-    /// The `conference_id`, once the leg has entered.
+    /// The `conference_id`. It is empty until the leg has entered.
     pub(crate) id: String,
     pub(crate) callbacks: RoomCallbacks,
     /// Whether the callbacks of the room have been read, and the entry was reported.
-    pub(crate) is_reported: bool,
+    #[serde(rename = "is_reported")]
+    pub(crate) is_entry_reported: bool,
     pub(crate) has_started: bool,
     pub(crate) is_held: bool,
     #[serde(skip_serializing_if = "is_default")]

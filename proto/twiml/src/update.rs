@@ -18,6 +18,8 @@ const UPDATE_CALL: &str = "Url Method Twiml Status FallbackUrl FallbackMethod St
                            StatusCallbackMethod TimeLimit";
 const UPDATE_PARTICIPANT: &str = "Muted Hold HoldUrl HoldMethod AnnounceUrl AnnounceMethod \
                                   Coaching CallSidToCoach EndConferenceOnExit";
+/// The maximum `TimeLimit`, in seconds.
+const TIME_LIMIT_MAX_S: u64 = 86_400;
 
 /// An update of one leg. A signal has it in the field `twilio`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -93,7 +95,7 @@ impl Form {
 pub fn check_update(form: &Form) -> Result<(), Invalid> {
     form.verbs(&mut Vec::new())?;
     form.callback()?;
-    form.number("TimeLimit", 86_400)?;
+    form.number("TimeLimit", TIME_LIMIT_MAX_S)?;
     for name in ["FallbackUrl", "HoldUrl", "AnnounceUrl"] {
         form.target(name, "")?;
     }
@@ -121,35 +123,61 @@ impl Interpreter<'_> {
         for warning in warnings {
             self.warn(warning);
         }
-        if let Ok(Some(seconds)) = form.number("TimeLimit", 86_400) {
+        self.update_leg_options(leg_name, form);
+
+        match (form.get("Status"), verbs) {
+            (Some(status), _) => self.end_leg(leg_name, status),
+            (None, Some(verbs)) => {
+                self.reseed_tokens(leg_name);
+                self.replace_verbs(leg_name, verbs);
+            }
+            (None, None) => self.update_participant(leg_name, form),
+        }
+    }
+
+    /// Applies `TimeLimit`, `FallbackUrl` and `StatusCallback`. A missing or invalid parameter
+    /// leaves its option unchanged.
+    fn update_leg_options(&mut self, leg_name: &str, form: &Form) {
+        if let Ok(Some(seconds)) = form.number("TimeLimit", TIME_LIMIT_MAX_S) {
             self.limit_time(leg_name, seconds);
         }
 
         let leg = self.leg(leg_name);
-        let fallback = form.target("FallbackUrl", "FallbackMethod");
-        leg.fallback = fallback.unwrap_or_default().or(leg.fallback.take());
-        leg.callback = form.callback().unwrap_or_default().or(leg.callback.take());
+        if let Ok(Some(fallback)) = form.target("FallbackUrl", "FallbackMethod") {
+            leg.fallback = Some(fallback);
+        }
+        if let Ok(Some(callback)) = form.callback() {
+            leg.callback = Some(callback);
+        }
+    }
 
+    /// Hangs a leg up for an update with this `Status`.
+    fn end_leg(&mut self, leg_name: &str, status: &str) {
+        let leg = self.leg(leg_name);
         let is_answered = leg.answered_at.is_some();
         let is_between_verbs = matches!(leg.activity, Activity::Next | Activity::Fetch(_));
-        match (form.get("Status"), verbs) {
-            // `canceled` applies only to a leg that is still ringing.
-            (Some("canceled"), _) if is_answered => {}
+
+        // `canceled` applies only to a leg that is still ringing.
+        if status == "canceled" && is_answered {
+            return;
+        }
+
+        if is_answered && !is_between_verbs {
             // Unlike `hang_up`, this keeps the activity, so that the running verb reports its end.
-            (Some(_), _) if is_answered && !is_between_verbs => {
-                self.command_for(leg_name, "hangup", json!({}));
-            }
-            (Some(_), _) => self.hang_up(leg_name),
-            (None, Some(verbs)) => {
-                // The sides of a partition can apply this update after different numbers of
-                // documents. Restarting the count from the update's ID gives both the same
-                // idempotency tokens. Only 31 bits are used, which leaves room to count on.
-                if let Some(id) = self.event["signal_id"].as_str() {
-                    self.leg(leg_name).token_number = (digest(id) >> 33) as u32;
-                }
-                self.replace_verbs(leg_name, verbs);
-            }
-            (None, None) => self.update_participant(leg_name, form),
+            self.command_for(leg_name, "hangup", json!({}));
+        } else {
+            self.hang_up(leg_name);
+        }
+    }
+
+    /// Restarts the numbers in the leg's idempotency tokens from the update's ID.
+    ///
+    /// The sides of a partition can apply the update after different numbers of documents. This
+    /// gives both the same tokens afterwards.
+    fn reseed_tokens(&mut self, leg_name: &str) {
+        if let Some(id) = self.event["signal_id"].as_str() {
+            // Only 31 bits are used, which leaves room to count on.
+            self.leg(leg_name).token_number = (digest(id) >> 33) as u32;
         }
     }
 

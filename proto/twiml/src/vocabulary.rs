@@ -91,7 +91,8 @@ fn is_among(list: &str, name: &str) -> bool {
     list.split(' ').any(|listed| listed == name)
 }
 
-fn is_name(text: &str) -> bool {
+/// Returns whether the text has 1 to 64 bytes and no control characters.
+fn is_short_printable(text: &str) -> bool {
     (1..=64).contains(&text.len()) && !text.contains(char::is_control)
 }
 
@@ -107,7 +108,7 @@ fn check_value(attribute_rules: &str, name: &str, value: &str) -> Result<String,
         .filter_map(|attribute| attribute.strip_prefix(name))
         .find(|rest| rest.is_empty() || rest.starts_with(['=', '?']));
     let choices = match rule.ok_or("is not supported")? {
-        "" if matches!(name, "voice" | "language") && !is_name(value) => {
+        "" if matches!(name, "voice" | "language") && !is_short_printable(value) => {
             return Err("must be 1 to 64 bytes".to_owned());
         }
         "" if matches!(name, "digits" | "sendDigits") && !is_dtmf(value) => {
