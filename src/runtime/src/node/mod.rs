@@ -1,6 +1,11 @@
 //! The embedding API: [`NodeConfig`] describes a node, and [`Node`] is the handle to a running one.
 //!
 //! Configuration files, the environment and the command line are handled by the server program.
+//!
+//! A node divides its calls among *shards*, each of which has a thread. The *fabric* is the set of
+//! QUIC links to the other members, which a standalone node does not have. The *sealer* holds the
+//! secrets that the members share. It encrypts a call's key into SIP tags and decrypts it again,
+//! and computes the keyed hashes by which members agree on the key of a user or call.
 
 #[cfg(feature = "server")]
 pub mod coverage;
@@ -101,13 +106,13 @@ impl Node {
         &self.runtime.sip
     }
 
-    /// The fabric's advertised address, or `None` for a standalone node.
+    /// The advertised address for links from other members, or `None` for a standalone node.
     #[must_use]
     pub fn cluster_addr(&self) -> Option<SocketAddr> {
         Some(self.runtime.fabric.as_ref()?.address())
     }
 
-    /// The fabric's bound address, or `None` for a standalone node.
+    /// The bound address for links from other members, or `None` for a standalone node.
     #[must_use]
     pub fn cluster_bound(&self) -> Option<SocketAddr> {
         self.runtime.fabric.as_ref()?.bound()
@@ -134,7 +139,8 @@ impl Node {
     /// the resulting state is replicated as the policy requires.
     ///
     /// # Errors
-    /// [`SignalError`] if the signal was not accepted.
+    /// [`SignalError`] if the signal was not accepted. [`SignalError::Mute`] is returned if the
+    /// shard does not respond in time.
     pub async fn signal(&self, key: CallId, body: impl Into<Bytes>) -> Result<(), SignalError> {
         let body = body.into();
         let responses = self
@@ -208,7 +214,11 @@ impl Node {
     /// take them, it waits for them to end.
     ///
     /// # Errors
-    /// [`DrainTimeout`] after `timeout`. The node keeps draining.
+    /// [`DrainTimeout`] if calls remain after `timeout`, or a shard does not respond. The node
+    /// keeps draining.
+    ///
+    /// There is one exception. If no other member is live, and the node has no store or
+    /// [`Node::hang_up_at_stop`] was called, it hangs up the remaining calls and returns `Ok`.
     pub async fn drain(&self, timeout: Duration) -> Result<(), DrainTimeout> {
         self.runtime.drain(timeout).await
     }
@@ -243,10 +253,13 @@ impl Node {
         self.runtime.store.as_deref()
     }
 
-    /// Drains for up to the configured `stop_timeout`, then calls [`Node::shutdown`]. If no member
-    /// can take the calls over, a node with a store writes them there and stops at once, and a node
-    /// without one hangs them up after the timeout. After [`Node::hang_up_at_stop`], it hangs them
-    /// up at once in both cases.
+    /// Drains for up to the configured `stop_timeout`, then calls [`Node::shutdown`].
+    ///
+    /// If no member can take the calls over:
+    /// - After [`Node::hang_up_at_stop`], the node hangs them up without waiting for them to end.
+    /// - Otherwise, a node with a store writes them there and stops at once.
+    /// - A node without a store waits for them to end. After the timeout, it hangs them up if no
+    ///   other member is live.
     ///
     /// # Errors
     /// [`DrainTimeout`] if calls remained. The node has still stopped, and other members take over
@@ -456,7 +469,7 @@ impl Node {
     }
 }
 
-/// Extracts a signal's result from the shards' responses.
+/// Extracts a signal's result from the shards' responses. `Mute` stands for a missing response.
 fn signal_result(responses: Vec<ControlResponse>) -> Result<(), SignalError> {
     match responses.into_iter().next() {
         Some(ControlResponse::Signal(result)) => result,

@@ -20,7 +20,7 @@ use rustls::pki_types::pem::PemObject as _;
 use serde_bytes::ByteArray;
 
 use super::authority::Authority;
-use super::revoked::{statement, valid_from};
+use super::revoked::{AddOutcome, statement, valid_from};
 use super::secrets::{SealKey, hex};
 use super::{
     CA_KEY, CA_PEM, CLUSTER_KEY, ClusterSecrets, PkiError, Revocations, Signer, read, read_secret,
@@ -132,29 +132,44 @@ pub fn revoke(dir: &Path, name: &str, now: SystemTime) -> Result<String, PkiErro
     let mut revoked = Revocations::default();
     revoked.read(dir, ca_pem.as_bytes())?;
 
-    // The revocation's time must not be before the start of the last certificate's validity. The
-    // clock may have been ahead when that was issued.
+    let time = revocation_time(dir, name, &revoked, now);
+
+    // A key that cannot sign gets the same error as one whose signature the CA does not verify.
+    let wrong_key = || PkiError::new(&dir.join(CA_KEY), format!("is not the key of {CA_PEM}"));
+    let signature = signer
+        .and_then(|signer| signer.sign(statement(name, time).as_bytes()))
+        .ok_or_else(wrong_key)?;
+    let line = format!("{name} {time} {signature}");
+    if revoked.add(&line, ca_pem.as_bytes()) == AddOutcome::Invalid {
+        return Err(wrong_key());
+    }
+
+    revoked.save()?;
+    rename_revoked_files(dir, name)?;
+    Ok(line)
+}
+
+/// Returns the Unix time for a new revocation of node `name`. The revocation covers the
+/// certificates whose validity began at or before that time.
+fn revocation_time(dir: &Path, name: &str, revoked: &Revocations, now: SystemTime) -> u64 {
+    // The last certificate must be covered, even if the clock was ahead when it was issued.
     let last_pem = read(&dir.join(format!("{name}.pem")), "").unwrap_or_default();
     let last_issued = CertificateDer::from_pem_slice(last_pem.as_bytes())
         .ok()
         .and_then(|certificate| valid_from(&certificate));
+    // A revocation replaces the previous one only if its time is later.
     let after_last_revocation = revoked.revoked_until(name).map(|time| time + 1);
     let earliest = last_issued.max(after_last_revocation).unwrap_or_default();
+
+    // Certificates are backdated, so a later time would also cover the node's next certificate.
     let backdated_now = (now - BACKDATED)
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    let time = backdated_now.as_secs().max(earliest);
+    backdated_now.as_secs().max(earliest)
+}
 
-    let signature = signer.and_then(|signer| signer.sign(statement(name, time).as_bytes()));
-    let line = format!("{name} {time} {}", signature.unwrap_or_default());
-    if revoked.add(&line, ca_pem.as_bytes()).is_none() {
-        return Err(PkiError::new(
-            &dir.join(CA_KEY),
-            format!("is not the key of {CA_PEM}"),
-        ));
-    }
-
-    revoked.save()?;
+/// Appends `.revoked` to the names of the node's certificate and key, where those files exist.
+fn rename_revoked_files(dir: &Path, name: &str) -> Result<(), PkiError> {
     for extension in ["pem", "key"] {
         let path = dir.join(format!("{name}.{extension}"));
         if path.exists() {
@@ -162,7 +177,7 @@ pub fn revoke(dir: &Path, name: &str, now: SystemTime) -> Result<String, PkiErro
                 .map_err(|error| PkiError::new(&path, format!("cannot be renamed: {error}")))?;
         }
     }
-    Ok(line)
+    Ok(())
 }
 
 /// Checks that `name` is a valid node name.
@@ -170,6 +185,7 @@ pub fn revoke(dir: &Path, name: &str, now: SystemTime) -> Result<String, PkiErro
 /// # Errors
 /// A description of valid names. `dir` is only used in the error.
 pub fn check_name(dir: &Path, name: &str) -> Result<(), PkiError> {
+    // A node's files are `NAME.pem` and `NAME.key`, in the same directory as the cluster's files.
     let reserved = [CA_PEM, CLUSTER_KEY].map(|file| file.split('.').next());
     let has_upper_case = name.bytes().any(|byte| byte.is_ascii_uppercase());
     if !is_dns_label(name) || has_upper_case || reserved.contains(&Some(name)) {
@@ -200,6 +216,7 @@ pub(super) fn new_key(dir: &Path) -> Result<KeyPair, PkiError> {
         .map_err(|error| PkiError::new(dir, format!("cannot generate a private key: {error}")))
 }
 
+/// Whether `san` is usable as a subject alternative name: a host name or an IP address.
 fn is_san(san: &str) -> bool {
     is_host(san) || san.parse::<std::net::IpAddr>().is_ok()
 }
@@ -212,6 +229,9 @@ fn strip_brackets(san: &str) -> &str {
 
 impl ClusterSecrets {
     /// Generates the secrets of a new cluster from the system's random number generator.
+    ///
+    /// `position` keys the hash that places a call on the ring of members, and `stateless` keys the
+    /// To tags of stateless responses. A seal key encrypts the call key in tags and URIs.
     pub(crate) fn generate(cluster: &str) -> Result<Self, String> {
         Ok(Self {
             cluster: cluster.into(),

@@ -41,6 +41,7 @@ pub use self::load::Pki;
 pub use self::load::{Identity, load};
 #[cfg(feature = "server")]
 pub use self::load::{SipCertificateReport, check_sip_certificate};
+pub(crate) use self::revoked::AddOutcome;
 pub use self::revoked::Revocations;
 pub use self::secrets::ClusterSecrets;
 pub(crate) use self::signature::{Signer, is_signed};

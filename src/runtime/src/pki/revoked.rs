@@ -20,6 +20,17 @@ use super::signature::is_signed;
 use super::{PkiError, REVOKED};
 use crate::util::text_file;
 
+/// The result of [`Revocations::add`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AddOutcome {
+    /// The line was added, and replaces an earlier one for its node.
+    Added,
+    /// The list already has a revocation of that node with the same or a later time.
+    Redundant,
+    /// The line is malformed, or not signed by a trusted CA.
+    Invalid,
+}
+
 /// The known revocations, and the file in which new ones are saved. The default is empty and has no
 /// file.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +47,7 @@ impl Revocations {
         let path = dir.join(REVOKED);
         let mut warnings = Vec::new();
         for (number, line) in (1_u64..).zip(content(&path)?.lines()) {
-            if !line.trim().is_empty() && self.add(line, ca_pem).is_none() {
+            if !line.trim().is_empty() && self.add(line, ca_pem) == AddOutcome::Invalid {
                 let path = path.display();
                 warnings.push(format!(
                     "{path}:{number}: ignoring a revocation that is not signed by this CA"
@@ -48,32 +59,31 @@ impl Revocations {
         Ok(warnings)
     }
 
-    /// Adds a revocation line. Returns whether it was new, or `None` if it is malformed or not
-    /// signed by the CA.
-    pub(crate) fn add(&mut self, line: &str, ca_pem: &[u8]) -> Option<bool> {
+    /// Adds a revocation line, if a CA in `ca_pem` has signed it.
+    pub(crate) fn add(&mut self, line: &str, ca_pem: &[u8]) -> AddOutcome {
         if self.lines().any(|known| known == line) {
-            return Some(false);
+            return AddOutcome::Redundant;
         }
 
         let mut words = line.split_whitespace();
-        let name = words.next()?;
-        let time = words.next()?.parse().ok()?;
-        let signature = words.next()?;
+        let (Some(name), Some(Ok(until)), Some(signature)) =
+            (words.next(), words.next().map(str::parse), words.next())
+        else {
+            return AddOutcome::Invalid;
+        };
         let is_trusted = CertificateDer::pem_slice_iter(ca_pem)
             .flatten()
-            .any(|ca| is_signed(&ca, statement(name, time).as_bytes(), signature));
+            .any(|ca| is_signed(&ca, statement(name, until).as_bytes(), signature));
         if !is_trusted {
-            return None;
+            return AddOutcome::Invalid;
+        }
+        if self.revoked_until(name) >= Some(until) {
+            return AddOutcome::Redundant;
         }
 
-        let is_new = self.revoked_until(name) < Some(time);
-        if is_new {
-            self.by_name.insert(
-                name.to_owned(),
-                (time, format!("{name} {time} {signature}")),
-            );
-        }
-        Some(is_new)
+        let line = format!("{name} {until} {signature}");
+        self.by_name.insert(name.to_owned(), (until, line));
+        AddOutcome::Added
     }
 
     /// Removes revocations that no CA in `ca_pem` signed. Returns true if there were any.
@@ -87,14 +97,14 @@ impl Revocations {
 
     /// Returns the Unix time up to which the certificates of node `name` are revoked, if any are.
     pub(super) fn revoked_until(&self, name: &str) -> Option<u64> {
-        self.by_name.get(name).map(|(time, _)| *time)
+        self.by_name.get(name).map(|(until, _)| *until)
     }
 
     /// Returns the line that revokes this certificate, if any.
     pub(crate) fn line_for(&self, certificate: &CertificateDer<'_>) -> Option<&str> {
         let parsed = EndEntityCert::try_from(certificate).ok()?;
-        let (time, line) = self.by_name.get(parsed.valid_dns_names().next()?)?;
-        (valid_from(certificate) <= Some(*time)).then_some(line)
+        let (until, line) = self.by_name.get(parsed.valid_dns_names().next()?)?;
+        (valid_from(certificate) <= Some(*until)).then_some(line)
     }
 
     pub(crate) fn names(&self) -> Vec<String> {

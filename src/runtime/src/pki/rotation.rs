@@ -1,12 +1,14 @@
-//! Key rotation in three stages: all members trust the new key, all use it, all drop the old key.
+//! Key rotation: after the request, all members trust the new key, then use it, then drop the old
+//! key.
 //!
 //! The stage is saved in the file `rotation` and each step is idempotent, so a restarted issuer
 //! resumes. The issuer decides when to advance.
 //!
-//! The stages are named [`Stage::Known`], [`Stage::Used`] and [`Stage::Alone`]. Each begins only
-//! when all members have the files of the one before, so no member meets a key that it does not
-//! trust. The CA and the *locator key*, which protects the call key in tags, go through all three.
-//! The secret for stateless tags is simply replaced in the second.
+//! A request only creates that file, at [`Stage::Asked`]. The keys change in [`Stage::Known`],
+//! [`Stage::Used`] and [`Stage::Alone`]. Each of these begins only when all members have the files
+//! of the stage before, so no member meets a key that it does not trust. The CA and the *locator
+//! key*, which protects the call key in tags, change in all three. The secret for stateless tags is
+//! simply replaced in [`Stage::Used`].
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -124,23 +126,31 @@ impl Rotation {
             self.rotate_ca(dir, &secrets.cluster, now)?;
         }
 
-        let rng_error = |reason| PkiError::new(dir, reason);
+        self.rotate_secrets(&mut secrets)
+            .map_err(|reason| PkiError::new(dir, reason))?;
+
+        Authority::read(dir)?.write_next_generation(&secrets)?;
+        self.waits = "the members".to_owned();
+        self.write(dir)
+    }
+
+    /// Changes the locator keys and the stateless secret for the stage that has just begun. Fails
+    /// if the system's random number generator does.
+    fn rotate_secrets(&self, secrets: &mut ClusterSecrets) -> Result<(), String> {
         match (self.locator, self.stage) {
+            // If this step is repeated after a crash, the second key may exist already.
             (Some(id), Stage::Known) if secrets.seals.len() == 1 => {
-                let key = random().map_err(rng_error)?;
-                secrets.seals.push(SealKey { id, key });
+                secrets.seals.push(SealKey { id, key: random()? });
             }
             (Some(id), Stage::Used) => secrets.current = id,
             (Some(id), Stage::Alone) => secrets.seals.retain(|seal| seal.id == id),
             _ => {}
         }
-        if self.stateless && self.stage == Stage::Used {
-            secrets.stateless = random().map_err(rng_error)?;
-        }
 
-        Authority::read(dir)?.write_next_generation(&secrets)?;
-        self.waits = "the members".to_owned();
-        self.write(dir)
+        if self.stateless && self.stage == Stage::Used {
+            secrets.stateless = random()?;
+        }
+        Ok(())
     }
 
     /// Changes the CA's files for the stage that has just begun. Each step may be repeated after a

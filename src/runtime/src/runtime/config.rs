@@ -289,7 +289,8 @@ impl fmt::Debug for SipCertificate {
     }
 }
 
-/// Limits on SIP connections. A connection that has carried a call counts only towards the total.
+/// Limits on SIP connections. A connection on which a call or a REGISTER was accepted counts only
+/// towards the total.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SipLimits {
     /// The total limit. Above it, the oldest connection that has carried no call is closed, or else

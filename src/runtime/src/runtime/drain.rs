@@ -4,9 +4,10 @@
 //! can take.
 //!
 //! A drain first waits for the calls, and then for the target refreshes that point endpoints at the
-//! new owners. Registrations and client connections follow. All steps share one deadline. Calls
-//! that no member can take stay in the store if there is one, unless the operator has asked to hang
-//! up.
+//! new owners. Registrations and client connections follow. These steps share one deadline.
+//!
+//! A *successor* is another live member that may take this node's calls. What happens without one
+//! is decided by the [`Fallback`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,13 +49,57 @@ pub struct DrainTimeout {
     pub shards_mute: usize,
 }
 
-impl NodeRuntime {
-    /// Whether calls that no member takes over are left in the store for the next start.
-    fn keeps_calls(&self) -> bool {
-        self.store.is_some() && !self.hangs_up.load(Ordering::Relaxed)
+/// The calls that the node still owns, as counted in one poll of the shards.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct RemainingCalls {
+    calls: u64,
+    /// How many of those calls are not yet answered.
+    in_setup: u64,
+    /// The shards that did not respond, and whose calls are therefore not counted.
+    unresponsive_shards: usize,
+}
+
+impl RemainingCalls {
+    /// Whether all shards have responded, and none of them owns a call.
+    fn is_drained(self) -> bool {
+        self.calls == 0 && self.in_setup == 0 && self.unresponsive_shards == 0
     }
 
-    /// Whether another member may take this node's calls.
+    fn into_timeout(self) -> DrainTimeout {
+        DrainTimeout {
+            calls: self.calls,
+            in_setup: self.in_setup,
+            shards_mute: self.unresponsive_shards,
+        }
+    }
+}
+
+/// What a stopping node does with its calls if it has no successor.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fallback {
+    /// Hang up without waiting for the calls to end. The operator has requested this.
+    HangUp,
+    /// Stop without waiting, and leave the calls in the store for the next start.
+    KeepInStore,
+    /// There is no store, so wait for the calls to end. At the deadline, hang up if no other member
+    /// is live.
+    WaitForEnd,
+}
+
+impl NodeRuntime {
+    /// The current fallback. It changes if the operator requests a hang-up during a drain.
+    fn fallback(&self) -> Fallback {
+        if self.hangs_up.load(Ordering::Relaxed) {
+            Fallback::HangUp
+        } else if self.store.is_some() {
+            Fallback::KeepInStore
+        } else {
+            Fallback::WaitForEnd
+        }
+    }
+
+    /// Whether another member may take this node's calls. One whose metadata has not arrived yet
+    /// counts too.
     fn has_successor(&self) -> bool {
         let view = self.view();
         let may_take = |member: &MemberInfo| !member.known || member.takes_calls();
@@ -62,46 +107,48 @@ impl NodeRuntime {
             .any(|member| member.id != view.me && may_take(member))
     }
 
-    /// Drains before a stop. If no member can take its calls, a node waits for them to end only if
-    /// it neither keeps them nor has been asked to hang up.
+    /// Drains before a stop, or applies the [`Fallback`] if there is no successor.
     pub(crate) async fn drain_to_stop(&self) -> Result<(), DrainTimeout> {
-        if self.hangs_up.load(Ordering::Relaxed) {
+        if self.fallback() == Fallback::HangUp {
             self.wait_for_recovery().await;
         }
-
-        let no_successor = async {
-            loop {
-                // In the first pause, calls that are still ringing get a record.
-                sleep(POLL_INTERVAL).await;
-                let may_stop_early = self.store.is_some() || self.hangs_up.load(Ordering::Relaxed);
-                if may_stop_early && !self.has_successor() {
-                    return;
-                }
-            }
-        };
 
         tokio::select! {
             drained = self.drain(self.stop_timeout) => {
                 // A drain ignores calls that were restored or orphaned and are not yet adopted.
-                if self.hangs_up.load(Ordering::Relaxed) && !self.has_successor() {
+                if self.fallback() == Fallback::HangUp && !self.has_successor() {
                     self.hang_up().await;
                 }
                 drained
             }
-            () = no_successor => {
-                if self.keeps_calls() {
-                    let calls = self.remaining_calls().await.calls;
-                    match self.store.as_ref().and_then(|store| store.problem()) {
-                        None => log::info!(calls, "the calls stay in the store for a restart"),
-                        Some(problem) => {
-                            log::warn!(calls, why = problem, "these calls may not be restored");
-                        }
-                    }
+            () = self.wait_for_early_stop() => {
+                if self.fallback() == Fallback::KeepInStore {
+                    self.log_stored_calls().await;
                 } else {
                     self.hang_up().await;
                 }
                 Ok(())
             }
+        }
+    }
+
+    /// Completes when there is no successor, and the fallback is not to wait for the calls to end.
+    async fn wait_for_early_stop(&self) {
+        loop {
+            // In the first pause, calls that are still ringing get a record.
+            sleep(POLL_INTERVAL).await;
+            if self.fallback() != Fallback::WaitForEnd && !self.has_successor() {
+                return;
+            }
+        }
+    }
+
+    /// Logs how many calls are left to the store, and warns if the store has a problem.
+    async fn log_stored_calls(&self) {
+        let calls = self.remaining_calls().await.calls;
+        match self.store.as_ref().and_then(|store| store.problem()) {
+            None => log::info!(calls, "the calls stay in the store for a restart"),
+            Some(problem) => log::warn!(calls, why = problem, "these calls may not be restored"),
         }
     }
 
@@ -116,29 +163,35 @@ impl NodeRuntime {
 
         let first = self.remaining_calls().await;
         let mut remaining = first;
-        // The default has no calls and no unresponsive shards.
-        while remaining != DrainTimeout::default() {
+        while !remaining.is_drained() {
             if Instant::now() >= deadline {
-                if self.keeps_calls() || !self.is_alone() {
-                    return Err(remaining);
-                }
-                self.hang_up().await;
-                return Ok(());
+                return self.on_drain_timeout(remaining).await;
             }
-            sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
+            sleep_until_next_poll(deadline).await;
             remaining = self.remaining_calls().await;
         }
 
-        if first != remaining || owned > 0 {
+        if !first.is_drained() || owned > 0 {
             log::info!(calls = first.calls.max(owned), "drained");
             // Messages that have just arrived for those calls may still be in transit to their new
             // owners.
-            sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
+            sleep_until_next_poll(deadline).await;
             self.wait_for_target_refreshes(deadline).await;
         }
 
         self.hand_over_registrations(deadline).await;
         self.move_connections(deadline).await;
+        Ok(())
+    }
+
+    /// Hangs up if neither a store nor another member can preserve the remaining calls. Otherwise
+    /// returns them as an error.
+    async fn on_drain_timeout(&self, remaining: RemainingCalls) -> Result<(), DrainTimeout> {
+        if self.fallback() == Fallback::KeepInStore || !self.is_alone() {
+            return Err(remaining.into_timeout());
+        }
+
+        self.hang_up().await;
         Ok(())
     }
 
@@ -183,7 +236,7 @@ impl NodeRuntime {
         }
 
         // The connections' last messages are still being forwarded.
-        sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
+        sleep_until_next_poll(deadline).await;
     }
 
     /// Waits until this node hosts no audio streams, because moving one resets its bot.
@@ -202,7 +255,7 @@ impl NodeRuntime {
                 let text = "stopping with open audio streams; other members resume them";
                 return log::warn!(streams = streams(), "{text}");
             }
-            sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
+            sleep_until_next_poll(deadline).await;
         }
     }
 
@@ -227,7 +280,7 @@ impl NodeRuntime {
             if remaining == 0 || Instant::now() >= deadline {
                 return remaining;
             }
-            sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
+            sleep_until_next_poll(deadline).await;
         }
     }
 
@@ -242,6 +295,8 @@ impl NodeRuntime {
             .sum()
     }
 
+    /// Whether no other member is live. A node may lack a successor without being alone, for
+    /// example if the others are draining too.
     fn is_alone(&self) -> bool {
         self.views.borrow().live().count() < 2
     }
@@ -307,7 +362,7 @@ impl NodeRuntime {
         let Some(store) = &self.store else {
             return false;
         };
-        self.remaining_calls().await.shards_mute > 0 || store.pending() > 0
+        self.remaining_calls().await.unresponsive_shards > 0 || store.pending() > 0
     }
 
     /// The calls that have not ended, and that this node owns or is next in line to own.
@@ -358,11 +413,12 @@ impl NodeRuntime {
     }
 
     /// Counts the calls that the node still owns.
-    async fn remaining_calls(&self) -> DrainTimeout {
+    async fn remaining_calls(&self) -> RemainingCalls {
         let responses = self.query_shards(ControlRequest::Summary).await;
-        let mut remaining = DrainTimeout {
-            shards_mute: self.ports.len().saturating_sub(responses.len()),
-            ..DrainTimeout::default()
+        let mut remaining = RemainingCalls {
+            calls: 0,
+            in_setup: 0,
+            unresponsive_shards: self.ports.len().saturating_sub(responses.len()),
         };
         for response in responses {
             if let ControlResponse::Summary(summary) = response {
@@ -372,4 +428,9 @@ impl NodeRuntime {
         }
         remaining
     }
+}
+
+/// Sleeps for [`POLL_INTERVAL`], or until `deadline` if that is sooner.
+async fn sleep_until_next_poll(deadline: Instant) {
+    sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
 }

@@ -7,8 +7,12 @@
 //! *evidence* by which each record is assessed. The *head* is the store's entry about the cluster
 //! and its last members.
 //!
-//! In the advertised [`ColdStartState`], `Waits` means that this node is still recovering, `Woke`
-//! that it has loaded its records, and `Over` that it has since served for [`LATE_JOIN`].
+//! The node advertises its progress as a [`ColdStartState`]:
+//!
+//! - `Waits`: it is still recovering.
+//! - `Woke`: it has loaded its records. A node that serves without having been able to read its
+//!   store also advertises `Woke`, in the form of [`ColdStartState::store_unread`].
+//! - `Over`: it has been in the state `Woke` for [`LATE_JOIN`].
 
 use std::io;
 use std::sync::mpsc::SyncSender;
@@ -18,8 +22,8 @@ use std::time::Duration;
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::cluster::cold_start::{ColdStartState, LastMembership};
 use callring_proto::cluster::recovery::{
-    Activity, AssessedRecord, Contents, Evidence, Head, LATE_JOIN, StoredRecord, missing_nodes,
-    others_serve,
+    Activity, AssessedRecord, Change, Contents, Evidence, Head, LATE_JOIN, StoredRecord,
+    missing_nodes, others_serve,
 };
 use callring_proto::cluster::view::{MemberInfo, View};
 use callring_proto::sip::locator::Sealer;
@@ -49,10 +53,29 @@ struct Loaded {
     records: Vec<StoredRecord>,
     /// The keys of all stored records.
     keys: Vec<CallId>,
-    /// Some entries cannot be decoded.
-    is_damaged: bool,
-    /// The store belongs to another cluster.
-    is_foreign: bool,
+    integrity: Integrity,
+}
+
+/// How much of a store's contents this node can use.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Integrity {
+    #[default]
+    Intact,
+    /// Some entries cannot be decoded. The others are used.
+    Damaged,
+    /// The store belongs to another cluster, so its head and records are ignored.
+    Foreign,
+}
+
+impl Loaded {
+    /// Why the contents must be archived before the first write, if they must.
+    fn archive(&self) -> Option<Archive> {
+        match self.integrity {
+            Integrity::Damaged | Integrity::Foreign => Some(Archive::Unreadable),
+            Integrity::Intact if self.keys.is_empty() => None,
+            Integrity::Intact => Some(Archive::Previous),
+        }
+    }
 }
 
 /// Returns the recovery state that a member advertises.
@@ -75,7 +98,7 @@ async fn read(options: &StoreOptions, cluster: u64) -> io::Result<Loaded> {
     let head = contents.head.as_ref();
     if head.is_some_and(|head| head.cluster != cluster) {
         log::warn!("the store was written by another cluster, so its records are not restored");
-        loaded.is_foreign = true;
+        loaded.integrity = Integrity::Foreign;
         return Ok(loaded);
     }
 
@@ -85,7 +108,7 @@ async fn read(options: &StoreOptions, cluster: u64) -> io::Result<Loaded> {
             entries,
             "some entries of the store are damaged or have another format"
         );
-        loaded.is_damaged = true;
+        loaded.integrity = Integrity::Damaged;
     }
 
     loaded.head = contents.head.unwrap_or_default();
@@ -271,54 +294,25 @@ impl RecoveryContext {
             self.wait_for_members(last, deadline).await;
         }
 
-        let mut changes = Vec::new();
-        // The records of another cluster are deleted, after the writer has archived them.
-        if loaded.is_foreign {
-            changes.extend(loaded.keys.iter().map(|key| (key.to_bytes(), None)));
-        }
-        if !loaded.records.is_empty() {
-            let evidence = self.collect_evidence(last).await;
-            locked(&self.activity).merge(&evidence);
-
-            let view = self.view();
-            let mut outdated = 0;
-            for chunk in loaded.records.chunks(LOAD_BATCH) {
-                let mut records = Vec::new();
-                for stored in chunk {
-                    if let Some(assessed) = evidence.assess(stored, &view, wall()) {
-                        changes.push(stored.pin(assessed.outdated));
-                        outdated += usize::from(assessed.outdated);
-                        records.push(assessed);
-                    }
-                }
-                self.load(records, deadline).await;
-            }
-
-            let records = changes.len();
-            let obsolete = loaded.records.len() - changes.len();
-            log::info!(
-                records,
-                outdated,
-                obsolete,
-                "records were loaded from the store"
-            );
-        }
-
-        let archive = if loaded.is_foreign || loaded.is_damaged {
-            Some(Archive::Unreadable)
-        } else if loaded.keys.is_empty() {
-            None
+        let changes = if loaded.integrity == Integrity::Foreign {
+            // The records of another cluster are deleted, after the writer has archived them.
+            loaded
+                .keys
+                .iter()
+                .map(|key| (key.to_bytes(), None))
+                .collect()
         } else {
-            Some(Archive::Previous)
+            self.assess_and_load(&loaded, deadline).await
         };
-        let (done, attempted) = oneshot::channel();
+
+        let (first_attempt, attempted) = oneshot::channel();
         let writer = self.writer.clone();
         let start = Job::Start(Start {
-            archive,
+            archive: loaded.archive(),
             changes,
             current_at: loaded.head.current_at,
             keys: Some(loaded.keys),
-            done: Some(done),
+            first_attempt: Some(first_attempt),
         });
         // The writer's queue may be full, and sending to it blocks.
         drop(spawn_blocking(move || writer.send(start).is_ok()));
@@ -331,6 +325,43 @@ impl RecoveryContext {
                 .publish(ColdStartState::Woke(last.lives.as_slice().into()))
                 .await;
         }
+    }
+
+    /// Assesses the stored records by the members' reports, and passes those that are not obsolete
+    /// to the shards. Returns changes that rewrite those with their own time and assessment, so
+    /// that a later head does not make them look current.
+    async fn assess_and_load(&self, loaded: &Loaded, deadline: Instant) -> Vec<Change> {
+        if loaded.records.is_empty() {
+            return Vec::new();
+        }
+
+        let evidence = self.collect_evidence(&loaded.head.members).await;
+        locked(&self.activity).merge(&evidence);
+
+        let view = self.view();
+        let mut changes = Vec::new();
+        let mut outdated = 0;
+        for chunk in loaded.records.chunks(LOAD_BATCH) {
+            let mut records = Vec::new();
+            for stored in chunk {
+                if let Some(assessed) = evidence.assess(stored, &view, wall()) {
+                    changes.push(stored.pin(assessed.outdated));
+                    outdated += usize::from(assessed.outdated);
+                    records.push(assessed);
+                }
+            }
+            self.load(records, deadline).await;
+        }
+
+        let records = changes.len();
+        let obsolete = loaded.records.len() - changes.len();
+        log::info!(
+            records,
+            outdated,
+            obsolete,
+            "records were loaded from the store"
+        );
+        changes
     }
 
     /// Waits until the members in the store's head are back, or others already serve, or the

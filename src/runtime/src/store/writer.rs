@@ -7,6 +7,14 @@
 //! Otherwise, it combines the batches that are waiting into one write, so that the shards share a
 //! flush. The *head* is the store's entry about the cluster. It has the members and the time up to
 //! which the records are current, and is rewritten every few seconds.
+//!
+//! The writer shares two flags with the shards, in [`Health`](super::Health):
+//!
+//! - *Tracking* means that the writer takes changes. It is set when a resynchronisation begins. A
+//!   failure clears it, and so does a shard that has found the writer's queue full for too long.
+//! - *Responsive* means that outputs may wait for a write. A failure clears it, and so does a shard
+//!   whose write has timed out. After a failure, it is set again by a fast write, once the shards
+//!   have completed the resynchronisation.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -38,18 +46,21 @@ pub(crate) enum Job {
     Write(Batch),
 }
 
-/// What precedes the first resynchronisation.
+/// What recovery passes to the writer. The work that it describes precedes the first
+/// resynchronisation, and each part is cleared when it is done, so that a retry skips it.
 #[derive(Debug)]
 pub(crate) struct Start {
+    /// Why the present contents are to be archived, if they are.
     pub(super) archive: Option<Archive>,
     /// Written before the first head.
     pub(super) changes: Vec<Change>,
-    /// The `current_at` of the head that was read.
+    /// The time up to which the stored records are current. It begins as that of the head that was
+    /// read, and advances with each write while no resynchronisation is under way.
     pub(super) current_at: Duration,
-    /// The keys in the store, until an attempt has failed.
+    /// The keys that recovery has read. The first attempt takes them; later ones list the store.
     pub(super) keys: Option<Vec<CallId>>,
-    /// Dropped after the first attempt.
-    pub(super) done: Option<oneshot::Sender<()>>,
+    /// Dropped after the first attempt, whatever its result. Recovery waits for that.
+    pub(super) first_attempt: Option<oneshot::Sender<()>>,
 }
 
 /// Changes from one shard.
@@ -86,6 +97,44 @@ impl ClockReading {
     }
 }
 
+/// The progress of the latest resynchronisation.
+#[derive(Default)]
+struct Resync {
+    /// Distinguishes its completions from those of an earlier one that are still queued.
+    number: u64,
+    /// The shards that have not yet sent all of their records.
+    pending_shards: BTreeSet<u16>,
+}
+
+impl Resync {
+    fn is_complete(&self) -> bool {
+        self.pending_shards.is_empty()
+    }
+}
+
+/// Whether the writer is recovering from an error of the store.
+#[derive(Clone, Copy)]
+enum Condition {
+    /// No error has occurred, or the store has recovered from the last one.
+    Working,
+    /// The store has returned an error. This lasts beyond the retry, until the resynchronisation is
+    /// complete and, if outputs wait for the store, it is responsive again.
+    Failed {
+        /// The earliest time of the next attempt.
+        retry_at: Instant,
+    },
+}
+
+/// What the writer does in one turn of its loop.
+enum Step {
+    /// Write the shards' batches.
+    Write,
+    /// Begin a resynchronisation.
+    Resynchronise,
+    /// Leave the store alone, because it has not been read yet or the retry is not due.
+    Wait,
+}
+
 struct StoreWriter {
     options: StoreOptions,
     host: Arc<dyn StoreHost>,
@@ -93,14 +142,10 @@ struct StoreWriter {
     head: Arc<Mutex<Head>>,
     /// The head that was last written, and when. `None` makes the next write include the head.
     written_head: Option<(Instant, Head)>,
-    /// `None` until the store has been read.
+    /// `None` until recovery has read the store and sent [`Job::Start`].
     start: Option<Start>,
-    /// The number of the latest resynchronisation.
-    resync: u64,
-    /// The shards that have not completed it.
-    incomplete: BTreeSet<u16>,
-    /// After a failure, when the next attempt is due.
-    retry_at: Option<Instant>,
+    resync: Resync,
+    condition: Condition,
     /// The clocks at the last check for a step of the wall clock.
     clocks: ClockReading,
 }
@@ -118,9 +163,8 @@ pub(super) fn spawn(
         head,
         written_head: None,
         start: None,
-        resync: 0,
-        incomplete: BTreeSet::new(),
-        retry_at: None,
+        resync: Resync::default(),
+        condition: Condition::Working,
         clocks: ClockReading::now(),
     };
 
@@ -132,44 +176,68 @@ pub(super) fn spawn(
 
 impl StoreWriter {
     fn run(mut self, jobs: &Receiver<Job>) {
-        loop {
-            let first = match jobs.recv_timeout(TICK) {
-                Err(RecvTimeoutError::Disconnected) => return,
-                first => first.ok(),
-            };
-
-            let mut batches = Vec::new();
-            let more = jobs.try_iter().take(2 * usize::from(self.host.shards()));
-            for job in first.into_iter().chain(more) {
-                match job {
-                    Job::Start(start) => self.start = Some(start),
-                    Job::Write(batch) => batches.push(batch),
-                }
-            }
-
-            let health = self.options.health.clone();
+        while let Some(batches) = self.receive(jobs) {
             let began = Instant::now();
-            health.set_writing(true);
-            let outcome = if health.is_tracking() && !self.has_clock_stepped() {
-                self.write(batches)
-            } else {
-                drop(batches);
-                self.resynchronise()
+            self.options.health.set_writing(true);
+            let outcome = match self.next_step() {
+                Step::Write => self.write(batches),
+                Step::Resynchronise => {
+                    // The shards are about to send their records again, which supersedes these
+                    // changes. Dropping them first releases a shard that waits on `Batch::durable`.
+                    drop(batches);
+                    self.resynchronise()
+                }
+                Step::Wait => {
+                    // A later resynchronisation makes up for these changes.
+                    drop(batches);
+                    Ok(())
+                }
             };
-            health.set_writing(false);
+            self.options.health.set_writing(false);
 
             if let Err(error) = outcome {
                 self.on_failure(&error, began);
             }
             if let Some(start) = &mut self.start {
-                // Recovery waits only for the first attempt, whatever its result.
-                start.done = None;
+                start.first_attempt = None;
             }
         }
     }
 
-    /// Returns whether the wall clock has jumped since the last call.
-    fn has_clock_stepped(&mut self) -> bool {
+    /// Waits up to [`TICK`] for jobs, and returns the batches among them, which may be none.
+    /// Returns `None` when all senders have been dropped.
+    fn receive(&mut self, jobs: &Receiver<Job>) -> Option<Vec<Batch>> {
+        let first = match jobs.recv_timeout(TICK) {
+            Ok(job) => Some(job),
+            Err(RecvTimeoutError::Timeout) => None,
+            Err(RecvTimeoutError::Disconnected) => return None,
+        };
+
+        let mut batches = Vec::new();
+        let more = jobs.try_iter().take(2 * usize::from(self.host.shards()));
+        for job in first.into_iter().chain(more) {
+            match job {
+                Job::Start(start) => self.start = Some(start),
+                Job::Write(batch) => batches.push(batch),
+            }
+        }
+        Some(batches)
+    }
+
+    fn next_step(&mut self) -> Step {
+        if self.options.health.is_tracking() && !self.detect_clock_step() {
+            return Step::Write;
+        }
+
+        match self.condition {
+            Condition::Failed { retry_at } if Instant::now() < retry_at => Step::Wait,
+            _ if self.start.is_none() => Step::Wait,
+            _ => Step::Resynchronise,
+        }
+    }
+
+    /// Reads the clocks, and returns whether the wall clock has jumped since the last call.
+    fn detect_clock_step(&mut self) -> bool {
         let previous = std::mem::replace(&mut self.clocks, ClockReading::now());
         let expected = previous.wall + self.clocks.monotonic.duration_since(previous.monotonic);
         expected.abs_diff(self.clocks.wall) > CLOCK_STEP
@@ -183,7 +251,9 @@ impl StoreWriter {
 
         // An attempt reads the whole store, which must not keep a core busy.
         let pause = (began.elapsed() * 2).clamp(TICK, 3 * TICK);
-        self.retry_at = Some(Instant::now() + pause);
+        self.condition = Condition::Failed {
+            retry_at: Instant::now() + pause,
+        };
 
         let problem = format!("records can't be stored: {error}");
         if health.set_problem(Some(problem)).is_none() {
@@ -199,14 +269,14 @@ impl StoreWriter {
             changes.extend(batch.changes);
             waiting.extend(batch.durable);
             if let Some(completion) = batch.completes
-                && completion.resync == self.resync
+                && completion.resync == self.resync.number
             {
-                self.incomplete.remove(&completion.shard);
+                self.resync.pending_shards.remove(&completion.shard);
                 self.written_head = None;
             }
         }
 
-        let is_complete = self.incomplete.is_empty();
+        let is_complete = self.resync.is_complete();
         if is_complete && let Some(start) = &mut self.start {
             start.current_at = wall();
         }
@@ -225,7 +295,7 @@ impl StoreWriter {
             health.set_responsive(true);
         }
         if is_complete && (health.is_responsive() || !self.options.waits) {
-            self.retry_at = None;
+            self.condition = Condition::Working;
             if health.set_problem(None).is_some() {
                 log::info!("records are stored again");
             }
@@ -252,14 +322,9 @@ impl StoreWriter {
         Some(change)
     }
 
-    /// Starts a resynchronisation, if the store has been read and no retry is still to be waited
-    /// for. The shards' records arrive later, as ordinary batches.
+    /// Begins a resynchronisation. The shards' records arrive later, as ordinary batches.
     fn resynchronise(&mut self) -> io::Result<()> {
-        let has_failed = self.retry_at.is_some();
-        let is_due = self.retry_at.is_none_or(|at| at <= Instant::now());
-        if !is_due {
-            return Ok(());
-        }
+        let has_failed = matches!(self.condition, Condition::Failed { .. });
         let Some(start) = &mut self.start else {
             return Ok(());
         };
@@ -292,19 +357,24 @@ impl StoreWriter {
         store.write(self.due_head().as_slice())?;
         drop(store);
 
-        self.resync += 1;
+        self.resync.number += 1;
         options.health.set_tracking(true);
         // After a failure, outputs are not held while all records are written again.
         options.health.set_responsive(!has_failed);
 
+        self.request_records(&keys);
+        Ok(())
+    }
+
+    /// Sends each shard its part of the stored keys, to which it responds with its records.
+    fn request_records(&mut self, keys: &[CallId]) {
         let shards = self.host.shards();
-        self.incomplete = (0..shards).collect();
+        self.resync.pending_shards = (0..shards).collect();
         for shard in 0..shards {
             let keys = keys.iter().filter(|key| key.shard(shards) == shard);
-            let input = StoreInput::Resync(self.resync, keys.copied().collect());
+            let input = StoreInput::Resync(self.resync.number, keys.copied().collect());
             // A shard that waits for this thread times out.
             self.host.blocking_send(shard, input);
         }
-        Ok(())
     }
 }

@@ -41,7 +41,7 @@ const ARRIVAL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct ConnectionInfo {
     /// The connection's addresses, and what has been authenticated about the remote end.
     pub flow: Flow,
-    /// True if the connection has carried a call or is outbound.
+    /// True if the connection is outbound, or a call or a REGISTER was accepted on it.
     pub known: bool,
     /// The time since it was established.
     pub age: Duration,
@@ -57,7 +57,7 @@ impl ConnectionInfo {
 #[derive(Debug)]
 struct Entry {
     flow: Flow,
-    /// Whether the connection has carried a call or is outbound.
+    /// See [`ConnectionInfo::known`].
     known: AtomicBool,
     since: Instant,
     close_signal: Arc<CloseSignal>,
@@ -185,7 +185,7 @@ pub(super) async fn watch_arrival(context: Arc<ConnectionContext>, listener: u16
 }
 
 impl RegistryGuard<'_> {
-    /// Marks the connection as having carried a call.
+    /// Sets [`ConnectionInfo::known`].
     pub(super) fn mark_known(&self) {
         self.entry.known.store(true, Ordering::Relaxed);
     }

@@ -1,8 +1,8 @@
 //! Statistics on SIP connections. They are updated when a connection opens, becomes known or
 //! closes, and never per message.
 //!
-//! A connection is *known* once it has carried a call, or if it is outbound. The snapshot calls
-//! that `proven`.
+//! A connection is *known* if it is outbound, or once a call was accepted or a REGISTER was
+//! answered with 200 on it. The snapshot calls that `proven`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -23,7 +23,8 @@ const HANDSHAKE_US: [u64; 10] = [
 pub struct ConnectionCounts {
     /// `tcp`, `tls`, `ws` or `wss`.
     pub transport: &'static str,
-    /// Whether these connections have carried a call. Those that have not are evicted first.
+    /// Whether these connections are outbound, or a call or a REGISTER was accepted on them. The
+    /// others may be evicted.
     pub proven: bool,
     /// The number of connections.
     pub count: u64,

@@ -28,7 +28,8 @@ pub(super) enum WriteCommand {
     Message(Bytes),
     /// Write these bytes without framing, such as a keep-alive response.
     Raw(Bytes),
-    /// Mark the connection as having carried a call, which protects it from eviction.
+    /// Mark the connection as *known*: a call was accepted on it, or a REGISTER was answered with
+    /// 200. This protects it from eviction.
     MarkKnown,
     /// Shut down after writing, without a WebSocket close frame. The read side has already ended.
     Finish,
@@ -137,7 +138,7 @@ impl ConnectionWriter {
         true
     }
 
-    /// Marks the connection as having carried a call.
+    /// Protects the connection from eviction, because a call or a REGISTER was accepted on it.
     pub(crate) fn mark_known(&self) {
         self.put(WriteCommand::MarkKnown, 0);
     }

@@ -22,7 +22,7 @@ use super::fabric::Fabric;
 use super::link::{self, CloseCode, LinkEnd};
 use super::{rpc, tls};
 use crate::log;
-use crate::pki::Revocations;
+use crate::pki::{AddOutcome, Revocations};
 use crate::util::locked;
 
 /// The prefix of a revocation request. The lines follow it.
@@ -67,9 +67,10 @@ impl Fabric {
         view: &View,
     ) -> Result<RevocationReport, RevokeError> {
         let mut revocation = Revocations::default();
-        revocation
-            .add(line, &locked(&self.tls).ca_pem)
-            .ok_or(RevokeError::Unsigned)?;
+        let outcome = revocation.add(line, &locked(&self.tls).ca_pem);
+        if outcome == AddOutcome::Invalid {
+            return Err(RevokeError::Unsigned);
+        }
         if self.is_revoked_in(&revocation) {
             return Err(RevokeError::Own);
         }
@@ -148,16 +149,15 @@ impl Fabric {
             }
             previous_node = node;
 
-            // This stays `None` if the line is not signed by the CA.
-            let mut is_new = None;
+            let mut outcome = AddOutcome::Invalid;
             self.revoked.send_if_modified(|revoked| {
-                is_new = revoked.add(line, &ca_pem);
-                is_new == Some(true)
+                outcome = revoked.add(line, &ca_pem);
+                outcome == AddOutcome::Added
             });
-            match is_new {
-                Some(true) => log::warn!(node, "a node's certificates were revoked"),
-                Some(false) => {}
-                None => {
+            match outcome {
+                AddOutcome::Added => log::warn!(node, "a node's certificates were revoked"),
+                AddOutcome::Redundant => {}
+                AddOutcome::Invalid => {
                     return log::warn!("ignoring a revocation that is not signed by the CA");
                 }
             }

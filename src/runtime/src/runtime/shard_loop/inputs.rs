@@ -99,7 +99,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         }
     }
 
-    /// Processes the fabric's inputs. Returns true if edge nodes sent so many new calls that more
+    /// Processes the fabric's inputs. Returns true if there were so many submit frames that more
     /// are probably waiting.
     pub(super) fn take_fabric(&mut self, now: Instant) -> bool {
         let mut submits = 0;
@@ -118,7 +118,8 @@ impl<M: ShardMachine> ShardLoop<M> {
                     {
                         continue;
                     }
-                    // A submit frame carries a new call from an edge node.
+                    // In a submit frame, an edge node or another member passes on a SIP message:
+                    // a request that may start a call, or a message that follows up on one.
                     submits +=
                         usize::from(wire::peek(&bytes).is_ok_and(|header| header.is_submit()));
                     Input::Frame {

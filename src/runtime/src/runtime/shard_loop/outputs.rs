@@ -56,7 +56,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             }
             // Reset a UA's connection to a failed host, so that the UA reconnects.
             Output::Wake(flow) => self.dialer.tickle(&flow),
-            // The connection has carried a call, which protects it from eviction.
+            // A call or a REGISTER was accepted on the connection, which protects it from eviction.
             Output::Known(flow) => self.with_stream(&flow, ConnectionWriter::mark_known),
             Output::Close { flow, quietly } => {
                 self.with_stream(&flow, |writer| writer.close(quietly));
