@@ -53,6 +53,23 @@ pub(super) struct HopPlan {
     pub(super) taps: Vec<Tap>,
 }
 
+/// The engine's addresses on the two sides of a hop, as seen from one of its lines.
+#[derive(Clone, Copy)]
+pub(super) struct HopAddresses {
+    /// The address to which that line's inner end sends.
+    pub(super) near: SocketAddr,
+    /// The address that faces its partner or its stream.
+    pub(super) far: SocketAddr,
+}
+
+/// The effect of [`Hops::update`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HopUpdate {
+    Unchanged,
+    /// A hop was created or deleted, so the inner ends of its lines must send elsewhere.
+    Changed,
+}
+
 /// A hop that exists on the engine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Hop {
@@ -80,6 +97,22 @@ impl Hop {
         session: &mut EngineSession<'_>,
         law: Law,
     ) -> Result<(), MediaError> {
+        self.connect_sides(session, law).await?;
+        self.subscribe_taps(session, law).await?;
+
+        for index in 0..SIDES + self.plan.taps.len() {
+            let address = session.local_address(&self.tag(index)).await?;
+            self.addresses.push(address);
+        }
+        Ok(())
+    }
+
+    /// Creates the two sides, by an offer from the first and an answer from the second.
+    async fn connect_sides(
+        &self,
+        session: &mut EngineSession<'_>,
+        law: Law,
+    ) -> Result<(), MediaError> {
         let HopPlan {
             targets,
             payload_types,
@@ -102,15 +135,24 @@ impl Hop {
             "from-tag": self.tag(0), "to-tag": self.tag(1), "flags": INNER_FLAGS,
             "sdp": inner_sdp(targets[1], law, &payload_types[1..], "a=sendrecv"),
         });
-        session.ask("answer", answer).await?;
+        session.ask("answer", answer).await.map(drop)
+    }
 
+    /// Creates a tag for each tap, which receives a copy of what its side sends.
+    async fn subscribe_taps(
+        &self,
+        session: &mut EngineSession<'_>,
+        law: Law,
+    ) -> Result<(), MediaError> {
         for (tap, index) in self.plan.taps.iter().zip(SIDES..) {
             let tags = json!({"from-tag": self.tag(self.side_of(tap)), "to-tag": self.tag(index)});
             let mut answer = tags.clone();
 
             // The answer accepts every payload type, so that nothing is transcoded.
             let offer = session.describe("subscribe request", tags).await?;
-            let events = payload_types
+            let events = self
+                .plan
+                .payload_types
                 .iter()
                 .filter(|number| offer.contains(&format!("a=rtpmap:{number} ")));
             let mut events = Vec::from_iter(events.copied());
@@ -121,10 +163,6 @@ impl Hop {
             session.ask("subscribe answer", answer).await?;
         }
 
-        for index in 0..SIDES + self.plan.taps.len() {
-            self.addresses
-                .push(session.local_address(&self.tag(index)).await?);
-        }
         Ok(())
     }
 
@@ -132,12 +170,8 @@ impl Hop {
         for (tap, index) in self.plan.taps.iter().zip(SIDES..) {
             let tags = json!({"from-tag": self.tag(self.side_of(tap)), "to-tag": self.tag(index)});
             session.ask("unsubscribe", tags).await?;
-            session
-                .ask(
-                    "delete",
-                    json!({"from-tag": self.tag(index), "delete-delay": 0}),
-                )
-                .await?;
+            let tap_tag = json!({"from-tag": self.tag(index), "delete-delay": 0});
+            session.ask("delete", tap_tag).await?;
         }
 
         let tags = json!({"from-tag": self.tag(0), "to-tag": self.tag(1), "delete-delay": 0});
@@ -169,12 +203,14 @@ impl Hops {
         }
     }
 
-    /// Returns the address to which the line's inner end must send, if it has a hop, and the
-    /// address of the hop's other side.
-    pub(super) fn addresses(&self, line: LineId) -> Option<[SocketAddr; 2]> {
+    /// Returns the addresses of the line's hop, if it has one.
+    pub(super) fn addresses(&self, line: LineId) -> Option<HopAddresses> {
         self.hops.iter().find_map(|hop| {
             let side = hop.plan.lines.iter().position(|other| *other == line)?;
-            Some([*hop.addresses.get(side)?, *hop.addresses.get(1 - side)?])
+            Some(HopAddresses {
+                near: *hop.addresses.get(side)?,
+                far: *hop.addresses.get(1 - side)?,
+            })
         })
     }
 
@@ -203,15 +239,14 @@ impl Hops {
         })
     }
 
-    /// Makes `wanted` the only hop of these lines. Returns true if their inner ends must now send
-    /// elsewhere.
+    /// Makes `wanted` the only hop of these lines. With `None`, it deletes their hops.
     pub(super) async fn update(
         &mut self,
         session: &mut EngineSession<'_>,
         law: Law,
         lines: [LineId; 2],
         wanted: Option<HopPlan>,
-    ) -> Result<bool, MediaError> {
+    ) -> Result<HopUpdate, MediaError> {
         let involves_lines = |hop: &Hop| lines.iter().any(|line| hop.plan.lines.contains(line));
         let current = self
             .hops
@@ -219,7 +254,7 @@ impl Hops {
             .filter(|hop| involves_lines(hop))
             .map(|hop| &hop.plan);
         if current.eq(&wanted) {
-            return Ok(false);
+            return Ok(HopUpdate::Unchanged);
         }
 
         while let Some(at) = self.hops.iter().position(involves_lines) {
@@ -239,6 +274,6 @@ impl Hops {
             hop.create(session, law).await?;
             self.hops.push(hop);
         }
-        Ok(true)
+        Ok(HopUpdate::Changed)
     }
 }

@@ -49,8 +49,45 @@ pub(super) struct LineState {
     pub(super) partner: Option<LineId>,
     /// Whether the UA's digits are kept from its partner and its streams.
     pub(super) hides_digits: bool,
-    /// Whether each of the filters `silence media`, `block DTMF` and `block media` is open.
-    pub(super) open_filters: [bool; 3],
+    pub(super) open_filters: OpenFilters,
+}
+
+/// What the engine lets pass from a line's inner end to its UA. Its fields are stored in the memo
+/// in this order.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct OpenFilters {
+    /// If false, the audio is replaced with silence.
+    pub(super) audio: bool,
+    /// If false, DTMF events are dropped.
+    pub(super) digits: bool,
+    /// If false, media packets are dropped.
+    pub(super) packets: bool,
+}
+
+impl OpenFilters {
+    /// The state of a new line.
+    pub(super) const ALL: Self = Self {
+        audio: true,
+        digits: true,
+        packets: true,
+    };
+
+    pub(super) const fn inverted(self) -> Self {
+        Self {
+            audio: !self.audio,
+            digits: !self.digits,
+            packets: !self.packets,
+        }
+    }
+
+    /// Returns the rtpengine command that closes each filter, and whether that filter is open.
+    pub(super) const fn by_command(self) -> [(&'static str, bool); 3] {
+        [
+            ("silence media", self.audio),
+            ("block DTMF", self.digits),
+            ("block media", self.packets),
+        ]
+    }
 }
 
 /// The line to which this node is sending a DTMF digit.
@@ -137,20 +174,20 @@ impl LineTable {
             return DISCARD_ADDR;
         };
 
-        match (self.hops.addresses(line), state.partner) {
-            (Some([own, _]), _) => own,
-            (None, Some(partner)) => self
-                .lines
-                .get(&partner)
-                .map_or(DISCARD_ADDR, |partner| partner.inner),
-            (None, None) => self
-                .main_stream(line)
-                // An inner end without a destination sends to itself, where a filter blocks the
-                // media.
-                .map_or(state.inner, |stream| stream.address),
+        if let Some(hop) = self.hops.addresses(line) {
+            return hop.near;
         }
+        if let Some(partner) = state.partner {
+            let partner = self.lines.get(&partner);
+            return partner.map_or(DISCARD_ADDR, |partner| partner.inner);
+        }
+
+        // An inner end without a destination sends to itself, where a filter blocks the media.
+        self.main_stream(line)
+            .map_or(state.inner, |stream| stream.address)
     }
 
+    /// Returns how the stream with this ID is connected. See [`Self::attachments`] for the default.
     pub(super) fn attachment(&self, id: LineId) -> Attachment {
         self.attachments
             .get(&id)
@@ -197,8 +234,8 @@ impl LineTable {
         Some(stream.end)
     }
 
-    /// Returns how the line's bot or room is attached, if it has one.
-    pub(super) fn source(&self, line: LineId) -> Option<Attachment> {
+    /// Returns how the line's main stream is attached, if it is two-way, as to a bot or a room.
+    pub(super) fn two_way_attachment(&self, line: LineId) -> Option<Attachment> {
         let (_, stream) = self.stream_in(line, StreamRole::Main)?;
         stream.end.listen.is_none().then_some(stream.attachment)
     }
@@ -223,21 +260,34 @@ impl LineTable {
         taps
     }
 
-    /// Returns the hop that the line needs.
+    /// Returns the hop that the line needs, for one of the reasons in [`hop`](super::hop).
     pub(super) fn wanted_hop(&self, line: LineId) -> Option<HopPlan> {
         let state = self.lines.get(&line)?;
-        let Some(partner) = state.partner else {
-            let main = self.main_stream(line);
-            let taps = self.taps(line, STREAM_SIDE);
-            let is_needed = !taps.is_empty() || main.is_some() && self.is_recording;
-            return is_needed.then(|| HopPlan {
-                lines: [line; 2],
-                targets: [state.inner, main.map_or(DISCARD_ADDR, |main| main.address)],
-                payload_types: [self.hops.payload_type(line); 2],
-                taps,
-            });
-        };
+        match state.partner {
+            Some(partner) => self.wanted_bridge_hop(line, partner),
+            None => self.wanted_stream_hop(line, state),
+        }
+    }
 
+    /// Returns the hop between an unbridged line and its main stream, if it needs one.
+    fn wanted_stream_hop(&self, line: LineId, state: &LineState) -> Option<HopPlan> {
+        let main = self.main_stream(line);
+        let taps = self.taps(line, STREAM_SIDE);
+        let records_stream = main.is_some() && self.is_recording;
+        if taps.is_empty() && !records_stream {
+            return None;
+        }
+
+        Some(HopPlan {
+            lines: [line; 2],
+            targets: [state.inner, main.map_or(DISCARD_ADDR, |main| main.address)],
+            payload_types: [self.hops.payload_type(line); 2],
+            taps,
+        })
+    }
+
+    /// Returns the hop between two bridged lines, if they need one.
+    fn wanted_bridge_hop(&self, line: LineId, partner: LineId) -> Option<HopPlan> {
         let lines @ [lower, higher] = [line.min(partner), line.max(partner)];
         let targets = [
             self.lines.get(&lower)?.inner,
@@ -255,7 +305,8 @@ impl LineTable {
         })
     }
 
-    /// Returns the hop between the line's seat and a bot that has followed it into the room.
+    /// Returns the hop between the line's seat, which is its stream at a room's host, and a bot
+    /// that has followed it into the room. The hop is filed under the seat's ID.
     pub(super) fn wanted_bot_hop(&self, line: LineId) -> Option<HopPlan> {
         let (_, bot) = self.stream_in(line, StreamRole::RoomBot)?;
         let (id, seat) = self.stream_in(line, StreamRole::Main)?;
@@ -269,7 +320,9 @@ impl LineTable {
 
     /// Returns the addresses of that hop: towards the bot, and towards the seat.
     pub(super) fn bot_hop_addresses(&self, line: LineId) -> Option<[SocketAddr; 2]> {
-        self.hops.addresses(self.wanted_bot_hop(line)?.lines[0])
+        let seat = self.wanted_bot_hop(line)?.lines[0];
+        let hop = self.hops.addresses(seat)?;
+        Some([hop.near, hop.far])
     }
 
     /// Returns the route of the stream with this ID. It has no sources if that is not attached.
@@ -293,14 +346,11 @@ impl LineTable {
                 return route;
             }
             // The main stream of an unbridged line receives from the inner end, or from its hop.
-            (StreamRole::Main, None) => [
-                Some(
-                    self.hops
-                        .addresses(line)
-                        .map_or(state.inner, |[_, other_side]| other_side),
-                ),
-                bot_hop.map(|[_, towards_seat]| towards_seat),
-            ],
+            (StreamRole::Main, None) => {
+                let from_line = self.hops.addresses(line).map_or(state.inner, |hop| hop.far);
+                let from_bot = bot_hop.map(|[_, towards_seat]| towards_seat);
+                [Some(from_line), from_bot]
+            }
             // Any other stream gets a tap of each direction.
             (_, partner) => [line, partner.unwrap_or(STREAM_SIDE)].map(|sender| {
                 self.hops.tap_source(Tap {

@@ -7,6 +7,9 @@
 //! thus changes only where inner ends send, and a recording contains every UA in G.711.
 //!
 //! The methods change the [`LineTable`], and then send the commands that make the engine match it.
+//!
+//! A stream is *replaced* if another owner of the call, on the other side of a partition, has
+//! attached a different one to the line. The engine then differs from this owner's table.
 
 use std::net::SocketAddr;
 
@@ -15,8 +18,8 @@ use serde_json::{Value, json};
 
 use super::dtmf::UA_TAG;
 use super::dtmf_sender::{DigitStream, DtmfSender};
-use super::hop::{DEFAULT_PAYLOAD_TYPE, HopPlan};
-use super::line_table::{AttachedStream, DigitSource, LineState, LineTable};
+use super::hop::{DEFAULT_PAYLOAD_TYPE, HopPlan, HopUpdate};
+use super::line_table::{AttachedStream, DigitSource, LineState, LineTable, OpenFilters};
 use super::prompt::player;
 use super::prompt_copy::{self, PromptCopy};
 use super::sdp::{
@@ -29,8 +32,6 @@ use super::{DISCARD_ADDR, EngineSession, MediaError, hash};
 const SAME_PORTS: &str = "port latching";
 /// Packets, and thus digits, are accepted only from the source of the first ones.
 const STRICT: &str = "strict source";
-/// The filters that can be set between an inner end and its UA.
-const FILTERS: [&str; 3] = ["silence media", "block DTMF", "block media"];
 /// The parts of an SDP in which the engine must put its own address.
 const OWN_ADDRESS: [&str; 2] = ["origin", "session-connection"];
 
@@ -66,6 +67,7 @@ impl Lines<'_> {
     async fn inner_end(&self, line: LineId) -> Result<SocketAddr, MediaError> {
         self.session.local_address(&inner_tag(line)).await
     }
+
     /// Returns whether the line exists on the engine.
     fn has_line(&self, line: LineId) -> bool {
         self.table.lines.contains_key(&line)
@@ -84,9 +86,9 @@ impl Lines<'_> {
         self.session.ask(&command, fields).await.map(drop)
     }
 
-    /// Returns whether the engine has these lines, rather than leftovers of a move whose owner
-    /// failed.
-    pub(super) async fn exist(&self) -> bool {
+    /// Returns whether the engine has each line of the table, at the recorded address. It may
+    /// instead have the leftovers of a move whose owner failed.
+    pub(super) async fn exist_on_engine(&self) -> bool {
         for (line, state) in &self.table.lines {
             if self.inner_end(*line).await != Ok(state.inner) {
                 return false;
@@ -98,7 +100,7 @@ impl Lines<'_> {
     /// Checks the lines after a takeover, and reconnects them. The other side of a partition
     /// may have rebuilt the session or connected a line elsewhere.
     pub(super) async fn restore(&mut self) -> Result<(), MediaError> {
-        if !self.exist().await {
+        if !self.exist_on_engine().await {
             return Err(MediaError::Lost);
         }
 
@@ -110,20 +112,23 @@ impl Lines<'_> {
             }
 
             let actual = self.session.remote_address(&inner_tag(line)).await?;
-            // With streams, any other address may be that of a replacement (SIP.md S12).
-            let is_bridged = state.partner.is_some() && self.table.streams.is_empty();
-            if actual != Some(expected) && (is_bridged || actual.is_some_and(is_unconnected)) {
+            let is_misrouted = actual != Some(expected);
+            // With streams, another address may be that of a replacement, which stays (SIP.md S12).
+            let is_plain_bridge = state.partner.is_some() && self.table.streams.is_empty();
+            if is_misrouted && (is_plain_bridge || actual.is_some_and(is_unconnected)) {
                 self.connect_inner(line).await?;
-                // The state of its filters is unknown too, so each is set again.
-                self.line_mut(line)?.open_filters = state.open_filters.map(|is_open| !is_open);
+                // The state of its filters is unknown too. With the stored state inverted,
+                // `set_filters` sends that state again.
+                self.line_mut(line)?.open_filters = state.open_filters.inverted();
             }
         }
 
         self.set_filters().await
     }
 
-    /// Records a line for which the engine has received an offer.
-    async fn record_line(
+    /// Stores the layout of a line for which the engine has received an offer. A new line is added
+    /// to the table.
+    async fn store_line(
         &mut self,
         line: LineId,
         layout: SdpLayout,
@@ -136,7 +141,7 @@ impl Lines<'_> {
                 key: None,
                 partner: None,
                 hides_digits: false,
-                open_filters: [true; 3],
+                open_filters: OpenFilters::ALL,
             };
             self.table.lines.insert(line, state);
         }
@@ -146,9 +151,8 @@ impl Lines<'_> {
         Ok(state)
     }
 
-    /// Returns whether each of the [`FILTERS`] of this line must be open, in their order. An open
-    /// filter lets the audio, the digits or all packets pass to the UA.
-    fn wanted_filters(&self, line: LineId, state: &LineState) -> [bool; 3] {
+    /// Returns what may pass from the line's inner end to its UA.
+    fn wanted_filters(&self, line: LineId, state: &LineState) -> OpenFilters {
         let receives = state.mode.is_some_and(|mode| mode.listens);
 
         if let Some(partner) = state
@@ -159,38 +163,41 @@ impl Lines<'_> {
             // blocked: the digits would wait for the missing packets and be sent later.
             let has_events = partner.mode.is_some_and(|mode| mode.has_events);
             let is_silenced = partner.hides_digits && !has_events;
-            return [
-                !is_silenced,
-                receives && !partner.hides_digits,
-                receives || is_silenced,
-            ];
+            return OpenFilters {
+                audio: !is_silenced,
+                digits: receives && !partner.hides_digits,
+                packets: receives || is_silenced,
+            };
         }
 
         let is_sending_digit = self
             .table
             .digit_source
             .is_some_and(|source| source.line == line);
-        let source = if receives {
-            self.table.source(line)
+        let stream = if receives {
+            self.table.two_way_attachment(line)
         } else {
             None
         };
-        let passes_digits = is_sending_digit || source.is_some_and(|source| source.sends_digits);
-        [true, passes_digits, is_sending_digit || source.is_some()]
+        OpenFilters {
+            audio: true,
+            digits: is_sending_digit || stream.is_some_and(|stream| stream.sends_digits),
+            packets: is_sending_digit || stream.is_some(),
+        }
     }
 
     /// Sets the filters so that each UA receives only what it should.
     async fn set_filters(&mut self) -> Result<(), MediaError> {
         let lines = self.table.lines.clone();
         for (line, state) in &lines {
-            let open = self.wanted_filters(*line, state);
-            for (index, filter) in FILTERS.into_iter().enumerate() {
-                if open[index] != state.open_filters[index] {
-                    self.set_filter(filter, inner_tag(*line), open[index])
-                        .await?;
+            let wanted = self.wanted_filters(*line, state);
+            let current = state.open_filters.by_command();
+            for ((filter, is_open), (_, was_open)) in wanted.by_command().into_iter().zip(current) {
+                if is_open != was_open {
+                    self.set_filter(filter, inner_tag(*line), is_open).await?;
                 }
             }
-            self.line_mut(*line)?.open_filters = open;
+            self.line_mut(*line)?.open_filters = wanted;
         }
 
         Ok(())
@@ -215,7 +222,8 @@ impl Lines<'_> {
         self.session.ask("answer", answer).await
     }
 
-    /// Makes the inner end send to its current destination, unless the UA has yet to answer.
+    /// Makes the inner end send to its current destination, and returns the engine's response. If
+    /// the UA has yet to answer, it sends no command and returns JSON null.
     async fn connect_inner(&mut self, line: LineId) -> Result<Value, MediaError> {
         let Some(mode) = self.line_mut(line)?.mode else {
             return Ok(Value::Null);
@@ -282,9 +290,8 @@ impl Lines<'_> {
         Ok(offered)
     }
 
-    /// Updates the line's hop. Returns true if its inner end and its partner's must be connected
-    /// again.
-    async fn update_hop(&mut self, line: LineId) -> Result<bool, MediaError> {
+    /// Creates, replaces or deletes the line's hop, as the table requires.
+    async fn update_hop(&mut self, line: LineId) -> Result<HopUpdate, MediaError> {
         let lines = [line, self.line_mut(line)?.partner.unwrap_or(line)];
         self.set_hop(lines, self.table.wanted_hop(line)).await
     }
@@ -293,7 +300,7 @@ impl Lines<'_> {
         &mut self,
         lines: [LineId; 2],
         wanted: Option<HopPlan>,
-    ) -> Result<bool, MediaError> {
+    ) -> Result<HopUpdate, MediaError> {
         let law = self.table.law();
         self.table
             .hops
@@ -385,12 +392,19 @@ impl Lines<'_> {
         if let Some(plan) = self.table.wanted_bot_hop(line) {
             self.set_hop(plan.lines, Some(plan)).await?;
         }
-        if self.update_hop(line).await?
+        self.reconnect(line).await.map(drop)
+    }
+
+    /// Updates the line's hop and connects its inner end, and that of its partner if the hop has
+    /// changed. Returns the response of [`Self::connect_inner`] for this line.
+    async fn reconnect(&mut self, line: LineId) -> Result<Value, MediaError> {
+        if self.update_hop(line).await? == HopUpdate::Changed
             && let Some(partner) = self.line_mut(line)?.partner
         {
             self.connect_inner(partner).await?;
         }
-        self.connect_inner(line).await.map(drop)
+
+        self.connect_inner(line).await
     }
 
     /// Submits the UA's offer, and returns the answer for it.
@@ -412,23 +426,17 @@ impl Lines<'_> {
         }
 
         let is_renumbered = !uses_default_payload_type(&sdp);
-        let state = self.record_line(line, sdp.params.layout).await?;
+        let state = self.store_line(line, sdp.params.layout).await?;
         state.mode = Some(sdp.mode);
-        let hides = state.hides_digits;
-        let partner = state.partner;
-        if hides && !is_reoffer {
+        // `hide` may have run before the engine knew the UA's tag.
+        if state.hides_digits && !is_reoffer {
             self.set_filter("block DTMF", ua_tag(line), false).await?;
         }
 
         self.table.hops.set_payload_type(line, events);
         self.set_filters().await?;
-        if self.update_hop(line).await?
-            && let Some(partner) = partner
-        {
-            self.connect_inner(partner).await?;
-        }
 
-        let response = self.connect_inner(line).await?;
+        let response = self.reconnect(line).await?;
         let answer = response["sdp"].as_str().unwrap_or_default();
 
         // Another engine restarts the rollover counter, so it may reuse the key only with new SSRCs
@@ -522,7 +530,7 @@ impl Lines<'_> {
         let offer: String = offer.split_inclusive('\n').filter(is_kept).collect();
         let offer = params.layout.offer(&offer);
 
-        self.record_line(line, params.layout).await?.key = params.key;
+        self.store_line(line, params.layout).await?.key = params.key;
         self.set_filters().await?;
         Ok(offer)
     }
@@ -695,7 +703,7 @@ impl Lines<'_> {
 
         for id in self.table.streams.clone().into_keys() {
             let line = self.table.attachment(id).line;
-            if self.update_hop(line).await? {
+            if self.update_hop(line).await? == HopUpdate::Changed {
                 self.connect_inner(line).await?;
             }
         }

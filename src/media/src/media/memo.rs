@@ -185,6 +185,7 @@ mod tests {
 
     use super::*;
     use crate::media::hop::{HopPlan, Tap};
+    use crate::media::line_table::OpenFilters;
     use crate::media::prompt_copy::PromptCopy;
 
     /// Engine 7 with line 1 at 10.0.0.5:2000, and no recording, as release 3bb3eee encodes it.
@@ -251,7 +252,11 @@ mod tests {
             key: Some("k".into()),
             partner: Some(2),
             hides_digits: true,
-            open_filters: [true, false, false],
+            open_filters: OpenFilters {
+                audio: true,
+                digits: false,
+                packets: false,
+            },
         };
         let stream_end = StreamEnd {
             address: address(2_002),

@@ -137,10 +137,13 @@ impl RecordingFile {
 
     /// Selects the audio of one line, or of the whole call.
     pub(super) fn selection(&self, line: Option<LineId>, has_prompts: bool) -> Selection {
-        let audio = match line.map(|line| self.lines.get(&line)) {
+        let audio = match line {
             None => Selection::of_sources(self.sources.clone()),
-            Some(Some(inner)) => Selection::of_line(*inner),
-            Some(None) => Selection::default(),
+            Some(line) => match self.lines.get(&line) {
+                Some(inner) => Selection::of_line(*inner),
+                // The line did not exist when the file was started.
+                None => Selection::default(),
+            },
         };
         let prompts = self
             .side_streams
@@ -290,8 +293,14 @@ pub(super) struct RecordingUploader {
 struct Upload<'a> {
     /// Its idempotency key.
     key: &'a str,
-    /// The ID of the conference that it records.
-    conference: Option<&'a str>,
+    /// `None` for the recording of a call.
+    conference: Option<RecordedConference<'a>>,
+}
+
+/// Identifies one recording of a conference.
+#[derive(Clone, Copy)]
+struct RecordedConference<'a> {
+    id: &'a str,
     /// The number of that conference's earlier recordings.
     index: u32,
 }
@@ -301,7 +310,6 @@ impl<'a> Upload<'a> {
         Self {
             key,
             conference: None,
-            index: 0,
         }
     }
 }
@@ -343,7 +351,7 @@ impl RecordingUploader {
             let opened = spawn_blocking(move || open(&path)).await?;
             let opened =
                 opened.map_err(|error| format!("cannot read {}: {error}", pcap.display()))?;
-            let Some(file) = opened else {
+            let PcapLookup::Opened(file) = opened else {
                 let file = pcap.display();
                 log::warn!(key = %run.key, %file, "the recording was already delivered or deleted");
                 return Ok(postcard::to_stdvec(&0_u32)?);
@@ -365,15 +373,15 @@ impl RecordingUploader {
             .map_err(|error| format!("cannot read {pcaps:?}: {error}"))?;
         let duration_ms = u32::try_from(pcm::duration_ms(WAV_HEADER + audio.bytes, channels))?;
 
-        let last = pcaps.last().map(PathBuf::as_path);
+        let last_pcap = pcaps.last().map(PathBuf::as_path);
         let id = format!("{}-{}", run.key, delivery.number);
         if app.config.settings.recordings || !source.is_transcribed {
-            self.post(&run, &delivery, Upload::of_call(&id), &audio, last)
+            self.deliver(&run, &delivery, Upload::of_call(&id), &audio, last_pcap)
                 .await?;
         }
 
-        let is_saved = source.is_transcribed && app.config.speech.has_recogniser();
-        if is_saved && let Some(pcap) = last {
+        let needs_transcription = source.is_transcribed && app.config.speech.has_recogniser();
+        if needs_transcription && let Some(pcap) = last_pcap {
             let path = saved_audio_path(pcap, run.key, delivery.number);
             let pcmu = audio.mono_pcmu();
             let saved = spawn_blocking(move || save(&path, pcmu)).await?;
@@ -440,10 +448,9 @@ impl RecordingUploader {
             };
             let upload = Upload {
                 key: &key,
-                conference: Some(&id),
-                index,
+                conference: Some(RecordedConference { id: &id, index }),
             };
-            self.post(run, delivery, upload, &audio, Some(&path))
+            self.deliver(run, delivery, upload, &audio, Some(&path))
                 .await?;
 
             if let Err(error) = spawn_blocking(move || files.remove()).await? {
@@ -453,8 +460,8 @@ impl RecordingUploader {
         Ok(())
     }
 
-    /// Uploads one file. If the server rejects its size, the WAV file is saved next to `pcap`.
-    async fn post(
+    /// Delivers one file, to the storage of a TwiML application or else to the `recordings` URL.
+    async fn deliver(
         &self,
         run: &TaskRun,
         delivery: &RecordingDelivery,
@@ -463,25 +470,36 @@ impl RecordingUploader {
         pcap: Option<&Path>,
     ) -> Result<(), BoxError> {
         let app = self.app(delivery)?;
-        let id = upload.key;
-        let conference = upload.conference;
+        let Some(twiml) = &app.twiml else {
+            return self.post(app, run, delivery, upload, audio, pcap).await;
+        };
 
-        if let Some(twiml) = &app.twiml {
-            let hasher = app.sid_hasher(&self.apps).await;
-            return match conference {
-                Some(id) => {
-                    twiml
-                        .put_room_recording(&hasher, &delivery.name, id, upload.index, audio)
-                        .await
-                }
-                None => {
-                    twiml
-                        .put_call_recording(&hasher, run.key, delivery, audio)
-                        .await
-                }
-            };
+        let hasher = app.sid_hasher(&self.apps).await;
+        match upload.conference {
+            Some(RecordedConference { id, index }) => {
+                twiml
+                    .put_room_recording(&hasher, &delivery.name, id, index, audio)
+                    .await
+            }
+            None => {
+                twiml
+                    .put_call_recording(&hasher, run.key, delivery, audio)
+                    .await
+            }
         }
+    }
 
+    /// Posts one file to the `recordings` URL. If the server rejects its size, the WAV file is
+    /// saved next to `pcap`, and that counts as delivered.
+    async fn post(
+        &self,
+        app: &RemoteApp,
+        run: &TaskRun,
+        delivery: &RecordingDelivery,
+        upload: Upload<'_>,
+        audio: &Mixdown,
+        pcap: Option<&Path>,
+    ) -> Result<(), BoxError> {
         // One permit for each 512 KiB, because the buffer can have twice the size of its content.
         let mb = u32::try_from(audio.bytes >> 19).unwrap_or(MEMORY_MB);
         let _permit = self.memory.acquire_many(mb.clamp(1, MEMORY_MB)).await;
@@ -497,9 +515,11 @@ impl RecordingUploader {
             ("callring-call", &call),
             ("callring-recording", &name),
             ("callring-recording-last", &is_last),
-            ("idempotency-key", id),
+            ("idempotency-key", upload.key),
         ];
-        headers.extend(conference.map(|id| ("callring-conference", id)));
+        if let Some(conference) = upload.conference {
+            headers.push(("callring-conference", conference.id));
+        }
 
         let response = app
             .outlet
@@ -515,7 +535,7 @@ impl RecordingUploader {
             _ => return Err(error.into()),
         };
 
-        let saved = pcap.with_file_name(format!("{id}.wav"));
+        let saved = pcap.with_file_name(format!("{}.wav", upload.key));
         let size = wav.len();
         let file = saved.display().to_string();
         let written = spawn_blocking(move || save(&saved, [Ok(wav)].into_iter())).await?;
@@ -547,12 +567,19 @@ fn save(path: &Path, blocks: impl Iterator<Item = io::Result<impl AsRef<[u8]>>>)
     file.sync_all()
 }
 
-/// Opens the pcap. `None` means that a previous owner delivered it.
-fn open(pcap: &Path) -> io::Result<Option<File>> {
+/// The result of [`open`].
+enum PcapLookup {
+    Opened(File),
+    /// Its directory lacks it, because a previous owner has delivered it or it was deleted.
+    Removed,
+}
+
+/// Opens the pcap. A missing directory is an error, because it may just not be mounted.
+fn open(pcap: &Path) -> io::Result<PcapLookup> {
     let is_mounted = pcap.parent().is_some_and(Path::is_dir);
     match File::open(pcap) {
-        Err(error) if error.kind() == ErrorKind::NotFound && is_mounted => Ok(None),
-        opened => opened.map(Some),
+        Err(error) if error.kind() == ErrorKind::NotFound && is_mounted => Ok(PcapLookup::Removed),
+        opened => opened.map(PcapLookup::Opened),
     }
 }
 

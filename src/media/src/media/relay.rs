@@ -38,7 +38,7 @@ const DEFAULT_SUITE: &str = "AES_CM_128_HMAC_SHA1_80";
 struct RelayMemo {
     engine: EngineId,
     /// The number of the request that created the session. It is part of the callee's tag.
-    pair: u32,
+    number: u32,
     /// It is `None` for a session that release 3bb3eee has created. That release ignores it.
     branch: Option<Branch>,
 }
@@ -59,28 +59,28 @@ impl RelayMemo {
             return Ok(None);
         }
 
-        let ((engine, pair), mut suffix) = Suffix::split(bytes)?;
+        let ((engine, number), mut suffix) = Suffix::split(bytes)?;
         let branch = suffix.section()?.flatten();
         suffix.finish()?;
 
         Ok(Some(Self {
             engine,
-            pair,
+            number,
             branch,
         }))
     }
 
-    /// Encodes the frozen layout, which is the engine and the pair, and then the branch.
+    /// Encodes the frozen layout, which is the engine and the number, and then the branch.
     fn encode(self) -> postcard::Result<Vec<u8>> {
-        postcard::to_stdvec(&(self.engine, self.pair, self.branch))
+        postcard::to_stdvec(&(self.engine, self.number, self.branch))
     }
 
     /// Starts a session. It shares the caller's tag with a `sibling` on the same engine.
-    fn new(engine: EngineId, pair: u32, sibling: Option<Self>) -> Self {
+    fn new(engine: EngineId, number: u32, sibling: Option<Self>) -> Self {
         let caller = sibling
             .filter(|sibling| sibling.engine == engine)
             .and_then(|sibling| sibling.branch)
-            .map_or(pair, |branch| branch.caller);
+            .map_or(number, |branch| branch.caller);
         let branch = Some(Branch {
             caller,
             has_tag: false,
@@ -88,23 +88,29 @@ impl RelayMemo {
 
         Self {
             engine,
-            pair,
+            number,
             branch,
         }
     }
 
     fn caller_tag(self) -> String {
-        let caller = self.branch.map_or(self.pair, |branch| branch.caller);
+        let caller = self.branch.map_or(self.number, |branch| branch.caller);
         format!("caller-{caller}")
     }
 
     fn callee_tag(self) -> String {
-        format!("callee-{}", self.pair)
+        format!("callee-{}", self.number)
     }
 
     fn lacks_callee_tag(self) -> bool {
         self.branch.is_some_and(|branch| !branch.has_tag)
     }
+}
+
+/// A session, and the result of the request that was just executed on it.
+struct Executed {
+    memo: RelayMemo,
+    result: Result<StepResult, MediaError>,
 }
 
 /// Adds the task that executes a [`RelayRequest`].
@@ -172,20 +178,19 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
     let (request, context) = decode_payload(&run.task.payload)?;
     let sibling = RelayMemo::decode(&context.sibling)?;
 
-    let (mut memo, result) = match RelayMemo::decode(&request.memo)? {
+    let executed = match RelayMemo::decode(&request.memo)? {
         Some(memo) => {
-            let profile = context.profile.as_ref();
-            (memo, execute(&engines, &run, &request, profile, memo).await)
+            let result = execute(&engines, &run, &request, context.profile.as_ref(), memo).await;
+            Some(Executed { memo, result })
         }
-        None => match create(&engines, &run, &request, &context, sibling).await {
-            Some(created) => created,
-            None => {
-                return postcard::to_stdvec(&MediaResponse {
-                    memo: Vec::new(),
-                    done: StepResult::Lost,
-                });
-            }
-        },
+        None => create(&engines, &run, &request, &context, sibling).await,
+    };
+    let Some(Executed { mut memo, result }) = executed else {
+        // No engine has taken the new session, so there is no memo to return.
+        return postcard::to_stdvec(&MediaResponse {
+            memo: Vec::new(),
+            done: StepResult::Lost,
+        });
     };
 
     if result.is_ok()
@@ -195,6 +200,7 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
             locked(&engine.monitored).insert(run.key);
         }
 
+        // A request that creates its session starts no hold prompt.
         if let Some(path) = context.hold
             && !request.memo.is_empty()
         {
@@ -210,6 +216,7 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
         Err(MediaError::Refused(reason)) => StepResult::Refused(reason),
     };
 
+    // The engine learns the callee's tag from the callee's first SDP.
     if let RelayOp::Offer(sdp) | RelayOp::Answer(sdp) = &request.deed
         && let StepResult::Described(_) = result
         && let Some(branch) = &mut memo.branch
@@ -223,28 +230,30 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
     })
 }
 
-/// Executes the first request of a session on the first engine that is not full, if there is one.
+/// Executes the first request of a session on the first engine that is not full. Returns `None` if
+/// there is no such engine.
 async fn create(
     engines: &Engines,
     run: &TaskRun,
     request: &RelayRequest,
     context: &RelayContext,
     sibling_memo: Option<RelayMemo>,
-) -> Option<(RelayMemo, Result<StepResult, MediaError>)> {
-    let sibling = sibling_memo.map(|memo| memo.engine);
+) -> Option<Executed> {
+    let sibling_engine = sibling_memo.map(|memo| memo.engine);
     let mut candidates = engines.candidates(run.key, &[]);
 
     // The caller keeps its port only if both sessions are on one engine.
-    candidates
-        .sort_by_cached_key(|engine| !(Some(engine.id()) == sibling && engine.accepts_calls()));
+    candidates.sort_by_cached_key(|engine| {
+        !(Some(engine.id()) == sibling_engine && engine.accepts_calls())
+    });
 
     for engine in candidates {
         let memo = RelayMemo::new(engine.id(), request.number, sibling_memo);
         match execute(engines, run, request, context.profile.as_ref(), memo).await {
             // The call stays tracked, so that it is signalled if the sibling was deleted too.
-            Err(MediaError::Full(_)) if Some(engine.id()) == sibling => {}
+            Err(MediaError::Full(_)) if Some(engine.id()) == sibling_engine => {}
             Err(MediaError::Full(_)) => drop(locked(&engine.own_calls).remove(&run.key)),
-            result => return Some((memo, result)),
+            result => return Some(Executed { memo, result }),
         }
     }
 
@@ -271,8 +280,8 @@ async fn execute(
 
     let mut session = EngineSession::new(engine, run, request.number);
     let (command, fields) = match operation {
-        RelayOp::Offer(sdp) => ("offer", offer(sdp, profile, memo)),
-        RelayOp::Answer(sdp) => ("answer", answer(sdp, profile, memo)),
+        RelayOp::Offer(sdp) => ("offer", offer_fields(sdp, profile, memo)),
+        RelayOp::Answer(sdp) => ("answer", answer_fields(sdp, profile, memo)),
         RelayOp::Attend if engines.keeps(engine, run.key).await => return Ok(StepResult::Nothing),
         RelayOp::Attend => return Err(MediaError::Lost),
         RelayOp::Free { others } => {
@@ -299,13 +308,11 @@ async fn free(
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| MediaError::Refused(format!("damaged memo: {error}")))?;
     let on_engine = Vec::from_iter(others.iter().filter(|other| other.engine == memo.engine));
+    let shares_caller = |other: &&RelayMemo| other.caller_tag() == memo.caller_tag();
 
     if on_engine.is_empty() {
         session.free(0).await;
-    } else if on_engine
-        .iter()
-        .any(|other| other.caller_tag() == memo.caller_tag())
-    {
+    } else if on_engine.iter().any(shares_caller) {
         // The branch's ports would otherwise still forward to the caller.
         let tag = memo.callee_tag();
         let branch = json!({"from-tag": tag, "via-branch": tag, "delete-delay": 0});
@@ -341,8 +348,10 @@ fn targets(description: &str) -> impl Iterator<Item = SocketAddr> {
     })
 }
 
-/// Builds the fields that the `offer` and `answer` commands have in common.
-fn fields(sdp: &RelayedSdp, memo: RelayMemo, caller_offers: bool) -> Value {
+/// Builds the fields that the `offer` and `answer` commands have in common. In both, `from-tag` is
+/// the tag of the `offerer`.
+fn common_fields(sdp: &RelayedSdp, memo: RelayMemo, offerer: CallSide) -> Value {
+    let caller_offers = offerer == CallSide::Caller;
     let (from_tag, to_tag) = if caller_offers {
         (memo.caller_tag(), memo.callee_tag())
     } else {
@@ -380,8 +389,13 @@ fn is_opportunistic(profile: &LegProfile) -> bool {
 }
 
 /// Builds the fields of an `answer` command. The engine derives the protocol from the offer.
-fn answer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo) -> Value {
-    let mut fields = fields(sdp, memo, sdp.by == CallSide::Callee);
+fn answer_fields(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo) -> Value {
+    let offerer = match sdp.by {
+        CallSide::Caller => CallSide::Callee,
+        CallSide::Callee => CallSide::Caller,
+    };
+
+    let mut fields = common_fields(sdp, memo, offerer);
     if profile.is_some_and(is_opportunistic) {
         fields["OSRTP"] = json!(["accept"]);
     }
@@ -405,8 +419,8 @@ fn ice_lite(offer: &RelayedSdp, recipient: Option<&LegProfile>) -> Option<&'stat
 }
 
 /// Builds the fields of an `offer` command for a recipient that must keep `profile`.
-fn offer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo) -> Value {
-    let mut fields = fields(sdp, memo, sdp.by == CallSide::Caller);
+fn offer_fields(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo) -> Value {
+    let mut fields = common_fields(sdp, memo, sdp.by);
     let from_browser = sdp.is_browsers();
 
     if from_browser && memo.branch.is_some() {
@@ -443,19 +457,24 @@ fn offer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo) -> Val
         fields["SDES"] = json!(["off"]);
     } else if keys == Some(KeyExchange::Sdes) || !sdp.description.contains("\na=fingerprint:") {
         fields["DTLS"] = "off".into();
-        // Disable every suite that the engine would add, except the one that the recipient uses.
-        let kept = profile
+        let suite = profile
             .and_then(|profile| profile.suite.as_deref())
             .unwrap_or(DEFAULT_SUITE);
-        fields["SDES"] = SUITES
-            .split(' ')
-            .chain([DEFAULT_SUITE])
-            .filter(|suite| *suite != kept && !sdp.description.contains(suite))
-            .map(|suite| format!("no-{suite}"))
-            .collect();
+        fields["SDES"] = disabled_suites(&sdp.description, suite);
     }
 
     fields
+}
+
+/// Returns the `SDES` flags that disable the suites which the engine would add to `offer`, except
+/// `kept`, which the recipient uses.
+fn disabled_suites(offer: &str, kept: &str) -> Value {
+    SUITES
+        .split(' ')
+        .chain([DEFAULT_SUITE])
+        .filter(|suite| *suite != kept && !offer.contains(suite))
+        .map(|suite| format!("no-{suite}"))
+        .collect()
 }
 
 #[cfg(test)]
@@ -468,7 +487,7 @@ mod tests {
         assert_eq!(RelayMemo::new(7, 2, None).encode().unwrap(), golden);
         let caller = |bytes| RelayMemo::decode(bytes).map(|memo| Some(memo?.branch?.caller));
         assert_eq!(caller(&golden[..]), Ok(Some(2)));
-        // Release 3bb3eee writes only the engine and the pair.
+        // Release 3bb3eee writes only the engine and the number.
         assert_eq!(caller(&golden[..2]), Ok(None));
         for cut in [1, 3, 4] {
             assert!(caller(&golden[..cut]).is_err(), "{cut} bytes");

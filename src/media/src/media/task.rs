@@ -21,13 +21,14 @@ use callring_proto::app::{BoxError, TaskRun};
 
 use super::lines::{Lines, ua_tag};
 use super::memo::Memo;
-use super::prompt::player::Player;
+use super::prompt::loading::StepPrompt;
+use super::prompt::player::{Playback, Player};
 use super::prompt::{AudioFile, display_name, loading};
 use super::prompt_copy;
 use super::recording::{RecordingFile, RecordingUploader};
 use super::sdp::EndpointSdp;
 use super::silence::SilenceDetector;
-use super::stream::steps::StreamSteps;
+use super::stream::steps::{EngineCheck, StreamSteps};
 use super::stream::{Streams, connect_early, leave};
 use super::{Engine, EngineSession, Engines, MediaError};
 use crate::remote::{RemoteApp, RemoteApps};
@@ -109,56 +110,56 @@ pub fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Streams>) 
 impl MediaRunner {
     async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
         let (request, options) = MediaRequest::decode(&run.task.payload)?;
-        let mut before = Memo::decode(&request.memo)?;
+        let mut previous = Memo::decode(&request.memo)?;
 
         // A step that loses its engine is undone, but its streams remain at their hosts.
-        let mut stored = std::mem::take(&mut before.streams);
+        let mut stored_streams = std::mem::take(&mut previous.streams);
         let mut streams = StreamSteps {
             hosts: &self.streams,
             run: &run,
             request: &request,
-            streams: &mut stored,
+            streams: &mut stored_streams,
         };
 
-        let mut job = StepRun {
+        let mut step = StepRun {
             runner: &self,
             run: &run,
             request: &request,
             options,
             report: StreamReport::default(),
-            memo: before.clone(),
-            has_lost_engine: None,
+            memo: previous.clone(),
+            engine_check: EngineCheck::NotChecked,
         };
-        let result = job.step(&mut streams).await;
-        let report = job.report;
+        let result = step.execute(&mut streams).await;
+        let report = step.report;
 
+        // A refused step keeps the changes that it has made. If the engine is lost or full, the
+        // previous memo is returned, with only its list of full engines updated.
         let (result, mut memo) = match result {
-            Ok(result) => (result, job.memo),
-            Err(MediaError::Refused(reason)) => (StepResult::Refused(reason), job.memo),
+            Ok(result) => (result, step.memo),
+            Err(MediaError::Refused(reason)) => (StepResult::Refused(reason), step.memo),
             Err(MediaError::Lost) => {
                 // After a failed move, the call fails its pending offers, and then tries all
                 // engines again.
                 let is_move = matches!(request.step, MediaStep::Move(_));
-                before.full_engines = if is_move {
+                previous.full_engines = if is_move {
                     Vec::new()
                 } else {
-                    job.memo.full_engines
+                    step.memo.full_engines
                 };
-                (StepResult::Lost, before)
+                (StepResult::Lost, previous)
             }
             // The call responds with a move, which skips this engine.
             Err(MediaError::Full(_)) => {
-                before.full_engines = job.memo.full_engines;
-                before.full_engines.extend(job.memo.engine);
-                (StepResult::Lost, before)
+                previous.full_engines = step.memo.full_engines;
+                previous.full_engines.extend(step.memo.engine);
+                (StepResult::Lost, previous)
             }
         };
 
         self.engines.track_only(run.key, memo.engine);
-        streams
-            .update_routes(&memo.table, job.has_lost_engine)
-            .await;
-        memo.streams = stored;
+        streams.update_routes(&memo.table, step.engine_check).await;
+        memo.streams = stored_streams;
 
         let memo = memo.encode()?;
         Ok(MediaResponse { memo, done: result }.encode(report))
@@ -179,11 +180,12 @@ struct StepRun<'a> {
     options: StepOptions,
     report: StreamReport,
     memo: Memo,
-    /// Whether the call's engine has lost it, if the step has checked that.
-    has_lost_engine: Option<bool>,
+    /// Set by a move of a call that has streams, after it has queried the previous engine.
+    engine_check: EngineCheck,
 }
 
 impl<'a> StepRun<'a> {
+    /// Returns the call's engine, if it has one that this node knows.
     fn engine(&self) -> Option<&'a Engine> {
         self.runner.engines.by_id(self.memo.engine?)
     }
@@ -192,6 +194,7 @@ impl<'a> StepRun<'a> {
         EngineSession::new(engine, self.run, self.request.number)
     }
 
+    /// Returns the engines to try for a new or moved session, in order.
     fn candidates(&self) -> Vec<&'a Engine> {
         self.runner
             .engines
@@ -205,8 +208,8 @@ impl<'a> StepRun<'a> {
         })
     }
 
-    /// Like `lines`, but first checks that the engine has the call. An `offer` would silently
-    /// recreate a call that it has lost.
+    /// Like `lines`, but selects an engine if the call has none, or else checks that the engine
+    /// still has the call's lines. An `offer` would silently recreate a call that it has lost.
     async fn checked_lines(&mut self) -> Result<Lines<'_>, MediaError> {
         if self.memo.engine.is_none() {
             self.memo.engine = self.candidates().first().map(|engine| engine.id());
@@ -220,7 +223,8 @@ impl<'a> StepRun<'a> {
         self.lines()
     }
 
-    /// Prepares the steps that connect a line again without giving it another destination.
+    /// If this step connects a line again without giving it another destination, makes it keep the
+    /// streams that another owner has attached. See [`Lines::keep_replacements`].
     async fn keep_replacements(&mut self) {
         use MediaStep::{Accept, Answer, Offer, Record, SendDigit};
 
@@ -233,7 +237,7 @@ impl<'a> StepRun<'a> {
         }
     }
 
-    async fn step(&mut self, streams: &mut StreamSteps<'_>) -> Result<StepResult, MediaError> {
+    async fn execute(&mut self, streams: &mut StreamSteps<'_>) -> Result<StepResult, MediaError> {
         self.keep_replacements().await;
 
         let mut result = StepResult::Nothing;
@@ -307,7 +311,9 @@ impl<'a> StepRun<'a> {
         Ok(result)
     }
 
+    /// Updates the parts of the memo that follow from a successful step.
     fn on_success(&mut self, result: &StepResult) {
+        // An engine has produced the SDP, so the search for one with capacity is over.
         if matches!(result, StepResult::Described(_)) {
             self.memo.full_engines.clear();
         }
@@ -329,9 +335,8 @@ impl<'a> StepRun<'a> {
         let prompts = &self.runner.streams.prompts;
         let options = &self.options;
         let result = match loading::for_step(prompts, app, self.run.key, name, options).await {
-            // The prompt is still loading.
-            Ok(None) => return Ok(StepResult::Nothing),
-            Ok(Some(audio)) => self.start_prompt(line, name, audio).await,
+            Ok(StepPrompt::Loading) => return Ok(StepResult::Nothing),
+            Ok(StepPrompt::Ready(audio)) => self.start_prompt(line, name, audio).await,
             Err(reason) => Err(MediaError::Refused(reason)),
         };
 
@@ -339,7 +344,8 @@ impl<'a> StepRun<'a> {
         match &result {
             Ok(_) => app.prompt_started(&name),
             Err(MediaError::Refused(reason)) => app.prompt_failed(self.run.key, &name, reason),
-            Err(_) => {}
+            // A lost or full engine is not a fault of the prompt.
+            Err(MediaError::Lost | MediaError::Full(_)) => {}
         }
 
         result.map(StepResult::Plays)
@@ -372,7 +378,7 @@ impl<'a> StepRun<'a> {
 
         self.memo.segmented_lines.remove(&line);
         let player = self.player(line, name)?;
-        if player.start(audio.clone(), offset_ms).await? {
+        if player.start(audio.clone(), offset_ms).await? == Playback::Segmented {
             self.memo.segmented_lines.insert(line);
         }
 
@@ -546,12 +552,16 @@ impl<'a> StepRun<'a> {
         if let Some(old) = old
             && !self.memo.table.streams.is_empty()
         {
-            self.has_lost_engine = Some(!old.has(key).await);
+            self.engine_check = if old.has(key).await {
+                EngineCheck::HasCall
+            } else {
+                EngineCheck::LostCall
+            };
         }
 
         if let Some(old) = old
             && engines.keeps(old, key).await
-            && self.lines()?.exist().await
+            && self.lines()?.exist_on_engine().await
         {
             return Ok(StepResult::Nothing);
         }
@@ -559,13 +569,14 @@ impl<'a> StepRun<'a> {
         for new in self.candidates() {
             // A draining engine keeps the call if all others are full.
             if self.memo.engine == Some(new.id())
-                && self.lines()?.exist().await
+                && self.lines()?.exist_on_engine().await
                 && new.has(key).await
             {
                 return Ok(StepResult::Nothing);
             }
 
             match self.rebuild_on(new, ua_sdps).await {
+                // Try the next candidate.
                 Err(MediaError::Full(_)) => {}
                 result => return result,
             }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::health::AttemptOutcome;
 use super::member_paths::MemberPaths;
 use super::pool::{EventKey, WorkerCapacity, WorkerCriteria, WorkerJob};
-use super::{RemoteApps, locked};
+use super::{RemoteApp, RemoteApps, locked};
 use crate::log;
 use crate::node::Node;
 use crate::util::JoinSetExt as _;
@@ -135,6 +135,15 @@ async fn send_batches(
     }
 }
 
+/// Forgets the workers and watchers of the members that have stopped advertising them.
+fn expire_advertisements(app: &RemoteApp) {
+    let mut advertised = locked(&app.advertisements);
+    let expired = advertised.extract_if(|_, last| last.received_at.elapsed() > ADVERTISEMENT_TTL);
+    for (member, _) in expired {
+        app.pool.set_remote_workers(member, BTreeMap::new());
+    }
+}
+
 impl RemoteApps {
     pub(crate) fn paths(&self) -> &MemberPaths {
         &self.members.paths
@@ -172,7 +181,7 @@ impl RemoteApps {
                 let capacities = app.pool.local_capacities();
                 let has_watchers = app.watchers.count() > 0;
                 let is_active = has_watchers || !capacities.is_empty();
-                if std::mem::replace(was_active, is_active) || is_active {
+                if is_active || *was_active {
                     let message = SyncMessage::Advertise {
                         app: (*name).into(),
                         capacities,
@@ -182,13 +191,9 @@ impl RemoteApps {
                         members.send(*member, &message);
                     }
                 }
+                *was_active = is_active;
 
-                let mut advertised = locked(&app.advertisements);
-                let expired =
-                    advertised.extract_if(|_, last| last.received_at.elapsed() > ADVERTISEMENT_TTL);
-                for (member, _) in expired {
-                    app.pool.set_remote_workers(member, BTreeMap::new());
-                }
+                expire_advertisements(app);
             }
 
             let _ = timeout(ADVERTISE_INTERVAL, members.changed.notified()).await;
@@ -209,14 +214,16 @@ impl RemoteApps {
         true
     }
 
-    fn on_message(self: &Arc<Self>, from: NodeId, message: SyncMessage) -> Option<()> {
+    /// Handles one message. One about an application that this node lacks is ignored, except that a
+    /// `Job` gets a result.
+    fn on_message(self: &Arc<Self>, from: NodeId, message: SyncMessage) {
         match message {
             SyncMessage::Advertise {
                 app,
                 capacities,
                 has_watchers,
             } => {
-                let app = self.app(&app)?;
+                let Some(app) = self.app(&app) else { return };
                 let advertisement = Advertisement {
                     received_at: Instant::now(),
                     has_watchers,
@@ -233,13 +240,16 @@ impl RemoteApps {
                 key,
                 attempt,
             } => {
-                self.app(&app)?.pool.complete(worker, &key, attempt);
+                if let Some(app) = self.app(&app) {
+                    app.pool.complete(worker, &key, attempt);
+                }
             }
             SyncMessage::WatchedEvent { app, text } => {
-                self.app(&app)?.watchers.broadcast(&text.into());
+                if let Some(app) = self.app(&app) {
+                    app.watchers.broadcast(&text.into());
+                }
             }
         }
-        Some(())
     }
 
     /// Delivers another member's event to a local worker.
@@ -254,13 +264,18 @@ impl RemoteApps {
         };
 
         let attempt = async {
-            let wait = if job.queues {
+            // With a zero timeout, the job gets a slot only if one is free now.
+            let slot_wait = if job.queues {
                 SLOT_WAIT
             } else {
                 Duration::ZERO
             };
-            let lease = timeout(wait, self.app(&app)?.pool.lease(criteria));
-            lease.await.ok()??.send(job, &self.members).await
+            let pool = &self.app(&app)?.pool;
+            let lease = timeout(slot_wait, pool.lease(criteria))
+                .await
+                .ok()
+                .flatten()?;
+            lease.send(job, &self.members).await
         };
         let attempt = attempt.await;
         self.members.send(

@@ -30,8 +30,16 @@ use crate::util::wall;
 const QUOTED_BYTES: usize = 256;
 /// A signal to a call whose queue is full is sent this often by one task, about 100 ms apart.
 const SIGNAL_TRIES: u64 = 50;
+/// The index in a [`RetryHistory`] that stands for all workers together.
+const WORKERS_ENDPOINT: usize = 0;
 /// The log target of events and responses, at the level `trace`.
 pub const EXCHANGE_TARGET: &str = "callring::exchange";
+
+/// An attempt in which the event was sent.
+struct Attempt {
+    outcome: AttemptOutcome,
+    began: Instant,
+}
 
 /// One run of the delivery task for one event.
 pub(super) struct DeliveryRun<'a> {
@@ -44,6 +52,7 @@ pub(super) struct DeliveryRun<'a> {
     /// The number of attempts so far, which the next request carries as `try`.
     pub(super) tries: u32,
     next_try: NextTry,
+    /// Set by [`refresh_event`] when the call has changed the event.
     is_outdated: Arc<AtomicBool>,
     began: Instant,
 }
@@ -59,27 +68,29 @@ pub(super) async fn deliver_event(
 
     let app = apps.app(&delivery.app).ok_or("no such application")?;
     // The event `over` is the CDR, which may have a destination of its own.
-    let cdr = if delivery.event == "over" {
+    let cdr_destination = if delivery.event == "over" {
         app.cdr.as_ref()
     } else {
         None
     };
-    let destination = cdr.unwrap_or(&app.events);
+    let destination = cdr_destination.unwrap_or(&app.events);
     let is_new = delivery.event == "incoming" && delivery.tries == 0;
 
     let (outcome, tries) = match destination.limit.admit(call, is_new, &apps.capacity) {
         // The node responds itself, so the limit does not apply.
-        _ if cdr.is_none() && app.config.is_agent() => (
+        _ if cdr_destination.is_none() && app.config.is_agent() => (
             Box::pin(super::agent::respond(&apps, app, call, &delivery)).await,
             1,
         ),
-        Ok(mut permit) if let (None, Some(twiml)) = (cdr, &app.twiml) => {
+        // The TwiML interpreter makes the requests of a TwiML application.
+        Ok(mut permit) if let (None, Some(twiml)) = (cdr_destination, &app.twiml) => {
             let outcome = tokio::select! {
                 outcome = Box::pin(twiml.respond(&apps, app, call, &delivery)) => outcome,
                 _ = &mut permit.replaced => return Err("superseded by a newer request".into()),
             };
             (outcome, delivery.tries + 1)
         }
+        // The event goes to a webhook or a worker, with retries.
         Ok(mut permit) => {
             let mut run = DeliveryRun {
                 apps: &apps,
@@ -102,6 +113,7 @@ pub(super) async fn deliver_event(
             }
             (outcome, run.tries)
         }
+        // The limit has not admitted the event, so nothing was sent.
         Err(outcome) => (outcome, delivery.tries),
     };
 
@@ -218,34 +230,37 @@ impl DeliveryRun<'_> {
     async fn deliver(&mut self) -> DeliveryOutcome {
         let deadline = self.began + Duration::from_millis(self.delivery.span_ms.into());
         let url_count = self.destination.endpoints.count();
-        let mut has_broken = false;
+        let mut connection_has_broken = false;
         loop {
             if self.is_outdated() {
                 return DeliveryOutcome::Later(0);
             }
 
-            // Wait for the first endpoint whose backoff ends. All workers together are endpoint 0.
-            let pauses = (0..url_count.max(1)).map(|endpoint| self.history.at(endpoint).retry_at);
+            // Wait for the first endpoint whose backoff ends. One without a backoff has `None`,
+            // which sorts first. Without URLs, the only endpoint is `WORKERS_ENDPOINT`.
+            let retry_times =
+                (0..url_count.max(1)).map(|endpoint| self.history.at(endpoint).retry_at);
             let now = Instant::now();
-            let next = pauses.min().flatten().unwrap_or(now).max(now);
-            if next >= deadline {
-                return DeliveryOutcome::Later(millis(next - now));
+            let retry_at = retry_times.min().flatten().unwrap_or(now).max(now);
+            if retry_at >= deadline {
+                return DeliveryOutcome::Later(millis(retry_at - now));
             }
-            if next > now {
-                sleep_until(next).await;
+            if retry_at > now {
+                sleep_until(retry_at).await;
             }
 
             let attempt = match url_count {
-                0 => self.by_worker(deadline).await,
-                _ => self.by_url(deadline).await,
+                0 => self.attempt_worker(deadline).await,
+                _ => self.attempt_url(deadline).await,
             };
-            let Some((attempt, began)) = attempt else {
+            // If nothing was sent, the checks above decide whether the run continues.
+            let Some(Attempt { outcome, began }) = attempt else {
                 continue;
             };
 
             self.tries = self.tries.saturating_add(1);
-            locked(&self.app.delivery_counters).record_attempt(&attempt, began.elapsed());
-            match attempt {
+            locked(&self.app.delivery_counters).record_attempt(&outcome, began.elapsed());
+            match outcome {
                 AttemptOutcome::Answered(text) => return DeliveryOutcome::Answered(text),
                 AttemptOutcome::PermanentFailure(reason) => return DeliveryOutcome::Bug(reason),
                 AttemptOutcome::Failed(_, reason) if self.history.strikes >= STRIKES => {
@@ -257,7 +272,7 @@ impl DeliveryRun<'_> {
                 AttemptOutcome::Failed(FailureKind::ConnectionBroken, reason)
                     if !self.app.config.retries_errors =>
                 {
-                    if std::mem::replace(&mut has_broken, true) {
+                    if std::mem::replace(&mut connection_has_broken, true) {
                         return DeliveryOutcome::Bug(reason);
                     }
                 }
@@ -266,9 +281,9 @@ impl DeliveryRun<'_> {
         }
     }
 
-    /// Makes one attempt by HTTP. Returns its outcome and start time, or `None` if nothing was
-    /// sent.
-    async fn by_url(&mut self, deadline: Instant) -> Option<(AttemptOutcome, Instant)> {
+    /// Makes one attempt by HTTP. Returns `None` if nothing was sent, because no endpoint was
+    /// acquired before the deadline or the event is outdated.
+    async fn attempt_url(&mut self, deadline: Instant) -> Option<Attempt> {
         let Destination { limit, endpoints } = self.destination;
         let acquire = endpoints.acquire(&self.history, &limit.permits);
         let (endpoint, _permit) = timeout_at(deadline, acquire).await.ok()??;
@@ -277,11 +292,12 @@ impl DeliveryRun<'_> {
         }
 
         let began = Instant::now();
-        Some((endpoints.send(endpoint, self).await, began))
+        let outcome = endpoints.send(endpoint, self).await;
+        Some(Attempt { outcome, began })
     }
 
-    /// Like `by_url`, with a worker.
-    async fn by_worker(&mut self, deadline: Instant) -> Option<(AttemptOutcome, Instant)> {
+    /// Makes one attempt with a worker. Returns `None` if the event was not sent to one.
+    async fn attempt_worker(&mut self, deadline: Instant) -> Option<Attempt> {
         let pool = &self.app.pool;
         let settings = &self.app.config.settings;
         let app = settings.name;
@@ -325,19 +341,19 @@ impl DeliveryRun<'_> {
         };
 
         let worker = lease.worker;
-        let attempt = lease.send(job, &self.apps.members).await?;
+        let outcome = lease.send(job, &self.apps.members).await?;
 
         self.history.avoid_worker = Some(worker);
         let now = Instant::now();
-        locked(&self.app.workers_health).record(self.call, &mut self.history, &attempt, began, now);
+        locked(&self.app.workers_health).record(self.call, &mut self.history, &outcome, began, now);
         // After a disconnection or a timeout, the retry needs no backoff.
-        if let AttemptOutcome::Failed(fault, _) = &attempt
+        if let AttemptOutcome::Failed(fault, _) = &outcome
             && !matches!(fault, FailureKind::NotRunning | FailureKind::Timeout)
         {
-            self.history.back_off(0, Duration::ZERO, now);
+            self.history.back_off(WORKERS_ENDPOINT, Duration::ZERO, now);
         }
-        self.report(&workers, &attempt, began, None);
-        Some((attempt, began))
+        self.report(&workers, &outcome, began, None);
+        Some(Attempt { outcome, began })
     }
 }
 

@@ -59,9 +59,9 @@ pub(super) enum FailureKind {
 #[derive(Debug, Default)]
 pub(super) struct CircuitBreaker {
     /// The calls that have failed since the last response.
-    failed: Vec<CallId>,
+    failed_calls: Vec<CallId>,
     /// The time of the next probe, while the breaker is open.
-    probe: Option<Instant>,
+    next_probe: Option<Instant>,
     /// The start time of the latest successful attempt.
     last_success: Option<Instant>,
     /// When it was last found to be down.
@@ -111,20 +111,20 @@ impl RetryHistory {
 
 impl CircuitBreaker {
     pub(super) const fn is_up(&self) -> bool {
-        self.probe.is_none()
+        self.next_probe.is_none()
     }
 
     /// Returns whether an attempt may start: the breaker is closed, or a probe is due.
     pub(super) fn admits(&self, now: Instant) -> bool {
-        self.probe.is_none_or(|probe| probe <= now)
+        self.next_probe.is_none_or(|probe| probe <= now)
     }
 
     /// Notes that an attempt starts. If that is a probe, the next is due after the interval.
     pub(super) fn begin(&mut self, now: Instant) {
-        self.probe = self.probe.map(|_| now + PROBE_INTERVAL);
+        self.next_probe = self.next_probe.map(|_| now + PROBE_INTERVAL);
     }
 
-    /// Records an attempt.
+    /// Records an attempt, in this breaker and in the `history` of its event.
     pub(super) fn record(
         &mut self,
         call: CallId,
@@ -135,9 +135,10 @@ impl CircuitBreaker {
     ) {
         let fault = match attempt {
             AttemptOutcome::Failed(fault, _) if *fault != FailureKind::Misdirected => *fault,
+            // The application has responded, even if it has rejected the event, so it is up.
             _ => {
-                self.failed.clear();
-                self.probe = None;
+                self.failed_calls.clear();
+                self.next_probe = None;
                 if matches!(attempt, AttemptOutcome::Answered(_)) {
                     self.last_success = self.last_success.max(Some(began));
                 }
@@ -162,22 +163,29 @@ impl CircuitBreaker {
             }
         }
 
-        if self.failed.len() < FAILED_CALLS_MAX && !self.failed.contains(&call) {
-            self.failed.push(call);
-            if self.failed.len() == FAILED_CALLS_MAX {
+        self.record_endpoint_failure(call, fault, now);
+    }
+
+    /// Counts a failure against the endpoint, and opens the breaker if enough calls have failed.
+    fn record_endpoint_failure(&mut self, call: CallId, fault: FailureKind, now: Instant) {
+        if self.failed_calls.len() < FAILED_CALLS_MAX && !self.failed_calls.contains(&call) {
+            self.failed_calls.push(call);
+            if self.failed_calls.len() == FAILED_CALLS_MAX {
                 // Connections that all break at once indicate that the program has exited.
                 let pause = if fault == FailureKind::ConnectionBroken {
                     FAST_PROBE_INTERVAL
                 } else {
                     PROBE_INTERVAL
                 };
-                self.probe = Some(now + pause);
+                self.next_probe = Some(now + pause);
                 self.last_down = Some(now);
             }
         }
 
         if fault == FailureKind::NotRunning {
-            self.probe = self.probe.map(|probe| probe.min(now + FAST_PROBE_INTERVAL));
+            self.next_probe = self
+                .next_probe
+                .map(|probe| probe.min(now + FAST_PROBE_INTERVAL));
             self.last_down = Some(now);
         }
     }
@@ -217,7 +225,10 @@ mod tests {
                 now,
             );
         }
-        (health.probe.map(|probe| probe - now), histories[0].strikes)
+        (
+            health.next_probe.map(|probe| probe - now),
+            histories[0].strikes,
+        )
     }
 
     #[test]

@@ -48,14 +48,21 @@ pub(in crate::media) async fn audio(
     cache.take(&app, call, &name).await
 }
 
-/// Returns the prompt of a step, and loads those after it. Returns `None` if it is still loading.
+/// The state of the prompt that a step must play.
+pub(in crate::media) enum StepPrompt {
+    Ready(AudioFile),
+    /// The load continues in the background.
+    Loading,
+}
+
+/// Returns the prompt of a step, and starts loading those after it.
 pub(in crate::media) async fn for_step(
     cache: &Arc<PromptCache>,
     app: &Arc<RemoteApp>,
     call: CallId,
     name: &str,
     options: &StepOptions,
-) -> Result<Option<AudioFile>, String> {
+) -> Result<StepPrompt, String> {
     let upcoming = options.upcoming.as_deref();
     let prompt = match (cache.get(app, call, name), upcoming) {
         (Some(prompt), _) => Some(prompt),
@@ -80,7 +87,10 @@ pub(in crate::media) async fn for_step(
     let missing = upcoming.filter(|next| cache.get(app, call, next).is_none());
     start(cache, app, call, missing);
 
-    Ok(prompt.map(|prompt| prompt.audio))
+    Ok(match prompt {
+        Some(prompt) => StepPrompt::Ready(prompt.audio),
+        None => StepPrompt::Loading,
+    })
 }
 
 /// Runs the task [`LOAD_PROMPT`](callring_apps::media_commands::LOAD_PROMPT).

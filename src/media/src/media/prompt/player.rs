@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::segment::{BOUNDARY_PAUSE_MS, FRAME, FRAME_MS, Segment};
+use super::sender::SendOutcome;
 use super::{AudioFile, sender};
 use crate::media::health::{CallRole, role_for};
 use crate::media::{Engine, EngineSession, MediaError, locked};
@@ -60,6 +61,23 @@ pub(in crate::media) async fn stop(
 
     let fields = json!({"from-tag": tag, "set-label": "stopped"});
     session.ask("stop media", fields).await.map(drop)
+}
+
+/// How a prompt that has started continues.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::media) enum Playback {
+    /// The engine has the audio up to its end.
+    Complete,
+    /// A feed sends further segments, which a successor must continue.
+    Segmented,
+}
+
+/// What a feed does after it has waited for its next segment.
+#[derive(PartialEq, Eq)]
+enum FeedAction {
+    Send,
+    /// The prompt is over, or has been stopped or replaced.
+    End,
 }
 
 /// Plays one prompt to one tag.
@@ -154,28 +172,29 @@ impl Player {
         Self { node, ..self }
     }
 
-    /// Starts `audio` at `offset_ms`, which is before its end. Returns whether it needs a feed.
+    /// Starts `audio` at `offset_ms`, which is before its end.
     pub(in crate::media) async fn start(
         mut self,
         audio: AudioFile,
         offset_ms: u32,
-    ) -> Result<bool, MediaError> {
+    ) -> Result<Playback, MediaError> {
         self.engine.feeds.end(self.key, &self.tag).await;
 
         let first = offset_ms / FRAME_MS;
         let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
             let segment = Segment::cut(&audio, first, self.engine.segments.size());
-            let Some(started) = self.send(&segment).await? else {
+            let SendOutcome::Started(started) = self.send(&segment).await? else {
                 continue;
             };
+            let Some(boundary) = segment.boundary else {
+                return Ok(Playback::Complete);
+            };
 
-            if let Some(boundary) = segment.boundary {
-                let mut schedule = Schedule::new(audio, first, started);
-                schedule.advance(started, boundary);
-                self.spawn_feed(async { Ok(schedule) });
-            }
-            return Ok(segment.boundary.is_some());
+            let mut schedule = Schedule::new(audio, first, started);
+            schedule.advance(started, boundary);
+            self.spawn_feed(async { Ok(schedule) });
+            return Ok(Playback::Segmented);
         }
 
         let reason =
@@ -217,20 +236,28 @@ impl Player {
         });
     }
 
-    /// Sends a segment once, and returns when it has started. Returns `None` without a timely
-    /// response. The cookie then stays the same, so that the engine does not play it twice.
-    async fn send(&mut self, segment: &Segment) -> Result<Option<Instant>, MediaError> {
-        let started =
+    /// Sends a segment once. After a timeout the cookie stays the same, so that the engine does not
+    /// play it twice.
+    async fn send(&mut self, segment: &Segment) -> Result<SendOutcome, MediaError> {
+        let outcome =
             sender::send(&self.engine, &self.cookie, &self.command, &segment.file).await?;
 
-        if let (Some(_), Some(fields)) = (started, self.command.as_object_mut()) {
+        if let SendOutcome::Started(_) = outcome
+            && let Some(fields) = self.command.as_object_mut()
+        {
             // A later segment must not overwrite the label of a successor.
             fields.remove("set-label");
             self.cookie = self.engine.ng.new_cookie();
         }
-        Ok(started)
+        Ok(outcome)
     }
 
+    /// Returns whether the engine has confirmed a segment, and has thus set this prompt's label.
+    fn has_set_label(&self) -> bool {
+        self.command.get("set-label").is_none()
+    }
+
+    /// Registers a feed for the tag, and runs it in the background once `schedule` is ready.
     fn spawn_feed(
         mut self,
         schedule: impl Future<Output = Result<Schedule, MediaError>> + Send + 'static,
@@ -246,6 +273,7 @@ impl Player {
                 Err(error) => (self.report)(&error),
             }
 
+            // The entry may by now belong to a later feed, whose channel is still open.
             let mut feeds = locked(&self.engine.feeds.0);
             if feeds.get(&id).is_some_and(watch::Sender::is_closed) {
                 feeds.remove(&id);
@@ -265,12 +293,12 @@ impl Player {
         };
 
         loop {
-            let may_send = tokio::select! {
+            let action = tokio::select! {
                 biased;
-                _ = ended.changed() => false,
-                may_send = self.await_due(&schedule) => may_send?,
+                _ = ended.changed() => FeedAction::End,
+                action = self.await_due(&schedule) => action?,
             };
-            if !may_send || !schedule.skip_to(Instant::now()) {
+            if action == FeedAction::End || !schedule.skip_to(Instant::now()) {
                 return Ok(());
             }
 
@@ -279,21 +307,27 @@ impl Player {
                 schedule.next_frame,
                 self.engine.segments.size(),
             );
-            match (self.send(&segment).await, segment.boundary) {
-                (Ok(Some(started)), Some(boundary)) => schedule.advance(started, boundary),
-                (Ok(Some(_)), None) => return Ok(()),
-                (Ok(None), _) => {}
+            match self.send(&segment).await {
+                Ok(SendOutcome::Started(started)) => match segment.boundary {
+                    Some(boundary) => schedule.advance(started, boundary),
+                    // That was the last segment.
+                    None => return Ok(()),
+                },
+                // The next iteration tries again.
+                Ok(SendOutcome::TimedOut) => {}
                 // A hold, a hang-up or a stall of the engine may have begun since the check.
-                (Err(error), _) => match self.check().await? {
+                Err(error) => match self.check().await? {
                     TagState::Ready => return Err(error),
-                    _ => self.cookie = self.engine.ng.new_cookie(),
+                    TagState::Unavailable | TagState::Replaced => {
+                        self.cookie = self.engine.ng.new_cookie();
+                    }
                 },
             }
         }
     }
 
-    /// Waits until the next segment is due and can be played. Returns false if the feed must end.
-    async fn await_due(&self, schedule: &Schedule) -> Result<bool, MediaError> {
+    /// Waits until the next segment is due and can be played, or until the feed must end.
+    async fn await_due(&self, schedule: &Schedule) -> Result<FeedAction, MediaError> {
         sleep_until(schedule.due - CHECK_LEAD - self.engine.ng.min_round_trip()).await;
 
         while Instant::now() < schedule.end {
@@ -304,12 +338,12 @@ impl Player {
                 TagState::Ready => {
                     sleep_until(schedule.due).await;
                     if checked_at.elapsed() < CHECK_VALIDITY {
-                        return Ok(true);
+                        return Ok(FeedAction::Send);
                     }
                 }
             }
         }
-        Ok(false)
+        Ok(FeedAction::End)
     }
 
     /// Queries whether this player may still send to its tag.
@@ -329,9 +363,7 @@ impl Player {
         };
 
         let tag = &response["tags"][&self.tag];
-        // `send` removes the field once the engine has set the label.
-        let has_set_label = self.command.get("set-label").is_none();
-        if tag.is_null() || has_set_label && tag["label"] != self.label {
+        if tag.is_null() || (self.has_set_label() && tag["label"] != self.label) {
             return Ok(TagState::Replaced);
         }
 

@@ -58,17 +58,24 @@ impl SegmentPath {
     }
 }
 
+/// The result of [`send`].
+#[derive(Clone, Copy)]
+pub(super) enum SendOutcome {
+    /// The segment has started at this time. It is the time of the response minus one round trip,
+    /// so that a command which is sent some time later reaches the engine equally far into the
+    /// audio.
+    Started(Instant),
+    /// The engine has not responded in time. It may still have received the segment.
+    TimedOut,
+}
+
 /// Sends a command that carries a segment's `file`, without retransmitting it.
-///
-/// Returns the time at which the segment has started, or `None` if the engine has not responded in
-/// time. One round trip is subtracted from that time, so that a command which is sent at a later
-/// time reaches the engine equally much later in the audio.
 pub(super) async fn send(
     engine: &Engine,
     cookie: &str,
     command: &Value,
     file: &[u8],
-) -> Result<Option<Instant>, MediaError> {
+) -> Result<SendOutcome, MediaError> {
     let message = bencode::write_with_blob(cookie, command, file);
     let spacing = SPACING * message.len() as u32 / DATAGRAM_MAX as u32;
     let request = engine.result_of(engine.ng.exchange(cookie, &message));
@@ -86,9 +93,9 @@ pub(super) async fn send(
 
     let Ok(result) = response else {
         engine.segments.loss.notify_one();
-        return Ok(None);
+        return Ok(SendOutcome::TimedOut);
     };
-    result.map(|_| Some(Instant::now() - engine.ng.min_round_trip()))
+    result.map(|_| SendOutcome::Started(Instant::now() - engine.ng.min_round_trip()))
 }
 
 /// Returns whether the engine responds to a ping with this many bytes of padding.

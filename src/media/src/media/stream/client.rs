@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_apps::media_commands::{LineId, Release, StreamSignal, signal_body};
+use callring_apps::media_commands::{LineId, Release, StreamPhase, StreamSignal, signal_body};
 use callring_proto::app::{SignalError, SignalRejection};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::base::sort::DynSort as _;
@@ -56,6 +56,17 @@ pub(crate) struct StreamHandle {
     pub(super) token: u64,
 }
 
+/// The result of looking for a stream's host.
+pub(super) enum Placement {
+    /// A host has the stream, which the engine reaches at `address`.
+    Hosted {
+        handle: StreamHandle,
+        address: SocketAddr,
+    },
+    /// A room has rejected the leg, or the stream has ended. The call gets this phase.
+    Declined(StreamPhase),
+}
+
 /// The call and the line to which a stream belongs.
 #[derive(Clone, Copy)]
 pub(crate) struct StreamOwner {
@@ -86,7 +97,7 @@ pub(super) struct HostMonitor {
     /// A task checks each host that has an entry.
     streams: Mutex<HashMap<NodeId, Monitored>>,
     /// The most recent request to each host.
-    last: Mutex<HashMap<NodeId, LastRequest>>,
+    last_requests: Mutex<HashMap<NodeId, LastRequest>>,
     /// The most recent reply from any member.
     last_reply: Mutex<Option<LastReply>>,
 }
@@ -110,7 +121,7 @@ fn indirect_delay(node: &Node, host: NodeId) -> Duration {
 impl HostMonitor {
     /// Returns the last request to `host`, if it has ended within this time.
     fn last_request(&self, host: NodeId, within: Duration) -> Option<LastRequest> {
-        let last = locked(&self.last).get(&host).copied();
+        let last = locked(&self.last_requests).get(&host).copied();
         last.filter(|last| last.at.elapsed() < within)
     }
 
@@ -130,7 +141,7 @@ impl HostMonitor {
             .is_some_and(|reply| reply.requested_as != me && reply.at.elapsed() < FAILED_FOR)
     }
 
-    /// Sends a request to another member. Returns `None` if that has failed.
+    /// Sends a request to another member. Returns `None` if that member has left or failed.
     async fn ask(
         &self,
         node: &Node,
@@ -164,17 +175,7 @@ impl HostMonitor {
 
         let silence = self.await_silence(node, host, [host_info.id, before.me]);
 
-        let is_closed = async {
-            sleep(INTERVAL / 2).await;
-            if !is_port_closed(address, &[0]).await {
-                return false;
-            }
-
-            // A firewall that rejects the packets of one link also reports a closed port.
-            paths.suspect(node, host);
-            sleep(INTERVAL + indirect_delay(node, host)).await;
-            !paths.is_indirect(node, host)
-        };
+        let is_closed = Self::confirm_closed_port(node, paths, host, address);
 
         let reply = tokio::select! {
             biased;
@@ -187,12 +188,31 @@ impl HostMonitor {
         reply
     }
 
+    /// Returns whether the cluster port of `host` at `address` is closed, and no path through a
+    /// third member has been found in the wait that follows.
+    async fn confirm_closed_port(
+        node: &Node,
+        paths: &MemberPaths,
+        host: NodeId,
+        address: SocketAddr,
+    ) -> bool {
+        sleep(INTERVAL / 2).await;
+        if !is_port_closed(address, &[0]).await {
+            return false;
+        }
+
+        // A firewall that rejects the packets of one link also reports a closed port.
+        paths.suspect(node, host);
+        sleep(INTERVAL + indirect_delay(node, host)).await;
+        !paths.is_indirect(node, host)
+    }
+
     /// Returns once `host` has replied to no request for too long. `incarnations` are those of the
     /// host and of this member when the request began.
     async fn await_silence(&self, node: &Node, host: NodeId, incarnations: [MemberId; 2]) {
-        let mut silent = 0;
+        let mut silent_intervals = 0;
         let mut limit = SILENT_INTERVALS;
-        while silent < limit {
+        while silent_intervals < limit {
             let view = node.view();
             let has_changed = incarnations.iter().any(|member| view.is_gone(*member));
             if has_changed || self.has_reconnected(view.me) {
@@ -200,10 +220,10 @@ impl HostMonitor {
             }
 
             sleep(INTERVAL).await;
-            silent = if self.has_replied(host, INTERVAL) {
+            silent_intervals = if self.has_replied(host, INTERVAL) {
                 0
             } else {
-                silent + 1
+                silent_intervals + 1
             };
         }
 
@@ -219,7 +239,7 @@ impl HostMonitor {
             });
         }
 
-        let mut last = locked(&self.last);
+        let mut last = locked(&self.last_requests);
         last.retain(|_, request| request.at.elapsed() < FAILED_FOR);
         last.insert(
             host,
@@ -231,7 +251,8 @@ impl HostMonitor {
     }
 }
 
-/// Sends a request to a host, which may be this member. Returns `None` if the host has failed.
+/// Sends a request to a host, which may be this member. Returns `None` if the host has failed, if
+/// its reply cannot be decoded, or if this node has not started yet.
 pub(super) async fn request(
     streams: &Streams,
     host: NodeId,
@@ -255,12 +276,17 @@ async fn monitor(streams: Arc<Streams>, host: NodeId) {
     loop {
         sleep(2 * INTERVAL).await;
         let tokens = match locked(&streams.monitor.streams).entry(host) {
-            Entry::Occupied(entry) if entry.get().is_empty() => return drop(entry.remove()),
+            // The entry is removed under the lock, so that the next stream starts a new task.
+            Entry::Occupied(entry) if entry.get().is_empty() => {
+                entry.remove();
+                return;
+            }
             entry => Vec::from_iter(entry.or_default().keys().copied()),
         };
 
         let lost = match request(&streams, host, &HostRequest::Check(tokens.clone())).await {
             Some(HostReply::Missing(missing)) => missing,
+            // Without a valid reply, all streams at this host count as lost.
             _ => tokens,
         };
 
@@ -355,6 +381,7 @@ impl StreamHandle {
                     return Ok((Self { host, token }, address));
                 }
                 Some(HostReply::Refused(reason)) => error = reason,
+                // The host has failed or sent an unexpected reply, so the next is tried.
                 _ => {}
             }
         }
@@ -397,6 +424,11 @@ impl StreamHandle {
         None
     }
 
+    /// Makes this handle match no stream, so that its host reports the stream as missing.
+    pub(super) const fn invalidate(&mut self) {
+        self.token = 0;
+    }
+
     /// Closes the stream in the background. A host that misses this finds out by itself.
     pub(crate) fn close(self, streams: &Arc<Streams>, release: Release) {
         self.stop_monitoring(streams);
@@ -428,23 +460,33 @@ impl StreamHandle {
             has_changed: true,
         };
 
-        spawn(async move {
-            for attempt in 0_u64.. {
-                match node.signal(call, signal_body(signal, false)).await {
-                    Ok(())
-                    | Err(
-                        SignalError::NoCall
-                        | SignalError::Ended
-                        | SignalError::Refused(SignalRejection::Forbidden),
-                    ) => return,
-                    Err(error) if attempt == FAST_SIGNALS => {
-                        log::warn!(key = %call, %error, "cannot notify a call that its stream is lost; retrying");
-                    }
-                    Err(SignalError::Mute) if attempt > FAST_SIGNALS => return,
-                    Err(_) if attempt > FAST_SIGNALS => sleep(10 * INTERVAL).await,
-                    Err(_) => sleep(INTERVAL).await,
-                }
+        spawn(signal_loss(node, call, signal));
+    }
+}
+
+/// Sends the signal about a lost stream, and retries after errors that may be temporary.
+async fn signal_loss(node: Node, call: CallId, signal: StreamSignal) {
+    for attempt in 0_u64.. {
+        let Err(error) = node.signal(call, signal_body(signal, false)).await else {
+            return;
+        };
+
+        match error {
+            // A retry would fail in the same way.
+            SignalError::NoCall
+            | SignalError::Ended
+            | SignalError::Refused(SignalRejection::Forbidden) => return,
+            _ if attempt == FAST_SIGNALS => {
+                log::warn!(
+                    key = %call,
+                    %error,
+                    "cannot notify a call that its stream is lost; retrying"
+                );
             }
-        });
+            // The shard is overloaded or has stopped. After the fast attempts, that is final.
+            SignalError::Mute if attempt > FAST_SIGNALS => return,
+            _ if attempt > FAST_SIGNALS => sleep(10 * INTERVAL).await,
+            _ => sleep(INTERVAL).await,
+        }
     }
 }

@@ -18,7 +18,7 @@ use callring_stream::Route;
 use serde::{Deserialize, Serialize};
 
 use super::Streams;
-use super::client::{StreamHandle, StreamOwner};
+use super::client::{Placement, StreamHandle, StreamOwner};
 use super::conference::client::join;
 use super::conference::host::Join;
 use super::host::{HostStatus, NewStream, StreamUpdate};
@@ -41,6 +41,15 @@ pub(in crate::media) struct StoredStream {
 
 pub(in crate::media) type StoredStreams = BTreeMap<LineId, StoredStream>;
 
+/// Whether a step has found that the call's engine still has the call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::media) enum EngineCheck {
+    NotChecked,
+    HasCall,
+    /// The audio that the hosts have sent last may be lost too.
+    LostCall,
+}
+
 /// Operates on a call's streams during one step.
 pub(in crate::media) struct StreamSteps<'a> {
     pub(in crate::media) hosts: &'a Arc<Streams>,
@@ -50,25 +59,26 @@ pub(in crate::media) struct StreamSteps<'a> {
 }
 
 impl StreamSteps<'_> {
+    /// Returns the owner's epoch and the step's number, by which a host orders requests.
     const fn version(&self) -> (u32, u32) {
         (self.run.epoch, self.request.number)
     }
 
-    /// Returns the stream with this ID and the address at which `engine` reaches it. It opens one
-    /// unless a host has the `kept` one. Returns the phase of a stream that cannot continue.
-    async fn locate(
+    /// Finds a host for the stream with this ID. It opens a stream or joins a room, unless a host
+    /// still has the `kept` one.
+    async fn place(
         &self,
         id: LineId,
         engine: SocketAddr,
         kept: Option<StreamHandle>,
         wanted: &StreamRequest,
         options: &StepOptions,
-    ) -> Result<Result<(StreamHandle, SocketAddr), StreamPhase>, String> {
+    ) -> Result<Placement, String> {
         if options.participant.is_none()
             && let Some(handle) = kept
             && let Some(address) = handle.locate(self.hosts, engine).await
         {
-            return Ok(Ok((handle, address)));
+            return Ok(Placement::Hosted { handle, address });
         }
 
         let new = NewStream {
@@ -91,8 +101,11 @@ impl StreamSteps<'_> {
                 };
                 join(self.hosts, request, kept).await
             }
-            None if options.has_ended => Ok(Err(StreamPhase::Closed)),
-            None => StreamHandle::open(self.hosts, new, engine).await.map(Ok),
+            None if options.has_ended => Ok(Placement::Declined(StreamPhase::Closed)),
+            None => {
+                let (handle, address) = StreamHandle::open(self.hosts, new, engine).await?;
+                Ok(Placement::Hosted { handle, address })
+            }
         }
     }
 
@@ -115,10 +128,10 @@ impl StreamSteps<'_> {
             _ => None,
         };
 
-        let located = self.locate(id, engine, kept, wanted, options).await;
-        let (handle, address) = match located.map_err(MediaError::Refused)? {
-            Ok(located) => located,
-            Err(phase) => return Ok(HostStatus::in_phase(phase, 0)),
+        let placement = self.place(id, engine, kept, wanted, options).await;
+        let (handle, address) = match placement.map_err(MediaError::Refused)? {
+            Placement::Hosted { handle, address } => (handle, address),
+            Placement::Declined(phase) => return Ok(HostStatus::in_phase(phase, 0)),
         };
 
         if kept != Some(handle) {
@@ -175,8 +188,7 @@ impl StreamSteps<'_> {
         let ids = Vec::from_iter(lines.table.streams_of(line).map(|(id, _)| id));
         if ids.len() > 1 && lines.is_replaced(line).await? {
             for (_, stream) in self.streams.iter_mut().filter(|(id, _)| ids.contains(id)) {
-                // No stream has this token, so its host reports it as missing.
-                stream.handle.token = 0;
+                stream.handle.invalidate();
             }
         }
         Ok(())
@@ -188,18 +200,18 @@ impl StreamSteps<'_> {
         }
     }
 
-    /// Sends the routes that the step has changed. If the step has checked whether the call
-    /// `has_lost_engine`, all hosts get that result.
+    /// Sends the routes that the step has changed. If the step has checked the call's engine, it
+    /// sends the unchanged routes too, so that their hosts get the result.
     pub(in crate::media) async fn update_routes(
         &mut self,
         table: &LineTable,
-        has_lost_engine: Option<bool>,
+        engine_check: EngineCheck,
     ) {
         for (id, stream) in self.streams.clone() {
             let route = table.route(id, stream.route.is_paused);
-            if route != stream.route || has_lost_engine.is_some() {
+            if route != stream.route || engine_check != EngineCheck::NotChecked {
                 let update = StreamUpdate {
-                    has_lost_engine: has_lost_engine == Some(true),
+                    has_lost_engine: engine_check == EngineCheck::LostCall,
                     ..self.update_of(route)
                 };
                 self.send(id, update).await;
@@ -218,6 +230,8 @@ impl StreamSteps<'_> {
         }
     }
 
+    /// Sends an update to the stream's host, and stores the route and the reported URL. Returns
+    /// `None` if the stream is unknown or lost.
     async fn send(&mut self, id: LineId, update: StreamUpdate) -> Option<HostStatus> {
         let stream = self.streams.get_mut(&id)?;
         stream.route = update.route.clone();

@@ -9,12 +9,10 @@
 //! participants to the member that ranks first.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use callring_apps::conference::{Exit, ROOM_FULL, RoomKey, Rooms, host_rank};
-use callring_apps::media_commands::StreamPhase;
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::cluster::view::Role;
@@ -25,7 +23,7 @@ use tokio::time::{Instant, sleep};
 use super::host::{Join, Presence, RoomReply, RoomRequest, is_draining};
 use crate::media::stream::Streams;
 use crate::media::stream::client::{
-    CANDIDATES_MAX, StreamHandle, hosting_service, report_refusal, request,
+    CANDIDATES_MAX, Placement, StreamHandle, hosting_service, report_refusal, request,
 };
 use crate::media::stream::host::{HostReply, HostRequest};
 use crate::node::Node;
@@ -54,7 +52,7 @@ struct Probed {
     presence: Presence,
     /// False for release 0.1.1, which signals a room's calls until they have moved to the first
     /// member that accepts it.
-    keeps_rooms: bool,
+    can_keep_room: bool,
 }
 
 /// Returns the members that may host a room, in order.
@@ -94,7 +92,7 @@ async fn probe(streams: &Streams, candidate: Candidate, app: &str, room: &str) -
         HostReply::Room(RoomReply::Located(presence)) => {
             return Some(Probed {
                 presence,
-                keeps_rooms: true,
+                can_keep_room: true,
             });
         }
         // Release 0.1.1 does not know `Locate`, so it gets the older request below.
@@ -114,7 +112,7 @@ async fn probe(streams: &Streams, candidate: Candidate, app: &str, room: &str) -
     };
     Some(Probed {
         presence,
-        keeps_rooms: false,
+        can_keep_room: false,
     })
 }
 
@@ -148,11 +146,8 @@ async fn preferred(
         };
         let is_served = probed.presence == Presence::Served;
         if is_served || kept.is_some_and(|kept| kept.host == candidates[index].host) {
-            found = if probed.keeps_rooms {
-                Some(index)
-            } else {
-                None
-            };
+            // If it runs release 0.1.1, the room goes to the first member that accepts it.
+            found = probed.can_keep_room.then_some(index);
         }
         if is_served {
             break;
@@ -189,19 +184,19 @@ pub(super) async fn ask_all(
     replies.join_all().await
 }
 
-/// Seats a participant at the room's host, and keeps the seat `kept` if that is there. Returns the
-/// address at which the engine reaches it, or the phase of a leg that the room rejects.
+/// Seats a participant at the room's host, and keeps the seat `kept` if that is there.
 pub(in crate::media::stream) async fn join(
     streams: &Streams,
     join: Join,
     kept: Option<StreamHandle>,
-) -> Result<Result<(StreamHandle, SocketAddr), StreamPhase>, String> {
+) -> Result<Placement, String> {
     let found = streams.apps.app(&join.new.app).zip(streams.apps.node());
     let (app, node) = found.ok_or("this node does not have the application")?;
     let mut error = "no member responds".to_owned();
     let began = Instant::now();
 
     let all = candidates(node, &join.new.app, &join.participant.room);
+    // The members that are not draining form the first group, and the others the second.
     for group in all.chunk_by(|left, right| left.is_draining == right.is_draining) {
         // The preferred member moves to the front, and the others keep their order.
         let first = preferred(streams, group, &join, kept).await;
@@ -219,15 +214,17 @@ pub(in crate::media::stream) async fn join(
             match request(streams, host, &message).await {
                 Some(HostReply::Room(RoomReply::Seated(token, address))) => {
                     app.errors.succeeded(&hosting_service(app), began);
-                    return Ok(Ok((StreamHandle { host, token }, address)));
+                    let handle = StreamHandle { host, token };
+                    return Ok(Placement::Hosted { handle, address });
                 }
                 Some(HostReply::Room(RoomReply::Full)) => ROOM_FULL.clone_into(&mut error),
                 Some(HostReply::Refused(reason)) => error = reason,
                 _ => {}
             }
 
+            // If the room itself has rejected the leg, no other member is asked.
             if let Some(phase) = Rooms::phase_after(&error) {
-                return Ok(Err(phase));
+                return Ok(Placement::Declined(phase));
             }
         }
     }
@@ -281,10 +278,29 @@ pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> Infallible
     }
 }
 
+/// The effect of an exit on its room.
+enum ExitOutcome {
+    /// No member that was asked knows it.
+    Unknown,
+    Continues,
+    /// The room with these IDs has ended with the exit.
+    Ended(Vec<u64>),
+}
+
+impl ExitOutcome {
+    /// Interprets the IDs in a [`RoomReply::Outcome`].
+    fn from_ids(ids: Vec<u64>) -> Self {
+        if ids.is_empty() {
+            Self::Continues
+        } else {
+            Self::Ended(ids)
+        }
+    }
+}
+
 /// What the members know of the effect of an exit.
 struct ExitReplies {
-    /// The room's IDs if it has ended with the exit, and none if it has not.
-    outcome: Option<Vec<u64>>,
+    outcome: ExitOutcome,
     /// Whether all that were asked have responded.
     is_complete: bool,
 }
@@ -300,7 +316,7 @@ async fn report_exit(
     trusts_stale: bool,
 ) -> ExitReplies {
     let message = HostRequest::Room(RoomRequest::Leave(call, exit.clone()));
-    let mut outcome = None::<Vec<u64>>;
+    let mut outcome = ExitOutcome::Unknown;
     let mut is_complete = true;
     for Candidate { host, .. } in candidates(node, &exit.app, &exit.room) {
         // A member that has just begun to drain must reply too.
@@ -317,11 +333,13 @@ async fn report_exit(
         match request(streams, host, &message).await {
             Some(HostReply::Room(RoomReply::Outcome(Some(ids)))) => {
                 if presence == Some(Presence::Served) {
-                    outcome = Some(ids);
+                    outcome = ExitOutcome::from_ids(ids);
                     break;
                 }
                 // A reply that the room has ended takes precedence over one that it continues.
-                outcome = outcome.filter(|known| !known.is_empty()).or(Some(ids));
+                if !matches!(outcome, ExitOutcome::Ended(_)) {
+                    outcome = ExitOutcome::from_ids(ids);
+                }
             }
             reply => is_complete &= reply.is_some(),
         }
@@ -333,7 +351,8 @@ async fn report_exit(
     }
 }
 
-/// Runs the task [`LEAVE_ROOM`](callring_apps::conference::LEAVE_ROOM).
+/// Runs the task [`LEAVE_ROOM`](callring_apps::conference::LEAVE_ROOM). Its result is the room's
+/// IDs if the room has ended with the exit, and otherwise an empty list.
 pub(in crate::media) async fn leave(
     streams: Arc<Streams>,
     run: TaskRun,
@@ -348,14 +367,15 @@ pub(in crate::media) async fn leave(
 
     // If no member knows the outcome, the room may be moving, so its next host is awaited.
     for waits in 0..=EXIT_WAITS_MAX {
-        let ExitReplies {
-            outcome,
-            is_complete,
-        } = report_exit(&streams, node, run.key, &exit, waits > 0).await;
-        if let Some(ids) = outcome {
-            return Ok(postcard::to_stdvec(&ids)?);
+        let has_waited = waits > 0;
+        let replies = report_exit(&streams, node, run.key, &exit, has_waited).await;
+        match replies.outcome {
+            ExitOutcome::Ended(ids) => return Ok(postcard::to_stdvec(&ids)?),
+            ExitOutcome::Continues => return Ok(postcard::to_stdvec(&Vec::<u64>::new())?),
+            ExitOutcome::Unknown => {}
         }
-        if (waits > 0 && is_complete) || waits == EXIT_WAITS_MAX {
+
+        if (has_waited && replies.is_complete) || waits == EXIT_WAITS_MAX {
             break;
         }
         sleep(RESUME_TIME).await;

@@ -39,32 +39,53 @@ pub(in crate::media::stream) struct Join {
     pub(in crate::media::stream) version: (u32, u32),
 }
 
-/// A request about a room. A pair of strings is the application's name and the room's.
+/// The name of an application, and that of one of its rooms.
+type RoomName = (String, String);
+
+/// The token of a seat that the leg already has at this member, and would keep.
+type KeptSeat = Option<u64>;
+
+/// Whether the sender asks even if this member is draining.
+type DespiteDrain = bool;
+
+/// A request about a room. The fields are positional, because other releases read them as JSON.
 #[derive(Serialize, Deserialize)]
 pub(in crate::media::stream) enum RoomRequest {
     /// Asks for a seat.
-    /// The token is that of a seat to keep. The flag is whether the sender knows of a drain.
-    Join(Box<Join>, Option<u64>, bool),
+    Join(Box<Join>, KeptSeat, DespiteDrain),
     /// Like `Locate`, from or to release 0.1.1.
-    Probe((String, String), bool),
+    Probe(RoomName, DespiteDrain),
     /// Removes a call's leg, and asks whether the room has ended with it.
     Leave(CallId, Exit),
     /// Ends the conference with this ID.
-    End((String, String), u64),
+    End(RoomName, u64),
     /// Plays these prompts to the room.
-    Play((String, String), Vec<String>),
+    Play(RoomName, Vec<String>),
     /// Lists the rooms of one application or all. With a name, it lists their participants too.
     List(Option<String>, Option<String>),
     /// Like `Join` for a ringing leg, which release 0.1.1 would seat as a participant.
-    JoinRinging(Box<Join>, Option<u64>, bool),
-    /// Asks whether the member would accept the room and has it, with the flag of `Join`.
-    Locate((String, String), bool),
+    JoinRinging(Box<Join>, KeptSeat, DespiteDrain),
+    /// Asks whether the member would accept the room, and whether it has it.
+    Locate(RoomName, DespiteDrain),
     /// Starts, pauses, resumes or stops the room's recording.
-    Record((String, String), RecordingChange),
+    Record(RoomName, RecordingChange),
     /// Ends the conference with this ID if it has only ringing legs.
-    EndRinging((String, String), u64),
+    EndRinging(RoomName, u64),
     /// Like `List`, with the legs that are ringing and the rooms that have no others.
     ListRinging(Option<String>, Option<String>),
+}
+
+impl RoomRequest {
+    /// Returns whether a draining member refuses this request, so that the room goes elsewhere.
+    const fn is_refused_in_drain(&self) -> bool {
+        match self {
+            Self::Join(_, _, despite_drain)
+            | Self::JoinRinging(_, _, despite_drain)
+            | Self::Probe(_, despite_drain)
+            | Self::Locate(_, despite_drain) => !*despite_drain,
+            _ => false,
+        }
+    }
 }
 
 /// Whether a member has a room.
@@ -118,6 +139,14 @@ pub(super) fn is_draining(node: &Node) -> bool {
     view.node(view.me.node).is_some_and(|me| me.meta.draining)
 }
 
+/// Returns the ID for a room that is created now. It has the time in milliseconds, followed by the
+/// top bits of a seat's random `token`.
+fn new_room_id(token: u64) -> u64 {
+    let time = (wall().as_millis() as u64) << ID_RANDOM_BITS;
+    let random = token >> (64 - ID_RANDOM_BITS);
+    time | random
+}
+
 impl RoomHost {
     pub(in crate::media::stream) fn new(recording_dir: Option<PathBuf>) -> Self {
         Self {
@@ -146,22 +175,19 @@ impl RoomHost {
             return HostReply::Refused("the node is starting".into());
         };
 
+        if request.is_refused_in_drain() && is_draining(node) {
+            return HostReply::Refused("the node is draining".into());
+        }
+
         HostReply::Room(match request {
-            // A draining node refuses rooms, unless the sender knows of the drain and still asks.
-            RoomRequest::Join(_, _, false)
-            | RoomRequest::JoinRinging(_, _, false)
-            | RoomRequest::Probe(_, false)
-            | RoomRequest::Locate(_, false)
-                if is_draining(node) =>
-            {
-                return HostReply::Refused("the node is draining".into());
-            }
             RoomRequest::Join(join, kept, _) | RoomRequest::JoinRinging(join, kept, _) => {
                 match self.join(streams, join, *kept) {
                     Ok(reply) => reply,
                     Err(error) => return HostReply::Refused(error.to_string()),
                 }
             }
+            // A member without the application cannot host the room. The sender takes this reply
+            // as a refusal.
             RoomRequest::Probe((app, _), _) | RoomRequest::Locate((app, _), _)
                 if streams.apps.app(app).is_none() =>
             {
@@ -190,11 +216,14 @@ impl RoomHost {
                     let call = room.participants().next().map(|(_, seat)| seat.call);
                     call.is_some_and(|call| room.play(call, prompts.clone()))
                 };
-                RoomReply::Done(self.with_listed(app, name, play) == Some(true))
+                RoomReply::Done(self.with_occupied(app, name, play) == Some(true))
             }
-            RoomRequest::Record((app, name), change) => self
-                .with_listed(app, name, |room| room.change_recording(*change))
-                .map_or(RoomReply::Located(Presence::Absent), RoomReply::Done),
+            RoomRequest::Record((app, name), change) => {
+                match self.with_occupied(app, name, |room| room.change_recording(*change)) {
+                    Some(has_effect) => RoomReply::Done(has_effect),
+                    None => RoomReply::Located(Presence::Absent),
+                }
+            }
             RoomRequest::List(app, name) | RoomRequest::ListRinging(app, name) => {
                 let query = RoomQuery {
                     app: app.clone(),
@@ -218,7 +247,7 @@ impl RoomHost {
     }
 
     /// Calls `change` with the open room of this name, if that has a participant.
-    fn with_listed<T>(
+    fn with_occupied<T>(
         &self,
         app: &str,
         name: &str,
@@ -274,8 +303,7 @@ impl RoomHost {
             version: join.version,
             participant: join.participant.clone(),
         };
-        // The ID of a new room has the time of its creation, and random bits.
-        let id = (wall().as_millis() as u64) << ID_RANDOM_BITS | new.token >> (64 - ID_RANDOM_BITS);
+        let id = new_room_id(new.token);
 
         let mut table = locked(&self.table);
         let key = match table
