@@ -1,7 +1,7 @@
 //! The bot to which the streams connect. In half of the runs it closes a call's older connection
 //! normally when a newer one starts, which `docs/agents.md` permits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use callring_observer::Event;
 use callring_proto::base::ids::CallId;
@@ -20,10 +20,20 @@ pub(super) struct Connection {
 pub(super) struct Bot {
     /// The open connections, by number.
     pub(super) connections: BTreeMap<u64, Connection>,
+    /// The calls of which it has closed one node's connection for that of another node.
+    contested: BTreeSet<CallId>,
     last_number: u64,
 }
 
 impl Bot {
+    /// Whether the call's stream has ended as `docs/partitions.md` permits: both sides of a
+    /// partition have served the call, and the bot has closed the connection of one of them.
+    pub(super) fn has_dropped_for_rival(&self, env: &Env, key: CallId) -> bool {
+        self.contested.contains(&key)
+            && env.checker.split_exemption(key).is_some()
+            && self.streams_of(key).is_empty()
+    }
+
     /// Accepts a connection for the leg `call_id`, and returns its number.
     pub(super) fn accept(&mut self, env: &mut Env, new: Connection, call_id: String) -> u64 {
         if env.plan.seed.is_multiple_of(2) {
@@ -35,6 +45,11 @@ impl Bot {
                 let call_id = call_id.clone();
                 env.observation
                     .record(env.now, Event::BotDisplaced { call_id });
+            }
+
+            let is_rival = |old: &Connection| old.call == new.call && old.node != new.node;
+            if self.connections.values().any(is_rival) {
+                self.contested.insert(new.call);
             }
             self.close_if(env, |_, old| old.call == new.call);
         }

@@ -121,8 +121,13 @@ impl MediaCalls {
                     let audio = line_audio(engines, key, dialog)
                         .cloned()
                         .unwrap_or_default();
-                    check_seat(&self.streams.rooms, key, call, &actual)?;
-                    check_side_stream(call, &audio, &self.streams.bot.streams_of(key))
+                    let role = if self.streams.bot.has_dropped_for_rival(env, key) {
+                        RoomRole::Plain
+                    } else {
+                        application::room_role(call)
+                    };
+                    check_seat(&self.streams.rooms, key, call, role, &actual)?;
+                    check_side_stream(role, &audio, &self.streams.bot.streams_of(key))
                 }
                 _ => check_bridge(phones, engines, key, call, &actual),
             }
@@ -154,8 +159,8 @@ fn gets_audio(engines: &MediaEngines, key: CallId, dialog: &Call, token: u64) ->
 
 /// Checks that a participant has the listener or the following bot of its role, and that this is
 /// the call's only stream at the bot.
-fn check_side_stream(call: usize, audio: &LineAudio, connected: &[u64]) -> Result<(), String> {
-    let is_right = match (application::room_role(call), connected) {
+fn check_side_stream(role: RoomRole, audio: &LineAudio, connected: &[u64]) -> Result<(), String> {
+    let is_right = match (role, connected) {
         (RoomRole::BringsBot, [token]) => {
             audio.room_bot == Some(*token) && audio.listeners.is_empty()
         }
@@ -190,6 +195,7 @@ fn check_seat(
     hosts: &RoomHosts,
     key: CallId,
     call: usize,
+    role: RoomRole,
     actual: &AudioPath,
 ) -> Result<(), String> {
     let found = match actual {
@@ -208,7 +214,7 @@ fn check_seat(
         .values()
         .filter(|other| other.participant.coaches.is_none());
     let phase = room.state.recording_phase();
-    let brings_bot = application::room_role(call) == RoomRole::BringsBot;
+    let brings_bot = role == RoomRole::BringsBot;
     let is_right = seat.call == key
         && seat.participant.following_bot.is_some() == brings_bot
         && hosts
