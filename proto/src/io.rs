@@ -235,8 +235,8 @@ pub enum Output {
     /// Resets a UA's connection to a failed host, if that connection's local address has moved
     /// here. The UA may not have noticed the failure (FLOWS.md F4.1).
     Wake(Flow),
-    /// Marks a connection as having carried a call. Connections of unknown sources are evicted
-    /// before it.
+    /// Marks a connection as having carried a call or a successful REGISTER. Connections of unknown
+    /// sources are evicted before it.
     Known(Flow),
     /// Sends a frame to a member. Its header names the shard and whether it uses the replication
     /// stream.

@@ -1,7 +1,7 @@
 //! Chaos tests: experiments that inject faults into real node processes under thousands of calls
 //! and return a verdict. `cargo tools fire` runs them at full size, and the process tests at
-//! reduced size. They inject faults through [`TestCluster`], as the [fault schedules](crate::faults)
-//! do, and the same observer judges them. Unlike those, they measure latencies at high call rates.
+//! reduced size. They inject faults through [`TestCluster`], as the fault schedules do, and the
+//! same observer judges them. Unlike those, they measure latencies at high call rates.
 //!
 //! Latency targets count as violations only with [`Options::strict`].
 

@@ -54,6 +54,7 @@ mod signal_ids;
 mod speech_input;
 mod state;
 mod stream_end;
+mod stream_end_cause;
 mod streams;
 pub mod task_payloads;
 mod transcriptions;

@@ -425,7 +425,8 @@ impl View {
             None,
         );
 
-        // Add the draining or newly started members among the first `copies` on the ring.
+        // Add the draining or newly started members, until the ring has had `copies` of those or
+        // `copies` of the others.
         let mut accepting = 0;
         let mut not_accepting = 0;
         for member in self.clockwise(position) {

@@ -2,8 +2,8 @@
 //! field needs a default.
 //!
 //! The runtime passes a [`ControlRequest`] to a shard as [`Input::Ask`](super::Input::Ask), and
-//! later receives exactly one [`ControlResponse`] under the same ID. Statistics and listings cover
-//! only that shard.
+//! later receives a [`ControlResponse`] under the same ID, unless it has requested none. Statistics
+//! and listings cover only that shard.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -9,7 +9,6 @@ use callring_sip::{HeaderName, Message, Method};
 use super::trace::Sender::{Cluster, Endpoint};
 use super::trace::{Entry, Trace};
 use super::{Finding, Listeners};
-use crate::event::Fault;
 use crate::faults::Faults;
 use crate::report::Check;
 
@@ -22,6 +21,7 @@ pub(super) fn check(
     // Without the setup, a request may have come from an earlier user agent on this address.
     let has_setup = trace.initial_request().is_some();
     let mut requests: HashMap<_, Vec<&Entry>> = HashMap::new();
+    let mut has_call_ended = false;
     let mut first_finals = HashMap::new();
     // The transactions whose final response has come from more than one node or process.
     let mut moved = HashSet::new();
@@ -34,6 +34,7 @@ pub(super) fn check(
             continue;
         };
 
+        has_call_ended |= *entry.message.method() == Method::Bye;
         if status > 100 && entry.message.to_tag().is_none() {
             findings.push(entry.finding(Check::ToTagMissing, "has no To tag"));
         }
@@ -50,19 +51,22 @@ pub(super) fn check(
         if status >= 200 {
             let first = *first_finals.entry(entry.transaction()).or_insert(entry);
             let began = copies.map_or(first.at, |copies| copies[0].at);
-            let has_restarted = match entry.path {
+            // A response names the node that received its request, unless that node has failed.
+            let has_lost_node = match entry.path {
                 Some(path) => {
                     !listeners.was_down(path.node, began) && listeners.was_down(path.node, entry.at)
                 }
-                None => faults
-                    .during(began, entry.at)
-                    .any(|period| period.fault == Fault::Kill && period.began >= began),
+                None => faults.affecting(began, entry.at).next().is_some(),
             };
-            if has_restarted || entry.source() != first.source() {
+            if has_lost_node || entry.source() != first.source() {
                 moved.insert(entry.transaction());
             }
 
-            let is_same = if is_stateless(&first.message) {
+            let is_late_cancel = has_call_ended && *entry.message.method() == Method::Cancel;
+            let is_same = if is_late_cancel {
+                // An ended call keeps no tag for a CANCEL, whose response no dialog depends on.
+                first.message.status() == Some(status)
+            } else if is_stateless(&first.message) {
                 first.message.status() == Some(status)
                     && first.message.to_tag() == entry.message.to_tag()
             } else if moved.contains(&entry.transaction()) {

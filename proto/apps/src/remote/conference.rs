@@ -19,7 +19,7 @@ use super::party::Party;
 use super::party_stream::{Membership, RingingSeat, Slot, Stream};
 use super::recording_pause::change_room_recording;
 use super::setup::LegSetup;
-use super::stream_end::StreamEnd;
+use super::stream_end_cause::StreamEnd;
 use super::streams;
 use crate::media::commands::{RecordingDelivery, RecordingSource, StreamPhase};
 use crate::media::conference::{

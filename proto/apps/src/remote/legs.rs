@@ -31,7 +31,7 @@ use super::party::{
     Counter, LOST, Parties, Party, PartyStage, PendingRequest, Referrer, UnsentRequest,
 };
 use super::settings::Settings;
-use super::stream_end::StreamEnd;
+use super::stream_end_cause::StreamEnd;
 use super::task_payloads::push_task;
 use crate::b2bua::Router;
 use crate::common::{Fields, Ms, in_dialog_request, is_due, retry_later};

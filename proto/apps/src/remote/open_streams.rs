@@ -17,7 +17,7 @@ use super::outbox::Outbox;
 use super::party::{Parties, Party};
 use super::party_stream::Slot;
 use super::recognition;
-use super::stream_end::StreamEnd;
+use super::stream_end_cause::StreamEnd;
 use super::streams::number_of;
 use crate::common::{Ms, is_default};
 use crate::media::commands::{

@@ -5,69 +5,13 @@
 
 use callring_app::Command;
 
-use super::events::{AppEvent, truncate};
+use super::events::AppEvent;
 use super::final_update::FinalUpdate;
 use super::legs::Legs;
 use super::party_stream::{Membership, Slot, Stream};
+use super::stream_end_cause::StreamEnd;
 use super::task_payloads::CONNECT_TASK;
-use crate::media::conference::{Exit, ROOM_FULL};
-
-/// Why a stream ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StreamEnd<'a> {
-    /// The application has stopped or replaced it.
-    Stopped,
-    /// Its bot has closed it.
-    Closed,
-    /// It has failed with this error.
-    Failed(&'a str),
-    RoomEnded,
-    RoomFull,
-    /// Its party was removed from the room through the API.
-    Removed,
-    /// Its party was bridged.
-    Joined,
-    /// Its party has ended.
-    Left,
-}
-
-impl<'a> StreamEnd<'a> {
-    /// Returns the value of the event's field `why`.
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Stopped => "stopped",
-            Self::Closed => "closed",
-            Self::Failed(_) => "failed",
-            Self::RoomEnded => "ended",
-            Self::RoomFull => "full",
-            Self::Removed => "removed",
-            Self::Joined => "joined",
-            Self::Left => "left",
-        }
-    }
-
-    /// Returns the value of the event's field `error`.
-    fn error(self) -> Option<&'a str> {
-        match self {
-            Self::Failed(error) => Some(truncate(error)),
-            _ => None,
-        }
-    }
-
-    /// Returns the cause as `callring why` shows it.
-    fn description(self) -> &'a str {
-        match self {
-            Self::Stopped => "the application has stopped it",
-            Self::Closed => "the bot has closed it",
-            Self::Failed(error) => truncate(error),
-            Self::RoomEnded => "the room has ended",
-            Self::RoomFull => ROOM_FULL,
-            Self::Removed => "the leg was removed from the room",
-            Self::Joined => "the leg was bridged",
-            Self::Left => "the leg has ended",
-        }
-    }
-}
+use crate::media::conference::Exit;
 
 impl Legs<'_> {
     /// Ends the stream in one of the party's slots.

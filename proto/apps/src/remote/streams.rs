@@ -13,7 +13,7 @@ use super::legs::Legs;
 use super::party::Party;
 use super::party_stream::{Slot, Stream};
 use super::setup::LegSetup;
-use super::stream_end::StreamEnd;
+use super::stream_end_cause::StreamEnd;
 use super::task_payloads::CONNECT_TASK;
 use crate::media::commands::CONNECT_BOT;
 

@@ -2,9 +2,10 @@
 //!
 //! Only the local failure detector decides whether the owner is silent, never the claimant's.
 //!
-//! A claim is rejected at once if its epoch is not higher than all that this member knows, or if
-//! this member owns the call and has not requested a handover. It is promised at once if the owner
-//! is unreachable. Otherwise it is *deferred*: this member queries the owner, and decides when that
+//! A new claim is rejected at once if its epoch is not higher than all that this member knows, or
+//! if this member owns the call and has not requested a handover. It is promised at once if no
+//! other owner can object, for example because this member has no record or the owner is
+//! unreachable. Otherwise it is *deferred*: this member queries the owner, and decides when that
 //! has replied or has become silent.
 
 use super::{DeferredClaim, OwnerReply, ReplicaHandler};

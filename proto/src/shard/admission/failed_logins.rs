@@ -23,7 +23,7 @@ const ENDPOINTS_MAX: usize = 20;
 /// The number of registered endpoints that are remembered.
 const REGISTERED_MAX: usize = 256;
 
-/// A hash that identifies the account.
+/// One account on one device behind the source's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Endpoint {
     pub(super) login: u64,

@@ -47,8 +47,8 @@ const ROUNDS_MAX: u16 = 1_000;
 /// The maximum number of times that a call's timers are processed at one instant.
 const TIMER_ROUNDS_MAX: u8 = 100;
 
-/// The retry delay for timer-driven actions while this member is cut off.
-const CUT_OFF_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The retry delay for a timer-driven action that cannot run yet, as while this member is cut off.
+const TIMER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of [`CallRunner::run`].
 pub(crate) struct RunResult {
@@ -316,7 +316,7 @@ impl CallRunner<'_> {
 
         let is_action_due = self.call.has_due(now) || self.call.sip.owes_bye();
         let postponed = is_action_due && !self.cx.cluster.may_act(self.key, now);
-        self.call.postponed = postponed.then(|| now + CUT_OFF_RETRY_DELAY);
+        self.call.postponed = postponed.then(|| now + TIMER_RETRY_DELAY);
         let events = if postponed {
             Vec::new()
         } else {
@@ -413,7 +413,7 @@ pub(crate) fn next_wakeup(
     let stuck = rounds.at == now && rounds.count >= TIMER_ROUNDS_MAX;
     next.map(|at| {
         if stuck {
-            at.max(now + CUT_OFF_RETRY_DELAY)
+            at.max(now + TIMER_RETRY_DELAY)
         } else {
             at
         }

@@ -1,6 +1,6 @@
 //! Decides when this shard closes a connection that still works.
 //!
-//! There are three reasons. A draining node closes its inbound connections, so that the UAs
+//! It handles three cases. A draining node closes its inbound connections, so that the UAs
 //! reconnect to other members (FLOWS.md F7.2). A UA may have registered over a new connection and
 //! left its old one half open (F3.2). And our connection to a peer that allows only one must make
 //! way when another member becomes responsible for that peer (F6.1).

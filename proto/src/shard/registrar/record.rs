@@ -1,7 +1,7 @@
 //! A user's record: reads and writes it, holds outputs behind it, merges it and lists it.
 //!
-//! All functions but [`describe`] run on the record's owner. Bindings are stored with their
-//! remaining lifetimes, so each read subtracts the age of the record.
+//! The record's owner reads and writes it. Replicas and claimants also merge it. Bindings are
+//! stored with their remaining lifetimes, so each read subtracts the age of the record.
 
 use bytes::Bytes;
 
