@@ -31,6 +31,7 @@ pub(crate) mod identity;
 mod in_dialog;
 mod legacy;
 mod legs;
+mod mark;
 pub mod media_relay;
 mod offer_answer;
 mod peer_profiles;
@@ -60,8 +61,8 @@ use std::sync::Arc;
 use callring_app::{App, Call, Event, LegId, Method, PeerRules, TaskId, TaskOutcome, TimerId};
 #[doc(hidden)]
 pub use legacy::IntoRouter;
+use mark::NO_MARK;
 use replaces::LookupResult;
-use state::NO_MARK;
 pub use state::State;
 
 pub use crate::dialler::FailoverPolicy;

@@ -550,7 +550,7 @@ impl<'a> Interpreter<'a> {
         {
             // A queued update will replace the leg's verbs or end it, so the failure waits for it.
             Some(Activity::Failed(_)) if self.is_interrupted(leg_name) => {
-                self.set_timer(leg_name, Some(0))
+                self.set_timer(leg_name, Some(0));
             }
             Some(Activity::Next) => self.run_next_verb(leg_name),
             Some(Activity::Fetch(fetch)) => self.fetch(leg_name, fetch),

@@ -22,13 +22,14 @@ use callring_app::{
 use callring_base::ids::CallId;
 use callring_sip::dialog::{Session, has_sdp, sdp_of};
 
+use super::mark::NO_MARK;
 use super::plan::ROUTE_TASK;
 pub use super::relay_queue::Relayed;
 use super::relay_queue::{
     self, CalleeKind, DeferredEvent, FIRST_SESSION, NeededOp, SECOND_SESSION, choose_session,
     other_session, with_inner,
 };
-use super::state::{NO_MARK, TransferStage};
+use super::state::TransferStage;
 use super::{B2bua, State, attempt, peer_profiles, reinvite, replacement, route_webhook};
 use crate::common::unavailable;
 use crate::dialler::internal::is_internal_leg;

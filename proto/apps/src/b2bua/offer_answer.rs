@@ -16,7 +16,7 @@ use callring_sip::Method;
 use callring_sip::dialog::origin::same_except_origin;
 use serde::{Deserialize, Serialize};
 
-use super::state::NO_MARK;
+use super::mark::NO_MARK;
 use crate::media::relay_session::CallSide;
 
 /// The maximum number of one-sided offers before a full renegotiation. They never converge with a

@@ -15,8 +15,9 @@ use callring_app::{
 
 use super::bridge::complete_invite;
 use super::identity::{Party, Trust};
+use super::mark::NO_MARK;
 use super::offer_answer::SdpSync;
-use super::state::{Call, NO_MARK, RedialState};
+use super::state::{Call, RedialState};
 use super::{challenges, peers};
 use crate::common::{ms, retry_later};
 use crate::dialler::rights::{ChosenBy, Priority, Target};

@@ -14,8 +14,9 @@ use serde::Deserialize;
 
 use super::bridge::body_of;
 use super::legs::was_sent;
+use super::mark::NO_MARK;
 use super::offer_answer::{LegSdp, OfferOutcome, SyncStep};
-use super::state::{Call, NO_MARK, Renegotiation};
+use super::state::{Call, Renegotiation};
 use crate::common::{Body, in_dialog_request};
 use crate::media::relay_session::CallSide;
 use crate::media::sdp::SDP;

@@ -29,13 +29,6 @@ use crate::redial::Redial;
 /// The handle on a B2BUA call.
 pub(super) type Call<'a> = callring_app::Call<'a, State>;
 
-/// The mark of a response to an initial INVITE. In a field, it means that no request is
-/// outstanding.
-///
-/// A mark is a number that the B2BUA attaches to a request, and that the core returns with the
-/// response.
-pub(super) const NO_MARK: u32 = 0;
-
 /// Gives callring's own reason for an attempt that failed with `status`.
 pub(super) fn explain(call: &mut Call<'_>, status: u16, reason: Reason) {
     call.explain_failure(status, reason.by(EndedBy::Callring));
@@ -252,7 +245,7 @@ pub(super) struct RedialState {
 }
 
 impl State {
-    /// Returns a new mark. It is never [`NO_MARK`].
+    /// Returns a new mark. It is never [`NO_MARK`](super::mark::NO_MARK).
     pub(super) fn next_mark(&mut self) -> u32 {
         self.mark = self.mark.wrapping_add(1).max(1);
         self.mark
@@ -479,7 +472,7 @@ pub(super) struct ReferProgress {
 /// A renegotiation that is in progress or waits for its next attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Renegotiation {
-    /// The mark of the outstanding request, or [`NO_MARK`].
+    /// The mark of the outstanding request, or [`NO_MARK`](super::mark::NO_MARK).
     pub(super) mark: u32,
     /// During the second re-INVITE, the leg that made the offer and whose ACK will carry the
     /// answer.

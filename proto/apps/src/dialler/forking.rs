@@ -13,7 +13,8 @@
 //!
 //! - *unresponsive*: it is still running, but has had no provisional response with a To tag.
 //! - *unreachable*: it has failed without reaching the UA, so the call waits for a new REGISTER.
-//! - *rejected*: the UA has declined it, after which the call waits for no unreachable UA.
+//! - *rejected*: the UA has declined it, or it has timed out at a device without push. The call
+//!   then waits for no unreachable UA.
 
 use std::time::Duration;
 

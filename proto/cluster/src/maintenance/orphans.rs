@@ -2,7 +2,7 @@
 //! majority (PROTOCOL.md rules 9 and 19, section 4).
 //!
 //! An *orphan* is a replica whose owner is gone or has been confirmed as failed (rule 34). Its
-//! *successor* is the first member in the record's list that is not silent. The ring is scanned in
+//! *successor* is the first member in the record's list that is reachable. The ring is scanned in
 //! steps, and is scanned again until a whole scan finds no orphan.
 //!
 //! This covers calls that receive no message. A SIP message or signal triggers the takeover of a

@@ -10,8 +10,8 @@
 //! over.
 //!
 //! The *fallback response* is the failure response that the owner puts in its reservation, for the
-//! arbiters to send if the owner is lost. A call is *tentative* if its first record is overdue, so
-//! that another call of the same INVITE may have replaced it (S3.9).
+//! arbiters to send if the owner is lost. A reservation is *tentative* if its call's first record
+//! is overdue, so that another call of the same INVITE may have replaced it (S3.9).
 
 use std::collections::BTreeSet;
 

@@ -97,7 +97,7 @@ fn without_plan(method: &Method, status: u16, has_route: bool) -> ProxyDecision 
     match method {
         Method::Message => ProxyDecision::NotProxied,
         Method::Subscribe | Method::Options if !has_route => ProxyDecision::NotProxied,
-        // The REGISTER is for a domain that neither the built-in registrar nor a route serves.
+        // Neither the built-in registrar nor a route serves this domain for this sender.
         Method::Register if !has_route => ProxyDecision::Reject(403),
         _ => ProxyDecision::Reject(status),
     }
