@@ -102,7 +102,7 @@ fn invite_goes_to_first_srv_target() {
     let sent = respond(&mut world, 0, 5081, "INVITE", 180);
     assert_eq!(sent, "180 INVITE to caller");
     let sent = respond(&mut world, 0, 5081, "INVITE", 200);
-    assert_eq!(sent, "200 INVITE to caller, ACK to one");
+    assert_eq!(sent, "ACK to one, 200 INVITE to caller");
     assert_clean_hangup(&mut world, 0, 5081);
 }
 
@@ -126,7 +126,7 @@ fn fails_over_after_503() {
     assert_eq!(sent, "ACK to one, BYE to one");
     respond(&mut world, 0, 5081, "BYE", 200);
     let sent = respond(&mut world, 0, 5082, "INVITE", 200);
-    assert_eq!(sent, "200 INVITE to caller, ACK to two");
+    assert_eq!(sent, "ACK to two, 200 INVITE to caller");
     assert_clean_hangup(&mut world, 0, 5082);
 }
 
@@ -153,7 +153,7 @@ fn silent_server_is_skipped_and_its_late_dialog_ended() {
     assert_eq!(sent, "ACK to one, BYE to one");
     respond(&mut world, 0, 5081, "BYE", 200);
     let sent = respond(&mut world, 0, 5082, "INVITE", 200);
-    assert_eq!(sent, "200 INVITE to caller, ACK to two");
+    assert_eq!(sent, "ACK to two, 200 INVITE to caller");
     assert_clean_hangup(&mut world, 0, 5082);
 }
 
