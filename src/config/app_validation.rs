@@ -85,6 +85,7 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
 
     assign_relay_routes(check, &raw.routes, &mut app);
     set_twiml_domain(&mut app);
+    check_recording_dir(check, raw, &app);
 
     validate_peer_listeners(check, raw, sip);
     check
@@ -98,6 +99,31 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
 
     admit_callers(check, raw, sip, &mut app);
     app
+}
+
+/// Warns of rooms that cannot be recorded. A room's host writes the audio itself, so the engine's
+/// own directory, which is the default for other recordings, does not apply.
+fn check_recording_dir(check: &mut Validator, raw: &RawConfig, app: &AppConfig) {
+    if app
+        .media
+        .iter()
+        .any(|engine| engine.recording_dir.is_some())
+    {
+        return;
+    }
+
+    // An application with `url` or `twiml_url` ignores `conference`, and has a warning for that.
+    let uses_room = |name: &str| {
+        app.remotes
+            .iter()
+            .any(|remote| remote.settings.name == name && remote.is_agent())
+    };
+    for name in &raw.recorded_rooms {
+        if uses_room(&name.value) {
+            let text = "no room will be recorded; set `recording_dir` in a [[media]] table";
+            check.warn(name, text);
+        }
+    }
 }
 
 /// Gives the TwiML applications the registrar's first domain.

@@ -61,3 +61,21 @@ fn media_profile_needs_a_relay_and_is_part_of_shared_hash() {
     let hash = |profile| with(profile, "relay").unwrap().shared_hash();
     assert_ne!(hash("rtp"), hash("srtp"));
 }
+
+#[test]
+fn recorded_room_without_recording_dir_is_a_warning() {
+    let warnings = |options: &str, media_keys: &str| {
+        let app = format!("[app.a]\nconference = {options}\nrecordings = 'https://a/'");
+        let config = load(&format!("{app}\n{MEDIA}{media_keys}")).unwrap();
+        config.warnings.join("\n")
+    };
+
+    let expected = "c.toml:2: app.a.conference: no room will be recorded; set `recording_dir`";
+    let found = warnings("{ record = true }", "");
+    assert!(found.contains(expected), "{found}");
+
+    for (options, media_keys) in [("{ record = true }", "recording_dir = '/r'"), ("{}", "")] {
+        let found = warnings(options, media_keys);
+        assert!(!found.contains("recording_dir"), "{found}");
+    }
+}
