@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::certificates::{RawTlsFiles, TlsFiles};
 use crate::config_reader::address::socket_addr;
-use crate::config_reader::{Problem, Section, Sourced};
+use crate::config_reader::{Problem, Section, Sourced, Validator};
 use crate::http::server::access::Access;
 use crate::http::server::listeners::{Loopback, TrustedUsers};
 use crate::http::server::tokens::Tokens;
@@ -125,15 +125,20 @@ impl RawAdmin {
         &self,
         name: &str,
         pki: Option<&Path>,
-        problems: &mut Vec<Problem>,
+        check: &mut Validator,
     ) -> Option<Admin> {
-        if self.listen.is_none() {
-            let text = "[api] needs listen = \"IP:PORT\"";
-            problems.extend(self.token_file.iter().map(|given| given.problem(text)));
-            return None;
+        if self.listen.is_some() {
+            return Some(self.validate("api", name, pki, &mut check.problems));
         }
 
-        Some(self.validate("api", name, pki, problems))
+        if let Some(token_file) = &self.token_file {
+            check.error(token_file, "[api] needs listen = \"IP:PORT\"");
+        }
+        if let Some(tls) = &self.tls {
+            let given = Sourced::new((), tls.place.clone());
+            check.warn(&given, "has no effect without `listen`");
+        }
+        None
     }
 
     /// Validates `[admin]`.

@@ -60,7 +60,7 @@ impl TlsFiles {
 /// `{ cert = .., key = .. }` as written.
 #[derive(Clone, Debug)]
 pub(super) struct RawTlsFiles {
-    place: Place,
+    pub(super) place: Place,
     cert: Option<Sourced<String>>,
     key: Option<Sourced<String>>,
 }

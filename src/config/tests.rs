@@ -356,6 +356,24 @@ fn errors_name_the_flag_or_variable() {
     );
 }
 
+#[test]
+fn key_without_effect_is_a_warning() {
+    for (table, key, value) in [
+        ("api", "tls", "{ cert = 'c', key = 'k' }"),
+        ("cluster", "membership", "'wan'"),
+        ("cluster", "wire_max", "3"),
+        ("trace", "hep_id", "7"),
+        ("registrar", "domains", "['example.com']"),
+        ("registrar", "expires_s.max", "900"),
+        ("registrar", "contacts", "2"),
+        ("registrar", "over", "'refuse'"),
+    ] {
+        let config = load_file(&format!("[{table}]\n{key} = {value}")).unwrap();
+        let expected = format!("c.toml:2: {table}.{key}: has no effect");
+        assert_contains(&config.warnings.join("\n"), &expected);
+    }
+}
+
 /// A misspelt variable causes a warning, but those that Kubernetes sets do not.
 #[test]
 fn unknown_variables_are_warned_of() {

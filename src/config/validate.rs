@@ -104,7 +104,7 @@ pub(super) fn validate(
 
     let config = Config {
         admin_loopback: raw.admin.loopback(&admin),
-        api: raw.api.validate_api(&name, pki, &mut check.problems),
+        api: raw.api.validate_api(&name, pki, check),
         name,
         zone: placement::short_name(check, "zone", raw.zone.as_ref()),
         placement: placement::validate(check, raw),
@@ -269,6 +269,7 @@ fn check_stream_listeners(check: &mut Validator, raw: &RawConfig, sip: &[SipList
 
     let has_streams = sip.iter().any(|listener| listener.transport.is_stream());
     if has_streams
+        && raw.pki.is_some()
         && let Some(wire_max) = &raw.wire_max
         && wire_max.value < STREAMS_WIRE_VERSION
     {
@@ -398,6 +399,14 @@ fn validate_cluster(
             let text = "a cluster needs certificates; set pki = \"DIR\" or pass --pki DIR \
                         (`callring pki init` creates them)";
             check.error(setting, text);
+        }
+
+        let text = "has no effect on a standalone node; set cluster.pki";
+        if let Some(membership) = &raw.membership {
+            check.warn(membership, text);
+        }
+        if let Some(wire_max) = &raw.wire_max {
+            check.warn(wire_max, text);
         }
         return None;
     };

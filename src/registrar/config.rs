@@ -175,6 +175,10 @@ impl RawRegistrar {
             check.error(users, text);
         }
 
+        if users.is_none() {
+            self.warn_of_unused_keys(check);
+        }
+
         for peer in peers {
             if users.is_none() {
                 reject_peer_user(check, peer);
@@ -192,6 +196,25 @@ impl RawRegistrar {
             },
             rules: self.rules(check),
         })
+    }
+
+    /// Warns of the keys that apply only to callring's own users, in a table that has none.
+    fn warn_of_unused_keys(&self, check: &mut Validator) {
+        let text = "has no effect without `users` or `url`";
+        for given in self.domains.first().into_iter().chain(&self.over) {
+            check.warn(given, text);
+        }
+
+        let RawExpires {
+            min,
+            default,
+            max,
+            nat,
+        } = &self.expires_s;
+        let first_expiry = [min, default, max, nat].into_iter().flatten().next();
+        for given in first_expiry.into_iter().chain(&self.contacts) {
+            check.warn(given, text);
+        }
     }
 
     /// Returns the webhooks of a table without users. Only the phones of a PBX can use them.

@@ -133,6 +133,11 @@ impl RawTrace {
         {
             check.warn(given, "has no effect without `hep`");
         }
+        if hep.is_none()
+            && let Some(given) = &self.hep_id
+        {
+            check.warn(given, "has no effect without `hep`");
+        }
 
         let id = check.number(self.hep_id.as_ref(), 0, u32::MAX.into(), HEP_AGENT_ID);
         let otlp = self.otlp.as_ref().and_then(|given| otlp_url(check, given));
