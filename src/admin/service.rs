@@ -18,7 +18,7 @@ use callring_proto::app::SignalError;
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::{MemberState, Role, View};
-use callring_proto::io::{CallFilter, ControlRequest, ControlResponse, Summary};
+use callring_proto::io::{CallFilter, CallSummary, ControlRequest, ControlResponse, Summary};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time;
@@ -371,6 +371,18 @@ impl AdminHandler {
 
     /// Returns the calls of the whole cluster, newest first.
     pub async fn calls(&self, filter: CallFilter) -> CallsResponse {
+        self.calls_where(filter, |_| true).await
+    }
+
+    /// Like [`Self::calls`], but lists only the calls for which `is_wanted` returns true.
+    ///
+    /// The shards know only `filter`, so each of them still stops at its limit before `is_wanted`
+    /// is applied.
+    pub(crate) async fn calls_where(
+        &self,
+        filter: CallFilter,
+        is_wanted: impl Fn(&CallSummary) -> bool,
+    ) -> CallsResponse {
         let limit = filter.limit.min(CALLS_MAX);
         let filter = CallFilter { limit, ..filter };
         let query = |listing_owners| {
@@ -393,10 +405,12 @@ impl AdminHandler {
             .filter(|call| filter.takes(call));
         let mut calls = newest(found, |call| (call.key, (call.epoch, call.version)));
 
-        calls.dyn_sort_by_key(|call| (call.age_s, call.key));
-
         // A member that has filled its list may have more calls than it has sent.
-        let more = calls.len() > limit || (calls.len() == limit && is_any_list_full);
+        let may_lack_calls = is_any_list_full && calls.len() >= limit;
+
+        calls.retain(is_wanted);
+        calls.dyn_sort_by_key(|call| (call.age_s, call.key));
+        let more = may_lack_calls || calls.len() > limit;
         calls.truncate(limit);
 
         CallsResponse {

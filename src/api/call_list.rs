@@ -22,12 +22,11 @@ pub(super) async fn calls_of(api: &Api, app: &str) -> Result<CallsResponse, Stri
         limit: usize::MAX,
         ..CallFilter::default()
     };
-    let mut found = api.calls.calls(filter).await;
+    let found = api.calls.calls_where(filter, |call| call.app == app).await;
     coverage::check(&api.node, &found.unreachable)
         .await
         .map_err(|error| error.to_string())?;
 
-    found.calls.retain(|call| call.app == app);
     Ok(found)
 }
 

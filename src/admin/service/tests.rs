@@ -156,6 +156,19 @@ async fn calls_are_merged() {
     assert!(error.ends_with("; no response from: c"), "{error}");
 }
 
+/// The oldest of three calls is found although the limit is two.
+#[tokio::test(start_paused = true)]
+async fn unwanted_calls_do_not_count_towards_the_limit() {
+    let handler = handler_of(Arc::default(), 1);
+    let found = handler
+        .calls_where(up_to(2), |call| call.key == key(1))
+        .await;
+
+    let call_ids = Vec::from_iter(found.calls.iter().map(|call| &*call.call_id));
+    assert_eq!(call_ids, ["call-1"]);
+    assert!(found.more, "both members have filled their lists");
+}
+
 /// Only live members have a share, and a key maps to `copies` of them.
 #[test]
 fn ring_shares_add_up() {
