@@ -239,21 +239,32 @@ fn check_members(observed: &Observations<'_>, report: &mut Report) {
 
     let mut down = in_state(State::Down);
     down.extend(observed.down_elsewhere.iter().map(String::as_str));
-    if !down.is_empty() {
-        let names = down.join(", ");
-        let effect = match observed.in_minority {
-            true => "",
-            false => ", other members take over its calls",
-        };
-        report.degraded(
-            "member_down",
-            &names,
-            format!(
-                "{names}: down{effect}; run `systemctl start callring` there, or `callring members \
-             forget NAME` if it is permanently gone"
-            ),
-        );
-    }
+    let (revoked, restartable): (Vec<&str>, Vec<&str>) = down
+        .into_iter()
+        .partition(|name| observed.revoked.iter().any(|revoked| revoked == name));
+
+    let effect = match observed.in_minority {
+        true => "",
+        false => ", other members take over its calls",
+    };
+    let mut report_down = |members: &[&str], remedy: &str| {
+        if !members.is_empty() {
+            let names = members.join(", ");
+            let text = format!("{names}: down{effect}; {remedy}");
+            report.degraded("member_down", &names, text);
+        }
+    };
+    report_down(
+        &restartable,
+        "run `systemctl start callring` there, or `callring members forget NAME` if it is \
+         permanently gone",
+    );
+    // The node may have been issued another certificate since the revocation.
+    report_down(
+        &revoked,
+        "it cannot rejoin with its revoked certificate. Run `callring members forget NAME` if it \
+         is permanently gone",
+    );
 
     let suspect = in_state(State::Suspect);
     if !suspect.is_empty() {
@@ -781,6 +792,20 @@ mod tests {
         check(found, Verdict::Ok, "c: certificate revoked");
         let found = advise(&three(|_| {}), |seen| seen.revoked = &names);
         check(found, Verdict::Ok, "");
+    }
+
+    #[test]
+    fn operator_is_not_advised_to_start_a_revoked_node() {
+        let states = [("a", Alive), ("b", Down), ("c", Down), ("d", Alive)];
+        let members = states.map(|(name, state)| member(name, state));
+        let names = ["c".to_owned()];
+        let (verdict, advice) = advise(&members, |seen| seen.revoked = &names);
+
+        assert_eq!(verdict, Degraded);
+        assert_starts_with(&advice[0], "b: down");
+        assert!(advice[0].contains("systemctl start"), "{advice:?}");
+        assert_starts_with(&advice[1], "c: down");
+        assert!(!advice[1].contains("systemctl start"), "{advice:?}");
     }
 
     #[test]
