@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use callring_proto::base::quota::{BanStatus, Net, Quotas};
+use callring_proto::base::quota::{Ban, BanStatus, Net, Quotas};
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::{ControlRequest, ControlResponse, SourcesSummary};
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ const SOURCES_MAX: usize = 2_000;
 /// Merges the shards' counts and bans. Banned sources come first, then the busiest.
 fn source_rows(shards: impl Iterator<Item = SourcesSummary>) -> Vec<Source> {
     let mut by_network: BTreeMap<Net, Source> = BTreeMap::new();
-    let mut bans = BTreeMap::new();
+    let mut bans: Vec<Ban> = Vec::new();
     for shard in shards {
         for traffic in shard.sources {
             let row = by_network.entry(traffic.source).or_default();
@@ -33,17 +33,25 @@ fn source_rows(shards: impl Iterator<Item = SourcesSummary>) -> Vec<Source> {
             row.refused = row.refused.saturating_add(traffic.refused);
             row.calls += u64::from(traffic.calls);
         }
-        bans.extend(shard.bans.into_iter().map(|ban| (ban.net, ban)));
+        bans.extend(shard.bans);
     }
 
-    // A ban has a row even without traffic, and also marks every source within its network.
-    for ban in bans.into_values() {
+    // Shards differ while an update spreads. As between them, the highest version of a ban wins.
+    bans.dyn_sort_by_key(|ban| (ban.net, Reverse((ban.version, ban.word))));
+    bans.dedup_by_key(|ban| ban.net);
+
+    // A ban has a row even without traffic, and also marks every source within its network. The
+    // ban that ends last is applied last, so that both fields of a row describe that one.
+    bans.dyn_sort_by_key(|ban| (ban.left_ms, ban.word));
+    for ban in &bans {
         by_network.entry(ban.net).or_default();
+    }
+    for ban in bans {
         for (_, row) in by_network
             .iter_mut()
             .filter(|(net, _)| ban.net.contains(**net))
         {
-            row.banned_s = row.banned_s.max(Some(ban.left_ms.div_ceil(1_000)));
+            row.banned_s = Some(ban.left_ms.div_ceil(1_000));
             let banned_by = if ban.word == BanStatus::Flood {
                 "flood"
             } else {
@@ -133,4 +141,45 @@ async fn ban_for(handler: &AdminHandler, mut params: Params, seconds: u32) -> Js
         ),
     };
     Err(HttpError(status, format!("{net} {text}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::BanStatus::{Flood, Operator};
+    use super::*;
+
+    fn shard(net: &str, version: u32, word: BanStatus, left_ms: u32) -> SourcesSummary {
+        let ban = Ban {
+            net: net.parse().unwrap(),
+            version,
+            word,
+            left_ms,
+        };
+        SourcesSummary {
+            sources: Vec::new(),
+            bans: vec![ban],
+        }
+    }
+
+    #[track_caller]
+    fn assert_banned_by_operator(shards: [SourcesSummary; 2], left_s: u32) {
+        let rows = source_rows(shards.into_iter());
+        let row = rows.iter().find(|row| row.source == "192.0.2.9").unwrap();
+        assert_eq!(row.banned_by.as_deref(), Some("operator"));
+        assert_eq!(row.banned_s, Some(left_s));
+    }
+
+    #[test]
+    fn source_under_two_bans_shows_the_longer_one() {
+        let network = shard("192.0.2.0/24", 1, Operator, 3_600_000);
+        let address = shard("192.0.2.9", 1, Flood, 60_000);
+        assert_banned_by_operator([network, address], 3_600);
+    }
+
+    #[test]
+    fn latest_version_of_a_ban_is_shown() {
+        let latest = shard("192.0.2.9", 2, Operator, 10_000);
+        let outdated = shard("192.0.2.9", 1, Flood, 60_000);
+        assert_banned_by_operator([latest, outdated], 10);
+    }
 }
