@@ -107,10 +107,11 @@ fn after_each_prefix(content: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Returns the Content-Type and content of the single part besides the SDP, or `None` if the body
-/// is only SDP. A body with no SDP or with several other parts is returned whole.
+/// is plain SDP. A body with no SDP, or a multipart body with no or several other parts, is
+/// returned whole.
 ///
-/// The result is also `None` if the single other part lacks a Content-Type, or the empty line after
-/// its header fields.
+/// A part without a Content-Type gets the default type. The result is `None` if the part has no
+/// content because it lacks the empty line after its header fields.
 #[must_use]
 pub fn strip_sdp(content_type: &str, body: &Bytes) -> Option<(String, Bytes)> {
     let whole = (content_type.to_owned(), body.clone());
@@ -128,7 +129,25 @@ pub fn strip_sdp(content_type: &str, body: &Bytes) -> Option<(String, Bytes)> {
     };
 
     let part = Part::parse(body, part)?;
-    Some((part.content_type, body.slice(part.content)))
+    let part_type = part
+        .content_type
+        .unwrap_or_else(|| default_part_type(content_type).to_owned());
+    Some((part_type, body.slice(part.content)))
+}
+
+/// The type of a part without a Content-Type, in a multipart body with this Content-Type (RFC 2046
+/// 5.1, 5.1.5).
+fn default_part_type(content_type: &str) -> &'static str {
+    if media_type(content_type).eq_ignore_ascii_case("multipart/digest") {
+        "message/rfc822"
+    } else {
+        "text/plain;charset=us-ascii"
+    }
+}
+
+/// A Content-Type value without its parameters.
+fn media_type(content_type: &str) -> &str {
+    content_type.split(';').next().unwrap_or_default().trim()
 }
 
 /// Finds the SDP, descending into at most `depth` levels of multipart bodies.
@@ -137,7 +156,7 @@ fn search(content_type: &str, body: &[u8], depth: u8) -> Option<Range<usize>> {
         return None;
     }
 
-    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+    let media_type = media_type(content_type);
     if media_type.eq_ignore_ascii_case("application/sdp") {
         return Some(0..body.len());
     }
@@ -151,8 +170,9 @@ fn search(content_type: &str, body: &[u8], depth: u8) -> Option<Range<usize>> {
     parts(boundary.as_bytes(), body).find_map(|part| {
         let part = Part::parse(body, part)?;
         let start = part.content.start;
+        // A part without a Content-Type is neither SDP nor multipart.
         let inner = search(
-            &part.content_type,
+            &part.content_type?,
             body.get(part.content)?,
             depth.checked_sub(1)?,
         )?;
@@ -212,14 +232,15 @@ fn parts<'b>(boundary: &'b [u8], body: &'b [u8]) -> impl Iterator<Item = Range<u
 
 /// One part of a multipart body.
 struct Part {
-    content_type: String,
+    /// `None` if the part has no such header field.
+    content_type: Option<String>,
     /// The range of the part's content in the multipart body.
     content: Range<usize>,
 }
 
 impl Part {
-    /// Parses the part at `range` of `body`. Returns `None` if it lacks a Content-Type, or the
-    /// empty line after its header fields.
+    /// Parses the part at `range` of `body`. Returns `None` if it lacks the empty line after its
+    /// header fields.
     fn parse(body: &[u8], range: Range<usize>) -> Option<Self> {
         let part = body.get(range.clone())?;
         let mut at = range.start;
@@ -229,7 +250,7 @@ impl Part {
             let line = line.trim_ascii_end();
             if line.is_empty() {
                 return Some(Self {
-                    content_type: content_type?,
+                    content_type,
                     content: at..range.end,
                 });
             }
@@ -340,6 +361,26 @@ mod tests {
         assert_eq!(rest, Some((kind.clone(), isup())));
         let apart = strip_sdp(&kind, &isup());
         assert_eq!(apart, Some((kind, isup())));
+    }
+
+    // RFC 2046 5.1 and 5.1.5.
+    #[test]
+    fn part_without_content_type_is_kept_with_the_default_type() {
+        for (subtype, default) in [
+            ("mixed", "text/plain;charset=us-ascii"),
+            ("Digest", "message/rfc822"),
+        ] {
+            let content_type = format!("multipart/{subtype};boundary=x");
+            for untyped in ["\r\nv=1", "Content-Disposition: render\r\n\r\nv=1"] {
+                for parts in [[SDP, untyped], [untyped, SDP]] {
+                    let whole = body("x", &parts);
+                    assert_eq!(found(&content_type, &whole).unwrap(), "v=0\r\n");
+
+                    let rest = strip_sdp(&content_type, &Bytes::from(whole));
+                    assert_eq!(rest, Some((default.to_owned(), Bytes::from_static(b"v=1"))));
+                }
+            }
+        }
     }
 
     /// Combines SDP with `text`, checks that both can be extracted again, and returns the boundary.
