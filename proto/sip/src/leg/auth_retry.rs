@@ -44,7 +44,7 @@ impl AuthRetries {
 
     /// Queues a challenged request for retry. Returns true if it did, in which case the challenge
     /// is not the request's outcome.
-    pub(super) fn schedule(
+    pub(super) fn try_schedule(
         &mut self,
         client: &ClientTx,
         leg_ended: bool,
@@ -64,7 +64,7 @@ impl AuthRetries {
             return false;
         };
         if client.is_dial() {
-            return dialing.is_some_and(|dialing| dialing.schedule_retry(request));
+            return dialing.is_some_and(|dialing| dialing.try_schedule_retry(request));
         }
 
         self.push(request);
@@ -72,14 +72,16 @@ impl AuthRetries {
     }
 
     /// Queues a request whose session interval was raised after a 422. Returns whether it did.
-    pub(super) fn schedule_after_422(
+    pub(super) fn try_schedule_after_422(
         &mut self,
         purpose: RequestPurpose,
         request: PendingRequest,
         dialing: Option<&mut DialState>,
     ) -> bool {
         match purpose {
-            RequestPurpose::Dial => dialing.is_some_and(|dialing| dialing.retry_after_422(request)),
+            RequestPurpose::Dial => {
+                dialing.is_some_and(|dialing| dialing.try_schedule_after_422(request))
+            }
             RequestPurpose::App | RequestPurpose::Refresh => {
                 self.push(request);
                 true

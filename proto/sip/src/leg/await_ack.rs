@@ -3,7 +3,11 @@
 //! A UA sends its ACK to the Contact that it was given, which may have died (SIP.md S1.1), and RFC
 //! 3261 13.3.1.4 would then end the call after 64*T1. So a successor puts its own Contact in each
 //! retransmission, and probes the UA with a refresh before it ends the call. The shard detects dead
-//! addresses. The suspicion is not replicated: the next successor works it out again.
+//! addresses. Whether the ACK may have been misrouted is not replicated: the next successor
+//! determines it again.
+//!
+//! A *probe* is a target refresh whose outcome shows whether the UA has the session. A UA is also
+//! probed if it has reconnected, or if the call was not running when the ACK was due.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -46,12 +50,44 @@ pub(super) struct Pending2xx {
     /// The INVITE's CSeq.
     cseq: u32,
     flow: Flow,
+    /// Stores the 2xx, and times its retransmissions.
     machine: UnackedSuccess,
     misrouted: AckMisrouted,
     /// Set if the peer has reconnected, which shortens the wait.
     reconnect: Option<ReconnectStep>,
     /// An earlier owner sent the 2xx, and may have received its ACK.
     is_inherited: bool,
+}
+
+impl Pending2xx {
+    /// Retransmits the 2xx if that is due. Returns true if the wait for the ACK has timed out.
+    fn fire_timers(&mut self, now: Instant, out: &mut Outbox) -> bool {
+        // If the call was not running, as during a power cut, an ACK could not be received.
+        let deadline = self.machine.next_deadline();
+        let was_suspended = deadline.is_some_and(|at| now.since(at) > PROBE_AFTER);
+
+        let mut actions = Vec::new();
+        self.machine.on_timeout(now, &mut actions);
+        let mut timed_out = actions.contains(&Action::Failed(Failure::Timeout));
+
+        // A peer that has reconnected gets one immediate retransmission, and is then probed early.
+        match self.reconnect {
+            Some(ReconnectStep::Retransmit(_)) if !timed_out => {
+                actions = Vec::from_iter(self.machine.response().cloned().map(Action::Send));
+                self.reconnect = Some(ReconnectStep::Probe(after(now, PROBE_AFTER)));
+            }
+            Some(ReconnectStep::Probe(at)) => timed_out |= at <= now,
+            Some(ReconnectStep::Retransmit(_)) | None => {}
+        }
+
+        let may_have_missed_ack = self.reconnect.is_some() || was_suspended || self.is_inherited;
+        if timed_out && may_have_missed_ack && self.misrouted == AckMisrouted::No {
+            self.misrouted = AckMisrouted::Maybe;
+        }
+
+        out.send_actions(&self.flow, actions);
+        timed_out
+    }
 }
 
 /// A [`Pending2xx`] in a record. The format is frozen.
@@ -76,7 +112,24 @@ pub(super) enum AckWait {
     Probing,
 }
 
+/// How the peer may be probed if the wait for its ACK times out.
+#[derive(Clone, Copy)]
+pub(super) struct ProbePolicy {
+    /// Whether a probe is allowed at all.
+    pub(super) may_probe: bool,
+    /// Whether retransmission of the 2xx starts anew while the probe runs.
+    pub(super) keeps_2xx: bool,
+}
+
+/// An ACK that has not arrived in time.
+pub(super) struct MissingAck {
+    /// The INVITE's CSeq.
+    pub(super) cseq: u32,
+    pub(super) action: AckTimeout,
+}
+
 /// What to do when no ACK has arrived in time.
+#[derive(Clone, Copy)]
 pub(super) enum AckTimeout {
     /// The peer is known to have the session.
     Ignore,
@@ -195,67 +248,48 @@ impl AckWait {
         probing
     }
 
-    /// Retransmits the 2xx if that is due. When the wait is over, returns the INVITE's CSeq and
-    /// what to do. There is no probe if a BYE is already wanted. If `keeps_2xx` is true,
-    /// retransmission starts anew while the probe runs.
+    /// Retransmits the 2xx if that is due. Returns what to do if the wait for the ACK is over.
     pub(super) fn on_timeout(
         &mut self,
-        bye_wanted: bool,
-        keeps_2xx: bool,
+        policy: ProbePolicy,
         now: Instant,
         out: &mut Outbox,
-    ) -> Option<(u32, AckTimeout)> {
+    ) -> Option<MissingAck> {
         let Self::Waiting(pending) = self else {
             return None;
         };
 
-        // If the call was not running, as during a power cut, an ACK could not be received.
-        let deadline = pending.machine.next_deadline();
-        let was_suspended = deadline.is_some_and(|at| now.since(at) > PROBE_AFTER);
-        let kept_response = if keeps_2xx {
+        // The state machine drops the 2xx when it times out, so it is copied beforehand.
+        let kept_response = if policy.keeps_2xx {
             pending.machine.response().cloned()
         } else {
             None
         };
 
-        let mut actions = Vec::new();
-        pending.machine.on_timeout(now, &mut actions);
-        let mut timed_out = actions.contains(&Action::Failed(Failure::Timeout));
-        // A peer that has reconnected gets one immediate retransmission, and is then probed early.
-        match pending.reconnect {
-            Some(ReconnectStep::Retransmit(_)) if !timed_out => {
-                actions = Vec::from_iter(pending.machine.response().cloned().map(Action::Send));
-                pending.reconnect = Some(ReconnectStep::Probe(after(now, PROBE_AFTER)));
-            }
-            Some(ReconnectStep::Probe(at)) => timed_out |= at <= now,
-            Some(ReconnectStep::Retransmit(_)) | None => {}
-        }
-
-        let may_be_missed = pending.reconnect.is_some() || was_suspended || pending.is_inherited;
-        if timed_out && may_be_missed && pending.misrouted == AckMisrouted::No {
-            pending.misrouted = AckMisrouted::Maybe;
-        }
-
-        out.send_actions(&pending.flow, actions);
+        let timed_out = pending.fire_timers(now, out);
         if !timed_out {
             return None;
         }
 
         let cseq = pending.cseq;
-        let (next, action) = match pending.misrouted {
-            AckMisrouted::SessionConfirmed => (Self::Idle, AckTimeout::Ignore),
-            AckMisrouted::Maybe if !bye_wanted => (Self::Probing, AckTimeout::Probe),
-            AckMisrouted::No | AckMisrouted::Maybe => (Self::Idle, AckTimeout::End),
+        let action = match pending.misrouted {
+            AckMisrouted::SessionConfirmed => AckTimeout::Ignore,
+            AckMisrouted::Maybe if policy.may_probe => AckTimeout::Probe,
+            AckMisrouted::No | AckMisrouted::Maybe => AckTimeout::End,
         };
-        match (kept_response, &action) {
-            (Some(response), AckTimeout::Probe) => {
-                pending.machine = UnackedSuccess::new(response, now);
-                pending.reconnect = None;
-            }
-            _ => *self = next,
+
+        match action {
+            AckTimeout::Ignore | AckTimeout::End => *self = Self::Idle,
+            AckTimeout::Probe => match kept_response {
+                Some(response) => {
+                    pending.machine = UnackedSuccess::new(response, now);
+                    pending.reconnect = None;
+                }
+                None => *self = Self::Probing,
+            },
         }
 
-        Some((cseq, action))
+        Some(MissingAck { cseq, action })
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {

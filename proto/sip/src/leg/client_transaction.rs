@@ -46,7 +46,7 @@ const BYE_RETRANSMITS_MAX: u8 = 30;
 /// Why a request was sent, which determines what handles its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum RequestPurpose {
-    /// An application request. The application receives the outcome.
+    /// An application request, or our BYE. The application receives the outcome, except of a BYE.
     App,
     /// A target refresh or session refresh.
     Refresh,
@@ -114,7 +114,7 @@ pub(super) struct ClientTx {
     pub(super) flow: Flow,
     pub(super) request: Bytes,
     pub(super) purpose: RequestPurpose,
-    /// The application's label for the request, or 0.
+    /// The application's label for the request, which the events about it repeat; 0 if it has none.
     pub(super) mark: u32,
     /// Digest authentication state. Not replicated: a successor starts without it (SIP.md S4).
     pub(super) digest: Option<Box<DigestClient>>,

@@ -89,8 +89,8 @@ impl ClientTransactions {
         let is_success = matches!(response.status(), Some(200..=299));
 
         self.iter().any(|client| {
-            // A 2xx that follows the rejection of a retried INVITE does not belong to this leg (RFC
-            // 3261 16.7).
+            // An initial INVITE is retired when it is retried; see `retire_dial`. A 2xx that
+            // follows its rejection does not belong to this leg (RFC 3261 16.7).
             let is_retired =
                 client.method == Method::Invite && client.purpose == RequestPurpose::Cancel;
             client.key == key && !(is_success && is_retired)
@@ -483,7 +483,7 @@ impl ClientTransactions {
 
     /// Accepts a reliable provisional response if its RSeq is the next one. Returns false for a
     /// duplicate or out-of-order one, which is neither acknowledged nor processed (RFC 3262 4).
-    pub(super) fn on_reliable(&mut self, id: ClientRequestId, rseq: u32) -> bool {
+    pub(super) fn try_accept_rseq(&mut self, id: ClientRequestId, rseq: u32) -> bool {
         let Some(invite) = self.invite_mut(id) else {
             return false;
         };

@@ -77,6 +77,7 @@ struct UnsentInvite {
     /// When to send it; `None` while its next hop is being resolved.
     due: Option<Instant>,
 }
+
 /// A due time that has always passed.
 const AT_ONCE: Instant = Instant::START;
 
@@ -253,7 +254,7 @@ impl DialState {
     // ---- retries ----
 
     /// Schedules a retry. Returns false if the INVITE is cancelled.
-    pub(super) fn schedule_retry(&mut self, request: PendingRequest) -> bool {
+    pub(super) fn try_schedule_retry(&mut self, request: PendingRequest) -> bool {
         if self.is_cancelled() {
             return false;
         }
@@ -265,10 +266,10 @@ impl DialState {
         true
     }
 
-    /// Like `schedule_retry`, for an INVITE whose session interval was raised.
-    pub(super) fn retry_after_422(&mut self, request: PendingRequest) -> bool {
+    /// Like `try_schedule_retry`, for an INVITE whose session interval was raised.
+    pub(super) fn try_schedule_after_422(&mut self, request: PendingRequest) -> bool {
         self.retried = true;
-        self.schedule_retry(request)
+        self.try_schedule_retry(request)
     }
 
     /// Whether a first attempt or retry is waiting to be sent.
@@ -384,10 +385,9 @@ impl DialState {
     /// Takes a snapshot. A queued INVITE or CANCEL is stored as sent.
     pub(super) fn snapshot(&self, now: Instant) -> DialState<Remaining> {
         self.map(|at, full_duration| {
-            Some(Remaining::until(
-                at.unwrap_or(after(now, full_duration)),
-                now,
-            ))
+            // A timer that has not started is stored as if it started now.
+            let deadline = at.unwrap_or(after(now, full_duration));
+            Some(Remaining::until(deadline, now))
         })
     }
 
@@ -461,13 +461,9 @@ impl Dialler<'_> {
     /// Schedules the INVITE for the next target after a failure. Returns false if there is none or
     /// the INVITE is cancelled.
     fn try_next_target(&mut self, id: ClientRequestId) -> bool {
-        // The targets advance only once the retry is scheduled.
-        let Some(next) = self
-            .state
-            .target_set
-            .clone()
-            .and_then(|mut targets| targets.advance())
-        else {
+        // Advance a copy, because the targets may change only once the retry is scheduled.
+        let mut targets = self.state.target_set.clone();
+        let Some(next) = targets.as_mut().and_then(TargetSet::advance) else {
             return false;
         };
 
@@ -479,7 +475,7 @@ impl Dialler<'_> {
         let Some(request) = client.and_then(PendingRequest::for_next_target) else {
             return false;
         };
-        if !self.state.schedule_retry(request) {
+        if !self.state.try_schedule_retry(request) {
             return false;
         }
 
@@ -526,10 +522,15 @@ impl Dialler<'_> {
 
     /// Queues a CANCEL for the INVITE, unless that was already done.
     pub(super) fn write_cancel(&mut self) {
-        if let Some(id) = self.clients.open_dial().map(|invite| invite.id)
-            && !matches!(self.state.cancel, CancelState::Sent(_))
-            && self.clients.cancel(id, self.cancel_headers, self.out)
-        {
+        if matches!(self.state.cancel, CancelState::Sent(_)) {
+            return;
+        }
+        let Some(id) = self.clients.open_dial().map(|invite| invite.id) else {
+            return;
+        };
+
+        let is_queued = self.clients.cancel(id, self.cancel_headers, self.out);
+        if is_queued {
             self.state.on_cancel();
         }
     }
@@ -549,13 +550,23 @@ impl Dialler<'_> {
             return Some(id);
         }
 
-        let is_silent = is_due(self.state.silence_deadline(invite));
-        if expired || (is_silent && !self.fail_over(id)) {
-            if self.clients.give_up(id) {
-                self.out.report_timeout(0, Method::Invite);
+        if !expired {
+            let is_silent = is_due(self.state.silence_deadline(invite));
+            if !is_silent {
+                return None;
             }
-            self.cancel(); // the INVITE is pending, so the leg does not end yet
+
+            let has_failed_over = self.fail_over(id);
+            if has_failed_over {
+                return None;
+            }
         }
+
+        let was_awaited = self.clients.give_up(id);
+        if was_awaited {
+            self.out.report_timeout(0, Method::Invite);
+        }
+        self.cancel(); // the INVITE is pending, so the leg does not end yet
         None
     }
 }

@@ -11,14 +11,14 @@
 //! their timers together. Its methods coordinate those parts: a missing ACK may trigger a refresh
 //! as a probe, and a failed probe or an expired session requests a BYE.
 
-use super::await_ack::{AckTimeout, AckWait};
+use super::await_ack::{AckTimeout, AckWait, MissingAck, ProbePolicy};
 use super::client_transaction::{ClientOutcome, ClientTx, branch_hash};
 use super::client_transactions::ClientTransactions;
 use super::error::CallError;
 use super::flow_lost::FlowRecovery;
 use super::outbox::Outbox;
 use super::prack::Pracks;
-use super::refresh::{BLOCKED_RETRY, RefreshOutcome, Refresher, glare_backoff};
+use super::refresh::{BLOCKED_RETRY, RefreshOutcome, RefreshSend, Refresher, glare_backoff};
 use super::server_transactions::ServerTransactions;
 use super::teardown::Teardown;
 use super::uac::{Egress, RequestWriter};
@@ -142,7 +142,7 @@ impl ActiveState {
     /// Whether a snapshot would capture all of this state.
     pub(super) fn is_idle(&self) -> bool {
         self.unacked.is_idle()
-            && self.refresher.is_as_planned()
+            && self.refresher.has_only_regular_refresh()
             && self.pracks.is_empty()
             && !self.teardown.is_wanted()
     }
@@ -164,13 +164,18 @@ impl ActiveState {
         self.unacked.is_waiting() || servers.queued_success().is_some()
     }
 
-    /// Whether our 2xx is still retransmitted after its ACK has timed out. A UA behind a partition
-    /// may be waiting for it (FLOWS.md F5.1), but it must not block a probe by re-INVITE over a
-    /// connection of ours.
-    pub(super) fn keeps_2xx(&self, recovery: &FlowRecovery, dialog: &Dialog) -> bool {
-        recovery.is_presumed()
-            && recovery.response_flow().is_none()
-            && (recovery.outbound().is_none() || self.refresher.may_update(dialog))
+    /// How the peer may be probed if the ACK for our 2xx times out.
+    pub(super) fn probe_policy(&self, recovery: &FlowRecovery, dialog: &Dialog) -> ProbePolicy {
+        // The member that holds the connection may rejoin with a caller that is still waiting for
+        // the 2xx (FLOWS.md F5.1).
+        let caller_may_wait = recovery.is_presumed() && recovery.response_flow().is_none();
+        // An unacknowledged 2xx would block a probe by re-INVITE over our outbound connection.
+        let blocks_probe = || recovery.outbound().is_some() && !self.refresher.may_update(dialog);
+
+        ProbePolicy {
+            may_probe: !self.teardown.is_wanted(),
+            keeps_2xx: caller_may_wait && !blocks_probe(),
+        }
     }
 
     /// Retransmits our 2xx. When the wait for its ACK is over, probes the peer or requests a BYE.
@@ -178,12 +183,11 @@ impl ActiveState {
         &mut self,
         clients: &ClientTransactions,
         negotiation: &mut Negotiation,
-        keeps_2xx: bool,
+        policy: ProbePolicy,
         now: Instant,
         out: &mut Outbox,
     ) {
-        let bye_wanted = self.teardown.is_wanted();
-        let Some((cseq, action)) = self.unacked.on_timeout(bye_wanted, keeps_2xx, now, out) else {
+        let Some(MissingAck { cseq, action }) = self.unacked.on_timeout(policy, now, out) else {
             return;
         };
 
@@ -196,7 +200,7 @@ impl ActiveState {
             AckTimeout::Ignore => {}
             AckTimeout::Probe if clients.has_open_refresh() => {}
             AckTimeout::Probe => self.refresher.plan_target_refresh(now),
-            AckTimeout::End => self.teardown.miss_ack(),
+            AckTimeout::End => self.teardown.on_ack_missing(),
         }
     }
 
@@ -210,10 +214,13 @@ impl ActiveState {
     ) -> bool {
         let is_pending = |client: &ClientTx| client.is_open() || client.owes_ack();
         let busy = servers.owes_response() || clients.iter().any(is_pending);
-        // The peer keeps sending its ACK to the dead address until it gets a new target.
-        let misrouted = self.unacked.may_be_misrouted() && self.refresher.may_update(dialog);
 
-        dialog.stage == DialogState::Confirmed && (!self.is_unacked(servers) || misrouted) && !busy
+        // The peer keeps sending its ACK to the dead address until it gets a new target, so an
+        // UPDATE need not wait for that ACK.
+        let may_precede_ack = self.unacked.may_be_misrouted() && self.refresher.may_update(dialog);
+        let must_await_ack = self.is_unacked(servers) && !may_precede_ack;
+
+        dialog.stage == DialogState::Confirmed && !must_await_ack && !busy
     }
 
     /// Postpones a refresh that is due but cannot be sent now.
@@ -237,13 +244,13 @@ impl ActiveState {
         now: Instant,
     ) -> Result<(), CallError> {
         let sent = self.refresher.send(&mut writer, egress, now);
-        if sent != Ok(true) {
+        if matches!(sent, Ok(RefreshSend::NoSdp) | Err(_)) {
             self.on_refresh_failed(writer.out);
         }
         sent.map(drop)
     }
 
-    /// Handles the outcome of our refresh. Returns true if the peer does not have the dialog.
+    /// Handles the outcome of our refresh. The leg must handle [`RefreshOutcome::Lost`] itself.
     pub(super) fn on_refresh_outcome(
         &mut self,
         outcome: &ClientOutcome<'_>,
@@ -251,7 +258,7 @@ impl ActiveState {
         servers: &ServerTransactions,
         clients: &ClientTransactions,
         out: &mut Outbox,
-    ) -> bool {
+    ) -> RefreshOutcome {
         if outcome.status == 491 && self.refresher.has_refresh() {
             // The peer may be waiting for an ACK and retransmitting its 2xx to a dead address.
             clients.retransmit_last_ack(out);
@@ -262,19 +269,19 @@ impl ActiveState {
         let backoff = glare_backoff(dialog.orientation, random);
         let unacked = self.is_unacked(servers);
 
-        match self.refresher.on_outcome(outcome, backoff, unacked) {
+        let result = self.refresher.on_outcome(outcome, backoff, unacked);
+        match result {
             RefreshOutcome::Accepted => self.unacked.on_session_confirmed(),
-            RefreshOutcome::Retry => {}
             RefreshOutcome::Failed => self.on_refresh_failed(out),
-            RefreshOutcome::Lost => return true,
+            RefreshOutcome::Retry | RefreshOutcome::Lost => {}
         }
-        false
+        result
     }
 
     /// Requests a BYE if the failed refresh was a probe for a missing ACK.
     fn on_refresh_failed(&mut self, out: &mut Outbox) {
         if self.unacked.on_probe_failed() {
-            self.teardown.miss_ack();
+            self.teardown.on_ack_missing();
             out.mark_changed();
         }
     }
@@ -286,12 +293,18 @@ impl ActiveState {
         now: Instant,
         out: &mut Outbox,
     ) {
-        if !self.teardown.is_wanted()
-            && self.refresher.expires_at().is_some_and(|at| at <= now)
-            && !self.refresher.extend(|| recovery.take_grace())
-        {
-            self.teardown.miss_refresh();
-            out.mark_changed();
+        let has_expired = self.refresher.expires_at().is_some_and(|at| at <= now);
+        if !has_expired || self.teardown.is_wanted() {
+            return;
         }
+
+        // If the peer is reconnecting, our refresh may yet reach it.
+        if self.refresher.we_refresh() && recovery.take_grace() {
+            self.refresher.postpone_bye();
+            return;
+        }
+
+        self.teardown.on_session_expired();
+        out.mark_changed();
     }
 }

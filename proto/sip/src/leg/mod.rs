@@ -11,6 +11,16 @@
 //! `RequestWriter`, `ResponseHandler` and `Dialler` on the UAC side, and `FlowSwitcher` for both.
 //! Only the leg ends itself.
 //!
+//! These terms are used throughout the module:
+//!
+//! - The *shard* is the worker thread that runs the call. It drives the leg, and supplies flows,
+//!   branches and DNS results.
+//! - A *record* is the call's replicated state, and a *successor* is the cluster member that takes
+//!   the call over from its record.
+//! - The *peer* is the other user agent of the dialog.
+//! - A *dial* is the initial INVITE of an outgoing leg.
+//! - A *mark* is the application's label for one of its requests, or 0 if it has none.
+//!
 //! This file creates a leg and dispatches its inputs. The commands and queries that it offers to
 //! the shard and the application are in `methods`.
 
@@ -58,12 +68,13 @@ use self::notify::Subscriptions;
 use self::offers::HeldAnswer;
 use self::outbox::Outbox;
 use self::provisional::Provisionals;
+use self::refresh::RefreshOutcome;
 use self::remote_target_dns::TargetLookup;
 use self::respond::Responder;
-use self::responses::ResponseHandler;
+use self::responses::{AckTiming, ResponseHandler};
 use self::server_transactions::ServerTransactions;
 use self::uac::{RequestWriter, as_body};
-use self::uas::RequestHandler;
+use self::uas::{Handled, RequestHandler};
 use crate::dialog::offer::Negotiation;
 use crate::dialog::{Dialog, DialogState, has_sdp};
 use crate::effect::{ClientRequestId, Effect, EndCause, Event, Outgoing, OutgoingKind};
@@ -244,17 +255,18 @@ impl Leg {
             flow,
             now,
         };
-        let handled = handler.handle(request);
 
-        if handled.absorbed {
-            // The lost connection's member still redelivers the request (FLOWS.md F1.2).
-            if let Some(responses) = self.recovery.response_flow() {
-                self.servers.replace_flow(&self.dialog.flow, responses);
+        match handler.handle(request) {
+            Handled::Done => {}
+            Handled::Absorbed => {
+                // The member that held a lost connection still retransmits the peer's request
+                // (FLOWS.md F1.2). Such a copy moves the responses back to that connection.
+                if let Some(responses) = self.recovery.response_flow() {
+                    self.servers.replace_flow(&self.dialog.flow, responses);
+                }
+                self.sweep();
             }
-            self.sweep();
-        }
-        if let Some((cause, request)) = handled.end {
-            self.end_by(cause, Some(request));
+            Handled::EndsLeg { cause, request } => self.end_by(cause, Some(request)),
         }
 
         self.on_new_flow(previous_flow, now);
@@ -291,9 +303,9 @@ impl Leg {
         if is_proceeding && status > 100 {
             handler.on_provisional(response, now);
         } else if matched.delivered && matched.was_pending {
-            let needs_ack = handler.on_final(&matched.method, response, now);
+            let ack = handler.on_final(&matched.method, response, now);
             self.writer().acknowledge_abandoned(id, status);
-            if needs_ack {
+            if ack == AckTiming::Now {
                 self.writer().acknowledge(id, None);
             }
             self.on_request_done(id, Some(response.clone()), now);
@@ -365,8 +377,8 @@ impl Leg {
     fn fire_acknowledgement_timers(&mut self, now: Instant) {
         let out = &mut self.out;
         if let Some(up) = self.lifecycle.up_mut() {
-            let keeps_2xx = up.keeps_2xx(&self.recovery, &self.dialog);
-            up.on_ack_timeout(&self.clients, &mut self.negotiation, keeps_2xx, now, out);
+            let policy = up.probe_policy(&self.recovery, &self.dialog);
+            up.on_ack_timeout(&self.clients, &mut self.negotiation, policy, now, out);
         }
 
         if let Some(id) = self.provisionals.on_timeout(&self.servers, now, out) {
@@ -447,7 +459,9 @@ impl Leg {
         let method = client.method.clone();
 
         if let Some(cseq) = client.cseq() {
-            self.negotiation.on_our_request_done(cseq, false);
+            // An answer would have closed the offer already, so one that is still open has failed.
+            let agreed = false;
+            self.negotiation.on_our_request_done(cseq, agreed);
         }
         self.out.mark_changed();
         // The leg no longer awaits the outcome of an abandoned re-INVITE.
@@ -456,20 +470,13 @@ impl Leg {
         }
 
         // A request that is retried has no outcome yet.
-        let retries = &mut self.auth_retries;
-        if retries.schedule(client, self.lifecycle.is_ended(), self.dialing.as_mut()) {
-            return;
-        }
-        if status == 422
-            && let Some(response) = &message
-            && let Some(refresher) = self.lifecycle.refresher_mut()
-            && let Some(retry) = refresher.retry_after_422(client, response)
-            && retries.schedule_after_422(client.purpose, retry, self.dialing.as_mut())
-        {
+        if self.try_schedule_retry(id, message.as_ref()) {
             return;
         }
 
-        if matches!(purpose, RequestPurpose::App | RequestPurpose::Dial) {
+        if matches!(purpose, RequestPurpose::App | RequestPurpose::Dial)
+            && let Some(client) = self.clients.find(id)
+        {
             message = message.map(|response| without_challenge(client, response));
         }
         let response = message.as_ref();
@@ -481,22 +488,11 @@ impl Leg {
         };
 
         match purpose {
-            RequestPurpose::Refresh => {
-                if let Some(up) = self.lifecycle.up_mut()
-                    && up.on_refresh_outcome(
-                        &outcome,
-                        &self.dialog,
-                        &self.servers,
-                        &self.clients,
-                        &mut self.out,
-                    )
-                {
-                    self.on_dialog_lost();
-                }
-            }
+            RequestPurpose::Refresh => self.on_refresh_outcome(&outcome),
             // Only the INVITE's outcome matters.
             RequestPurpose::Prack | RequestPurpose::Cancel => {}
             RequestPurpose::Dial => {
+                // This differs from `status` if a challenge has been replaced with a 500.
                 self.status = Some(response.and_then(Message::status).unwrap_or(408));
                 if let Some(dialler) = self.dialler()
                     && let Some(cause) = dialler.on_outcome(id, message)
@@ -510,13 +506,55 @@ impl Leg {
         }
     }
 
+    /// Schedules a retry of our request after a challenge or a 422. Returns whether it did.
+    fn try_schedule_retry(&mut self, id: ClientRequestId, response: Option<&Message>) -> bool {
+        let Some(client) = self.clients.find(id) else {
+            return false;
+        };
+
+        let retries = &mut self.auth_retries;
+        let leg_ended = self.lifecycle.is_ended();
+        if retries.try_schedule(client, leg_ended, self.dialing.as_mut()) {
+            return true;
+        }
+
+        if let Some(response) = response
+            && response.status() == Some(422)
+            && let Some(refresher) = self.lifecycle.refresher_mut()
+            && let Some(retry) = refresher.retry_after_422(client, response)
+        {
+            return retries.try_schedule_after_422(client.purpose, retry, self.dialing.as_mut());
+        }
+        false
+    }
+
+    /// Handles the outcome of our target or session refresh.
+    fn on_refresh_outcome(&mut self, outcome: &ClientOutcome<'_>) {
+        let Some(up) = self.lifecycle.up_mut() else {
+            return;
+        };
+
+        let result = up.on_refresh_outcome(
+            outcome,
+            &self.dialog,
+            &self.servers,
+            &self.clients,
+            &mut self.out,
+        );
+        if result == RefreshOutcome::Lost {
+            self.on_dialog_lost();
+        }
+    }
+
     /// Reports the outcome of the application's request.
     fn on_app_outcome(&mut self, outcome: &ClientOutcome<'_>, mark: u32, method: Method) {
         let status = outcome.status;
         if method == Method::Refer {
             self.on_subscription_outcome(outcome);
         }
-        if let (405 | 501, Some(response)) = (status, outcome.response) {
+        if matches!(status, 405 | 501)
+            && let Some(response) = outcome.response
+        {
             self.dialog.on_unknown(&method, response);
         }
 

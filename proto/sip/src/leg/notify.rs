@@ -227,10 +227,12 @@ impl Subscriptions {
     /// Applies our 2xx to `request`, and completes its header fields, if the request is a SUBSCRIBE
     /// or REFER.
     pub(super) fn accept(&mut self, request: &Message, reply: &mut Cow<'_, Reply>) {
-        match (&mut self.standalone, request.method()) {
-            (Some(notifier), Method::Subscribe) => notifier.accept(request, reply.to_mut()),
-            (_, Method::Refer) => self.referrals.accept(request, reply.to_mut()),
-            _ => {}
+        if *request.method() == Method::Refer {
+            self.referrals.accept(request, reply.to_mut());
+        } else if *request.method() == Method::Subscribe
+            && let Some(notifier) = &mut self.standalone
+        {
+            notifier.accept(request, reply.to_mut());
         }
     }
 
@@ -257,9 +259,10 @@ impl Subscriptions {
         leg_ended: bool,
         now: Instant,
     ) -> Result<(), CallError> {
+        let retrying = self.tries > 0;
         let content = match &mut self.standalone {
             Some(notifier) if !leg_ended => Some(notifier.next_notify(now)),
-            _ => self.referrals.next_notify(self.tries > 0, now),
+            _ => self.referrals.next_notify(retrying, now),
         };
         let Some(NotifyContent { event, state, body }) = content else {
             return Ok(());
@@ -290,15 +293,19 @@ impl Subscriptions {
         out: &mut Outbox,
     ) -> Option<EndCause> {
         let status = outcome.status;
-        let retry_at = self.retry_at(outcome);
+        let retry_at = self.plan_retry(outcome);
 
         if let Some(notifier) = &mut self.standalone {
-            match retry_at {
-                Some(_) => notifier.request_notify(),
+            if retry_at.is_none() {
                 // A rejection or timeout ends the subscription (RFC 6665 4.2.2).
-                None if status >= 300 => return Some(EndCause::Lost),
-                None => return notifier.end_cause(),
+                return if status >= 300 {
+                    Some(EndCause::Lost)
+                } else {
+                    notifier.end_cause()
+                };
             }
+
+            notifier.request_notify();
             self.notify_at = retry_at;
             return None;
         }
@@ -320,10 +327,10 @@ impl Subscriptions {
         None
     }
 
-    /// Returns when to retry a NOTIFY that had this outcome, if at all. A transient failure does
-    /// not end a subscription (RFC 6665 4.2.2); linphone responds 491 to a NOTIFY during a
-    /// re-INVITE.
-    fn retry_at(&mut self, outcome: &ClientOutcome<'_>) -> Option<Instant> {
+    /// Counts consecutive transient failures, and returns when to retry a NOTIFY that had this
+    /// outcome, if at all. A transient failure does not end a subscription (RFC 6665 4.2.2);
+    /// linphone responds 491 to a NOTIFY during a re-INVITE.
+    fn plan_retry(&mut self, outcome: &ClientOutcome<'_>) -> Option<Instant> {
         let has_retry_after = |message: &Message| message.header(HeaderName::RetryAfter).is_some();
         let is_transient = outcome.status == 491
             || (outcome.status >= 500 && outcome.response.is_some_and(has_retry_after));

@@ -34,7 +34,7 @@ pub(super) fn commit_sdp(negotiation: &mut Negotiation, session: &mut Session) {
 pub(super) struct HeldAnswer {
     /// The answer, until it is sent. Empty bytes mean that there is no answer.
     sdp: Option<Bytes>,
-    /// Our ACK waits for it.
+    /// Our ACK or PRACK waits for it.
     awaited: bool,
 }
 
@@ -51,7 +51,7 @@ impl HeldAnswer {
         self.awaited = false;
     }
 
-    /// Delays our ACK until the application supplies the answer.
+    /// Delays our ACK or PRACK until the application supplies the answer.
     pub(super) fn wait(&mut self, out: &mut Outbox) {
         self.awaited = true;
         out.mark_changed();

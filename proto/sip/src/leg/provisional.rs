@@ -43,6 +43,7 @@ struct ReliableResponse {
     /// The INVITE's CSeq.
     cseq: u32,
     rseq: u32,
+    /// Whether it has SDP, in which case a 2xx must wait for its PRACK.
     with_sdp: bool,
     response: Bytes,
     progress: ReliableState,
@@ -106,6 +107,7 @@ impl ReliableResponse {
 pub(super) struct ReliableSnapshot {
     cseq: u32,
     rseq: u32,
+    /// See [`ReliableResponse::with_sdp`].
     described: bool,
     response: Bytes,
     progress: ProgressSnapshot,
@@ -141,9 +143,11 @@ pub(super) struct HeldSuccess {
 /// The reliable provisionals of a leg's INVITEs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Provisionals {
+    /// `None` until the first reliable provisional response.
     last: Option<LastRseq>,
     /// The unacknowledged responses, in RSeq order.
     list: Vec<ReliableResponse>,
+    /// The application's 2xx, while it must wait.
     held: Option<HeldSuccess>,
 }
 

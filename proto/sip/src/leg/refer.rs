@@ -50,6 +50,16 @@ impl Subscription {
         self.we_notify && self.ends.is_none()
     }
 
+    /// Whether the REFER with CSeq `refer` created this subscription, and we are its notifier.
+    fn notifies_for(&self, refer: u32) -> bool {
+        self.we_notify && self.id == refer
+    }
+
+    /// Whether the `id` of an Event header selects this subscription.
+    fn matches_event_id(&self, id: u32) -> bool {
+        id == ANY_ID || self.id == id
+    }
+
     fn snapshot(&self, now: Instant) -> Subscription<Remaining> {
         let ends = self.ends.unwrap_or_else(|| expiry(now, EXPIRES_S));
         Subscription {
@@ -210,7 +220,7 @@ impl ReferSubscriptions {
         let found = self
             .list
             .iter_mut()
-            .find(|subscription| subscription.we_notify && (id == ANY_ID || subscription.id == id))
+            .find(|subscription| subscription.we_notify && subscription.matches_event_id(id))
             .ok_or_else(|| Reply::new(481))?;
 
         let seconds = subscribe.expires().unwrap_or(EXPIRES_S).min(EXPIRES_S);
@@ -219,7 +229,7 @@ impl ReferSubscriptions {
         let id = found.id;
         if seconds == 0 {
             self.list
-                .retain(|subscription| !(subscription.we_notify && subscription.id == id));
+                .retain(|subscription| !subscription.notifies_for(id));
             self.owe(id, "terminated;reason=timeout", TRYING, out);
         } else {
             self.owe(id, "active", TRYING, out);
@@ -232,7 +242,7 @@ impl ReferSubscriptions {
     pub(super) fn on_notify(&mut self, notify: &Message, refer_pending: bool) -> Result<(), Reply> {
         let id = refer_id(notify).ok_or_else(unknown_package)?;
         let is_named = |subscription: &Subscription| {
-            !subscription.we_notify && (id == ANY_ID || subscription.id == id)
+            !subscription.we_notify && subscription.matches_event_id(id)
         };
         let exists = self.list.iter().any(is_named);
         if !exists && !refer_pending {
@@ -267,9 +277,10 @@ impl ReferSubscriptions {
     /// Ends the subscription, but not the call, after a rejected NOTIFY (RFC 6665 4.2.2). Each side
     /// has its own CSeq numbers, so a subscription in the other direction may have the same ID.
     pub(super) fn end(&mut self, notify: &Message) {
-        let named = refer_id(notify);
-        self.list
-            .retain(|subscription| !(subscription.we_notify && Some(subscription.id) == named));
+        if let Some(id) = refer_id(notify) {
+            self.list
+                .retain(|subscription| !subscription.notifies_for(id));
+        }
     }
 
     /// Queues a NOTIFY again, unless a newer one is queued or in flight.
@@ -294,7 +305,7 @@ impl ReferSubscriptions {
         let is_active = self
             .list
             .iter()
-            .any(|subscription| subscription.we_notify && subscription.id == retry.id);
+            .any(|subscription| subscription.notifies_for(retry.id));
         if is_active || retry.state.starts_with("terminated") {
             self.notifies.push(retry);
             out.mark_changed();
@@ -306,8 +317,7 @@ impl ReferSubscriptions {
     /// Queues a NOTIFY with a status line for a REFER. `last` terminates the subscription. Does
     /// nothing if it has already ended.
     pub(super) fn notify(&mut self, refer: u32, line: &str, last: bool, out: &mut Outbox) {
-        let is_for_refer =
-            |subscription: &Subscription| subscription.we_notify && subscription.id == refer;
+        let is_for_refer = |subscription: &Subscription| subscription.notifies_for(refer);
         if !self.list.iter().any(is_for_refer) {
             return;
         }
@@ -387,7 +397,7 @@ impl ReferSubscriptions {
         let subscription = self
             .list
             .iter()
-            .find(|subscription| subscription.we_notify && subscription.id == id);
+            .find(|subscription| subscription.notifies_for(id));
         if let Some(ends) = subscription.and_then(|subscription| subscription.ends) {
             state.push_str(&format!(";expires={}", ends.since(now).as_secs()));
         }
@@ -404,17 +414,20 @@ impl ReferSubscriptions {
 
     /// Returns the subscriptions and owed NOTIFYs. A queued 2xx is stored as sent.
     pub(super) fn snapshot(&self, now: Instant) -> (Vec<Subscription<Remaining>>, Vec<OwedNotify>) {
-        let unstarted = self
-            .list
-            .iter()
-            .filter(|subscription| subscription.is_unstarted());
-        let first = unstarted.map(|subscription| OwedNotify::first(subscription.id));
-        let notifies = first.chain(self.notifies.iter().cloned());
+        // The 2xx that is stored as sent would have been followed by the initial NOTIFY.
+        let mut notifies = Vec::new();
+        for subscription in &self.list {
+            if subscription.is_unstarted() {
+                notifies.push(OwedNotify::first(subscription.id));
+            }
+        }
+        notifies.extend_from_slice(&self.notifies);
+
         let list = self
             .list
             .iter()
             .map(|subscription| subscription.snapshot(now));
-        (list.collect(), notifies.collect())
+        (list.collect(), notifies)
     }
 
     pub(super) fn restore(

@@ -61,7 +61,7 @@ struct Refresh {
     /// The number of attempts sent so far.
     tries: u8,
     /// The peer listed UPDATE in Allow but rejected it, or the refresh must carry an offer.
-    no_update: bool,
+    needs_reinvite: bool,
     kind: RefreshKind,
 }
 
@@ -71,7 +71,7 @@ impl Refresh {
         Self {
             at,
             tries: 0,
-            no_update: false,
+            needs_reinvite: false,
             kind: RefreshKind::Target,
         }
     }
@@ -93,7 +93,18 @@ pub(super) struct Refresher {
     session: SessionTimerState,
 }
 
+/// What [`Refresher::send`] has done.
+pub(super) enum RefreshSend {
+    /// The request is queued for the gate.
+    Queued,
+    /// No refresh was scheduled.
+    NotScheduled,
+    /// The refresh was dropped, because it must be a re-INVITE and there is no SDP for one.
+    NoSdp,
+}
+
 /// The result of one refresh attempt.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RefreshOutcome {
     /// The peer has the session.
     Accepted,
@@ -109,11 +120,11 @@ impl Refresher {
     /// Schedules a target refresh in place of any other. A re-INVITE that was required and has not
     /// been sent yet stays required.
     pub(super) fn plan_target_refresh(&mut self, at: Instant) {
-        let no_update = self
+        let needs_reinvite = self
             .refresh
-            .is_some_and(|refresh| refresh.no_update && refresh.tries == 0);
+            .is_some_and(|refresh| refresh.needs_reinvite && refresh.tries == 0);
         self.refresh = Some(Refresh {
-            no_update,
+            needs_reinvite,
             ..Refresh::target(at)
         });
     }
@@ -123,7 +134,7 @@ impl Refresher {
         if let Some(refresh) = &mut self.refresh
             && refresh.kind == RefreshKind::Target
         {
-            refresh.no_update = true;
+            refresh.needs_reinvite = true;
         }
     }
 
@@ -158,7 +169,8 @@ impl Refresher {
 
     /// Whether the scheduled refresh can be an UPDATE.
     pub(super) fn may_update(&self, dialog: &Dialog) -> bool {
-        dialog.allows(&Method::Update) && !self.refresh.is_some_and(|refresh| refresh.no_update)
+        dialog.allows(&Method::Update)
+            && !self.refresh.is_some_and(|refresh| refresh.needs_reinvite)
     }
 
     /// Postpones the scheduled refresh.
@@ -168,17 +180,16 @@ impl Refresher {
         }
     }
 
-    /// Queues the scheduled refresh, if any. Returns `Ok(false)` if it needs a re-INVITE and there
-    /// is no SDP for one. In that case, or after an error, the refresh is dropped.
+    /// Queues the scheduled refresh, if any. After an error, the refresh is dropped.
     pub(super) fn send(
         &mut self,
         writer: &mut RequestWriter<'_>,
         egress: Egress,
         now: Instant,
-    ) -> Result<bool, CallError> {
+    ) -> Result<RefreshSend, CallError> {
         let may_update = self.may_update(writer.dialog);
         let Some(refresh) = self.refresh.take() else {
-            return Ok(true);
+            return Ok(RefreshSend::NotScheduled);
         };
 
         let fields = self.session.with_timer_fields(&[]);
@@ -186,22 +197,24 @@ impl Refresher {
         let agreed = &writer.dialog.session.local;
         let local_sdp = writer.negotiation.unsettled().unwrap_or(agreed).clone();
 
-        // Unlike an UPDATE, a re-INVITE is rejected and retried while the last one is pending.
+        // The 2xx to a previous owner's re-INVITE may have gone to a lost connection. Unlike an
+        // UPDATE, a new re-INVITE is rejected until the peer has responded to that one (SIP.md S4).
         let may_miss_2xx =
             |client: &ClientTx| client.is_abandoned_reinvite() && client.flow.is_stream();
-        let needs_invite =
+        let prefers_reinvite =
             !writer.dialog.is_moved_by_update() || writer.clients.iter().any(may_miss_2xx);
-        let update_works = !needs_invite || local_sdp.is_empty();
 
-        let (method, body) = if update_works && may_update {
-            (Method::Update, None)
-        } else if local_sdp.is_empty() {
-            return Ok(false); // a re-INVITE without SDP is not harmless
-        } else {
+        // A re-INVITE without SDP would make the peer send a new offer.
+        let can_reinvite = !local_sdp.is_empty();
+        let (method, body) = if can_reinvite && (prefers_reinvite || !may_update) {
             (
                 Method::Invite,
                 Some(("application/sdp", local_sdp.as_ref())),
             )
+        } else if may_update {
+            (Method::Update, None)
+        } else {
+            return Ok(RefreshSend::NoSdp);
         };
         writer.write(method, RequestPurpose::Refresh, &fields, body, egress)?;
 
@@ -211,7 +224,7 @@ impl Refresher {
             tries: refresh.tries.saturating_add(1),
             ..refresh
         });
-        Ok(true)
+        Ok(RefreshSend::Queued)
     }
 
     /// See [`SessionTimerState::with_timer_fields`].
@@ -293,8 +306,8 @@ impl Refresher {
         };
         let ClientOutcome { status, now, .. } = *outcome;
 
-        // Any other response proves that the peer is alive, which is enough when we are the
-        // refresher.
+        // Any response but 408 and 481 proves that the peer is alive, which is enough when we are
+        // the refresher.
         let alive = !matches!(status, 408 | 481);
         if alive && self.session.we_refresh() {
             self.session.restart(now);
@@ -311,13 +324,13 @@ impl Refresher {
             }
             500 | 503 => retry_after(outcome.response),
             // The peer does not support UPDATE after all, so retry with a re-INVITE.
-            405 | 501 if !refresh.no_update => {
-                refresh.no_update = true;
+            405 | 501 if !refresh.needs_reinvite => {
+                refresh.needs_reinvite = true;
                 Duration::ZERO
             }
             // The peer has not received our 2xx yet, so it has no dialog.
             481 if unacked => UNKNOWN_DIALOG_RETRY,
-            // RFC 3261 12.2.1.2.
+            // The peer has dropped the dialog (RFC 3261 12.2.1.2).
             481 => return RefreshOutcome::Lost,
             // The session ends only at its expiry (RFC 4028 10), not after a minute's network
             // outage.
@@ -349,14 +362,14 @@ impl Refresher {
         self.session.timer().and_then(|timer| timer.gives_up())
     }
 
-    /// Extends an expired session if we are its refresher and `grace` agrees. Returns whether it
-    /// did.
-    pub(super) fn extend(&mut self, grace: impl FnOnce() -> bool) -> bool {
-        let extended = self.session.we_refresh() && grace();
-        if extended {
-            self.session.postpone_bye();
-        }
-        extended
+    /// Whether there is a session timer and we are its refresher.
+    pub(super) fn we_refresh(&self) -> bool {
+        self.session.we_refresh()
+    }
+
+    /// See [`SessionTimerState::postpone_bye`].
+    pub(super) fn postpone_bye(&mut self) {
+        self.session.postpone_bye();
     }
 
     /// The session expiry is ignored if a BYE is already wanted.
@@ -367,7 +380,7 @@ impl Refresher {
     }
 
     /// Whether the only scheduled refresh is the regular one, which `restore` would recreate.
-    pub(super) fn is_as_planned(&self) -> bool {
+    pub(super) fn has_only_regular_refresh(&self) -> bool {
         let planned = self.session.timer().and_then(|timer| timer.refresh_at());
         self.refresh == planned.map(Refresh::session)
     }

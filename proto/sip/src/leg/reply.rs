@@ -126,8 +126,8 @@ pub(super) struct ResponseContext<'a> {
     pub(super) local_tag: &'a str,
     /// Our Contact, if the response refreshes the target.
     pub(super) contact: Option<String>,
-    /// The response creates the dialog.
-    pub(super) initial: bool,
+    /// The dialog is early, so a response with a Contact also copies Record-Route.
+    pub(super) is_early: bool,
     /// The negotiated session timer, for a 2xx that refreshes the session.
     pub(super) timer: Option<SessionTimer>,
     /// Set for a reliable provisional response.
@@ -153,7 +153,7 @@ pub(super) fn write_reply(
             .contact(Cow::Owned::<str>(contact))
             .header("Allow", ALLOW)
             .header("Supported", SUPPORTED_VALUE);
-        if context.initial {
+        if context.is_early {
             builder = builder.with_record_route(); // RFC 3261 12.1.1
         }
     } else if *request.method() == Method::Options && reply.status < 300 {

@@ -158,16 +158,17 @@ impl Responder<'_> {
 
         if reply.status < 200 {
             if is_invite && reply.reliability == Reliability::Needed && !supports_100rel(&request) {
-                // RFC 3261 21.4.16.
+                // The application requires an extension that the caller lacks (RFC 3261 21.4.16).
                 return self.respond(id, &Reply::new(421).header("Require", "100rel"));
             }
             self.respond_provisional(id, &request, reply, &flow)?;
             return Ok(None);
         }
 
-        if is_invite && reply.is_accepting() && self.provisionals.must_wait(cseq, self.negotiation)
-        {
-            // No 2xx while a provisional response with SDP is unacknowledged (RFC 3262 3).
+        // A 2xx must not overtake a provisional response with SDP (RFC 3262 3), or cross another
+        // offer of the peer.
+        let accepts_invite = is_invite && reply.is_accepting();
+        if accepts_invite && self.provisionals.must_wait(cseq, self.negotiation) {
             self.provisionals.hold(cseq, reply.clone());
             self.out.mark_changed();
             return Ok(None);
@@ -216,19 +217,15 @@ impl Responder<'_> {
         let context = ResponseContext {
             local_tag: &self.dialog.local_tag,
             contact: refreshes_target.then(|| self.dialog.contact.clone()),
-            initial: is_early,
+            is_early,
             timer,
             rseq: None,
         };
         let bytes = write_reply(request, &reply, flow, context)?;
 
         // A rejection of the initial request ends the leg.
-        let class = if is_initial && !accepted {
-            Class::End
-        } else {
-            Class::Answer
-        };
-        self.out.mark_changed_if(class == Class::Answer);
+        let ends_leg = is_initial && !accepted;
+        self.out.mark_changed_if(!ends_leg);
         if is_initial {
             *self.status = Some(reply.status);
         }
@@ -251,10 +248,13 @@ impl Responder<'_> {
             }
         }
 
+        let class = if ends_leg { Class::End } else { Class::Answer };
         self.queue_final(id, reply.status, bytes, class);
-        if class == Class::End {
+        if ends_leg {
             return Ok(Some(EndCause::Refused));
         }
+
+        // This response may have answered the offer for which a held 2xx was waiting.
         if *method != Method::Invite {
             self.release_success();
         }
@@ -361,7 +361,7 @@ impl Responder<'_> {
         let context = ResponseContext {
             local_tag: &self.dialog.local_tag,
             contact: refreshes_target.then(|| self.dialog.contact.clone()),
-            initial: self.dialog.stage == DialogState::Early,
+            is_early: self.dialog.stage == DialogState::Early,
             timer: None,
             rseq,
         };
@@ -400,7 +400,8 @@ impl Responder<'_> {
         }
 
         let cseq = request.cseq_number();
-        if is_invite && !self.negotiation.on_our_response(cseq) {
+        let may_carry_sdp = !is_invite || self.negotiation.on_our_response(cseq);
+        if !may_carry_sdp {
             // The SDP was already sent reliably (RFC 3261 13.2.1), but the other body parts were
             // not.
             let body = &mut reply.to_mut().body;

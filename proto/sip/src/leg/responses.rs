@@ -35,6 +35,16 @@ pub(super) struct ResponseHandler<'a> {
     pub(super) out: &'a mut Outbox,
 }
 
+/// When the leg must build the ACK for a final response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AckTiming {
+    /// The response is not a 2xx to an INVITE. A transaction acknowledges a rejection itself.
+    Never,
+    Now,
+    /// The ACK is recorded as due, and waits for an SDP answer or for another flow.
+    Deferred,
+}
+
 impl ResponseHandler<'_> {
     fn client(&self) -> Option<&ClientTx> {
         self.clients.find(self.id)
@@ -52,7 +62,7 @@ impl ResponseHandler<'_> {
         let reliable = response.lists(HeaderName::Require, "100rel");
         let cseq = response.cseq_number();
         if reliable && let Some(rseq) = response.header(HeaderName::RSeq).and_then(rseq) {
-            if !self.clients.on_reliable(self.id, rseq) {
+            if !self.clients.try_accept_rseq(self.id, rseq) {
                 return;
             }
 
@@ -77,8 +87,13 @@ impl ResponseHandler<'_> {
         });
     }
 
-    /// Handles the first final response. Returns true if it is a 2xx whose ACK can be built now.
-    pub(super) fn on_final(&mut self, method: &Method, response: &Message, now: Instant) -> bool {
+    /// Handles the first final response.
+    pub(super) fn on_final(
+        &mut self,
+        method: &Method,
+        response: &Message,
+        now: Instant,
+    ) -> AckTiming {
         let accepted = response.status().is_some_and(|status| status < 300);
         let purpose = self.client().map(|client| client.purpose);
         if accepted && purpose == Some(RequestPurpose::Dial) {
@@ -104,7 +119,7 @@ impl ResponseHandler<'_> {
         }
 
         if !accepted || *method != Method::Invite {
-            return false;
+            return AckTiming::Never;
         }
         if purpose == Some(RequestPurpose::Dial) {
             // The callee's Contact or Record-Route may name a host that must be resolved first.
@@ -113,16 +128,15 @@ impl ResponseHandler<'_> {
                 .check(self.dialog, &dialled_host.unwrap_or_default());
         }
 
-        // The ACK waits only if the application must answer an offer or the shard must find another
-        // flow.
         let offer = PendingOffer::TheirsInResponse(response.cseq_number());
-        let waits = self.negotiation.open() == Some(offer)
-            || target_on_other_transport(self.dialog).is_some()
-            || self.target_lookup.is_pending();
-        if waits {
+        let needs_answer = self.negotiation.open() == Some(offer);
+        let needs_other_flow =
+            || target_on_other_transport(self.dialog).is_some() || self.target_lookup.is_pending();
+        if needs_answer || needs_other_flow() {
             self.clients.owe_ack_of(self.id);
+            return AckTiming::Deferred;
         }
-        !waits
+        AckTiming::Now
     }
 
     /// Handles a 2xx to the initial INVITE (RFC 3261 13.2.2.4).
@@ -134,13 +148,9 @@ impl ResponseHandler<'_> {
         }
 
         self.out.mark_changed();
-        if let Some(up) = &mut self.up
-            && self
-                .dialing
-                .as_ref()
-                .is_some_and(|dialing| dialing.is_cancelled())
-        {
-            up.teardown.want(); // the 2xx crossed our CANCEL (RFC 3261 9.1)
+        let is_cancelled = self.dialing.as_deref().is_some_and(DialState::is_cancelled);
+        if is_cancelled && let Some(up) = &mut self.up {
+            up.teardown.request_bye(); // the 2xx crossed our CANCEL (RFC 3261 9.1)
         }
     }
 
@@ -156,8 +166,8 @@ impl ResponseHandler<'_> {
         up.refresher.on_2xx_received(client, response, now);
 
         // The outcome of a refresh in flight schedules the next one.
-        let has_outcome = client.purpose == RequestPurpose::Refresh && !client.is_given_up();
-        if !has_outcome && !self.clients.has_open_refresh() {
+        let is_awaited_refresh = client.purpose == RequestPurpose::Refresh && !client.is_given_up();
+        if !is_awaited_refresh && !self.clients.has_open_refresh() {
             up.refresher.replan();
         }
     }
@@ -167,8 +177,8 @@ impl ResponseHandler<'_> {
         let cseq = response.cseq_number();
         let client = self.client();
 
-        // A reliable provisional response had the answer, and an UPDATE may have followed (RFC 3261
-        // 13.2.1).
+        // If a reliable provisional response has completed the exchange, the 2xx does not start or
+        // complete another (RFC 3261 13.2.1).
         let had_reliable = client
             .and_then(ClientTx::invite)
             .is_some_and(|invite| invite.rseq.is_some());

@@ -41,7 +41,7 @@ enum ResponseState {
     /// No final response yet. The request is kept to build one.
     Pending(Box<Message>),
     /// Built and recorded, but not yet released.
-    Queued(u16, Bytes),
+    Queued { status: u16, response: Bytes },
     /// Released and held by the state machine.
     Sent,
 }
@@ -188,6 +188,11 @@ impl ServerTransactions {
         self.open().find(|open| open.id == id)
     }
 
+    /// Whether a request with this method has no final response yet.
+    pub(super) fn has_open(&self, method: &Method) -> bool {
+        self.open().any(|open| open.request.method() == method)
+    }
+
     pub(super) fn id_of(&self, key: &TransactionKey) -> Option<RequestId> {
         self.find(key).map(|server| server.id)
     }
@@ -211,13 +216,13 @@ impl ServerTransactions {
 
     pub(super) fn queued_success(&self) -> Option<QueuedSuccess<'_>> {
         self.list.iter().find_map(|server| match &server.response {
-            ResponseState::Queued(status, bytes)
+            ResponseState::Queued { status, response }
                 if server.method == Method::Invite && *status < 300 =>
             {
                 Some(QueuedSuccess {
                     cseq: server.cseq,
                     flow: &server.reply,
-                    response: bytes,
+                    response,
                 })
             }
             _ => None,
@@ -230,14 +235,10 @@ impl ServerTransactions {
             .list
             .iter()
             .rfind(|server| server.method == Method::Invite)?;
-        match (&last.response, &last.machine) {
-            (ResponseState::Pending(request), _) => Some(request.bytes()),
-            (ResponseState::Queued(_, response), _) => Some(response),
-            (ResponseState::Sent, ServerMachine::Invite(machine)) => match machine.state() {
-                State::Completed { response, .. } => Some(response),
-                _ => None,
-            },
-            (ResponseState::Sent, ServerMachine::NonInvite(_)) => None,
+        match &last.response {
+            ResponseState::Pending(request) => Some(request.bytes()),
+            ResponseState::Queued { response, .. } => Some(response),
+            ResponseState::Sent => last.machine.unacked_failure(),
         }
     }
 
@@ -336,17 +337,14 @@ impl ServerTransactions {
     /// Moves responses back to the peer's connection `inbound` from the outbound connections that
     /// stood in for a lost one.
     pub(super) fn leave_outbound(&mut self, inbound: &Flow) {
+        // `ServerTx::arrived_on` counts those outbound connections as `inbound`.
         self.replace_flow(inbound, inbound);
     }
 
     /// The Via sent-by of the latest request that arrived on `flow`.
     pub(super) fn sent_by(&self, flow: &Flow) -> Option<&str> {
-        match &self
-            .list
-            .iter()
-            .rfind(|server| server.arrived_on(flow))?
-            .key
-        {
+        let latest = self.list.iter().rfind(|server| server.arrived_on(flow))?;
+        match &latest.key {
             TransactionKey::Rfc3261 { sent_by, .. } => Some(sent_by),
             TransactionKey::Rfc2543 { .. } => None,
         }
@@ -393,15 +391,17 @@ impl ServerTransactions {
         };
 
         let mut actions = Vec::new();
-        match (&mut server.machine, request.method()) {
-            (ServerMachine::Invite(machine), Method::Ack) => {
+        match &mut server.machine {
+            ServerMachine::Invite(machine) if *request.method() == Method::Ack => {
+                // An RFC 2543 peer acknowledges a 2xx with the INVITE's branch. That ACK belongs to
+                // the dialog.
                 if matches!(machine.state(), State::Accepted { .. }) {
-                    return false; // RFC 2543: a 2xx ACK with the INVITE's branch
+                    return false;
                 }
                 machine.on_ack(now, &mut actions);
             }
-            (ServerMachine::Invite(machine), _) => machine.on_request(&mut actions),
-            (ServerMachine::NonInvite(machine), _) => machine.on_request(&mut actions),
+            ServerMachine::Invite(machine) => machine.on_request(&mut actions),
+            ServerMachine::NonInvite(machine) => machine.on_request(&mut actions),
         }
 
         // A retransmission may arrive on another flow; respond on that one.
@@ -409,8 +409,8 @@ impl ServerTransactions {
 
         // After a takeover the machine may be in Accepted without having seen an ACK. A
         // retransmitted INVITE then gets the released 2xx again (SIP.md S3.7).
-        if let (ServerMachine::Invite(machine), Method::Invite) =
-            (&server.machine, request.method())
+        if *request.method() == Method::Invite
+            && let ServerMachine::Invite(machine) = &server.machine
             && machine.is_answered()
             && actions.is_empty()
             && let Some(success) = success
@@ -448,7 +448,7 @@ impl ServerTransactions {
         server.key = server_key(request);
         match &mut server.response {
             ResponseState::Pending(open) => **open = request.clone(),
-            ResponseState::Queued(_, response) => {
+            ResponseState::Queued { response, .. } => {
                 if let Some(rewritten) = rewrite(response) {
                     *response = rewritten;
                 }
@@ -465,7 +465,7 @@ impl ServerTransactions {
     /// Stores a request's final response until it is released.
     pub(super) fn queue_final(&mut self, id: RequestId, status: u16, response: Bytes) {
         if let Some(server) = self.list.iter_mut().find(|server| server.id == id) {
-            server.response = ResponseState::Queued(status, response);
+            server.response = ResponseState::Queued { status, response };
         }
     }
 
@@ -491,7 +491,7 @@ impl ServerTransactions {
         out: &mut Outbox,
     ) -> Option<SentResponse> {
         let server = self.list.iter_mut().find(|server| server.id == id)?;
-        let ResponseState::Queued(status, response) = &server.response else {
+        let ResponseState::Queued { status, response } = &server.response else {
             return None;
         };
 
@@ -606,6 +606,16 @@ impl ServerMachine {
         }
     }
 
+    /// The failure response to an INVITE, while it has no ACK.
+    fn unacked_failure(&self) -> Option<&Bytes> {
+        if let Self::Invite(machine) = self
+            && let State::Completed { response, .. } = machine.state()
+        {
+            return Some(response);
+        }
+        None
+    }
+
     /// Passes the final response to the state machine.
     fn finish(&mut self, status: u16, bytes: Bytes, now: Instant, actions: &mut Vec<Action>) {
         match self {
@@ -633,7 +643,7 @@ impl ServerTx {
                 request,
                 reply: &self.reply,
             }),
-            ResponseState::Queued(..) | ResponseState::Sent => None,
+            ResponseState::Queued { .. } | ResponseState::Sent => None,
         }
     }
 
@@ -659,8 +669,8 @@ impl ServerTx {
     /// Takes a snapshot. A queued response is stored as sent.
     fn snapshot(&self, now: Instant) -> ServerTxSnapshot {
         let mut machine = self.machine.clone();
-        if let ResponseState::Queued(status, bytes) = &self.response {
-            machine.finish(*status, bytes.clone(), now, &mut Vec::new());
+        if let ResponseState::Queued { status, response } = &self.response {
+            machine.finish(*status, response.clone(), now, &mut Vec::new());
         }
 
         ServerTxSnapshot {

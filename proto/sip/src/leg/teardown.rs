@@ -74,7 +74,7 @@ impl Teardown {
     }
 
     /// Requests a BYE. Returns false if one was already requested.
-    pub(super) fn want(&mut self) -> bool {
+    pub(super) fn request_bye(&mut self) -> bool {
         let is_new = !self.is_wanted();
         if is_new {
             self.bye = ByeReason::Requested;
@@ -83,15 +83,15 @@ impl Teardown {
     }
 
     /// Requests a BYE because no ACK arrived.
-    pub(super) fn miss_ack(&mut self) {
-        if self.want() {
+    pub(super) fn on_ack_missing(&mut self) {
+        if self.request_bye() {
             self.bye = ByeReason::Unacked;
         }
     }
 
     /// Requests a BYE because the session expired.
-    pub(super) fn miss_refresh(&mut self) {
-        if self.want() {
+    pub(super) fn on_session_expired(&mut self) {
+        if self.request_bye() {
             self.bye = ByeReason::Expired;
         }
     }
@@ -110,13 +110,21 @@ impl Teardown {
         }
     }
 
-    /// Queues the BYE. Also returns the cause with which the leg ends.
+    /// The cause with which the BYE ends the leg.
+    pub(super) fn end_cause(&self) -> EndCause {
+        match self.bye {
+            ByeReason::DialogLost => EndCause::Lost,
+            _ => EndCause::OwnBye,
+        }
+    }
+
+    /// Queues the BYE, and resets this state.
     pub(super) fn send_bye(
         &mut self,
         mut writer: RequestWriter<'_>,
         egress: Egress,
-    ) -> (Result<(), CallError>, EndCause) {
-        let Self { bye, options } = std::mem::take(self);
+    ) -> Result<(), CallError> {
+        let Self { options, .. } = std::mem::take(self);
         let body = as_body(&options.body);
         let sent = writer.write(
             Method::Bye,
@@ -126,12 +134,7 @@ impl Teardown {
             egress,
         );
         writer.out.mark_changed();
-
-        let cause = match bye {
-            ByeReason::DialogLost => EndCause::Lost,
-            _ => EndCause::OwnBye,
-        };
-        (sent.map(drop), cause)
+        sent.map(drop)
     }
 
     pub(super) fn is_wanted(&self) -> bool {
@@ -141,7 +144,7 @@ impl Teardown {
     pub(super) fn restore(wanted: bool) -> Self {
         let mut teardown = Self::default();
         if wanted {
-            teardown.want();
+            teardown.request_bye();
         }
         teardown
     }

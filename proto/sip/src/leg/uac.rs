@@ -185,7 +185,7 @@ impl RequestWriter<'_> {
         let flow = request_flow(&egress.flow, self.dialog, &hop);
         let cseq = self.dialog.next_seq(egress.cseq_floor);
 
-        let offer = self.offer(&method, body, cseq);
+        let offer = self.record_offer(&method, body, cseq);
         let body =
             body.map(|(content_type, body)| (content_type, offer.as_deref().unwrap_or(body)));
 
@@ -212,16 +212,14 @@ impl RequestWriter<'_> {
             builder = builder.contact(dialog.contact.as_str());
         }
         if is_session_refresh(&method) {
+            builder = builder.header("Allow", ALLOW);
+
             // An offer in a reliable 1xx needs an answer in the PRACK (RFC 3262 5), so without SDP
             // only the application can list 100rel.
-            let offerless = purpose == RequestPurpose::Dial && body.is_none();
-            let lists_both = |(name, value): &(String, String)| {
-                name == "Supported" && value.contains("100rel") && value.contains("timer")
-            };
-            builder = builder.header("Allow", ALLOW);
-            if !offerless {
+            let is_offerless_dial = purpose == RequestPurpose::Dial && body.is_none();
+            if !is_offerless_dial {
                 builder = builder.header("Supported", SUPPORTED_VALUE);
-            } else if !headers.iter().any(lists_both) {
+            } else if !lists_100rel_and_timer(headers) {
                 builder = builder.header("Supported", "timer");
             }
         }
@@ -264,8 +262,14 @@ impl RequestWriter<'_> {
         Ok(())
     }
 
-    /// Records an offer in our request and returns the body with the correct SDP version.
-    fn offer(&mut self, method: &Method, body: Option<(&str, &[u8])>, cseq: u32) -> Option<Bytes> {
+    /// Records an offer in our request and returns the body with the correct SDP version. Returns
+    /// `None` if the request makes no offer.
+    fn record_offer(
+        &mut self,
+        method: &Method,
+        body: Option<(&str, &[u8])>,
+        cseq: u32,
+    ) -> Option<Bytes> {
         if !is_session_refresh(method) {
             return None;
         }
@@ -282,26 +286,22 @@ impl RequestWriter<'_> {
     /// be sending to a dead address or connection (SIP.md S4). This runs when a later INVITE or
     /// UPDATE of ours, `later`, has got a final response with `status`.
     pub(super) fn acknowledge_abandoned(&mut self, later: ClientRequestId, status: u16) {
-        let Some(later) = self
-            .clients
-            .find(later)
-            .filter(|client| is_session_refresh(&client.method))
-        else {
+        let Some(later) = self.clients.find(later) else {
             return;
         };
+        if !is_session_refresh(&later.method) || later.is_given_up() {
+            return;
+        }
 
-        let may_miss_2xx = |client: &&ClientTx| {
-            let has_moved =
+        let mut ids = Vec::new();
+        for client in self.clients.iter() {
+            let may_miss_2xx =
                 client.flow.is_stream() || client.flow.advertise != later.flow.advertise;
-            client.is_abandoned_reinvite() && has_moved
-        };
-        let ids = Vec::from_iter(
-            self.clients
-                .iter()
-                .filter(may_miss_2xx)
-                .map(|client| client.id),
-        );
-        if ids.is_empty() || later.is_given_up() {
+            if may_miss_2xx && client.is_abandoned_reinvite() {
+                ids.push(client.id);
+            }
+        }
+        if ids.is_empty() {
             return;
         }
 
@@ -336,7 +336,8 @@ impl RequestWriter<'_> {
         let cseq = invite.cseq_number();
         let session = &mut self.dialog.session;
         let answer = if client.is_unanswered() {
-            // The 2xx is unknown. If it has an offer, the last SDP answers it until the refresh.
+            // The 2xx has not arrived; see `acknowledge_abandoned`. If the INVITE had no offer, the
+            // 2xx has one, and our last SDP serves as the answer.
             let had_prack = client.invite().is_some_and(|state| state.rseq.is_some());
             let owes_answer = !client.has_offer() && !had_prack && !session.local.is_empty();
             owes_answer.then(|| session.local.clone())
@@ -367,6 +368,13 @@ impl RequestWriter<'_> {
         self.clients
             .queue_ack(id, StoredAck { flow, bytes }, self.out);
     }
+}
+
+/// Whether one of the application's Supported fields lists both `100rel` and `timer`.
+fn lists_100rel_and_timer(headers: &[(String, String)]) -> bool {
+    headers.iter().any(|(name, value)| {
+        name == "Supported" && value.contains("100rel") && value.contains("timer")
+    })
 }
 
 /// Whether this Supported value came from `write` and not from the application.

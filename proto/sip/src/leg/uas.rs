@@ -43,58 +43,87 @@ pub(super) struct RequestHandler<'a> {
 }
 
 /// What remains for the leg to do after a request.
-#[derive(Default)]
-pub(super) struct Handled {
+#[expect(
+    clippy::large_enum_variant,
+    reason = "it is only returned, and never stored"
+)]
+pub(super) enum Handled {
+    /// Nothing remains to be done.
+    Done,
     /// A transaction consumed the request, and may have terminated.
-    pub(super) absorbed: bool,
-    /// The BYE or CANCEL that ends the leg.
-    pub(super) end: Option<(EndCause, Message)>,
+    Absorbed,
+    /// The request is a BYE or CANCEL that ends the leg.
+    EndsLeg { cause: EndCause, request: Message },
 }
 
 impl RequestHandler<'_> {
     pub(super) fn handle(mut self, request: Message) -> Handled {
-        let mut key = server_key(&request);
+        let key = self.transaction_key(&request);
+        if self.absorb_retransmission(&request, &key) {
+            return Handled::Absorbed;
+        }
+
+        match request.method() {
+            Method::Ack => {
+                self.on_ack(&request);
+                Handled::Done
+            }
+            Method::Cancel => self.on_cancel(request, &key),
+            _ => self.on_dialog_request(request),
+        }
+    }
+
+    /// The key of the request's server transaction.
+    fn transaction_key(&self, request: &Message) -> TransactionKey {
+        let mut key = server_key(request);
+
         // A UA behind NAT may change its Via's sent-by between an INVITE and its ACK or CANCEL.
+        let dialog = &self.uas.dialog;
         if matches!(request.method(), Method::Ack | Method::Cancel)
-            && self.flow.remote == self.uas.dialog.flow.remote
-            && request.call_id() == self.uas.dialog.call_id
+            && self.flow.remote == dialog.flow.remote
+            && request.call_id() == dialog.call_id
         {
             self.uas
                 .servers
                 .adopt_sent_by(&mut key, request.cseq_number());
         }
+        key
+    }
 
-        let ended = self.uas.lifecycle.end_cause();
-        let mut handled = Handled::default();
-        match request.method() {
-            _ if self.absorb_retransmission(&request, &key) => handled.absorbed = true,
-            Method::Ack => self.on_ack(&request),
-            Method::Cancel => handled.end = self.on_cancel(request, &key),
-            // Dropped without a response; the peer retransmits it.
-            _ if ended.is_none() && self.is_from_unknown_fork(&request) => {}
-            _ if !self.uas.dialog.matches(&request) => self.respond(&request, 481, Class::Refusal),
-            // The BYEs crossed, or another member accepted this one: respond 200. It is gated as an
-            // end, because a successor must know that the call is over.
-            Method::Bye if matches!(ended, Some(EndCause::OwnBye | EndCause::PeerBye)) => {
-                self.respond(&request, 200, Class::End);
-            }
-            _ if ended.is_some() && !self.outlives_bye(&request) => {
-                self.respond(&request, 481, Class::End);
-            }
-            // An eavesdropper may have raised the CSeq, so a BYE is always accepted.
-            method
-                if self.uas.dialog.order(&request) == CSeqOrder::Stale
-                    && *method != Method::Bye =>
-            {
-                handled.absorbed = self.absorb_duplicate(&request);
-                if !handled.absorbed {
-                    self.respond(&request, 500, Class::Refusal); // RFC 3261 12.2.2
-                }
-            }
-            _ => handled.end = self.on_new_request(request),
+    /// Checks a request without a transaction against the dialog, the leg's end and the CSeq order.
+    fn on_dialog_request(&mut self, request: Message) -> Handled {
+        let end_cause = self.uas.lifecycle.end_cause();
+        let is_bye = *request.method() == Method::Bye;
+
+        if end_cause.is_none() && self.is_from_unknown_fork(&request) {
+            return Handled::Done; // no response, so the peer retransmits it
+        }
+        if !self.uas.dialog.matches(&request) {
+            self.respond(&request, 481, Class::Refusal);
+            return Handled::Done;
         }
 
-        handled
+        // The BYEs crossed, or another member accepted this one. The 200 is gated as an end,
+        // because a successor must know that the call is over.
+        if is_bye && matches!(end_cause, Some(EndCause::OwnBye | EndCause::PeerBye)) {
+            self.respond(&request, 200, Class::End);
+            return Handled::Done;
+        }
+        if end_cause.is_some() && !self.outlives_bye(&request) {
+            self.respond(&request, 481, Class::End);
+            return Handled::Done;
+        }
+
+        // An eavesdropper may have raised the CSeq, so a BYE is accepted whatever its number.
+        if !is_bye && self.uas.dialog.order(&request) == CSeqOrder::Stale {
+            if self.absorb_duplicate(&request) {
+                return Handled::Absorbed;
+            }
+            self.respond(&request, 500, Class::Refusal); // RFC 3261 12.2.2
+            return Handled::Done;
+        }
+
+        self.on_new_request(request)
     }
 
     /// Whether a request may belong to a REFER subscription, which a BYE does not end.
@@ -166,28 +195,30 @@ impl RequestHandler<'_> {
         self.absorb_retransmission(request, &server_key(request))
     }
 
-    /// Handles an in-order request of the dialog. Returns it if it ends the leg.
-    fn on_new_request(&mut self, request: Message) -> Option<(EndCause, Message)> {
-        let standalone = self.uas.subscriptions.is_standalone();
-        match (self.screen(&request), request.method()) {
-            (Err(rejection), _) => self.reject(request, &rejection),
-            // The application has opted to handle event packages other than `refer` itself.
-            (_, Method::Subscribe | Method::Notify)
-                if self.uas.subscriptions.forwards_events()
-                    && !standalone
-                    && is_other_package(&request) =>
-            {
+    /// Handles an in-order request of the dialog.
+    fn on_new_request(&mut self, request: Message) -> Handled {
+        if let Err(rejection) = self.screen(&request) {
+            self.reject(request, &rejection);
+            return Handled::Done;
+        }
+
+        let is_call = !self.uas.subscriptions.is_standalone();
+        // The application of a call may opt to handle event packages other than `refer` itself.
+        let forwards_events = is_call && self.uas.subscriptions.forwards_events();
+
+        match request.method() {
+            Method::Subscribe | Method::Notify if forwards_events && is_other_package(&request) => {
                 self.accept(request);
             }
-            (_, Method::Subscribe) => self.on_subscribe(request),
-            (_, Method::Bye) if !standalone => return Some(self.on_bye(request)),
-            (_, Method::Prack) if !standalone => self.on_prack(request),
+            Method::Subscribe => self.on_subscribe(request),
+            Method::Bye if is_call => return self.on_bye(request),
+            Method::Prack if is_call => self.on_prack(request),
             _ => match self.admit(&request) {
                 Ok(()) => self.accept(request),
                 Err(rejection) => self.reject(request, &rejection),
             },
         }
-        None
+        Handled::Done
     }
 
     /// Rejects unsupported extensions and too short a session interval.
@@ -224,12 +255,7 @@ impl RequestHandler<'_> {
         let admission = if is_invite && self.has_open_invite {
             // The peer's INVITE crosses ours (RFC 3261 14.2).
             OfferAdmission::Glare
-        } else if self
-            .uas
-            .servers
-            .open()
-            .any(|open| open.request.method() == method)
-        {
+        } else if self.uas.servers.has_open(method) {
             // Only one may be pending at a time (RFC 3261 14.2, RFC 3311 5.2).
             OfferAdmission::Busy
         } else if is_invite || has_sdp(request) {
@@ -256,8 +282,11 @@ impl RequestHandler<'_> {
         }
         uas.out.mark_changed();
 
-        if let (Method::Invite, Some(up)) = (method, uas.lifecycle.up_mut()) {
-            up.unacked.on_session_confirmed(); // it got our 2xx (RFC 3261 14.1)
+        // A peer sends a re-INVITE only after it has received our last 2xx (RFC 3261 14.1).
+        if *method == Method::Invite
+            && let Some(up) = uas.lifecycle.up_mut()
+        {
+            up.unacked.on_session_confirmed();
         }
         if is_session_refresh(method) && has_sdp(&request) {
             uas.negotiation.on_their_offer(request.cseq_number());
@@ -327,23 +356,25 @@ impl RequestHandler<'_> {
     }
 
     /// Responds to a BYE, and with 487 to the pending requests (RFC 3261 15.1.2).
-    fn on_bye(&mut self, bye: Message) -> (EndCause, Message) {
+    fn on_bye(&mut self, bye: Message) -> Handled {
         self.uas.dialog.on_request(&bye, self.flow);
         self.uas.auto_respond_all(&Reply::new(487));
         self.auto_respond(bye.clone(), &Reply::new(200));
-        (EndCause::PeerBye, bye)
+        Handled::EndsLeg {
+            cause: EndCause::PeerBye,
+            request: bye,
+        }
     }
 
-    /// Responds to a CANCEL, and with 487 to its INVITE if still pending (RFC 3261 9.2). Returns it
-    /// if it ends the leg.
-    fn on_cancel(&mut self, cancel: Message, key: &TransactionKey) -> Option<(EndCause, Message)> {
+    /// Responds to a CANCEL, and with 487 to its INVITE if still pending (RFC 3261 9.2).
+    fn on_cancel(&mut self, cancel: Message, key: &TransactionKey) -> Handled {
         let invite_key = key.cancelled_invite();
         let Some(id) = invite_key
             .as_ref()
             .and_then(|key| self.uas.servers.id_of(key))
         else {
             self.respond(&cancel, 481, Class::Refusal);
-            return None;
+            return Handled::Done;
         };
 
         let is_open = invite_key.is_some_and(|key| self.uas.servers.is_open(&key));
@@ -352,14 +383,20 @@ impl RequestHandler<'_> {
         let class = if ends_leg { Class::End } else { Class::Refusal };
         self.respond(&cancel, 200, class);
 
-        if is_open {
-            self.uas.auto_respond(id, &Reply::new(487));
-            if !ends_leg {
-                self.uas.out.report(Event::Cancelled(id));
-            }
+        if !is_open {
+            return Handled::Done;
         }
 
-        ends_leg.then_some((EndCause::Cancelled, cancel))
+        self.uas.auto_respond(id, &Reply::new(487));
+        if ends_leg {
+            return Handled::EndsLeg {
+                cause: EndCause::Cancelled,
+                request: cancel,
+            };
+        }
+
+        self.uas.out.report(Event::Cancelled(id));
+        Handled::Done
     }
 
     /// Handles the ACK for our 2xx. Any other ACK is ignored.

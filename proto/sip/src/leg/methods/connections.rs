@@ -82,11 +82,8 @@ impl Leg {
 
         self.clients.mark_undelivered(undelivered);
         // An initial INVITE that never reached the callee fails at once.
-        if self
-            .clients
-            .open_dial()
-            .is_some_and(ClientTx::is_unreachable)
-        {
+        let invite = self.clients.open_dial();
+        if invite.is_some_and(ClientTx::is_unreachable) {
             return self.end_early_fork(EndCause::Rejected);
         }
 
@@ -153,10 +150,12 @@ impl Leg {
             return;
         }
 
-        if self.dialog.is_established()
-            && !self.is_disconnected()
-            && self.target_lookup.fall_back(&mut self.dialog, lost)
-        {
+        if !self.dialog.is_established() || self.is_disconnected() {
+            return;
+        }
+
+        let has_fallback = self.target_lookup.fall_back(&mut self.dialog, lost);
+        if has_fallback {
             let terminated = self.flow_switcher().fall_back(lost, now);
             self.time_out_requests(terminated, now);
         }
@@ -202,7 +201,9 @@ impl Leg {
         let terminated = self.flow_switcher().move_to_outbound(now);
         self.time_out_requests(terminated, now);
 
-        if let (Some(flow), Some(up)) = (self.recovery.response_flow(), self.lifecycle.up_mut()) {
+        if let Some(flow) = self.recovery.response_flow()
+            && let Some(up) = self.lifecycle.up_mut()
+        {
             up.unacked.move_to_flow(flow, now);
         }
     }
@@ -251,10 +252,11 @@ impl Leg {
 
             // A browser drops a ringing call together with its WebSocket.
             let is_browser = matches!(flow.transport(), Transport::Ws | Transport::Wss);
-            if is_browser || !is_ringing || !same_address {
-                // Any other UA gets a CANCEL first, or a redial would ring as a second call. The
-                // INVITE may have arrived even without a response; if not, the CANCEL is harmless
-                // because nothing overtakes it.
+            let keeps_ringing = is_ringing && same_address && !is_browser;
+            if !keeps_ringing {
+                // The leg ends, so that the UA can be dialled again (FLOWS.md F5.4). A UA other
+                // than a browser gets a CANCEL first, or the redial would ring as a second call.
+                // That includes one that has not responded, since the INVITE may have arrived.
                 let lost = LostDial {
                     was_cancelled: self.is_cancelled(),
                     send_cancel: !is_browser,

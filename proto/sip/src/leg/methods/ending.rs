@@ -35,7 +35,7 @@ impl Leg {
             }
             DialogState::Confirmed => {
                 self.answer.stop_waiting(); // RFC 3261 13.2.2.4: ACK first, then BYE
-                let is_new = up.teardown.want();
+                let is_new = up.teardown.request_bye();
                 self.out.mark_changed_if(is_new);
                 return self.owes_bye();
             }
@@ -80,7 +80,8 @@ impl Leg {
         let (writer, lifecycle, _) = self.writer_with_senders();
         let up = lifecycle.up_mut().ok_or(CallError::Ended)?;
 
-        let (sent, cause) = up.teardown.send_bye(writer, egress);
+        let cause = up.teardown.end_cause();
+        let sent = up.teardown.send_bye(writer, egress);
         self.end(cause);
         sent
     }

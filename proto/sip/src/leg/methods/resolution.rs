@@ -90,12 +90,8 @@ impl Leg {
 
     /// Skips the unsent INVITE's current target. The leg ends if that was the last.
     pub fn skip_target(&mut self) {
-        if self
-            .dialing
-            .as_mut()
-            .and_then(DialState::next_target)
-            .is_none()
-        {
+        let next = self.dialing.as_mut().and_then(DialState::next_target);
+        if next.is_none() {
             self.end_early_fork(EndCause::Rejected);
         }
     }

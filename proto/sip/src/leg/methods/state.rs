@@ -91,12 +91,14 @@ impl Leg {
     /// has ended, and only an accepted INVITE or a BYE with a plain 200 remains.
     #[must_use]
     pub fn can_be_dropped(&self) -> bool {
+        // Every retransmitted response to our INVITE needs an ACK.
+        let may_owe_ack = self.clients.has_invite();
+
         self.lifecycle.is_ended()
-&& self.is_quiescent()
-&& self.servers.only_invite_or_bye()
-// Every retransmitted response to our INVITE needs an ACK.
-&& !self.clients.has_invite()
-&& self.subscriptions.is_idle()
+            && self.is_quiescent()
+            && self.servers.only_invite_or_bye()
+            && !may_owe_ack
+            && self.subscriptions.is_idle()
     }
 
     /// Whether the peer has sent a BYE or responded to ours, and nothing else remains to be sent.
