@@ -145,12 +145,18 @@ const fn is_transient(status: u16) -> bool {
 /// then applies, because an early refresh is harmless.
 fn granted_expiry(own: &[u32], others: &[u32], header: Option<u32>, requested: u32) -> u32 {
     let shortest = |all: &[u32]| all.iter().copied().filter(|seconds| *seconds > 0).min();
-    match (shortest(own), shortest(others)) {
-        (Some(own), _) => own,
-        (None, Some(other)) => shortest(&[other, header.unwrap_or(0), requested]).unwrap_or(other),
-        (None, None) if own.is_empty() => header.unwrap_or(requested),
-        (None, None) => 0,
+    if let Some(seconds) = shortest(own) {
+        return seconds;
     }
+    if let Some(other) = shortest(others) {
+        return shortest(&[other, header.unwrap_or(0), requested]).unwrap_or(other);
+    }
+
+    let is_listed_as_expired = !own.is_empty();
+    if is_listed_as_expired {
+        return 0;
+    }
+    header.unwrap_or(requested)
 }
 
 impl RegisterClient {

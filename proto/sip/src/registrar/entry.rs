@@ -56,6 +56,7 @@ pub(super) struct Registered {
     /// The `+sip.instance`, which with `reg_id` identifies a user agent's flow (RFC 5626).
     pub(super) instance: Option<String>,
     pub(super) reg_id: Option<u32>,
+    /// The start of the User-Agent header.
     pub(super) agent: String,
     /// Hashes of the registration's previous flows, oldest first. The flows of registrations that
     /// it replaced are stored in their [`superseded`](super::bindings::superseded) form.
@@ -123,21 +124,56 @@ impl Removals {
 
     /// Whether the version of contact `key` that was registered with `cseq` is removed.
     fn covers(&self, key: u64, cseq: u32) -> bool {
-        u64::from(cseq) < self.below || self.single.get(&key) >= Some(&cseq)
+        u64::from(cseq) < self.below || self.single.get(&key).is_some_and(|upto| cseq <= *upto)
+    }
+
+    /// Whether every removal in `other` is also recorded here.
+    fn includes(&self, other: &Self) -> bool {
+        self.below >= other.below
+            && other
+                .single
+                .iter()
+                .all(|(key, upto)| self.covers(*key, *upto))
+    }
+
+    /// Adds the removals of another replica.
+    fn merge(&mut self, other: Self) {
+        self.remove_below(other.below);
+        for (key, upto) in other.single {
+            self.add(key, upto);
+        }
+    }
+
+    /// Drops the removed contacts from a registration. Returns `None` if none remains.
+    fn apply_to(&self, registration: Option<Registered>) -> Option<Registered> {
+        let mut registration = registration?;
+        registration
+            .contacts
+            .retain(|contact| !self.covers(contact.key(), contact.cseq));
+        (!registration.contacts.is_empty()).then_some(registration)
     }
 
     /// Records a REGISTER's removals: contacts with a zero expiry, even if unknown here, and old
     /// contacts that are different spellings of listed ones.
     pub(super) fn record(&mut self, requested: &[Contact], old: Option<&Registered>, cseq: u32) {
-        let unregistered = requested.iter().filter(|contact| contact.remaining_ms == 0);
-        let respelt = old.into_iter().flat_map(|old| &old.contacts).filter(|old| {
-            requested
-                .iter()
-                .any(|new| new.value != old.value && same_uri(&new.value, &old.value))
-        });
+        // The request removes earlier versions, but not one that it registers itself.
+        let upto = cseq.saturating_sub(1);
+        for contact in requested {
+            if contact.remaining_ms == 0 {
+                self.add(contact.key(), upto);
+            }
+        }
 
-        for contact in unregistered.chain(respelt) {
-            self.add(contact.key(), cseq.saturating_sub(1));
+        let Some(old) = old else {
+            return;
+        };
+        for contact in &old.contacts {
+            let is_respelt = requested
+                .iter()
+                .any(|new| new.value != contact.value && same_uri(&new.value, &contact.value));
+            if is_respelt {
+                self.add(contact.key(), upto);
+            }
         }
     }
 
@@ -161,6 +197,16 @@ impl Contact {
     /// Identifies the contact within its entry.
     fn key(&self) -> u64 {
         stable_hash(&uri_of(&self.value))
+    }
+
+    /// Whether this version of a contact has a higher CSeq than `other`, or the same CSeq and at
+    /// least about its lifetime. Both sides of a partition can have granted one REGISTER, with
+    /// different expiries.
+    fn is_as_recent_as(&self, other: &Self) -> bool {
+        if self.cseq != other.cseq {
+            return self.cseq > other.cseq;
+        }
+        self.remaining_ms.saturating_add(EXPIRY_SLACK_MS) >= other.remaining_ms
     }
 }
 
@@ -270,7 +316,7 @@ impl Entry {
 
     /// Restores the contacts and CSeqs of `old`, keeping the longer of the two lifetimes for each
     /// contact.
-    pub(super) fn keep_only_extensions(&mut self, old: &Self) {
+    pub(super) fn keep_only_longer_expiries(&mut self, old: &Self) {
         let contacts = old
             .contacts()
             .map(|old| {
@@ -312,72 +358,43 @@ impl Entry {
         }
         later.retention_ms = later.retention_ms.max(earlier.retention_ms);
 
-        let removed = &mut later.removed;
-        removed.remove_below(earlier.removed.below);
-        for (key, upto) in earlier.removed.single {
-            removed.add(key, upto);
-        }
-
         // Drop the removed contacts from both registrations, and merge what remains.
-        let both = later
-            .registration
-            .take()
-            .into_iter()
-            .chain(earlier.registration);
-        let remaining = both.filter_map(|mut registration| {
-            registration
-                .contacts
-                .retain(|contact| !removed.covers(contact.key(), contact.cseq));
-            (!registration.contacts.is_empty()).then_some(registration)
-        });
-        later.registration = remaining.reduce(|mut later, earlier| {
-            later.merge_earlier(earlier);
-            later
-        });
+        later.removed.merge(earlier.removed);
+        later.registration = later.removed.apply_to(later.registration.take());
+        if let Some(remaining) = later.removed.apply_to(earlier.registration) {
+            match &mut later.registration {
+                Some(registration) => registration.merge_earlier(remaining),
+                None => later.registration = Some(remaining),
+            }
+        }
         later
     }
 
     /// Whether merging `other` would add nothing, ignoring contacts that are about to expire.
     pub(super) fn subsumes(&self, other: &Self) -> bool {
-        let removed = &self.removed;
-        if self.cseq >= other.cseq && removed.below > u64::from(other.cseq) {
+        if self.cseq < other.cseq {
+            return false;
+        }
+        if self.removed.below > u64::from(other.cseq) {
             // Every contact that `other` can have is already removed here.
             return true;
         }
+        if !self.removed.includes(&other.removed) {
+            return false;
+        }
 
-        // Both sides of a partition can have granted one REGISTER, with different expiries.
-        let rank = |contact: &Contact| {
-            (
-                contact.cseq,
-                contact.remaining_ms.saturating_add(EXPIRY_SLACK_MS),
-            )
-        };
-        let own: Vec<_> = self
-            .contacts()
-            .map(|contact| (contact.key(), rank(contact)))
-            .collect();
+        let own_by_key: Vec<_> = self.contacts().map(|own| (own.key(), own)).collect();
         let is_subsumed = |contact: &Contact| {
             let key = contact.key();
-            let their_rank = (contact.cseq, contact.remaining_ms);
-            removed.covers(key, contact.cseq)
-                || own
+            self.removed.covers(key, contact.cseq)
+                || own_by_key
                     .iter()
-                    .any(|(own_key, own_rank)| *own_key == key && *own_rank >= their_rank)
-        };
-        let has_all_removals = || {
-            removed.below >= other.removed.below
-                && other
-                    .removed
-                    .single
-                    .iter()
-                    .all(|(key, upto)| removed.covers(*key, *upto))
+                    .any(|(own_key, own)| *own_key == key && own.is_as_recent_as(contact))
         };
 
-        self.cseq >= other.cseq
-            && has_all_removals()
-            && other
-                .contacts()
-                .all(|contact| contact.remaining_ms <= EXPIRY_SLACK_MS || is_subsumed(contact))
+        other
+            .contacts()
+            .all(|contact| contact.remaining_ms <= EXPIRY_SLACK_MS || is_subsumed(contact))
     }
 }
 

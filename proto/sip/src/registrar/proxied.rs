@@ -8,6 +8,9 @@
 //!
 //! A URI parameter repeats the token, because a server replaces the user part with the number that
 //! it sends to a gateway.
+//!
+//! Internally, [`Callee::instance`] selects one such binding: `token:ID` by the ID in its token,
+//! and `moved:HASH` by a flow that its endpoint has left.
 
 use super::bindings::flow_hash;
 use super::request::stable_hash;
@@ -118,7 +121,7 @@ pub fn token_in(uri: &Uri<'_>) -> Option<String> {
 pub fn uri_with_number(request: &Message, binding: &Binding) -> Option<String> {
     let uri = request.uri().ok()?;
     let token = unescape(uri.param(TOKEN_PARAM)?);
-    read_token(&token, "")?;
+    read_token(&token, "")?; // only checks that the parameter is a token
     let number = uri.user.filter(|user| unescape(user) != token)?;
 
     let (scheme, rest) = binding.uri.split_once(':')?;
@@ -154,7 +157,8 @@ fn continues(binding: &Binding, hash: u64) -> bool {
 /// Returns whether the endpoint of `old` has since registered another of these bindings.
 #[must_use]
 pub fn is_superseded(old: &Binding, bindings: &[Binding]) -> bool {
-    // The Contacts of one Call-ID share their former flows, which exclude only the newest one's.
+    // All Contacts of one Call-ID share a list of previous flows, so two old ones each appear to
+    // have replaced the other. Only the flow of the newest is missing from that list.
     let is_newer = |binding: &Binding| {
         binding.has_replaced(flow_hash(&old.flow)) && !old.came_by(&binding.flow)
     };
@@ -168,20 +172,24 @@ pub fn is_superseded(old: &Binding, bindings: &[Binding]) -> bool {
 /// to recognise the new binding. It ignores a binding that existed before it, because the server
 /// sends a request of its own there.
 pub fn follow(callee: Callee<'_>, bindings: &[Binding], followed: &mut Vec<u64>) -> Vec<Binding> {
+    // Only a token is followed, and only through bindings that their endpoint has not replaced.
     let is_current = |binding: &Binding| is_token(callee) && !is_superseded(binding, bindings);
-    let named = bindings
-        .iter()
-        .filter(|binding| callee.means(binding) && is_current(binding));
-    for hash in named.flat_map(endpoint_hashes) {
-        if followed.len() < FOLLOWED_MAX && !followed.contains(&hash) {
-            followed.push(hash);
+
+    for binding in bindings {
+        if !callee.means(binding) || !is_current(binding) {
+            continue;
+        }
+        for hash in endpoint_hashes(binding) {
+            if followed.len() < FOLLOWED_MAX && !followed.contains(&hash) {
+                followed.push(hash);
+            }
         }
     }
 
-    let is_selected = |binding: &&Binding| {
-        callee.means(binding)
-            || is_current(binding) && followed.iter().any(|hash| continues(binding, *hash))
+    let is_followed = |binding: &Binding| {
+        is_current(binding) && followed.iter().any(|hash| continues(binding, *hash))
     };
+    let is_selected = |binding: &&Binding| callee.means(binding) || is_followed(binding);
     bindings.iter().filter(is_selected).cloned().collect()
 }
 

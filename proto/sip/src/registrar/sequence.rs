@@ -4,8 +4,15 @@
 //! A higher CSeq is always new. Otherwise the CSeq alone is ambiguous: a delayed request must not
 //! undo a later one, but a user agent that restarts its sequence must be able to register. The
 //! entry therefore keeps hashes of its latest request's From tag, contacts and flow. That request
-//! is *recent* for 64*T1, during which it or an earlier one may still arrive. N13 has the resulting
-//! decision table.
+//! is *recent* for 64*T1, during which it or an earlier one may still arrive.
+//!
+//! | CSeq | Condition (the first match applies) | Result |
+//! |---|---|---|
+//! | same | It repeats the recent request, one of whose contacts has expired. | next |
+//! | same | It is a copy of the latest request. | retransmission |
+//! | same | The latest request is recent, and this one uses a previous flow. | delayed |
+//! | lower | The latest request is recent, and this one has its tag or would undo it. | delayed |
+//! | either | Otherwise. | restart |
 
 use super::bindings::{Bindings, flow_hash, superseded};
 use super::entry::{Entry, LastRequest, TOMBSTONE_MS};
@@ -28,6 +35,7 @@ pub(super) enum RegisterOrder {
 impl Bindings {
     /// The latest entry of the Call-ID whose hash is `first_id`. Each restart adds one to the ID.
     pub(super) fn latest_entry(&self, first_id: u64) -> Option<&Entry> {
+        // IDs are 64-bit hashes, so an entry less than 2^32 above `first_id` has the same Call-ID.
         let restarts = |entry: &&Entry| u32::try_from(entry.id.wrapping_sub(first_id)).ok();
         self.entries
             .iter()

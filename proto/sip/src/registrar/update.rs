@@ -178,7 +178,7 @@ impl Bindings {
 
         let fields = after.ok_headers(request, &register, &policy);
         if !policy.proven {
-            after.keep_only_extensions(self, register.id);
+            after.keep_only_longer_expiries(self, register.id);
         }
         if change != BindingChange::None {
             *self = after;
@@ -192,13 +192,13 @@ impl Bindings {
         }
     }
 
-    /// Limits the change to entry `id` to extensions: it keeps its CSeq from `before` and at least
-    /// its lifetimes.
-    fn keep_only_extensions(&mut self, before: &Self, id: u64) {
+    /// Limits the effect of a REGISTER whose credentials were not verified. Entry `id` keeps its
+    /// contacts and CSeq from `before`, and its lifetimes can only grow.
+    fn keep_only_longer_expiries(&mut self, before: &Self, id: u64) {
         let old = before.entries.iter().find(|entry| entry.id == id);
         let new = self.entries.iter_mut().find(|entry| entry.id == id);
         if let (Some(old), Some(new)) = (old, new) {
-            new.keep_only_extensions(old);
+            new.keep_only_longer_expiries(old);
         }
     }
 
@@ -209,18 +209,18 @@ impl Bindings {
         let Ok(register) = RegisterRequest::parse(request, flow) else {
             return false;
         };
+        let Some(entry) = self.latest_entry(register.id) else {
+            return false;
+        };
 
-        let entry = self.latest_entry(register.id);
         let flow = &flow_to_bind(request, flow);
+        let has_same_route = |registration: &Registered| {
+            flow_hash(&registration.flow) == flow_hash(flow) && registration.path == register.path
+        };
         let is_bound = |update: &ContactUpdate| {
-            entry
-                .into_iter()
-                .flat_map(Entry::live)
-                .any(|(registration, contact)| {
-                    flow_hash(&registration.flow) == flow_hash(flow)
-                        && registration.path == register.path
-                        && contact.value == update.value
-                })
+            entry.live().any(|(registration, contact)| {
+                has_same_route(registration) && contact.value == update.value
+            })
         };
 
         let updates = register.updates();
@@ -258,8 +258,8 @@ impl Bindings {
                 value = format!("{value};pub-gruu=\"{uri}\"");
             }
 
-            // A successor assumes the longest expiry that a refresh may have granted (N10). The
-            // retransmission of a REGISTER must not get that.
+            // A takeover extends each contact to its retention time (N10). A REGISTER that is
+            // retransmitted afterwards must still not be granted more than the maximum expiry.
             let limit = if entry.id == register.id {
                 policy.rules.max_s
             } else {
@@ -308,17 +308,10 @@ impl Bindings {
             .iter()
             .position(|entry| entry.id == register.id);
         let tombstones = self.tombstones().count();
-        let binds = updates.iter().any(|update| update.expires != Some(0));
-        if existing_index.is_none()
-            && binds
-            && tombstones >= limits.contacts.saturating_mul(TOMBSTONES_MAX)
-        {
-            let wait_s = self
-                .tombstones()
-                .map(|entry| entry.retention_ms.div_ceil(1_000))
-                .min();
-            let rejection = RegisterRejection::new(503, "Too Many Registrations Have Gone");
-            return Err(rejection.with("Retry-After", wait_s.unwrap_or(1).to_string()));
+        let adds_entry =
+            existing_index.is_none() && updates.iter().any(|update| update.expires != Some(0));
+        if adds_entry && tombstones >= limits.contacts.saturating_mul(TOMBSTONES_MAX) {
+            return Err(self.too_many_tombstones());
         }
 
         let expiry = ExpiryPolicy {
@@ -364,6 +357,16 @@ impl Bindings {
             .filter(|entry| entry.registration.is_none())
     }
 
+    /// The 503 for a user with too many tombstones. Retry-After is when the first of them expires.
+    fn too_many_tombstones(&self) -> RegisterRejection {
+        let wait_s = self
+            .tombstones()
+            .map(|entry| entry.retention_ms.div_ceil(1_000))
+            .min();
+        let rejection = RegisterRejection::new(503, "Too Many Registrations Have Gone");
+        rejection.with("Retry-After", wait_s.unwrap_or(1).to_string())
+    }
+
     /// Handles `Contact: *`.
     fn unbind_all(&mut self, register: &RegisterRequest, flow: &Flow) -> BindingChange {
         // Leave a tombstone, since an older REGISTER with this Call-ID may still arrive.
@@ -393,33 +396,20 @@ impl Bindings {
             return;
         };
 
-        // Each `reg-id` of an instance is a separate binding, whatever its Contact (RFC 5626 6).
-        let is_other_flow = |old: &Registered| {
-            let same_instance = new.instance.is_some() && new.instance == old.instance;
-            same_instance
-                && new.reg_id.is_some()
-                && old.reg_id.is_some()
-                && new.reg_id != old.reg_id
-        };
-
-        let same_contact = |old: &Registered| {
-            old.contacts.iter().any(|old_contact| {
-                let push = PushParams::of_contact(&old_contact.value);
-                new.contacts.iter().any(|new_contact| {
-                    same_uri(&new_contact.value, &old_contact.value)
-                        || push.is_some() && push == PushParams::of_contact(&new_contact.value)
-                })
-            })
-        };
-
         for other in &mut self.entries {
             let Some(old) = &other.registration else {
                 continue;
             };
-            let same_instance = old.instance.is_some()
-                && (&old.instance, old.reg_id) == (&new.instance, new.reg_id);
+            let same_instance = new.instance.is_some() && new.instance == old.instance;
+            let same_reg_id = new.reg_id == old.reg_id;
+            // Each `reg-id` of an instance is a separate binding, whatever its Contact (RFC 5626
+            // 6).
+            let is_parallel_flow =
+                same_instance && !same_reg_id && new.reg_id.is_some() && old.reg_id.is_some();
+
+            let matches_by_contact = !is_parallel_flow && share_contact(old, new);
             let is_superseded =
-                (!is_other_flow(old) && same_contact(old)) || (same_instance && is_lost(&old.flow));
+                matches_by_contact || (same_instance && same_reg_id && is_lost(&old.flow));
             if is_superseded {
                 new.previous_flows.push(superseded(flow_hash(&old.flow)));
                 other.make_tombstone(other.retention_ms);
@@ -428,17 +418,22 @@ impl Bindings {
     }
 
     /// Enforces the contact limit (N14) by evicting the registration that expires first. If only
-    /// entry `newest` is left, its oldest contact is evicted, but none that the request lists.
+    /// entry `newest` is left, its oldest contact is evicted, but none of the `requested_count`
+    /// that the request lists. Returns the 403 if eviction is disabled or does not suffice.
     fn enforce_limit(
         &mut self,
         newest: u64,
         requested_count: usize,
         limits: &RegistrationLimits,
     ) -> Result<(), RegisterRejection> {
+        let too_many = || RegisterRejection::new(403, "Too Many Contacts");
         loop {
             let count: usize = self.entries.iter().map(|entry| entry.live().count()).sum();
             if count <= limits.contacts {
                 return Ok(());
+            }
+            if !limits.replaces {
+                return Err(too_many());
             }
 
             let expires_in =
@@ -448,21 +443,22 @@ impl Bindings {
                 .iter_mut()
                 .filter(|entry| entry.id != newest && entry.live().next().is_some())
                 .min_by_key(|entry| expires_in(entry));
-            match first_to_expire {
-                Some(entry) if limits.replaces => entry.make_tombstone(entry.retention_ms),
-                None if limits.replaces && count > requested_count => {
-                    let Some(entry) = self.entries.iter_mut().find(|entry| entry.id == newest)
-                    else {
-                        return Ok(());
-                    };
+            if let Some(entry) = first_to_expire {
+                entry.make_tombstone(entry.retention_ms);
+                continue;
+            }
 
-                    // The predicate matches only the first contact, which is the oldest.
-                    let mut is_first = true;
-                    if entry.remove(|_| std::mem::take(&mut is_first)) == 0 {
-                        return Ok(());
-                    }
-                }
-                _ => return Err(RegisterRejection::new(403, "Too Many Contacts")),
+            if count <= requested_count {
+                return Err(too_many());
+            }
+            let Some(entry) = self.entries.iter_mut().find(|entry| entry.id == newest) else {
+                return Ok(());
+            };
+
+            // The predicate matches only the first contact, which is the oldest.
+            let mut is_first = true;
+            if entry.remove(|_| std::mem::take(&mut is_first)) == 0 {
+                return Ok(());
             }
         }
     }
@@ -617,6 +613,20 @@ fn previous_flows(old: Option<&Registered>, flow: &Flow) -> Vec<u64> {
     hashes.retain(|hash| *hash != flow_hash(flow));
     hashes.drain(..hashes.len().saturating_sub(PREVIOUS_FLOWS_MAX));
     hashes
+}
+
+/// Whether two registrations have a contact with an equivalent URI or the same push parameters.
+fn share_contact(old: &Registered, new: &Registered) -> bool {
+    for old_contact in &old.contacts {
+        let push = PushParams::of_contact(&old_contact.value);
+        for new_contact in &new.contacts {
+            let same_push = || push.is_some() && push == PushParams::of_contact(&new_contact.value);
+            if same_uri(&new_contact.value, &old_contact.value) || same_push() {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 /// Whether two registrations differ only in their expiry.
