@@ -27,6 +27,12 @@ pub(super) struct FastParser<'a> {
     trailing: usize,
 }
 
+/// A name-addr that the fast path has matched.
+pub(super) struct MatchedAddress {
+    /// The value of the first `tag` parameter, if any.
+    pub(super) tag: Option<Span>,
+}
+
 /// The bytes allowed in a parameter value, excluding parameter and list delimiters.
 const VALUE: ByteSet = byte_set!(is_value_byte);
 
@@ -294,8 +300,8 @@ impl<'a> FastParser<'a> {
         parser.uri().is_some() && parser.is_done()
     }
 
-    /// Parses a name-addr. Returns its optional tag, or `None` if the fast path does not match.
-    pub(super) fn address(head: &'a [u8], value: Span) -> Option<Option<Span>> {
+    /// Parses a name-addr. Returns `None` if the fast path does not match.
+    pub(super) fn address(head: &'a [u8], value: Span) -> Option<MatchedAddress> {
         let mut parser = Self::new(head, value);
         if parser.eat(b'"') {
             if !parser.skip_quoted() {
@@ -332,7 +338,7 @@ impl<'a> FastParser<'a> {
             tag = tag.or(Some(parser.span_of(value)));
         }
 
-        parser.is_done().then_some(tag)
+        parser.is_done().then_some(MatchedAddress { tag })
     }
 
     /// Whether `value` has no white space or control characters.
@@ -480,7 +486,7 @@ mod tests {
             assert!(whole, "{text}");
             assert!(is_one_value(), "{text}");
         }
-        if let Some(tag) = FastParser::address(head, whole) {
+        if let Some(MatchedAddress { tag }) = FastParser::address(head, whole) {
             matches[1] += 1;
             let read = NameAddr::parse_with_tag(text).unwrap_or_else(|bad| panic!("{text}: {bad}"));
             let tag = tag.and_then(|tag| text.get(tag.range()));

@@ -38,12 +38,16 @@ fn without_repeated_fields(request: &Message) -> Option<Vec<u8>> {
     let mut head = format!("{} {} SIP/2.0\r\n", request.method(), request.request_uri());
     let mut singles = Vec::new();
     for field in request.fields() {
-        match singles.iter().find(|(name, _)| *name == field.name) {
-            Some((From | To | CallId | CSeq, _)) => return None,
-            Some((_, first)) if *first == field.value => continue,
-            Some(_) => return None,
-            None if field.name.is_single() => singles.push((field.name, field.value)),
-            None => {}
+        if let Some((_, first_value)) = singles.iter().find(|(name, _)| *name == field.name) {
+            let identifies_request = matches!(field.name, From | To | CallId | CSeq);
+            if identifies_request || *first_value != field.value {
+                return None;
+            }
+            continue;
+        }
+
+        if field.name.is_single() {
+            singles.push((field.name, field.value));
         }
         head.extend([field.name_text, ": ", field.value, "\r\n"]);
     }

@@ -278,8 +278,15 @@ pub(super) fn number(text: &str) -> Option<u64> {
     Some(text.bytes().fold(0, append_digit))
 }
 
+/// Splits at the first `separator` outside quoted strings. The second part is `None` if there is no
+/// such separator.
+#[inline]
+pub(super) fn split_outside_quotes(text: &str, separator: u8) -> (&str, Option<&str>) {
+    split_outside::<false>(text, separator)
+}
+
 /// Splits at the first `separator` outside quoted strings (and, if `ANGLES`, outside `<...>`).
-pub(super) fn split_outside<const ANGLES: bool>(text: &str, separator: u8) -> (&str, Option<&str>) {
+fn split_outside<const ANGLES: bool>(text: &str, separator: u8) -> (&str, Option<&str>) {
     // Without `ANGLES`, the third byte to search for just repeats the quote.
     let open = if ANGLES { b'<' } else { b'"' };
     let bytes = text.as_bytes();

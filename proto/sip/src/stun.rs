@@ -24,16 +24,19 @@ pub fn binding_response(datagram: &[u8], source: SocketAddr) -> Option<Bytes> {
         return None;
     }
 
+    // The port is XORed with the first half of the magic cookie.
     let port = source.port() ^ 0x2112;
     let (family, address) = match source.ip().to_canonical() {
         IpAddr::V4(address) => (1, masked(&address.octets(), transaction)),
         IpAddr::V6(address) => (2, masked(&address.octets(), transaction)),
     };
 
+    // The attribute's value has 4 bytes before the address, and follows 4 bytes of type and length.
     let value_len = u8::try_from(address.len()).ok()?.checked_add(4)?;
+    let attribute_len = value_len.checked_add(4)?;
     let parts: [&[u8]; 9] = [
         &BINDING_SUCCESS,
-        &[0, value_len.checked_add(4)?],
+        &[0, attribute_len],
         &COOKIE,
         transaction,
         &XOR_MAPPED_ADDRESS,

@@ -8,7 +8,7 @@
 //! mask is thus either one to validate or a duplicate. At the end, the mask shows which
 //! single-valued fields are missing.
 
-use super::fast_path::FastParser;
+use super::fast_path::{FastParser, MatchedAddress};
 use super::header::{CSeq, HeaderName, NameAddr, Via};
 use super::message::{CoreFields, StartLine, TopVia};
 use super::method::Method;
@@ -310,7 +310,7 @@ impl<'a> Validator<'a> {
 
     /// Validates a From or To value, and returns the span of its tag.
     fn tag(&self, value: Span) -> Result<Option<Span>, SyntaxError> {
-        if let Some(tag) = FastParser::address(self.head(), value)
+        if let Some(MatchedAddress { tag }) = FastParser::address(self.head(), value)
             && tag.is_none_or(|tag| tag.len() <= limits::SIP_TOKEN_BYTES_MAX)
         {
             return Ok(tag);

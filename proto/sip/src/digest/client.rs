@@ -110,7 +110,9 @@ impl RealmState {
     /// `stale`, so a nonce that was sent more than once also counts: it must have been accepted the
     /// first time.
     fn is_outdated_by(&self, challenge: &Challenge) -> bool {
-        self.count > 1 || challenge.stale && !self.renewed
+        let was_accepted = self.count > 1;
+        let is_first_stale = challenge.stale && !self.renewed;
+        was_accepted || is_first_stale
     }
 }
 

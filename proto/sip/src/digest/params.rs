@@ -25,7 +25,7 @@ impl<'a> DigestParams<'a> {
         let mut fields = Self(SmallVec::new());
         let mut rest = Some(parameters);
         while let Some(text) = rest {
-            let (field, after) = scan::split_outside::<false>(text, b',');
+            let (field, after) = scan::split_outside_quotes(text, b',');
             rest = after;
             let field = scan::trim(field);
             if field.is_empty() {

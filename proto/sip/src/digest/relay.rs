@@ -138,7 +138,7 @@ fn with_param(value: &str, name: &str, text: Option<&str>) -> String {
     let mut kept = Vec::new();
     let mut rest = Some(params);
     while let Some(params) = rest {
-        let (param, after) = scan::split_outside::<false>(params, b',');
+        let (param, after) = scan::split_outside_quotes(params, b',');
         rest = after;
         if let Some((param_name, _)) = scan::cut(param, b'=')
             && !scan::trim(param_name).eq_ignore_ascii_case(name)

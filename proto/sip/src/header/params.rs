@@ -144,7 +144,7 @@ impl<'a> Params<'a> {
                 return Some((param, true));
             }
 
-            let (piece, after) = scan::split_outside::<false>(text, b';');
+            let (piece, after) = scan::split_outside_quotes(text, b';');
             rest = after;
             let param = Param::parse(scan::trim(piece));
             Some((param, param.is_well_formed()))
