@@ -237,15 +237,7 @@ impl SipCall {
         }
 
         if self.is_full() {
-            // A rejected leg only absorbs retransmissions of the rejection. Evict it so that
-            // hunting through many busy targets can continue.
-            let rejected =
-                self.others.iter().map(|entry| &entry.leg).position(|leg| {
-                    leg.has_dial_failed() && !leg.is_cancelled() && leg.is_drained()
-                });
-            if let Some(index) = rejected {
-                self.others.remove(index);
-            }
+            self.evict_rejected_leg();
         }
         if self.is_full() || id == LegId::NONE {
             return Err(CallError::TooMany);
@@ -256,6 +248,18 @@ impl SipCall {
         self.others.reserve_exact(1);
         self.others.push(LegEntry { id, root: id, leg });
         Ok(())
+    }
+
+    /// Removes the oldest rejected leg besides the first leg, so that hunting through many busy
+    /// targets can continue. Such a leg only absorbs retransmissions of the rejection.
+    fn evict_rejected_leg(&mut self) {
+        let is_rejected = |entry: &LegEntry| {
+            let leg = &entry.leg;
+            leg.has_dial_failed() && !leg.is_cancelled() && leg.is_drained()
+        };
+        if let Some(index) = self.others.iter().position(is_rejected) {
+            self.others.remove(index);
+        }
     }
 
     /// The ID that the next leg will get.

@@ -63,13 +63,24 @@ impl Reachability {
 
         // The Contact has the source IP or a host name, so the ports decide.
         let other_port = udp_port(contact).filter(|port| *port != source.port());
-        match other_port {
-            Some(port) if port_differs && !symmetric => Self::ListeningPort(port),
-            Some(_) if symmetric && contact.port.is_none() => Self::Nat,
-            _ if symmetric && port_differs => Self::Nat,
-            // STUN or an ALG has corrected the Contact, but not the Via.
-            None if via_ip.is_some_and(|ip| is_unroutable(ip, source_ip)) => Self::Nat,
-            _ => Self::Direct,
+        if let Some(port) = other_port
+            && port_differs
+            && !symmetric
+        {
+            return Self::ListeningPort(port);
+        }
+
+        // A Contact without a port implies 5060, which is not the port that the packet came from.
+        let implies_other_port = other_port.is_some() && contact.port.is_none();
+        let is_port_translated = symmetric && (port_differs || implies_other_port);
+        // STUN or an ALG has corrected the Contact, but not the Via.
+        let is_only_via_unroutable =
+            other_port.is_none() && via_ip.is_some_and(|ip| is_unroutable(ip, source_ip));
+
+        if is_port_translated || is_only_via_unroutable {
+            Self::Nat
+        } else {
+            Self::Direct
         }
     }
 }
@@ -96,12 +107,19 @@ pub(crate) fn is_callee_behind_nat(
     };
 
     let dialled_ip = dialled.ip().to_canonical();
-    match registered {
-        Some(_) if ip == dialled_ip => udp_port(contact).is_some_and(|port| port != dialled.port()),
-        Some(known) => known.host.ip() == contact.host.ip() || is_unroutable(ip, dialled_ip),
+    let Some(registered) = registered else {
         // A private address that was dialled may be a proxy that does not record-route.
-        None => is_placeholder(ip) || is_unroutable(ip, dialled_ip) && !is_private(dialled_ip),
+        let is_hidden = is_unroutable(ip, dialled_ip) && !is_private(dialled_ip);
+        return is_hidden || is_placeholder(ip);
+    };
+
+    if ip == dialled_ip {
+        return udp_port(contact).is_some_and(|port| port != dialled.port());
     }
+
+    // The binding's flow stays in use unless the response names a new, routable host.
+    let is_registered_host = registered.host.ip() == contact.host.ip();
+    is_registered_host || is_unroutable(ip, dialled_ip)
 }
 
 /// The port of a URI with an IP address that is reached over UDP.

@@ -44,8 +44,11 @@ pub fn late_ack(response: &Message) -> Option<Bytes> {
     request_for_response(response, RequestBuilder::new(Method::Ack, uri).to(to))
 }
 
-/// A synthesised 180 carries its INVITE's route set between members, followed by the Request-URI
-/// with this parameter. No application forwards Route, so the caller never sees them.
+/// Marks the Route value that holds the INVITE's Request-URI in a synthesised 180.
+///
+/// A member builds such a 180 to pass a pending INVITE to another member, which can then cancel it.
+/// Its Route values are the INVITE's route set, followed by the Request-URI with this parameter. No
+/// application forwards Route, so the caller never sees them.
 pub(crate) const TARGET_PARAMETER: &str = ";request-uri";
 
 /// Builds the CANCEL for an orphaned INVITE that is still ringing (RFC 3261 9.1). Returns `None`
@@ -58,6 +61,9 @@ pub fn late_cancel(response: &Message) -> Option<Bytes> {
     }
 
     let to = without_tag(response.header(HeaderName::To)?);
+
+    // Only a synthesised 180 has the INVITE's routes and Request-URI. For any other response, the
+    // To URI stands in for the Request-URI.
     let mut routes: Vec<&str> = response.values(HeaderName::Route).collect();
     let target = routes.pop().filter(|last| last.ends_with(TARGET_PARAMETER));
     if target.is_none() {

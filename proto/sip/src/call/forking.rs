@@ -17,6 +17,13 @@ use callring_base::flow::Flow;
 use callring_base::limits::FORKS_PER_LEG_MAX;
 use callring_base::time::Instant;
 
+/// The legs to which [`SipCall::revise_dials`] applies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DialSelection {
+    All,
+    WithReplacementFlow,
+}
+
 impl LegEntry {
     /// Whether this leg is `root` or one of its forks, and sent its initial INVITE with `branch`.
     fn is_fork_of(&self, root: LegId, branch: &str) -> bool {
@@ -32,7 +39,7 @@ impl SipCall {
     /// Handles a response with one of our branches.
     pub fn on_response(&mut self, response: &Message, now: Instant) -> ResponseDisposition {
         // A duplicate 2xx must not be taken for a new dialog, which would get a second BYE.
-        if !self.removed.is_empty() && is_success(response) {
+        if !self.removed.is_empty() && accepts_invite(response) {
             let tag = response.to_tag().unwrap_or_default();
             if self.removed.contains(dialog_hash(response.call_id(), tag)) {
                 return ResponseDisposition::Late;
@@ -62,7 +69,13 @@ impl SipCall {
             return ResponseDisposition::Taken;
         }
 
+        self.classify_unmatched(response)
+    }
+
+    /// Decides what remains to be done for a response that matches no transaction.
+    fn classify_unmatched(&self, response: &Message) -> ResponseDisposition {
         let is_for_invite = *response.method() == Method::Invite;
+        let is_final = response.status().is_some_and(|status| status >= 200);
         let same_call_id = || {
             self.all()
                 .map(|entry| &entry.leg)
@@ -72,12 +85,12 @@ impl SipCall {
         // Our CANCEL may have overtaken the INVITE, if a member unaware of the CANCEL retransmitted
         // it.
         let ended_by_cancel = |leg: &Leg| leg.is_cancelled() && leg.ended().is_some();
-        if response.status() < Some(200) && same_call_id().any(ended_by_cancel) {
+        if !is_final && same_call_id().any(ended_by_cancel) {
             return ResponseDisposition::Late;
         }
 
         // A late response from a server that we have already failed over from.
-        if is_for_invite && !is_success(response) && same_call_id().any(Leg::has_failed_over) {
+        if is_for_invite && !accepts_invite(response) && same_call_id().any(Leg::has_failed_over) {
             return ResponseDisposition::Late;
         }
 
@@ -88,11 +101,11 @@ impl SipCall {
             !leg.has_dial_failed() && leg.dialog().remote_tag.eq_ignore_ascii_case(tag)
         });
         let has_ended = same_dialog.is_some_and(|leg| leg.ended().is_some());
-        if has_ended && is_for_invite && response.status() >= Some(200) {
+        if has_ended && is_for_invite && is_final {
             return ResponseDisposition::Late;
         }
 
-        if is_success(response) && same_dialog.is_none() {
+        if accepts_invite(response) && same_dialog.is_none() {
             ResponseDisposition::Unwanted
         } else {
             ResponseDisposition::Taken
@@ -227,22 +240,18 @@ impl SipCall {
     /// Calls [`Leg::adopt_dial`] on every leg after a takeover. The closure returns the replacement
     /// flow for a leg.
     pub fn adopt_dials(&mut self, flow: impl Fn(&Leg) -> Option<Flow>) {
-        self.revise_dials(flow, |_| true);
+        self.revise_dials(flow, DialSelection::All);
     }
 
     /// Cancels the pending INVITEs of those legs for which the closure returns a replacement flow.
     /// For calls that this member already owns.
     pub fn take_back_dials(&mut self, flow: impl Fn(&Leg) -> Option<Flow>) {
-        self.revise_dials(flow, Option::is_some);
+        self.revise_dials(flow, DialSelection::WithReplacementFlow);
     }
 
-    /// Calls [`Leg::adopt_dial`] on the legs for whose replacement flow `applies` returns true.
-    /// If that ends a leg as rejected, its later forks end too.
-    fn revise_dials(
-        &mut self,
-        flow: impl Fn(&Leg) -> Option<Flow>,
-        applies: impl Fn(&Option<Flow>) -> bool,
-    ) {
+    /// Calls [`Leg::adopt_dial`] on the selected legs. If that ends a leg as rejected, its later
+    /// forks end too.
+    fn revise_dials(&mut self, flow: impl Fn(&Leg) -> Option<Flow>, selection: DialSelection) {
         let mut rejected_roots = Vec::new();
         for entry in self.all_mut() {
             if rejected_roots.contains(&entry.root) {
@@ -251,7 +260,7 @@ impl SipCall {
             }
 
             let flow = flow(&entry.leg);
-            if !applies(&flow) {
+            if selection == DialSelection::WithReplacementFlow && flow.is_none() {
                 continue;
             }
 
@@ -264,7 +273,7 @@ impl SipCall {
 }
 
 /// Whether this is a 2xx to an INVITE.
-fn is_success(response: &Message) -> bool {
+fn accepts_invite(response: &Message) -> bool {
     let status = response.status();
     status.is_some_and(|status| (200..300).contains(&status))
         && *response.method() == Method::Invite

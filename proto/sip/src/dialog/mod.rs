@@ -168,7 +168,8 @@ impl Dialog {
     }
 
     /// Detects a NAT from a request that passed no proxy. Once a remote target has been found to be
-    /// behind a NAT, it stays so until it changes, even if the peer has since corrected its Via.
+    /// behind a NAT, it stays so until it changes or a request shows a listening port, even if the
+    /// peer has since corrected its Via (SIP.md S6).
     fn detect_nat(&mut self, request: &Message, remote_target: RemoteTarget) {
         // A connection or a route set is used whether or not there is a NAT.
         let has_proxy = !self.route_set.is_empty() && !self.is_behind_nat();
@@ -181,13 +182,16 @@ impl Dialog {
             return;
         };
 
-        match Reachability::of(&contact, Some(&via), self.flow.remote) {
-            Reachability::Nat => self.go_as_before(),
-            // A GRUU does not name the UA's location, so the flow is used for it too.
-            _ if target::is_gruu(&contact) => self.go_as_before(),
-            Reachability::Direct | Reachability::OtherHost
-                if remote_target == RemoteTarget::Unchanged => {}
-            _ => self.route_set.clear(),
+        let reachability = Reachability::of(&contact, Some(&via), self.flow.remote);
+        // A GRUU does not name the UA's location, so the flow is used for it too.
+        if reachability == Reachability::Nat || target::is_gruu(&contact) {
+            return self.go_as_before();
+        }
+
+        // The route set is empty or the pseudo route here, so clearing it revokes an earlier NAT.
+        let has_listening_port = matches!(reachability, Reachability::ListeningPort(_));
+        if has_listening_port || remote_target == RemoteTarget::Changed {
+            self.route_set.clear();
         }
     }
 

@@ -112,12 +112,15 @@ impl Negotiation {
     /// Records SDP (an answer or an offer) in our reliable 1xx or 2xx to the INVITE `cseq`. Returns
     /// false if the SDP must be omitted because it was already sent.
     pub fn on_our_response(&mut self, cseq: u32) -> bool {
-        match self.open {
-            // This INVITE's offer/answer exchange is complete (RFC 3261 13.2.1).
-            _ if self.done == Some(cseq) => return false,
-            Some(PendingOffer::OursInResponse(other)) if other == cseq => return false,
-            Some(PendingOffer::Theirs(other)) if other == cseq => self.close(Some(cseq)),
-            _ => self.open = Some(PendingOffer::OursInResponse(cseq)),
+        // An INVITE has only one offer/answer exchange (RFC 3261 13.2.1).
+        if self.has_answered(cseq) {
+            return false;
+        }
+
+        if self.open == Some(PendingOffer::Theirs(cseq)) {
+            self.close(Some(cseq));
+        } else {
+            self.open = Some(PendingOffer::OursInResponse(cseq));
         }
         true
     }

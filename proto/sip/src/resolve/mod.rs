@@ -48,12 +48,7 @@ pub struct Resolver {
     cache: Cache,
     resolutions: BTreeMap<ResolutionId, ActiveResolution>,
     last_id: ResolutionId,
-    /// Outstanding queries and the resolutions that wait for them.
-    pending: BTreeMap<Question, PendingQuery>,
-    /// The deadlines of the outstanding queries, earliest first.
-    deadlines: VecDeque<(Instant, Question)>,
-    /// The queries that [`Resolver::poll_question`] has yet to return.
-    questions: VecDeque<Question>,
+    queries: Queries,
     /// The results that [`Resolver::poll_end`] has yet to return.
     done: VecDeque<(ResolutionId, Result<Targets, ResolveError>)>,
 }
@@ -80,6 +75,52 @@ struct PendingQuery {
     waiting: BTreeSet<ResolutionId>,
 }
 
+/// The outstanding DNS queries.
+#[derive(Debug, Default)]
+struct Queries {
+    pending: BTreeMap<Question, PendingQuery>,
+    /// The deadline of each query, earliest first. It stays here when the query is answered.
+    deadlines: VecDeque<(Instant, Question)>,
+    /// The queries that [`Resolver::poll_question`] has yet to return.
+    unsent: VecDeque<Question>,
+}
+
+impl Queries {
+    fn is_awaited_by(&self, question: &Question, id: ResolutionId) -> bool {
+        self.pending
+            .get(question)
+            .is_some_and(|pending| pending.waiting.contains(&id))
+    }
+
+    /// Makes a resolution wait for the answer to `question`. Starts a query if none is outstanding.
+    fn wait_for(&mut self, question: Question, id: ResolutionId, now: Instant) {
+        let pending = self.pending.entry(question.clone()).or_insert_with(|| {
+            let until = after(now, DNS_QUERY_TIMEOUT);
+            self.deadlines.push_back((until, question.clone()));
+            self.unsent.push_back(question);
+            PendingQuery {
+                until,
+                waiting: BTreeSet::new(),
+            }
+        });
+        pending.waiting.insert(id);
+    }
+
+    /// Removes the deadlines that have passed, up to the next query that has timed out, and returns
+    /// its question.
+    fn next_timed_out(&mut self, now: Instant) -> Option<Question> {
+        loop {
+            let (until, question) = self.deadlines.pop_front_if(|(until, _)| *until <= now)?;
+
+            // The query may have been answered and sent again since.
+            let pending = self.pending.get(&question);
+            if pending.is_some_and(|pending| pending.until == until) {
+                return Some(question);
+            }
+        }
+    }
+}
+
 impl Resolver {
     /// Creates a resolver with an empty cache.
     #[must_use]
@@ -89,9 +130,7 @@ impl Resolver {
             cache: Cache::default(),
             resolutions: BTreeMap::new(),
             last_id: 0,
-            pending: BTreeMap::new(),
-            deadlines: VecDeque::new(),
-            questions: VecDeque::new(),
+            queries: Queries::default(),
             done: VecDeque::new(),
         }
     }
@@ -149,7 +188,7 @@ impl Resolver {
     /// Handles the result of a query. A late response is cached for later resolutions, and an
     /// unsolicited one is ignored.
     pub fn on_reply(&mut self, question: &Question, reply: Reply, now: Instant) {
-        let pending = self.pending.remove(question);
+        let pending = self.queries.pending.remove(question);
         // A query that timed out is no longer pending, but the cache has it marked as failed.
         let is_late = || reply != Reply::Failed && self.cache.has_failed(question);
         if pending.is_none() && !is_late() {
@@ -169,30 +208,22 @@ impl Resolver {
 
     /// Fails the queries that have timed out.
     pub fn on_time(&mut self, now: Instant) {
-        while let Some((until, question)) = self.deadlines.pop_front_if(|(until, _)| *until <= now)
-        {
-            // The query may have been answered and sent again since.
-            if self
-                .pending
-                .get(&question)
-                .is_some_and(|pending| pending.until == until)
-            {
-                let pending = self.pending.remove(&question);
-                let result = self.cache.fail(&question, now);
-                self.notify_waiters(pending, &question, &result, now);
-            }
+        while let Some(question) = self.queries.next_timed_out(now) {
+            let pending = self.queries.pending.remove(&question);
+            let result = self.cache.fail(&question, now);
+            self.notify_waiters(pending, &question, &result, now);
         }
     }
 
     /// The latest time at which to call [`Resolver::on_time`].
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.deadlines.front().map(|(until, _)| *until)
+        self.queries.deadlines.front().map(|(until, _)| *until)
     }
 
     /// The next DNS query to send.
     pub fn poll_question(&mut self) -> Option<Question> {
-        self.questions.pop_front()
+        self.queries.unsent.pop_front()
     }
 
     /// The next finished resolution.
@@ -232,33 +263,17 @@ impl Resolver {
             // waited for, the loop runs the next step at once.
             let mut waits = false;
             for question in questions {
-                let pending = self.pending.get(&question);
-                if pending.is_some_and(|pending| pending.waiting.contains(&id)) {
+                if self.queries.is_awaited_by(&question, id) {
                     // A query that is already awaited stays so, even past the limits below.
                     waits = true;
-                    continue;
+                } else if let Some(result) = self.cache.get(&question, now) {
+                    running.resolution.record(&question, &result);
+                } else if running.may_query(now) {
+                    self.queries.wait_for(question, id, now);
+                    waits = true;
+                } else {
+                    running.resolution.record(&question, &QueryResult::Failed);
                 }
-
-                let may_query = running.may_query(now);
-                let result = match self.cache.get(&question, now) {
-                    Some(result) => result,
-                    None if !may_query => QueryResult::Failed,
-                    None => {
-                        waits = true;
-                        let pending = self.pending.entry(question.clone()).or_insert_with(|| {
-                            let until = after(now, DNS_QUERY_TIMEOUT);
-                            self.deadlines.push_back((until, question.clone()));
-                            self.questions.push_back(question);
-                            PendingQuery {
-                                until,
-                                waiting: BTreeSet::new(),
-                            }
-                        });
-                        pending.waiting.insert(id);
-                        continue;
-                    }
-                };
-                running.resolution.record(&question, &result);
             }
 
             if waits {

@@ -95,8 +95,31 @@ impl Stream {
     }
 }
 
-/// Decides whether two streams correspond. The flag is whether they have the same index.
-type Rule<'a> = &'a dyn Fn(&Stream, &Stream, bool) -> bool;
+/// The streams that [`Description::positions`] pairs in one pass.
+#[derive(Clone, Copy)]
+enum PairingRule {
+    /// The same media type at the same index, unless there are fewer streams than in the layout.
+    KindAndIndex,
+    /// The same media type and protocol as an enabled stream of the layout.
+    EnabledKindAndProtocol,
+    /// The same media type as an enabled stream of the layout.
+    EnabledKind,
+    /// The same media type.
+    Kind,
+    /// The same index. The media type changes, as it does for T.38.
+    Index,
+}
+
+impl PairingRule {
+    /// All rules, from the strictest to the loosest.
+    const ALL: [Self; 5] = [
+        Self::KindAndIndex,
+        Self::EnabledKindAndProtocol,
+        Self::EnabledKind,
+        Self::Kind,
+        Self::Index,
+    ];
+}
 
 /// A session description. Any text parses; the media engine rejects what is not SDP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -166,25 +189,12 @@ impl Description {
                 .collect();
         }
 
-        // The rules go from the strictest to the loosest. Each pairs what the earlier ones left.
-        let same_kind = |stream: &Stream, counterpart: &Stream| stream.kind == counterpart.kind;
-        let rules: [Rule<'_>; 5] = [
-            &|stream, counterpart, same_index| {
-                same_kind(stream, counterpart) && same_index && own.len() >= wanted.len()
-            },
-            &|stream, counterpart, _| {
-                same_kind(stream, counterpart)
-                    && stream.protocol == counterpart.protocol
-                    && counterpart.is_enabled()
-            },
-            &|stream, counterpart, _| same_kind(stream, counterpart) && counterpart.is_enabled(),
-            &|stream, counterpart, _| same_kind(stream, counterpart),
-            &|_, _, same_index| same_index, // The media type changes, as it does for T.38.
-        ];
-
+        let has_all_streams = own.len() >= wanted.len();
         let mut positions = vec![None; wanted.len()];
         let mut unpaired = Vec::from_iter(own.iter().enumerate());
-        for rule in rules {
+
+        // Each rule pairs the streams that the earlier ones have left.
+        for rule in PairingRule::ALL {
             for (counterpart_index, (counterpart, position)) in
                 wanted.iter().zip(&mut positions).enumerate()
             {
@@ -193,7 +203,19 @@ impl Description {
                 }
 
                 let found = unpaired.iter().position(|(index, stream)| {
-                    rule(stream, counterpart, *index == counterpart_index)
+                    let same_kind = stream.kind == counterpart.kind;
+                    let same_index = *index == counterpart_index;
+                    match rule {
+                        PairingRule::KindAndIndex => same_kind && same_index && has_all_streams,
+                        PairingRule::EnabledKindAndProtocol => {
+                            same_kind
+                                && stream.protocol == counterpart.protocol
+                                && counterpart.is_enabled()
+                        }
+                        PairingRule::EnabledKind => same_kind && counterpart.is_enabled(),
+                        PairingRule::Kind => same_kind,
+                        PairingRule::Index => same_index,
+                    }
                 });
                 if let Some(found) = found {
                     let (index, _) = unpaired.remove(found);
