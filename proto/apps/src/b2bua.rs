@@ -4,8 +4,10 @@
 //! UPDATEs, INFOs and REFERs between the legs, or executes a REFER itself, and ends each leg when
 //! the other ends. Both legs are stored in one record.
 //!
-//! Two terms recur in the submodules. A *mark* is a number that the B2BUA attaches to a request,
-//! and that the core returns with the response. A *target* is a URI to which a route sends a call.
+//! Three terms recur in the submodules. The *current leg* is the one to which a `Call` handle
+//! refers: at first the leg of the event, and another after `call.at(leg)`. A *mark* is a number
+//! that the B2BUA attaches to a request, and that the core returns with the response. A *target* is
+//! a URI to which a route sends a call.
 //!
 //! The modules form layers, and each imports only from its own layer and those below it:
 //!
@@ -34,6 +36,7 @@ mod legs;
 mod mark;
 pub mod media_relay;
 mod offer_answer;
+mod outcome;
 mod peer_profiles;
 #[doc(hidden)]
 pub mod peers;
@@ -58,13 +61,16 @@ mod transfer;
 use std::fmt;
 use std::sync::Arc;
 
-use callring_app::{App, Call, Event, LegId, Method, PeerRules, TaskId, TaskOutcome, TimerId};
-#[doc(hidden)]
-pub use legacy::IntoRouter;
-use mark::NO_MARK;
-use replaces::LookupResult;
-pub use state::State;
+use callring_app::{
+    App, Call, Event, LegId, Message, Method, PeerRules, RequestId, TaskId, TaskOutcome, TimerId,
+};
 
+#[doc(hidden)]
+pub use self::legacy::IntoRouter;
+use self::mark::NO_MARK;
+use self::outcome::{Dispatch, NextTarget};
+use self::replaces::{LookupResult, LookupStart};
+pub use self::state::State;
 pub use crate::dialler::FailoverPolicy;
 use crate::dialler::forking::{UserBindings, log_push_failure};
 #[doc(hidden)]
@@ -100,7 +106,10 @@ impl B2bua {
     fn handle_event(&self, call: &mut Call<'_, State>, event: Event) {
         let router = &*self.router;
         // A replacement by another call, or a redial of a lost server, takes its own events first.
-        if replacement::on_event(router, call, &event) || redial::on_event(router, call, &event) {
+        if replacement::on_event(router, call, &event) == Dispatch::Consumed {
+            return;
+        }
+        if redial::on_event(router, call, &event) == Dispatch::Consumed {
             return;
         }
 
@@ -110,19 +119,10 @@ impl B2bua {
                 message,
                 initial: true,
             } => attempt::on_invite(router, call, id, &message),
-            Event::Request { id, message, .. } => {
-                if *message.method() != Method::Refer {
-                    in_dialog::forward(call, id, &message, None);
-                // No lookup was started, so the REFER continues at once, without a dialog.
-                } else if !replaces::start_lookup(router, call, id, &message) {
-                    let result = LookupResult {
-                        leg: call.leg(),
-                        request: id,
-                        dialog: None,
-                    };
-                    on_dialog_found(router, call, result);
-                }
+            Event::Request { id, message, .. } if *message.method() == Method::Refer => {
+                on_refer(router, call, id, &message);
             }
+            Event::Request { id, message, .. } => in_dialog::forward(call, id, &message, None),
             Event::Progress {
                 mark: NO_MARK,
                 message,
@@ -165,8 +165,7 @@ impl B2bua {
                     is_known: is_user,
                     bindings: &phones,
                 };
-                let has_failed = forking::on_bindings(router, call, lookup);
-                if has_failed {
+                if forking::on_bindings(router, call, lookup) == NextTarget::Due {
                     attempt::try_next(router, call);
                 }
             }
@@ -180,6 +179,18 @@ impl B2bua {
             }
             _ => {}
         }
+    }
+}
+
+/// Starts to look up the dialog that a REFER names. Without a lookup, the REFER continues at once.
+fn on_refer(router: &dyn Router, call: &mut Call<'_, State>, id: RequestId, refer: &Message) {
+    if replaces::start_lookup(router, call, id, refer) == LookupStart::Skipped {
+        let result = LookupResult {
+            leg: call.leg(),
+            request: id,
+            dialog: None,
+        };
+        on_dialog_found(router, call, result);
     }
 }
 
@@ -211,16 +222,19 @@ fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
         }
         replaces::REFERRAL_TIMER => call.state.tail.expects_third_party = false,
         attempt::PROGRESS_TIMER => attempt::on_progress_timeout(router, call),
-        silent_pbx::CHECK_TIMER | silent_pbx::LIMIT_TIMER
-            if silent_pbx::on_timer(router, call, id) =>
-        {
-            attempt::on_progress_timeout(router, call);
+        silent_pbx::CHECK_TIMER | silent_pbx::LIMIT_TIMER => {
+            if silent_pbx::on_timer(router, call, id) == NextTarget::Due {
+                attempt::on_progress_timeout(router, call);
+            }
         }
         transfer::RELEASE_TIMER => transfer::on_release_timer(call),
         in_dialog::OVERDUE_TIMER => in_dialog::on_overdue(call),
         reinvite::RETRY_TIMER => reinvite::on_retry(call),
-        _ if forking::on_timer(call, id) => attempt::try_next(router, call),
-        _ => {}
+        _ => {
+            if forking::on_timer(call, id) == NextTarget::Due {
+                attempt::try_next(router, call);
+            }
+        }
     }
 }
 

@@ -27,7 +27,9 @@ use super::dialog_lookup::FoundDialog;
 use super::forwarding::Forwarding;
 use super::identity::{Party, Trust};
 use super::legs::{caller_invite, setup_invite};
+use super::outcome::NextTarget;
 use super::plan::{self, ROUTE_TASK};
+use super::replaces::LookupStart;
 use super::route_webhook::RouteResponse;
 use super::state::{Call, TargetKind, TransferStage, explain};
 use super::{
@@ -70,7 +72,9 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
         Err(rejection) => {
             // An INVITE with Replaces or Join needs no route: it follows the call that it names.
             let has_no_route = matches!(rejection.status, 404 | 484);
-            if has_no_route && replaces::start_lookup(router, call, id, invite) {
+            if has_no_route
+                && replaces::start_lookup(router, call, id, invite) == LookupStart::Pending
+            {
                 return;
             }
 
@@ -86,7 +90,7 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
 
     let task = plan::apply_plan(router, call, plan, invite, source, invite);
     call.state.is_looped_back = call.is_looped_back();
-    if !replaces::start_lookup(router, call, id, invite) {
+    if replaces::start_lookup(router, call, id, invite) == LookupStart::Skipped {
         start_route(router, call, invite, task);
     }
 }
@@ -109,7 +113,8 @@ fn rejection_reason(
     }
 }
 
-/// Responds to the INVITE of [`setup_invite`].
+/// Responds to the caller's INVITE, if that is still open. During a transfer there is no such
+/// INVITE, and the status goes to the transferor instead.
 pub(super) fn respond_to_caller(call: &mut Call<'_>, reply: Reply) {
     if call.state.transfer().is_some() {
         transfer::on_response(call, reply.status);
@@ -413,10 +418,10 @@ fn start_attempt(
 
     // Trust depends on the first hop, which receives the INVITE. Any UA can put a trusted address
     // in its Contact.
-    let dialog = call.state.replaces.as_ref();
-    let route = dialog.and_then(|dialog| dialog.routes.first());
-    let hop = route.map_or(target, |route| uri_of(route));
-    call.state.parties.callee = Party::new(Trust::of_target(router, hop));
+    let replaced_dialog = call.state.replaces.as_ref();
+    let first_route = replaced_dialog.and_then(|dialog| dialog.routes.first());
+    let first_hop = first_route.map_or(target, |route| uri_of(route));
+    call.state.parties.callee = Party::new(Trust::of_target(router, first_hop));
     transfer::advertise_to_target(router, call, target, invite);
 
     if let Some(callee) = Callee::of(target) {
@@ -559,7 +564,8 @@ fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Op
         on_internal_failure(call, status);
         return dial_next(router, call, &invite);
     }
-    if !call.state.is_fork(leg) && transfer::retries_without_replaces(call.state, status) {
+    if !call.state.is_fork(leg) && transfer::needs_retry_without_replaces(call.state, status) {
+        transfer::queue_retry_without_replaces(call.state);
         return dial_next(router, call, &invite);
     }
 
@@ -575,10 +581,10 @@ fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Op
     };
 
     if call.state.is_fork(leg) {
-        let has_ended = forking::step(call, |forking, driver| {
+        let next_target = forking::step(call, |forking, driver| {
             forking.on_failed(driver, leg, failure)
         });
-        if has_ended {
+        if next_target == NextTarget::Due {
             dial_next(router, call, &invite);
         }
         return;
@@ -702,7 +708,8 @@ fn on_callee_ended(
         }
         // The INVITE was answered in another of its dialogs, whose own event handles that.
         EndCause::Elsewhere => {}
-        // The callee hung up before answering.
+        // The callee hung up before answering, or the leg was lost too often. That counts as a
+        // timeout.
         _ => on_final_response(router, call, None),
     }
 }

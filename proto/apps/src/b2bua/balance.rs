@@ -26,6 +26,7 @@ pub(super) fn order_by_hash(plan: &mut Plan, key: &str) {
     let mut hasher = SipHasher13::new();
     hasher.write(key.as_bytes());
 
+    // `Reverse` sorts the target with the highest draw first.
     let score = |target: String| {
         let seed = splitmix64(hasher.finish() ^ u64::from(server_id(&target)));
         let draws = std::iter::successors(Some(seed), |last| Some(splitmix64(*last)));
@@ -97,6 +98,8 @@ fn in_turn<T: Copy>(targets: &[(T, u64)], turn: u64) -> Option<T> {
     let mut turn = turn.checked_rem(cycle_length)?;
 
     for &(target, weight) in targets {
+        // `taken(n)` is this target's share of the first n turns, rounded up. It has each turn at
+        // which that share grows.
         let taken = |turns: u64| (turns * weight).div_ceil(cycle_length);
         if taken(turn + 1) > taken(turn) {
             return Some(target);

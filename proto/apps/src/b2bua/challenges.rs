@@ -4,7 +4,7 @@
 //! The INVITE with credentials starts a new call, for which load balancing could choose a server
 //! that does not know the nonce. Each forwarded challenge is therefore marked with the ID of its
 //! server. The mark returns in the credentials, selects that server, and is removed before the
-//! INVITE is forwarded.
+//! INVITE is forwarded. It is unrelated to the marks that pair requests with their responses.
 //!
 //! A caller is *unverified* if callring has not identified it and leaves that to the servers.
 
@@ -67,8 +67,9 @@ pub(super) fn targets_of_retry(
     has_issuer.then_some(targets)
 }
 
-/// Drops the other targets if the caller has credentials for the first. Another server would hide
-/// its failure response behind a challenge, and the caller would go back and forth between them.
+/// Drops the other targets if the caller has credentials for the first. Otherwise a rejection by
+/// that server would lead to a challenge from the next. The caller would receive the challenge in
+/// place of the rejection, and would go back and forth between the servers.
 pub(super) fn drop_other_targets(call: &mut Call<'_>, invite: &Message) {
     if let Some(first) = call.state.targets.first()
         && let Some(credentials) = digest_relay(call, invite).credentials()

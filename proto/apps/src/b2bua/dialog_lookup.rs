@@ -98,8 +98,8 @@ pub(crate) enum LookupSignal {
     #[serde(rename = "who_has")]
     Request {
         dialog: DialogQuery,
-        #[serde(rename = "asker")]
         /// The key of the requesting call, as text.
+        #[serde(rename = "asker")]
         requester: String,
         /// A number that the response repeats.
         mark: u32,
@@ -194,8 +194,11 @@ fn routes_to<S>(call: &Call<'_, S>, dialog: &Dialog) -> Vec<String> {
     vec![format!("<sip:{};lr>", dialog.flow.remote)]
 }
 
-/// Finds the dialog that `name` is meant for, and its leg. `other_leg` returns a leg's partner,
-/// or that leg itself while its partner is being dialled and has no INVITE outstanding.
+/// Finds the dialog that `name` is meant for, and its leg.
+///
+/// `other_leg` returns the leg that is bridged to a given one. It may return the given leg itself
+/// if that has no partner yet. The result then has no usable location, and serves only for a
+/// replacement through an internal dialog.
 pub(crate) fn locate<S>(
     call: &Call<'_, S>,
     name: DialogRef,
@@ -223,6 +226,7 @@ pub(crate) fn locate<S>(
     let is_at_source =
         hop.is_some_and(|hop| hop.ip().to_canonical() == dialog.flow.remote.ip().to_canonical());
 
+    // Only an ID that is meant for callring has a `party`, and can be replaced by this call itself.
     let party = party.map(|address| uri_of(address).to_owned());
     let internal = match &party {
         Some(party) if peer_table(call).allows_internal_dialogs => Some(InternalTarget {

@@ -13,6 +13,7 @@ use callring_sip::registrar::proxied;
 
 use super::bridge::complete_invite;
 use super::legs::setup_invite;
+use super::outcome::NextTarget;
 use super::replaces;
 use super::state::{Call, TargetKind, explain};
 use crate::dialler::forking::{
@@ -99,7 +100,7 @@ impl ForkDialler<LegId> for Driver<'_> {
 
         dial = replaces::direct_to_dialog(call, dial, invite);
         // Waking a phone by push takes longer than the timeout after which the core would give up
-        // in favour of the next target.
+        // in favour of the next target. Clearing `others` disables that timeout.
         dial.others &= binding.wake.is_none();
 
         let user = call.state.current_target.clone();
@@ -121,56 +122,61 @@ pub(super) fn begin(call: &mut Call<'_>, user: &str) {
     call.state.forking = Some(Forking::start(&mut driver(call), user, ring));
 }
 
-/// Runs a step of the forking, if the call has one. Returns true if it has ended without an answer,
-/// so that the next target is due.
+/// Runs a step of the forking, if the call has one. The next target is due if the forking has ended
+/// without an answer.
 pub(super) fn step(
     call: &mut Call<'_>,
     step: impl FnOnce(&mut Forking<LegId>, &mut Driver<'_>) -> Option<ForkingEnd>,
-) -> bool {
+) -> NextTarget {
     // The forking is detached during the step, because the driver borrows the whole call.
     let Some(mut forking) = call.state.forking.take() else {
-        return false;
+        return NextTarget::NotDue;
     };
 
     let end = step(&mut forking, &mut driver(call));
     let has_rejection = forking.has_rejection();
     call.state.forking = Some(forking);
 
-    match (end, &call.state.best_failure) {
-        (None, _) => return false,
-        (Some(ForkingEnd::Unanswered(status, reason)), _) => explain(call, status, reason),
-        (Some(ForkingEnd::Rejected), Some(best)) if has_rejection => {
-            call.state.on_rejected(best.status, TargetKind::User);
+    match end {
+        None => return NextTarget::NotDue,
+        Some(ForkingEnd::Unanswered(status, reason)) => explain(call, status, reason),
+        Some(ForkingEnd::Rejected) => {
+            // The failover policy applies only if one of this user's phones has rejected the call.
+            if has_rejection && let Some(best) = &call.state.best_failure {
+                call.state.on_rejected(best.status, TargetKind::User);
+            }
         }
-        (Some(ForkingEnd::Rejected), _) => {}
     }
 
     stop(call);
-    true
+    NextTarget::Due
 }
 
-/// Handles the result of a location lookup. Returns true if the next target is due.
+/// Handles the result of a location lookup, and dials the bindings that it has found.
 pub(super) fn on_bindings(
     router: &dyn Router,
     call: &mut Call<'_>,
     lookup: UserBindings<'_>,
-) -> bool {
+) -> NextTarget {
     let Some(invite) = setup_invite(call) else {
-        return false; // The call was cancelled or answered.
+        return NextTarget::NotDue; // The call was cancelled or answered.
     };
 
     let target = call.state.current_target.clone();
     step(call, |forking, driver| {
-        let call = driver.call.at(driver.call.leg());
-        let invite = Some((invite, router));
-        forking.on_bindings(&mut Driver { call, invite }, &target, lookup)
+        // The driver of `step` cannot dial, because it has no INVITE.
+        let mut dialler = Driver {
+            call: driver.call.at(driver.call.leg()),
+            invite: Some((invite, router)),
+        };
+        forking.on_bindings(&mut dialler, &target, lookup)
     })
 }
 
-/// Handles a timer if it belongs to the forking. Returns true if the next target is due.
-pub(super) fn on_timer(call: &mut Call<'_>, id: TimerId) -> bool {
+/// Handles a timer if it belongs to the forking.
+pub(super) fn on_timer(call: &mut Call<'_>, id: TimerId) -> NextTarget {
     let Some((_, timer)) = TIMERS.into_iter().find(|(timer_id, _)| *timer_id == id) else {
-        return false;
+        return NextTarget::NotDue;
     };
     step(call, |forking, driver| forking.on_timer(driver, timer))
 }

@@ -23,8 +23,8 @@ pub(super) enum Forwarding {
     Failed(Reply),
 }
 
-/// Forwards the call if the current leg's `response` requests it and its UA may. Returns `None` if
-/// not.
+/// Forwards the call to the Contact in the current leg's `response`. Returns `None` if that is no
+/// redirect, or if callring does not execute the redirects of its sender.
 pub(super) fn on_redirect(
     router: &dyn Router,
     call: &mut Call<'_>,
@@ -57,9 +57,10 @@ pub(super) fn on_redirect(
         None => Err(Reply::new(400)),
     };
 
-    let status = routed
-        .as_ref()
-        .map_or_else(|rejection| rejection.status, |_| 302);
+    let status = match &routed {
+        Ok(_) => 302,
+        Err(rejection) => rejection.status,
+    };
     let record = CdrTransfer::new(TransferKind::Forward, uri_of(&forwarder), to, status);
     call.push_command(Command::Transfer(Box::new(record)));
     let Ok(webhook) = routed else {

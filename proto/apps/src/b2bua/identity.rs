@@ -198,7 +198,8 @@ impl IdentityFilter {
         let mut fields = self.filter_fields(policy.passed(request));
 
         // RFC 3325 5, 6: assert the authenticated identity, never the one that the UA claims. A
-        // phone would display it instead of From, which also has the caller's name.
+        // user's phone gets it only in place of such a claim, because it would display that field
+        // instead of From, which also has the caller's name.
         let claims_identity = request.header_named(ASSERTED).is_some();
         let required_trust = if claims_identity {
             Trust::User
@@ -210,9 +211,12 @@ impl IdentityFilter {
             && asserts
             && policy.forwards(HeaderName::PAssertedIdentity, ASSERTED)
         {
-            let replaced = self.replaced_from(policy, request);
-            let identity = replaced.and(policy.address(AddressField::AssertedIdentity));
-            let identity = identity.map_or_else(|| user_address(user), str::to_owned);
+            // If the route's From applies, so does the identity that the route asserts with it.
+            let route_identity = match self.route_from(policy, request) {
+                Some(_) => policy.address(AddressField::AssertedIdentity),
+                None => None,
+            };
+            let identity = route_identity.map_or_else(|| user_address(user), str::to_owned);
             fields.push((ASSERTED.to_owned(), identity));
         }
 
@@ -221,7 +225,7 @@ impl IdentityFilter {
         let mut fields = policy.with_added(fields, request);
         fields.retain(|(name, value)| !self.is_private(name, value));
         if self.from.hides_name || has_anonymous_from(request) {
-            self.withhold(&mut fields, policy, request);
+            self.apply_privacy(&mut fields, policy, request);
         }
 
         fields
@@ -230,7 +234,7 @@ impl IdentityFilter {
     /// Applies the caller's request for privacy to `fields`. An untrusted callee receives no
     /// identity. A trusted peer does, and gets `Privacy: id` with it, because it may otherwise pass
     /// the identity on (RFC 3325 7).
-    fn withhold(self, fields: &mut Fields, policy: &HeaderPolicy, request: &Message) {
+    fn apply_privacy(self, fields: &mut Fields, policy: &HeaderPolicy, request: &Message) {
         let waives_privacy = fields
             .iter()
             .filter(|(name, _)| is_among(name, &[PRIVACY]))
@@ -246,7 +250,7 @@ impl IdentityFilter {
         }
 
         let reveals_identity = fields.iter().any(|(name, _)| is_identity(name))
-            || self.replaced_from(policy, request).is_some();
+            || self.route_from(policy, request).is_some();
         // A route for emergency calls drops Privacy, so that the number is shown.
         let route_drops_privacy = policy.drops(HeaderName::Privacy, PRIVACY);
         let has_privacy = fields.iter().any(|(name, _)| is_among(name, &[PRIVACY]));
@@ -294,12 +298,13 @@ impl IdentityFilter {
     }
 
     /// Returns the route's From, unless it would identify a caller that withholds its identity.
-    fn replaced_from<'r>(self, policy: &'r HeaderPolicy, request: &Message) -> Option<&'r str> {
+    fn route_from<'r>(self, policy: &'r HeaderPolicy, request: &Message) -> Option<&'r str> {
         let from = policy.address(AddressField::From)?;
-        let is_withheld = match self.from.hides_name {
-            true => self.to.trust != Trust::Trusted,
+        let is_withheld = if self.from.hides_name {
+            self.to.trust != Trust::Trusted
+        } else {
             // Without a Privacy header, not even a trusted peer would hide the new address.
-            false => has_anonymous_from(request),
+            has_anonymous_from(request)
         };
         if is_withheld { None } else { Some(from) }
     }
@@ -322,7 +327,7 @@ impl IdentityFilter {
         // If the route sets From, a caller can only withhold it, and not choose another.
         let from = match policy.address(AddressField::From) {
             Some(_) => self
-                .replaced_from(policy, request)
+                .route_from(policy, request)
                 .unwrap_or(ANONYMOUS)
                 .to_owned(),
             None => from,
@@ -350,29 +355,31 @@ impl IdentityFilter {
         let target_host = target_uri.host.as_str();
         let our_host = our_uri.host.as_str();
 
-        let is_target_public = !is_internal(target_host);
+        let is_target_public = !is_internal_host(target_host);
         let is_untrusted = self.to.trust == Trust::Stranger;
         // An internal host is hidden from a public target. From an untrusted target on a private
-        // network, only internal names are hidden, and addresses are not.
+        // network, only internal names are hidden, and IP addresses are not. A local user sees
+        // both.
         let must_hide = |host: &str| {
-            let is_foreign = is_target_public || (is_untrusted && ip_address(host).is_none());
-            is_foreign && self.to.trust != Trust::User && is_internal(host)
+            let is_name = ip_address(host).is_none();
+            let is_outsider = is_target_public || (is_untrusted && is_name);
+            is_outsider && self.to.trust != Trust::User && is_internal_host(host)
         };
 
         // A trusted site's internal host names cannot be recognised, so all of them are hidden.
         let leaves_trust_domain = self.from.trust == Trust::Trusted && is_untrusted;
-        let must_hide_in_from =
-            |host: &str| must_hide(host) || (leaves_trust_domain && !host.ends_with(".invalid"));
-        let hides_ours = is_target_public && is_internal(our_host);
-        let from_host = if hides_ours { target_host } else { our_host };
+        let must_hide_in_from = |host: &str| {
+            host != target_host
+                && (must_hide(host) || (leaves_trust_domain && !host.ends_with(".invalid")))
+        };
 
-        [
-            replace_host(&from, from_host, |host| {
-                host != target_host && must_hide_in_from(host)
-            })
-            .unwrap_or(from),
-            replace_host(&to, target_host, must_hide).unwrap_or(to),
-        ]
+        // A hidden host in From becomes ours, unless that must be hidden too. In To, it becomes the
+        // target's.
+        let hides_ours = is_target_public && is_internal_host(our_host);
+        let from_host = if hides_ours { target_host } else { our_host };
+        let from = replace_host(&from, from_host, must_hide_in_from).unwrap_or(from);
+        let to = replace_host(&to, target_host, must_hide).unwrap_or(to);
+        [from, to]
     }
 }
 
@@ -418,7 +425,7 @@ fn ip_address(host: &str) -> Option<IpAddr> {
 }
 
 /// Returns whether a host is meaningful only inside one site.
-fn is_internal(host: &str) -> bool {
+fn is_internal_host(host: &str) -> bool {
     match ip_address(host).map(|address| address.to_canonical()) {
         Some(IpAddr::V4(ip)) => {
             let shared = matches!(ip.octets(), [100, 64..128, ..]); // RFC 6598
@@ -443,11 +450,11 @@ fn names_internal_host(name: &str, value: &str) -> bool {
     let parts = value.split(['[', ']']);
     let bracketed = parts.filter(|word| ip_address(word).is_some());
 
-    is_among(name, &HOST_FIELDS) && dotted.chain(bracketed).any(is_internal)
+    is_among(name, &HOST_FIELDS) && dotted.chain(bracketed).any(is_internal_host)
 }
 
-/// Replaces the host in a From or To value if it is `must_hide`. Parameters other than `user` are
-/// dropped, because they may name hosts too.
+/// Returns a From or To value with `host` in place of its own, or `None` unless `must_hide` is true
+/// of that. Parameters other than `user` are dropped, because they may name hosts too.
 fn replace_host(value: &str, host: &str, must_hide: impl Fn(&str) -> bool) -> Option<String> {
     let NameAddr { display, uri, .. } = NameAddr::parse(value).ok()?;
     if !uri.is_sip() || !must_hide(uri.host.as_str()) {

@@ -15,6 +15,7 @@ use callring_sip::leg::ALLOW;
 use super::bridge::{body_of, forwarded_headers, forwarded_reply, identity_filter};
 use super::dialog_id::{DialogLocation, rewrite_dialog_ids};
 use super::legs::{bridged_leg, was_sent};
+use super::outcome::Dispatch;
 use super::state::{Call, ForwardedRequest};
 use super::{refer, reinvite, transfer};
 use crate::common::{in_dialog_request, retry_later};
@@ -63,6 +64,7 @@ fn forwarding_method(leg: &Leg, request: &Message) -> Option<Method> {
 }
 
 /// Returns whether an UPDATE carries a connected identity (RFC 3325, 4916) that can be forwarded.
+/// Building the filter also records the UPDATE's privacy requests.
 fn updates_identity(call: &mut Call<'_>, update: &Message) -> bool {
     let reveals_identity = identity_filter(call, update).reveals_identity(update);
     reveals_identity
@@ -84,9 +86,8 @@ fn answer_early(call: &mut Call<'_>, id: RequestId, offer: &Message) {
     call.respond(id, reply);
 }
 
-/// Responds to requests that the B2BUA handles itself. Returns true if the request must be
-/// forwarded instead.
-fn respond_unless_forwarded(call: &mut Call<'_>, id: RequestId, message: &Message) -> bool {
+/// Responds to the requests that the B2BUA handles itself, and leaves the others to be forwarded.
+fn respond_locally(call: &mut Call<'_>, id: RequestId, message: &Message) -> Dispatch {
     match message.method() {
         // A session refresh. Each leg has its own session timer (RFC 4028).
         Method::Update if message.body().is_empty() && !updates_identity(call, message) => {
@@ -102,10 +103,10 @@ fn respond_unless_forwarded(call: &mut Call<'_>, id: RequestId, message: &Messag
         | Method::Refer
         | Method::Message
         | Method::Notify
-        | Method::Subscribe => return true,
+        | Method::Subscribe => return Dispatch::Continue,
         _ => call.respond(id, Reply::new(405).header("Allow", ALLOW)),
     }
-    false
+    Dispatch::Consumed
 }
 
 /// Returns whether the current leg's request must be answered by [`answer_early`].
@@ -128,7 +129,8 @@ fn needs_local_answer(call: &Call<'_>, method: &Method) -> bool {
     // A transfer leaves the transferor without a partner, and the transferee while it is dialling.
     let is_offer = matches!(method, Method::Invite | Method::Update);
     let was_answered = state.transfer().is_some() || state.answered;
-    is_offer && was_answered && bridged.is_none() && state.tail.extension().transfers > 0
+    let is_separated_by_transfer = bridged.is_none() && state.tail.extension().transfers > 0;
+    is_offer && was_answered && is_separated_by_transfer
 }
 
 /// Forwards an in-dialog request to the other leg. `dialog` is the dialog that it refers to.
@@ -139,10 +141,11 @@ pub(super) fn forward(
     dialog: Option<&DialogLocation>,
 ) {
     let method = message.method();
-    if !respond_unless_forwarded(call, id, message) {
+    if respond_locally(call, id, message) == Dispatch::Consumed {
         return;
     }
 
+    // Nothing is forwarded until the parties of a replacement have agreed on a session.
     if call.state.replacement().is_some() {
         return match method {
             Method::Update if !call.state.answered => answer_early(call, id, message),
@@ -264,10 +267,12 @@ pub(super) fn on_response(
     method: &Method,
     message: Option<&Message>,
 ) {
-    if reinvite::on_renegotiation_response(call, mark, message)
-        || reinvite::on_sync_response(call, mark, message)
-    {
-        return;
+    // The B2BUA also sends requests of its own, whose responses are not forwarded.
+    if reinvite::is_renegotiation_mark(call.state, mark) {
+        return reinvite::on_renegotiation_response(call, message);
+    }
+    if reinvite::is_sync_mark(call.state, mark) {
+        return reinvite::on_sync_response(call, message);
     }
 
     let Some(request) = call.state.take_pending(|request| request.mark == mark) else {

@@ -23,11 +23,12 @@ use callring_base::ids::CallId;
 use callring_sip::dialog::{Session, has_sdp, sdp_of};
 
 use super::mark::NO_MARK;
+use super::outcome::Dispatch;
 use super::plan::ROUTE_TASK;
 pub use super::relay_queue::Relayed;
 use super::relay_queue::{
-    self, CalleeKind, DeferredEvent, FIRST_SESSION, NeededOp, SECOND_SESSION, choose_session,
-    other_session, with_inner,
+    self, CalleeKind, DeferredEvent, FIRST_SESSION, FailedMessage, NeededOp, SECOND_SESSION,
+    choose_session, other_session, with_inner,
 };
 use super::state::TransferStage;
 use super::{B2bua, State, attempt, peer_profiles, reinvite, replacement, route_webhook};
@@ -74,14 +75,16 @@ impl Relay {
         &*self.b2bua().router
     }
 
-    /// Refuses unencrypted media of a peer that requires SRTP. Returns true if it has.
-    fn refuse_plain_rtp(&self, call: &mut Call<'_, Relayed>, event: &Event) -> bool {
+    /// Consumes an event with SDP that permits unencrypted media, if its peer requires SRTP. A
+    /// request is rejected, and any other such message ends the call.
+    fn refuse_plain_rtp(&self, call: &mut Call<'_, Relayed>, event: &Event) -> Dispatch {
         let requirement = peer_profiles::of_leg(self.router(), call, &call.state.b2bua, call.leg());
         let leg = call.context().legs.leg(call.leg());
         let is_used = leg.is_some_and(|leg| !leg.is_ending() && !leg.is_cancelled());
-        if requirement != Requirement::Srtp || !is_used || !peer_profiles::permits_plain_rtp(event)
-        {
-            return false;
+        let is_violation =
+            requirement == Requirement::Srtp && is_used && peer_profiles::permits_plain_rtp(event);
+        if !is_violation {
+            return Dispatch::Continue;
         }
 
         let text = "a peer with media_profile = \"srtp\" sent SDP that permits unencrypted RTP";
@@ -91,23 +94,24 @@ impl Relay {
             Event::Request { id, .. } => call.respond(*id, Reply::new(488)),
             _ => relay_queue::fail_call(self.router(), call, &Reply::new(488)),
         }
-        true
+        Dispatch::Consumed
     }
 
-    /// Rejects the INVITE if the B2BUA would, before any engine port is allocated. Returns true if
-    /// so.
-    fn try_reject(&self, call: &mut Call<'_, Relayed>, invite: Event) -> bool {
+    /// Rejects the INVITE if the B2BUA would, before any engine port is allocated.
+    fn reject_early(&self, call: &mut Call<'_, Relayed>, invite: Event) -> Dispatch {
         // Run the B2BUA on a scratch state, and keep its commands only if they end in a response.
         let mut state = State::default();
         let mut commands = Vec::new();
         let mut trial = Call::new(call.context(), &mut state, &mut commands);
         self.b2bua().handle_event(&mut trial, invite);
 
-        let rejected = matches!(commands.last(), Some((_, Command::Respond(..))));
-        if rejected {
-            relay_queue::intercept(self.router(), call, commands);
+        let is_rejected = matches!(commands.last(), Some((_, Command::Respond(..))));
+        if !is_rejected {
+            return Dispatch::Continue;
         }
-        rejected
+
+        relay_queue::intercept(self.router(), call, commands);
+        Dispatch::Consumed
     }
 
     /// Updates the relay's state for an event, and passes it to the inner `B2bua` unless it is
@@ -120,7 +124,8 @@ impl Relay {
         let state = &mut *call.state;
 
         match &event {
-            // A redial offers the engine's ports that the lost callee had.
+            // If the call is redialled, the next callee is offered the engine's ports that this one
+            // had.
             Event::Ended { .. }
                 if state.b2bua.callee == Some(leg)
                     && state.b2bua.answered
@@ -138,11 +143,12 @@ impl Relay {
             } if !is_internal => {
                 state.b2bua.caller = leg;
                 state.callee_offered = !has_sdp(message);
-                if !self.try_reject(call, event) {
+                if self.reject_early(call, event) == Dispatch::Continue {
                     call.state.deferred = Some(DeferredEvent::Invite { is_looped_back });
                 }
                 return;
             }
+            // A user's bindings may need an offer of another kind than the one that is ready.
             Event::Phones { user, phones, .. } if state.b2bua.forking.is_some() => {
                 if let Some(deferred) = defer_bindings(&state.offers, user, phones) {
                     state.deferred = Some(deferred);
@@ -316,8 +322,8 @@ impl Relay {
     }
 }
 
-/// Leaves the sessions of two parties of which one is replaced. The new party may need another
-/// profile or address family.
+/// Stops using the current sessions, because one of their parties is replaced. The new party may
+/// need another profile or address family.
 fn retire_sessions(call: &mut Call<'_, Relayed>) {
     relay_queue::abandon(call);
     let state = &mut *call.state;
@@ -465,6 +471,7 @@ fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), Neede
     let rewritten = relay_queue::exchange(router, &call.at(offerer_id), index, offer, answer);
     let [offered, answered] = rewritten.map_err(|step| NeededOp::new(index, step))?;
 
+    // The offerer should have the rewritten answer, and the answerer the rewritten offer.
     let is_current = |side, sent: &[u8]| {
         let expected = if side == offering_side {
             &answered
@@ -480,15 +487,18 @@ fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), Neede
 
     // A draining engine carries the media until both UAs have moved off it.
     let state = &call.state.b2bua;
-    if state.sdp_sync.mark != NO_MARK || state.renegotiation.is_some() || !state.pending.is_empty()
-    {
+    let has_open_request = state.sdp_sync.mark != NO_MARK
+        || state.renegotiation.is_some()
+        || !state.pending.is_empty();
+    if has_open_request {
         return Ok(());
     }
     call.state.free_retired()
 }
 
-/// Returns the [`RelayContext::hold`] to send if a redial has just started or ended.
-fn next_hold_change(call: &mut Call<'_, Relayed>) -> Option<String> {
+/// Returns the [`RelayContext::hold`] to send if the hold prompt of a redial must start or stop,
+/// and records it as sent. The value is the prompt's file, or empty to stop it.
+fn take_hold_change(call: &mut Call<'_, Relayed>) -> Option<String> {
     let caller = call.context().legs.leg(call.state.b2bua.caller)?;
     let redial = call.state.b2bua.tail.redial.as_mut()?;
     let file = redial.hold.as_ref()?;
@@ -562,7 +572,7 @@ fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome
     };
 
     // If no message was waiting, the request was a resynchronisation, which is repeated later.
-    if !relay_queue::fail_first(router, call, &rejection) {
+    if relay_queue::fail_first(router, call, &rejection) == FailedMessage::NoneWaiting {
         call.state.paused = true;
         call.set_timer(RESYNC_TIMER, pause);
     }
@@ -643,7 +653,7 @@ impl App for Relay {
     }
 
     fn on_event(&self, call: &mut Call<'_, Relayed>, event: Event) {
-        if !self.refuse_plain_rtp(call, &event) {
+        if self.refuse_plain_rtp(call, &event) == Dispatch::Continue {
             let leg = call.context().legs.leg(call.leg());
             if leg.is_some_and(|leg| drops_encryption(leg.dialog(), &event)) {
                 let key = call.id();
@@ -657,7 +667,8 @@ impl App for Relay {
             return;
         }
 
-        let hold = next_hold_change(call);
+        // The hold prompt has no operation of its own, so it is sent with a check of the session.
+        let hold = take_hold_change(call);
         let needed = match hold {
             Some(_) => Err(NeededOp::new(FIRST_SESSION, RelayOp::Attend)),
             None => self.advance(call),

@@ -33,6 +33,7 @@ pub(super) fn of_peer(router: &dyn Router, peer: Option<&str>) -> Requirement {
 
 /// Returns the SRTP requirement of the offer from which those of all callees are derived.
 pub(super) fn of_first_offer(router: &dyn Router) -> Requirement {
+    // A UA without a profile gets `NoAddedKeys` exactly if some peer requires SRTP.
     match of_peer(router, None) {
         Requirement::NoAddedKeys => Requirement::AnyKeys,
         _ => Requirement::None,
@@ -145,5 +146,7 @@ pub(super) fn permits_plain_rtp(event: &Event) -> bool {
     let is_plain = sdp
         .enabled()
         .any(|stream| stream.is_rtp() && !stream.protocol.contains("SAVP"));
-    is_plain && *message.method() != Method::Options && message.status() < Some(300)
+    // The SDP in OPTIONS or in a failure response is neither an offer nor an answer.
+    let is_failure = message.status().is_some_and(|status| status >= 300);
+    is_plain && *message.method() != Method::Options && !is_failure
 }

@@ -17,6 +17,7 @@ use super::bridge::complete_invite;
 use super::identity::{Party, Trust};
 use super::mark::NO_MARK;
 use super::offer_answer::SdpSync;
+use super::outcome::Dispatch;
 use super::state::{Call, RedialState};
 use super::{challenges, peers};
 use crate::common::{ms, retry_later};
@@ -35,7 +36,8 @@ pub(super) fn prepare(call: &mut Call<'_>, options: FarmOptions, invite: &Messag
         return;
     }
 
-    // Every forwarded message passes the policy, so no caller can resume another's session.
+    // These fields identify the session that a server resumes. The policy drops them from every
+    // forwarded message, so that no caller can resume another's session.
     call.state
         .header_policy
         .drop
@@ -72,14 +74,13 @@ pub(super) fn keep_targets(call: &mut Call<'_>) {
     }
 }
 
-/// Handles an event that concerns a redial. Returns true if the event is consumed, and false if it
-/// needs the B2BUA's ordinary handling.
-pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) -> bool {
+/// Handles an event if it starts a redial or belongs to one.
+pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) -> Dispatch {
     let Some(redial) = &call.state.tail.redial else {
-        return false;
+        return Dispatch::Continue;
     };
     if !call.state.answered {
-        return false;
+        return Dispatch::Continue;
     }
 
     let is_callee = call.state.callee == Some(call.leg());
@@ -89,12 +90,12 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
         // The caller has left. The event also needs its ordinary handling, so it is not consumed.
         Event::Ended { .. } if call.leg() == call.state.caller => {
             cancel(call);
-            return false;
+            return Dispatch::Continue;
         }
         Event::Ended { cause, .. } if is_callee && is_loss(call, *cause) => {
             // Without a redial, the ordinary handling hangs up the caller.
             if !try_start(call) {
-                return false;
+                return Dispatch::Continue;
             }
         }
         // The callee has lost the dialog. Its 408 or 481 is not forwarded, because the caller would
@@ -103,14 +104,11 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
             mark,
             method,
             message: Some(response),
-        } if is_callee
-            && matches!(response.status(), Some(408 | 481))
-            && !matches!(method, Method::Notify | Method::Subscribe) =>
-        {
+        } if is_callee && reports_lost_dialog(method, response) => {
             if let Some(request) = call.state.take_pending(|request| request.mark == *mark) {
                 call.at(request.from).respond(request.id, retry_later());
             }
-            return true;
+            return Dispatch::Consumed;
         }
         Event::Response {
             mark: NO_MARK,
@@ -129,11 +127,18 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
         }
         // The wait is over, and the step below is all that is due.
         Event::Timer(REDIAL_TIMER) => {}
-        _ => return false,
+        _ => return Dispatch::Continue,
     }
 
     with_redial(call, |call, redial| advance(router, call, redial));
-    true
+    Dispatch::Consumed
+}
+
+/// Returns whether a response shows that its sender no longer has the dialog. In response to NOTIFY
+/// or SUBSCRIBE, the same status concerns only the subscription.
+fn reports_lost_dialog(method: &Method, response: &Message) -> bool {
+    matches!(response.status(), Some(408 | 481))
+        && !matches!(method, Method::Notify | Method::Subscribe)
 }
 
 /// Ends a running redial, and discards the state for later ones.

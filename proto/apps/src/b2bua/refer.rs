@@ -1,8 +1,8 @@
-//! Forwards REFER to the other leg, and its NOTIFYs back (RFC 3515 2.4). The core maintains the two
-//! implicit subscriptions, and this module pairs them.
+//! Forwards the progress of a REFER that has been passed to the other leg (RFC 3515 2.4).
 //!
-//! This module leaves Refer-To unchanged. A Replaces in it is interpreted by the UA that has that
-//! dialog.
+//! An accepted REFER creates an implicit subscription on each of the two legs. The core maintains
+//! both, and identifies each by the CSeq number of its REFER. This module pairs them in a
+//! [`ForwardedRefer`], and repeats the status line of each NOTIFY on the leg of the first REFER.
 
 use callring_app::{LegId, Message, Reply, RequestId};
 use callring_sip::HeaderName;

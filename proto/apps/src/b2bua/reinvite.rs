@@ -16,14 +16,15 @@ use super::bridge::body_of;
 use super::legs::was_sent;
 use super::mark::NO_MARK;
 use super::offer_answer::{LegSdp, OfferOutcome, SyncStep};
-use super::state::{Call, Renegotiation};
+use super::state::{Call, Renegotiation, State};
 use crate::common::{Body, in_dialog_request};
 use crate::media::relay_session::CallSide;
 use crate::media::sdp::SDP;
 
 /// Fires when the next attempt is due.
 pub(super) const RETRY_TIMER: TimerId = 1;
-/// Repeats `sync_sdp` while a refresh blocks an offer, because a refresh ends without an event.
+/// Fires while a session refresh (RFC 4028) blocks an offer, because a refresh ends without an
+/// event. The timer needs no handler, since `sync_sdp` runs after every event.
 const REFRESH_POLL_TIMER: TimerId = 8;
 const REFRESH_POLL: Duration = Duration::from_millis(200);
 /// A placeholder mark for an offer that waits for the retry timer. No request has it.
@@ -125,13 +126,13 @@ pub(super) fn sync_sdp(call: &mut Call<'_>, is_current: Option<IsCurrent<'_>>) {
     call.state.sdp_sync.on_offer_sent(mark);
 }
 
-/// Handles the response to an offer from `sync_sdp`. Returns false if it belongs to another
-/// request.
-pub(super) fn on_sync_response(call: &mut Call<'_>, mark: u32, message: Option<&Message>) -> bool {
-    if mark == NO_MARK || call.state.sdp_sync.mark != mark {
-        return false;
-    }
+/// Returns whether this is the mark of the outstanding offer from `sync_sdp`.
+pub(super) fn is_sync_mark(state: &State, mark: u32) -> bool {
+    mark != NO_MARK && state.sdp_sync.mark == mark
+}
 
+/// Handles the response to an offer from `sync_sdp`. A timeout has no `message`.
+pub(super) fn on_sync_response(call: &mut Call<'_>, message: Option<&Message>) {
     let status = message.and_then(Message::status);
     let is_accepted = status.is_some_and(|status| status < 300);
     // RFC 3311 5.3: the UA is busy or has its own offer outstanding.
@@ -151,7 +152,6 @@ pub(super) fn on_sync_response(call: &mut Call<'_>, mark: u32, message: Option<&
         sync.mark = DEFERRED_MARK;
         schedule_retry(call);
     }
-    true
 }
 
 /// Returns whether the UA rejected an UPDATE as unsupported, despite its Allow.
@@ -245,22 +245,21 @@ pub(super) fn on_adopted(call: &mut Call<'_>) {
         .as_ref()
         .map_or(NO_MARK, |attempt| attempt.mark);
     if mark != NO_MARK && !was_sent(call, mark) {
-        on_renegotiation_response(call, mark, None);
+        on_renegotiation_response(call, None);
     }
 }
 
-/// Handles a response within a renegotiation. Returns false if it belongs to another request.
-pub(super) fn on_renegotiation_response(
-    call: &mut Call<'_>,
-    mark: u32,
-    message: Option<&Message>,
-) -> bool {
+/// Returns whether this is the mark of the outstanding request of a renegotiation.
+pub(super) fn is_renegotiation_mark(state: &State, mark: u32) -> bool {
+    let attempt = state.renegotiation.as_ref();
+    mark != NO_MARK && attempt.is_some_and(|attempt| attempt.mark == mark)
+}
+
+/// Handles the response to that request. One that has timed out or was lost has no `message`.
+pub(super) fn on_renegotiation_response(call: &mut Call<'_>, message: Option<&Message>) {
     let Some(attempt) = call.state.renegotiation.as_mut() else {
-        return false;
+        return;
     };
-    if mark == NO_MARK || attempt.mark != mark {
-        return false;
-    }
 
     attempt.mark = NO_MARK;
     let accepted = message.filter(|response| response.status().is_some_and(|status| status < 300));
@@ -295,6 +294,4 @@ pub(super) fn on_renegotiation_response(
             schedule_retry(call);
         }
     }
-
-    true
 }

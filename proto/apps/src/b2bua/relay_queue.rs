@@ -4,6 +4,11 @@
 //! [`intercept`] takes its commands and queues those whose SDP the engine must rewrite. [`release`]
 //! sends them in order, and stops at the first that needs an engine request. The queue is part of
 //! the call's record, so a queued response survives a takeover.
+//!
+//! A *session* is the engine's state for the caller and one kind of callee. A session that is no
+//! longer used is *retired*, which means that it has yet to be deleted on the engine. An error of
+//! type [`NeededOp`] or [`RelayStep`] is no failure: it names the engine request that must come
+//! first.
 
 use std::collections::VecDeque;
 
@@ -246,6 +251,7 @@ enum QueuedContent {
     /// An INVITE, or an UPDATE.
     Request {
         mark: u32,
+        /// Whether it is an INVITE.
         invite: bool,
         headers: Fields,
         body: Body,
@@ -580,13 +586,21 @@ pub(super) fn exchange(
     )
 }
 
-/// Fails the first waiting message because the engine cannot serve it. Returns false if none
-/// waited.
+/// The result of [`fail_first`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FailedMessage {
+    /// A transfer, a deferred event or a queued message has failed.
+    Failed,
+    /// Nothing was waiting for the engine.
+    NoneWaiting,
+}
+
+/// Fails the first waiting message because the engine cannot serve it.
 pub(super) fn fail_first(
     router: &dyn Router,
     call: &mut Call<'_, Relayed>,
     rejection: &Reply,
-) -> bool {
+) -> FailedMessage {
     // A transfer that is not dialling yet waits for its offer, like a deferred event.
     let fails_transfer = match call.state.b2bua.transfer() {
         Some(transfer) if transfer.stage != TransferStage::Dialling => true,
@@ -601,22 +615,23 @@ pub(super) fn fail_first(
             forking::stop(call);
             respond_to_caller(call, rejection.clone());
         });
-        return true;
+        return FailedMessage::Failed;
     }
 
     if call.state.deferred.take().is_some() {
         fail_call(router, call, rejection);
-        return true;
+        return FailedMessage::Failed;
     }
 
     let Some(QueuedMessage { to, content, .. }) = call.state.queue.pop_front() else {
-        return false;
+        return FailedMessage::NoneWaiting;
     };
 
     // An established call keeps its previous session, and only the exchange fails. A call without a
     // session ends.
     let is_initial = |request: Message| request.to_tag().is_none();
     match content {
+        // A provisional response is dropped.
         QueuedContent::Response(_, reply) if reply.status < 200 => {}
         QueuedContent::Request { mark, .. } => with_inner(router, &mut call.at(to), |call| {
             match call.state.take_pending(|request| request.mark == mark) {
@@ -627,10 +642,12 @@ pub(super) fn fail_first(
                 None => in_dialog::on_response(call, mark, &Method::Invite, None),
             }
         }),
+        // The response to a re-INVITE or an UPDATE is replaced with the rejection.
         QueuedContent::Response(id, _) if !call.at(to).open_request(id).is_some_and(is_initial) => {
             call.at(to).respond(id, rejection.clone());
             ack_with_previous_sdp(call);
         }
+        // A leg that has been sent SDP before gets that again in its ACK.
         QueuedContent::Answer(_) if !call.at(to).dialog().session.local.is_empty() => {
             ack_with_previous_sdp(call);
         }
@@ -639,7 +656,7 @@ pub(super) fn fail_first(
         }
     }
 
-    true
+    FailedMessage::Failed
 }
 
 /// Drops the messages between two legs that a transfer has separated.

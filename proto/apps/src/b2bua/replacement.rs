@@ -6,6 +6,12 @@
 //! | answered | attended transfer | the internal one | the remaining party |
 //! | ringing caller | transfer while ringing | the internal one | the callee, once it answers |
 //! | ringing callee | pickup | the caller's | the other call |
+//!
+//! An *internal dialog* links two calls of this cluster, and its INVITE names the leg to replace.
+//! [`accept`] gives that leg's role to the internal leg. The two parties that are now connected
+//! still have to agree on a session, so [`advance`] sends the offer of the INVITE that waits in a
+//! re-INVITE, and [`complete`] returns the answer. If that fails, a replaced party that had
+//! answered gets its role back.
 
 use std::time::Duration;
 
@@ -18,6 +24,7 @@ use super::bridge::forwarded_reply;
 use super::dialog_id::USER_TO_USER;
 use super::identity::{Party, Trust};
 use super::legs::{is_present, setup_invite, was_sent};
+use super::outcome::Dispatch;
 use super::state::{Call, Replacement, ReplacementStage, State};
 use super::{attempt, plan, transfer};
 use crate::common::{in_dialog_request, is_among};
@@ -53,9 +60,8 @@ fn substitute(state: &mut State, old: LegId, new: LegId, party: Party) -> Party 
     }
 }
 
-/// Handles an event that concerns a replacement. Returns true if the event is consumed, and false
-/// if it needs the B2BUA's ordinary handling.
-pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) -> bool {
+/// Handles an event if it starts a replacement or belongs to one.
+pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) -> Dispatch {
     if let Event::Request {
         id,
         message,
@@ -66,11 +72,11 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
         if let Err(status) = accept(call, *id, message) {
             call.respond(*id, Reply::new(status));
         }
-        return true;
+        return Dispatch::Consumed;
     }
 
     let Some(replacement) = call.state.replacement() else {
-        return false;
+        return Dispatch::Continue;
     };
 
     match (event, replacement.stage) {
@@ -85,18 +91,18 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
             call.state.set_replacement(None);
             // Without an answered party to return to, the event ends the call as usual.
             let Some((replaced, party)) = replacement.replaced else {
-                return false;
+                return Dispatch::Continue;
             };
             restore(call, replacement.waiting, replaced, party);
         }
         // The previous owner failed before the re-INVITE was sent, so it is due again.
         (Event::Adopted, ReplacementStage::Sent(mark)) if !was_sent(call, mark) => {
             set_stage(call.state, ReplacementStage::Due);
-            return false;
+            return Dispatch::Continue;
         }
-        _ => return false,
+        _ => return Dispatch::Continue,
     }
-    true
+    Dispatch::Consumed
 }
 
 /// Returns the leg that the request replaces, or the status of its rejection.
@@ -116,7 +122,11 @@ fn replaced_leg(call: &mut Call<'_>, request: &ReplacementRequest) -> Result<Leg
         return Err(NOT_REPLACEABLE);
     };
 
-    let has_left = remaining.map_or(state.answered, |remaining| !is_present(call, remaining));
+    let has_left = match remaining {
+        Some(remaining) => !is_present(call, remaining),
+        // An answered call without a callee has lost it.
+        None => state.answered,
+    };
     if has_left || request.may_close_cycle(call, remaining) {
         return Err(NOT_REPLACEABLE);
     }
@@ -148,10 +158,11 @@ fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u1
         return Err(488);
     }
 
-    transfer::count(call)?;
+    transfer::count_within_limit(call)?;
     transfer::detach(call);
 
     let party = substitute(call.state, old, new, Party::new(Trust::User));
+    // Only the side effect is needed, which records the new party's privacy requests.
     call.state.parties.filter_for(side, invite);
     call.state.tail.update(|extension| {
         extension.executes_transfers |= request.executes_transfers;
@@ -226,7 +237,8 @@ pub(super) fn advance(call: &mut Call<'_>) {
     }
 
     let other = call.state.other_leg(replacement.waiting);
-    let Some((other, (_, invite))) = other.zip(call.at(replacement.waiting).open_invite()) else {
+    let waiting_invite = call.at(replacement.waiting).open_invite();
+    let (Some(other), Some((_, invite))) = (other, waiting_invite) else {
         return fail(call, 480);
     };
 
@@ -257,15 +269,22 @@ enum ReinviteOutcome<'m> {
 impl<'m> ReinviteOutcome<'m> {
     /// Classifies the response to the last of `tries` re-INVITEs. A timeout has no `response`.
     fn of(response: Option<&'m Message>, tries: u8) -> Self {
-        let has_retry_after =
-            response.is_some_and(|response| response.header_named("Retry-After").is_some());
+        let may_retry = tries < TRIES_MAX;
+        let Some(response) = response else {
+            return if may_retry {
+                Self::Retry
+            } else {
+                Self::Failed(480)
+            };
+        };
+        let has_retry_after = response.header_named("Retry-After").is_some();
 
-        match (response, response.and_then(Message::status)) {
-            (Some(response), Some(..300)) => Self::Accepted(response),
+        match response.status() {
+            Some(..300) => Self::Accepted(response),
             // PJSIP rejects an offer with a bare 500. A busy UA adds Retry-After (RFC 3261 14.2).
-            (_, Some(500)) if !has_retry_after && tries > 1 => Self::Failed(488),
-            (_, None | Some(491 | 500 | 503 | 504)) if tries < TRIES_MAX => Self::Retry,
-            (_, Some(488 | 606)) => Self::Failed(488),
+            Some(500) if !has_retry_after && tries > 1 => Self::Failed(488),
+            None | Some(491 | 500 | 503 | 504) if may_retry => Self::Retry,
+            Some(488 | 606) => Self::Failed(488),
             _ => Self::Failed(480),
         }
     }

@@ -37,22 +37,30 @@ pub(super) const REFERRAL_TIMER: TimerId = 9;
 /// The maximum number of pending lookups per call. A UA could otherwise start any number.
 const LOOKUPS_MAX: usize = 4;
 
-/// Starts a lookup of the dialog that this leg's request `id` refers to. Returns whether the
-/// request must wait for the result.
+/// The result of [`start_lookup`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LookupStart {
+    /// The request must wait for a [`LookupResult`].
+    Pending,
+    /// The request names no dialog of this cluster, or too many lookups are pending.
+    Skipped,
+}
+
+/// Starts a lookup of the dialog that this leg's request `id` refers to.
 pub(super) fn start_lookup(
     router: &dyn Router,
     call: &mut Call<'_>,
     id: RequestId,
     request: &Message,
-) -> bool {
+) -> LookupStart {
     let Some(name) = DialogRef::named_by(request) else {
-        return false;
+        return LookupStart::Skipped;
     };
     let Some(owner) = dialog_lookup::owner_of(call, &name) else {
-        return false;
+        return LookupStart::Skipped;
     };
     if call.state.lookups.len() >= LOOKUPS_MAX {
-        return false;
+        return LookupStart::Skipped;
     }
 
     let leg = call.leg();
@@ -60,8 +68,16 @@ pub(super) fn start_lookup(
     call.state.lookups.push(PendingLookup { leg, id, mark });
     call.set_timer(LOOKUP_TIMER, LOOKUP_TIMEOUT);
 
+    let by = requester(router, call, request);
+    dialog_lookup::request(call, owner, DialogQuery { name, by }, mark);
+    LookupStart::Pending
+}
+
+/// Describes the sender of `request` to the call that is queried. Returns `None` for a sender that
+/// may find any call.
+fn requester(router: &dyn Router, call: &Call<'_>, request: &Message) -> Option<Requester> {
     let source = call.source();
-    let by = match request.method() {
+    match request.method() {
         // A transferor can hand over only a call of its own.
         Method::Refer if transfer::executes_refer(router, call) => {
             Some(Requester::Restricted(source.address))
@@ -72,10 +88,7 @@ pub(super) fn start_lookup(
         // The result only selects one of the route's servers, which authenticates the request.
         _ if router.is_caller_unverified(request, source) => None,
         _ => Some(Requester::Restricted(source.address)),
-    };
-
-    dialog_lookup::request(call, owner, DialogQuery { name, by }, mark);
-    true
+    }
 }
 
 /// The result of a lookup.
@@ -100,10 +113,13 @@ pub(super) fn on_signal(
             requester,
             mark,
         } => {
-            let found = match locate(router, call, dialog.name) {
-                Some(found) if admits(call, dialog.by) => Some(found),
-                _ => None,
-            };
+            let mut found = locate(router, call, dialog.name);
+            if found.is_some() {
+                open_referral_window(call, dialog.by);
+                if !may_look_up(call, dialog.by) {
+                    found = None;
+                }
+            }
             dialog_lookup::respond(call, &requester, mark, found);
             None
         }
@@ -123,17 +139,21 @@ pub(super) fn on_signal(
     }
 }
 
-/// Returns whether the requester may look up this call. A REFER from one of its UAs also admits
-/// unauthenticated sources for a short time.
-fn admits(call: &mut Call<'_>, by: Option<Requester>) -> bool {
+/// Admits any source for a short time if one of this call's UAs refers a third party to the call.
+fn open_referral_window(call: &mut Call<'_>, by: Option<Requester>) {
+    if let Some(Requester::Referrer(address)) = by
+        && is_participant(call, address)
+    {
+        call.state.tail.expects_third_party = true;
+        call.set_timer(REFERRAL_TIMER, REFERRAL_WINDOW);
+    }
+}
+
+/// Returns whether the requester may look up this call.
+fn may_look_up(call: &Call<'_>, by: Option<Requester>) -> bool {
     match by {
         Some(Requester::Restricted(address)) => {
             call.state.tail.expects_third_party || is_participant(call, address)
-        }
-        Some(Requester::Referrer(address)) if is_participant(call, address) => {
-            call.state.tail.expects_third_party = true;
-            call.set_timer(REFERRAL_TIMER, REFERRAL_WINDOW);
-            true
         }
         Some(Requester::Referrer(_)) | None => true,
     }
@@ -175,14 +195,16 @@ fn locate(router: &dyn Router, call: &mut Call<'_>, name: DialogRef) -> Option<F
     let mut named_leg = None;
     let other_leg = |leg| {
         named_leg = Some(leg);
-        match leg == state.caller {
-            true if state.transfer().is_some() => None,
-            true => {
-                let callee = state.other_leg(leg).or_else(|| state.forks().next());
-                callee.or(is_dialling.then_some(leg))
-            }
-            false => state.is_callee(leg).then_some(state.caller),
+        if leg != state.caller {
+            return state.is_callee(leg).then_some(state.caller);
         }
+        if state.transfer().is_some() {
+            return None; // The transferee has no dialog with the target yet.
+        }
+
+        // If no leg is ringing yet, returning the caller's own still lets another call replace it.
+        let callee = state.other_leg(leg).or_else(|| state.forks().next());
+        callee.or(is_dialling.then_some(leg))
     };
 
     let (leg, mut found) = dialog_lookup::locate(call, name, other_leg)?;

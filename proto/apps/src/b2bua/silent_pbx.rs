@@ -11,6 +11,7 @@ use std::time::Duration;
 use callring_app::{Dial, TimerId};
 use callring_sip::leg::Leg;
 
+use super::outcome::NextTarget;
 use super::state::Call;
 use crate::common::peer_table;
 use crate::dialler;
@@ -51,13 +52,16 @@ pub(super) fn begin_wait(router: &dyn Router, call: &mut Call<'_>, dial: &mut Di
     }
 }
 
-/// Handles one of the timers. Returns whether to try the next target.
-pub(super) fn on_timer(router: &dyn Router, call: &mut Call<'_>, id: TimerId) -> bool {
+/// Handles one of the timers. The next target is due if the wait is over and one of the remaining
+/// targets is up.
+pub(super) fn on_timer(router: &dyn Router, call: &mut Call<'_>, id: TimerId) -> NextTarget {
     let context = call.context();
     let leg = call.state.callee.and_then(|leg| context.legs.leg(leg));
-    if !leg.is_some_and(Leg::awaits_first_response) || !router.is_pbx(&call.state.current_target) {
+    let is_waiting_for_pbx =
+        leg.is_some_and(Leg::awaits_first_response) && router.is_pbx(&call.state.current_target);
+    if !is_waiting_for_pbx {
         call.cancel_timer(LIMIT_TIMER);
-        return false;
+        return NextTarget::NotDue;
     }
 
     call.set_timer(CHECK_TIMER, CHECK_INTERVAL);
@@ -67,5 +71,11 @@ pub(super) fn on_timer(router: &dyn Router, call: &mut Call<'_>, id: TimerId) ->
         .targets
         .iter()
         .any(|target| !call.is_target_down(target));
-    has_spare && (id == LIMIT_TIMER || peer_table(call).is_target_lost(&call.state.current_target))
+    let is_wait_over =
+        || id == LIMIT_TIMER || peer_table(call).is_target_lost(&call.state.current_target);
+    if has_spare && is_wait_over() {
+        NextTarget::Due
+    } else {
+        NextTarget::NotDue
+    }
 }

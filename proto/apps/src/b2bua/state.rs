@@ -35,6 +35,9 @@ pub(super) fn explain(call: &mut Call<'_>, status: u16, reason: Reason) {
 }
 
 /// The per-call state of `B2bua`.
+///
+/// Until the call is answered, it holds the targets that are left and the best failure so far.
+/// Afterwards it holds the two bridged legs and the requests that are in progress between them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// The incoming leg.
@@ -114,7 +117,8 @@ pub(super) struct StateTail {
 pub(super) struct StateExtension {
     /// The route's policy, until the call is answered.
     pub(super) failover: FailoverPolicy,
-    /// Whether the current target has rung. It is set only if the policy needs it.
+    /// Whether the current target has rung. It is set only if the failover policy then allows no
+    /// further target.
     pub(super) has_rung: bool,
     /// Whether the route executes the REFERs and redirects of both parties.
     pub(super) executes_transfers: bool,

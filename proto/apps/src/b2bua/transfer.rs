@@ -6,6 +6,16 @@
 //!
 //! The *transferor* sends the REFER, and the *transferee* is the party that it hands over to the
 //! *target*. The transferor's leg stays up meanwhile, and receives the progress in NOTIFYs.
+//!
+//! A transfer has these steps:
+//!
+//! 1. [`on_refer`] routes the target with the transferor's rights, and swaps the state.
+//! 2. `attempt` dials the targets. The responses that a caller would get go to [`on_response`].
+//! 3. [`report`] notifies the transferor. After a failure, it also restores the previous state.
+//! 4. [`on_release_timer`] hangs up a transferor that has not left by itself.
+//!
+//! In an attended transfer, the transferor already has a second call with the target, who is then
+//! called the *consulted party*.
 
 use std::time::Duration;
 
@@ -25,6 +35,7 @@ use crate::common::{is_default, retry_later, uri_of};
 use crate::dialler::internal::is_internal_leg;
 use crate::dialler::router::Router;
 use crate::media::codecs::Codecs;
+use crate::media::relay_session::CallSide;
 
 /// The maximum number of REFERs of one call that are executed or rejected by the dial plan.
 const TRANSFERS_MAX: u8 = 16;
@@ -117,8 +128,9 @@ pub(super) fn warn(call: &mut Call<'_>, text: &str) {
     call.push_command(Command::Warning(text.to_owned()));
 }
 
-/// Counts a transfer, or returns the status of its rejection.
-pub(super) fn count(call: &mut Call<'_>) -> Result<(), u16> {
+/// Counts a transfer. Once the call has had [`TRANSFERS_MAX`], it returns the status with which to
+/// reject the request instead.
+pub(super) fn count_within_limit(call: &mut Call<'_>) -> Result<(), u16> {
     if call.state.tail.extension().transfers >= TRANSFERS_MAX {
         warn(call, &format!("the call has had {TRANSFERS_MAX} transfers"));
         return Err(403);
@@ -179,7 +191,7 @@ pub(super) fn on_refer(
     let Some(transferee) = call.state.other_leg(call.leg()).filter(is_bridged) else {
         return call.respond(id, retry_later());
     };
-    if let Err(status) = count(call) {
+    if let Err(status) = count_within_limit(call) {
         return call.respond(id, Reply::new(status));
     }
 
@@ -256,9 +268,9 @@ pub(super) fn on_refer(
 /// Returns the state of a call in which the transferee is the caller, and no target is set.
 fn transferee_state(call: &Call<'_>, transferee: LegId) -> State {
     let state = &*call.state;
-    let caller = match transferee == state.caller {
-        true => state.parties.caller,
-        false => state.parties.callee,
+    let caller = match state.side_of(transferee) {
+        CallSide::Caller => state.parties.caller,
+        CallSide::Callee => state.parties.callee,
     };
 
     let mut next = State {
@@ -285,6 +297,9 @@ fn transferee_state(call: &Call<'_>, transferee: LegId) -> State {
 
 /// Gives the transferee's new state its targets. The request is routed as if the transferor, on the
 /// current leg, had dialled the target.
+///
+/// An attended transfer goes to the consultation call through an internal leg, or else directly to
+/// the consulted party's UA. If neither is possible, or the transfer is blind, the route applies.
 fn route(
     router: &dyn Router,
     call: &mut Call<'_>,
@@ -301,9 +316,11 @@ fn route(
 
     // Two INVITEs are built. `request` is from the transferor and is only routed, so that the
     // transferor's rights apply. `invite` is from the transferee, has its SDP, and is sent.
-    let named = DialogRef::named_by(refer);
-    let replaces = found.as_ref().map(|dialog| dialog.location.name.clone());
-    let replaces = replaces.or(named.filter(|name| dialog_lookup::is_foreign(call, name)));
+    let replaces = match &found {
+        Some(dialog) => Some(dialog.location.name.clone()),
+        // The ID of another system's dialog needs no translation.
+        None => DialogRef::named_by(refer).filter(|name| dialog_lookup::is_foreign(call, name)),
+    };
     let mut fields = vec![("Referred-By".to_owned(), by.to_owned())];
     fields.extend(replaces.map(|name| ("Replaces".to_owned(), name.text())));
     fields.extend(refer_to_fields(refer, USER_TO_USER));
@@ -327,8 +344,10 @@ fn route(
 
     // The transferor is connected to the consulted party, so it needs no route to it.
     if let Some(internal) = internal {
-        if matches!(routed, Ok(Some(_))) {
-            call.state.targets.clear(); // The route's webhook has not allowed them.
+        // The route's targets remain as a fallback, unless its webhook would have to approve them.
+        let route_has_webhook = matches!(routed, Ok(Some(_)));
+        if route_has_webhook {
+            call.state.targets.clear();
         }
         call.state.set_internal_target(internal);
         return Ok(RoutedTransfer {
@@ -369,8 +388,9 @@ pub(super) fn detach(call: &mut Call<'_>) {
 
 /// Handles the response that the transferee would get as a caller.
 ///
-/// A failure takes effect through a timer, which a member without a majority postpones. The other
-/// side of a partition may have caused it, and have completed the transfer with its own attempt.
+/// A failure is reported from a timer, because a member without a majority postpones its timers.
+/// That matters in a partition: the other side may have completed the transfer with its own
+/// attempt, and thereby have caused this failure.
 pub(super) fn on_response(call: &mut Call<'_>, status: u16) {
     if status < 300 {
         return report(call, status);
@@ -439,8 +459,8 @@ pub(super) fn report(call: &mut Call<'_>, status: u16) {
         .push_command(Command::ContinueCall);
 }
 
-/// Handles the end of a leg that is neither the caller's nor one of a current attempt. If that is a
-/// transferor's, it is not the reason for the call's end.
+/// Handles the end of a leg that is neither the caller's nor one of a current attempt. That may be
+/// a transferor's, whose hang-up must not appear in the CDR as the end of the call.
 pub(super) fn on_other_leg_ended(call: &mut Call<'_>) {
     let is_up = call.state.callee.is_none_or(|leg| is_present(call, leg));
     if call.state.tail.extension().transfers > 0 && is_up && is_present(call, call.state.caller) {
@@ -449,23 +469,24 @@ pub(super) fn on_other_leg_ended(call: &mut Call<'_>) {
     }
 }
 
-/// Dials the consulted party again without Replaces, if the INVITE of a failed owner has already
-/// replaced its dialog. Returns whether `status` calls for that.
-pub(super) fn retries_without_replaces(state: &mut State, status: u16) -> bool {
-    let is_redial =
+/// Returns whether the consulted party must be dialled again without Replaces. After a takeover, a
+/// 481 can mean that the INVITE of the failed owner has already replaced its dialog.
+pub(super) fn needs_retry_without_replaces(state: &State, status: u16) -> bool {
+    let is_repeated_after_takeover =
         state.transfer().is_some() && state.replaces.is_some() && state.takeover_retries > 0;
     let has_dropped_replaces = state
         .header_policy
         .drop
         .iter()
         .any(|name| name == "Replaces");
-    if !is_redial || status != 481 || has_dropped_replaces {
-        return false;
-    }
 
+    is_repeated_after_takeover && status == 481 && !has_dropped_replaces
+}
+
+/// Makes the current target the next one too, and drops Replaces from its INVITE.
+pub(super) fn queue_retry_without_replaces(state: &mut State) {
     state.header_policy.drop.push("Replaces".to_owned());
     state.targets.insert(0, state.current_target.clone());
-    true
 }
 
 /// Ends a failed transfer, and hangs up the transferors of completed ones.

@@ -63,7 +63,8 @@ pub(super) fn decide(dial_plan: &DialPlan, request: &Message, source: Source<'_>
         return ProxyDecision::NotProxied;
     }
 
-    // A retry with credentials, and a PUBLISH with an entity tag, must reach the same server.
+    // A retry with credentials, and a PUBLISH with an entity tag, must reach the same server as the
+    // sender's previous request. A route that spreads its load therefore hashes From.
     let spreads = is_spread(route.farm, &plan);
     if spreads {
         order_by_hash(&mut plan, header_uri(request, "From"));

@@ -4,7 +4,7 @@
 //! would have: the address, certificate and user of the named peer, and the registrar's first
 //! domain as the host.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use callring_app::{Message, Source};
 use callring_sip::uri::{USER_UNRESERVED, user_address};
@@ -59,7 +59,10 @@ impl TestCall {
         let peer = self.peer.as_deref().map(|name| find_peer(table, name));
         let peer = peer.transpose()?;
         let user = self.user.as_deref().map(|user| qualify(table, user));
-        let user = user.transpose()?.or_else(|| peer?.user.clone());
+        let user = match user.transpose()? {
+            Some(user) => Some(user),
+            None => peer.and_then(|peer| peer.user.clone()),
+        };
 
         if let Some(peer) = peer.filter(|peer| peer.registered && user.is_none()) {
             let name = peer.rules.name.escape_debug();
@@ -68,10 +71,7 @@ impl TestCall {
             ));
         }
 
-        let address = self.source.or_else(|| {
-            let network = peer?.sources.first().and_then(|net| net.hosts().next());
-            network.or_else(|| Some(peer?.rules.addresses.first()?.ip()))
-        });
+        let address = self.source.or_else(|| peer.and_then(address_of));
         let names = peer.iter().flat_map(|peer| &peer.tls_names);
 
         Ok(TestCaller {
@@ -127,6 +127,12 @@ impl TestCall {
         let invite = Message::parse((text + "\r\n").into());
         invite.map_err(|error| format!("the INVITE is not valid: {error}"))
     }
+}
+
+/// Returns an address from which `peer` may call: one in its first network, or else its own first.
+fn address_of(peer: &Peer) -> Option<IpAddr> {
+    let in_network = peer.sources.first().and_then(|net| net.hosts().next());
+    in_network.or_else(|| peer.rules.addresses.first().map(SocketAddr::ip))
 }
 
 fn find_peer<'t>(table: &'t Routes, name: &str) -> Result<&'t Peer, String> {

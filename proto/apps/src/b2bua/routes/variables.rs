@@ -48,6 +48,7 @@ impl Matches {
             Some((pattern_name, group)) => (Some(pattern_name), group),
             None => (None, name),
         };
+        // The route's patterns with their positions, or only the one that the placeholder names.
         let mut candidates = PATTERN_NAMES
             .into_iter()
             .zip(self.patterns())
@@ -152,15 +153,20 @@ impl Matches {
             };
         }
 
-        match patterns.find_map(|(key, pattern)| Some((key, pattern?.captures_len() - 1))) {
-            _ if number.is_empty() => {
-                let known = VARIABLES.map(|(name, _)| format!("${{{name}}}")).join(", ");
-                format!("${{{shown}}} is not a group or a variable; {capture}, or use {known}")
-            }
-            _ if !rest.is_empty() => format!(
+        if number.is_empty() {
+            let known = VARIABLES.map(|(name, _)| format!("${{{name}}}")).join(", ");
+            return format!("${{{shown}}} is not a group or a variable; {capture}, or use {known}");
+        }
+        if !rest.is_empty() {
+            return format!(
                 "${shown} is not a group; write ${{{number}}}{} if text follows group {number}",
                 rest.escape_debug()
-            ),
+            );
+        }
+
+        // A bare number refers to the first pattern. Group 0 is the whole match, and is not
+        // counted.
+        match patterns.find_map(|(key, pattern)| Some((key, pattern?.captures_len() - 1))) {
             None => format!("${shown} needs a group, but `match` has no pattern; {capture}"),
             Some((key, count)) => format!(
                 "${shown} needs group {shown} of `match.{key}`, which has {count}; a group is \
