@@ -135,7 +135,7 @@ struct PcapMixer<R> {
     first_arrival: Option<i64>,
     /// For each source, the position of its timestamp 0.
     timestamp_origins: HashMap<SocketAddr, i64>,
-    /// A packet with its position. It lies beyond the current block, so it is added later.
+    /// The packet that has been read but not added yet, with its position.
     waiting: Option<(usize, AudioPacket)>,
     /// The position of the first sample in `window`.
     window_start: usize,
@@ -214,19 +214,18 @@ impl<R: Read> PcapMixer<R> {
         }
     }
 
+    /// Adds packets until none can change the first block of the window, and removes that block.
     fn next_block(&mut self) -> io::Result<Option<Vec<i16>>> {
         let length = BLOCK * self.channels;
         loop {
-            // A packet that starts beyond this limit proves that the current block is complete.
-            let may_precede_block_end = |waiting: &mut (usize, _)| {
-                let (start, _) = waiting;
-                *start < self.window_start + BLOCK + REORDERING_MAX
-            };
-            if let Some((start, packet)) = self.waiting.take_if(may_precede_block_end) {
+            if let Some((start, packet)) = self.waiting.take() {
+                // A packet that starts beyond this limit proves that the current block is complete.
+                if start >= self.window_start + BLOCK + REORDERING_MAX {
+                    self.waiting = Some((start, packet));
+                    self.window.resize(self.window.len().max(length), 0);
+                    break;
+                }
                 self.add(start, packet);
-            } else if self.waiting.is_some() {
-                self.window.resize(self.window.len().max(length), 0);
-                break;
             }
 
             let Some(packet) = self.next_packet()? else {

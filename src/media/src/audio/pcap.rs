@@ -181,22 +181,18 @@ struct RawPacket<'a> {
 
 /// Parses an IP packet. Returns `None` unless it has RTP with G.711.
 fn decode_packet(ip: &[u8]) -> Option<RawPacket<'_>> {
-    // The source and destination addresses, and what follows the IPv4 or IPv6 header.
-    let (hosts, udp): ([IpAddr; 2], _) = match ip.first()? >> 4 {
-        4 => (
-            [at::<4>(ip, 12)?, at(ip, 16)?].map(From::from),
-            ip.get(20..)?,
-        ),
-        _ => (
-            [at::<16>(ip, 8)?, at(ip, 24)?].map(From::from),
-            ip.get(40..)?,
-        ),
+    // The two addresses are at fixed offsets in an IPv4 or IPv6 header without options.
+    let (source_ip, destination_ip, udp) = if ip.first()? >> 4 == 4 {
+        let address = |offset| at::<4>(ip, offset).map(IpAddr::from);
+        (address(12)?, address(16)?, ip.get(20..)?)
+    } else {
+        let address = |offset| at::<16>(ip, offset).map(IpAddr::from);
+        (address(8)?, address(24)?, ip.get(40..)?)
     };
 
-    let ports = [at(udp, 0)?, at(udp, 2)?];
+    let source = SocketAddr::new(source_ip, u16::from_be_bytes(at(udp, 0)?));
+    let destination = SocketAddr::new(destination_ip, u16::from_be_bytes(at(udp, 2)?));
     let rtp = udp.get(8..)?;
-    let [source, destination] =
-        [0, 1].map(|end| (hosts[end], u16::from_be_bytes(ports[end])).into());
 
     // The fixed RTP header (RFC 3550 5.1). Payload type 0 is PCMU, and 8 is PCMA.
     let [flags, kind] = at(rtp, 0)?;
@@ -207,11 +203,14 @@ fn decode_packet(ip: &[u8]) -> Option<RawPacket<'_>> {
     };
 
     // The payload follows the CSRCs and the header extension (RFC 3550 5.1 and 5.3.1).
-    let mut start = 12 + 4 * usize::from(flags & 15);
-    if flags & 0x10 != 0 {
+    let csrc_count = usize::from(flags & 0x0f);
+    let has_extension = flags & 0x10 != 0;
+    let has_padding = flags & 0x20 != 0;
+    let mut start = 12 + 4 * csrc_count;
+    if has_extension {
         start += 4 + 4 * usize::from(u16::from_be_bytes(at(rtp, start + 2)?));
     }
-    let padding = if flags & 0x20 == 0 { 0 } else { *rtp.last()? };
+    let padding = if has_padding { *rtp.last()? } else { 0 };
     let payload = rtp.get(start..rtp.len().checked_sub(padding.into())?)?;
 
     Some(RawPacket {

@@ -1,4 +1,8 @@
 //! Encodes and decodes rtpengine ng messages: a cookie, a space and a bencoded value.
+//!
+//! Bencode has four types: `3:abc` is a string, `i42e` an integer, `l…e` a list, and `d…e` a
+//! dictionary of alternating keys and values. This module maps them to and from JSON values. Each
+//! decoding function consumes what it has read from the start of `rest`.
 
 use serde_json::{Map, Value};
 
@@ -11,6 +15,7 @@ pub(super) fn write(cookie: &str, value: &Value) -> Vec<u8> {
 
 /// Like `write` for a dictionary, with a further binary field `blob`.
 pub(super) fn write_with_blob(cookie: &str, dictionary: &Value, blob: &[u8]) -> Vec<u8> {
+    // The field comes first, so the dictionary's own `d` is skipped.
     let head = format!("{cookie} d4:blob{}:", blob.len());
     [head.as_bytes(), blob, &encode(dictionary).as_bytes()[1..]].concat()
 }

@@ -70,25 +70,39 @@ pub(super) struct DtmfBuffer {
     pub(super) received: AtomicU64,
 }
 
+/// The result of [`DtmfBuffer::record`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recorded {
+    /// The event is not a digit from a UA.
+    Ignored,
+    /// A task is already forwarding the call's digits.
+    Queued,
+    /// The caller must start the task that forwards them.
+    NeedsTask,
+}
+
+/// Returns the line and the digit in an engine's DTMF event, if a UA has sent it.
+fn parse_event(data: &Value) -> Option<(LineId, char)> {
+    let line = data["source_tag"].as_str()?.strip_prefix(UA_TAG)?;
+    let code = usize::try_from(data["event"].as_u64()?).ok()?;
+    Some((line.parse().ok()?, "0123456789*#ABCD".chars().nth(code)?))
+}
+
 impl DtmfBuffer {
-    /// Records a DTMF event. Returns true if a forwarding task must be started, and `None` if it is
-    /// ignored.
-    fn record(&self, call: CallId, data: &Value) -> Option<bool> {
-        let line: LineId = data["source_tag"]
-            .as_str()?
-            .strip_prefix(UA_TAG)?
-            .parse()
-            .ok()?;
-        let event = usize::try_from(data["event"].as_u64()?).ok()?;
-        let digit = "0123456789*#ABCD".chars().nth(event)?;
+    /// Records a DTMF event of this call.
+    fn record(&self, call: CallId, data: &Value) -> Recorded {
+        let Some((line, digit)) = parse_event(data) else {
+            return Recorded::Ignored;
+        };
         self.received.fetch_add(1, Relaxed);
 
         let mut calls = locked(&self.calls);
         let CallDigits { events, forwarding } = calls.entry(call).or_default();
 
         // Events have no sequence numbers, only a timestamp in seconds, so equal ones within a
-        // second are counted. A member that connected during that second counts too few, and so
-        // creates no duplicate.
+        // second get consecutive marks. A member that connected during that second has missed some
+        // of them. It uses only the lower marks, which the others have too, and so creates no
+        // duplicate.
         let mut mark = hash(&[data.to_string().as_bytes()]);
         while events.iter().any(|press| press.mark == mark) {
             mark = mark.wrapping_add(1);
@@ -104,7 +118,11 @@ impl DtmfBuffer {
             });
         }
 
-        Some(!std::mem::replace(forwarding, true))
+        if *forwarding {
+            return Recorded::Queued;
+        }
+        *forwarding = true;
+        Recorded::NeedsTask
     }
 
     /// Records that the call has received all digits up to `mark`.
@@ -159,6 +177,7 @@ async fn forward_digits(engine: Arc<Engine>, node: Node, call: CallId) {
         }
 
         if has_call_record || is_own() {
+            // The retries of one digit share its receipt.
             receipt.take_if(|receipt| receipt.mark != press.mark);
             let receipt =
                 receipt.get_or_insert_with(|| Receipt::new(engine.clone(), call, press.mark));
@@ -200,6 +219,7 @@ pub(super) async fn listen(engine: Arc<Engine>, node: Node) {
     }
 }
 
+/// Reads the engine's reports from one connection, until that is closed or stops responding.
 async fn read_events(mut stream: TcpStream, engine: &Arc<Engine>, node: &Node) -> io::Result<()> {
     let mut buffer = Vec::with_capacity(4_096);
     let mut pings = interval(PING_INTERVAL);
@@ -230,7 +250,7 @@ async fn read_events(mut stream: TcpStream, engine: &Arc<Engine>, node: &Node) -
             }
 
             if let Some(call) = engine.call_of(&message["data"]["callid"])
-                && engine.dtmf.record(call, &message["data"]) == Some(true)
+                && engine.dtmf.record(call, &message["data"]) == Recorded::NeedsTask
             {
                 spawn(forward_digits(engine.clone(), node.clone(), call));
             }

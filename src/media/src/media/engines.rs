@@ -407,14 +407,16 @@ impl Engines {
         up
     }
 
-    /// Returns whether a better engine is available for this one's calls.
+    /// Returns whether this engine is down or draining, and another can take its calls.
     pub(super) fn should_evacuate(&self, engine: &Engine) -> bool {
-        // An engine that is down loses its calls to any that is up. One that is draining loses them
-        // only to an engine that accepts calls and has capacity.
-        let rank = (engine.is_up(), engine.accepts_calls());
-        self.0
-            .iter()
-            .any(|other| (other.is_up(), other.accepts_calls() && other.has_capacity()) > rank)
+        let mut all = self.0.iter();
+        if !engine.is_up() {
+            return all.any(|other| other.is_up());
+        }
+
+        // A draining engine loses its calls only to one that accepts calls and has capacity.
+        let is_draining = !engine.accepts_calls();
+        is_draining && all.any(|other| other.accepts_calls() && other.has_capacity())
     }
 
     /// Returns whether the call can stay on `engine`.

@@ -7,7 +7,7 @@
 //! since the call checks that itself before it moves. Signals are sent at a limited rate, because
 //! one failure affects every call on the engine.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -180,16 +180,9 @@ pub(super) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: N
             .is_ok();
         let own = locked(&engine.own_calls).clone();
 
-        if engines.should_evacuate(&engine) || (alarmed && engine.is_up()) {
-            signal_lost(&engine, &node, own.iter().copied().collect()).await;
-
-            // Their owner may have failed together with the engine.
-            let mut others = std::mem::take(&mut *locked(&engine.listed));
-            others.retain(|key| !own.contains(key));
-            if !others.is_empty() {
-                sleep(HEAD_START).await;
-                signal_lost(&engine, &node, others.into_iter().collect()).await;
-            }
+        let may_have_restarted = || alarmed && engine.is_up();
+        if engines.should_evacuate(&engine) || may_have_restarted() {
+            signal_all_lost(&engine, &node, &own).await;
             continue;
         }
 
@@ -220,6 +213,19 @@ pub(super) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: N
     }
 }
 
+/// Signals this member's `own` calls on the engine, and then those of the other members, whose
+/// owner may have failed together with the engine.
+async fn signal_all_lost(engine: &Arc<Engine>, node: &Node, own: &BTreeSet<CallId>) {
+    signal_lost(engine, node, own.iter().copied().collect()).await;
+
+    let mut others = std::mem::take(&mut *locked(&engine.listed));
+    others.retain(|key| !own.contains(key));
+    if !others.is_empty() {
+        sleep(HEAD_START).await;
+        signal_lost(engine, node, others.into_iter().collect()).await;
+    }
+}
+
 /// Lists this cluster's calls on the engine, as many as fit in a datagram.
 pub(super) async fn list(engine: &Engine) -> Option<HashSet<CallId>> {
     // Each entry has the prefix, 32 digits of the call key and the framing of bencode.
@@ -242,15 +248,7 @@ async fn signal_lost(engine: &Arc<Engine>, node: &Node, calls: Vec<CallId>) {
         for &key in batch {
             let engine = engine.clone();
             let node = node.clone();
-            signals.spawn_boxed(async move {
-                let role = role_for(&node, key).await;
-                if role == CallRole::Absent
-                    || is_call_gone(&signal_call(&node, key, &MediaEvent::Lost {}).await)
-                    || role_for(&node, key).await == CallRole::Replica
-                {
-                    locked(&engine.own_calls).remove(&key);
-                }
-            });
+            signals.spawn_boxed(async move { signal_one_lost(&engine, &node, key).await });
         }
 
         sleep(BATCH_PAUSE).await;
@@ -260,4 +258,18 @@ async fn signal_lost(engine: &Arc<Engine>, node: &Node, calls: Vec<CallId>) {
     }
 
     signals.detach_all(); // Each ends within seconds.
+}
+
+async fn signal_one_lost(engine: &Engine, node: &Node, key: CallId) {
+    let is_no_longer_own = if role_for(node, key).await == CallRole::Absent {
+        true
+    } else {
+        let result = signal_call(node, key, &MediaEvent::Lost {}).await;
+        // The role is read again, because the signal may have caused a takeover.
+        is_call_gone(&result) || role_for(node, key).await == CallRole::Replica
+    };
+
+    if is_no_longer_own {
+        locked(&engine.own_calls).remove(&key);
+    }
 }

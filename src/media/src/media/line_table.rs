@@ -6,6 +6,8 @@
 //! A *stream* is an RTP socket at some member, which leads to a bot, a speech recogniser or a
 //! conference room. A line has at most one main stream, and can have listen-only ones beside it.
 //! Streams are identified by a [`LineId`] too: by default, that of the line to which they belong.
+//! A stream's [`Route`] gives its host the addresses from which the engine sends to it. *Hops* and
+//! their *taps* are explained in [`hop`](super::hop).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -309,9 +311,9 @@ impl LineTable {
     /// that has followed it into the room. The hop is filed under the seat's ID.
     pub(super) fn wanted_bot_hop(&self, line: LineId) -> Option<HopPlan> {
         let (_, bot) = self.stream_in(line, StreamRole::RoomBot)?;
-        let (id, seat) = self.stream_in(line, StreamRole::Main)?;
-        (id != line).then(|| HopPlan {
-            lines: [id; 2],
+        let (seat_id, seat) = self.stream_in(line, StreamRole::Main)?;
+        (seat_id != line).then(|| HopPlan {
+            lines: [seat_id; 2],
             targets: [bot.end.address, seat.end.address],
             payload_types: [DEFAULT_PAYLOAD_TYPE; 2],
             taps: Vec::new(),
@@ -362,6 +364,8 @@ impl LineTable {
 
         let partner = state.partner.and_then(|partner| self.lines.get(&partner));
         let receives_nothing = !state.mode.is_some_and(|mode| mode.listens);
+        // A listen-only stream gets no audio from a UA whose digits are hidden. For a two-way
+        // stream, the second flag means that the UA receives nothing, as on hold.
         route.muted = match stream.listen {
             Some(_) => [
                 state.hides_digits,

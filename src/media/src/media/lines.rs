@@ -6,6 +6,10 @@
 //! it is bridged to, to its audio stream, or else to itself, where the media is blocked. Bridging
 //! thus changes only where inner ends send, and a recording contains every UA in G.711.
 //!
+//! A *filter* is a switch of the engine that blocks or silences what a tag sends. A *hop* is a
+//! further pair of tags that some lines need between the inner end and its destination (see
+//! [`hop`](super::hop)).
+//!
 //! The methods change the [`LineTable`], and then send the commands that make the engine match it.
 //!
 //! A stream is *replaced* if another owner of the call, on the other side of a partition, has
@@ -112,10 +116,13 @@ impl Lines<'_> {
             }
 
             let actual = self.session.remote_address(&inner_tag(line)).await?;
-            let is_misrouted = actual != Some(expected);
+            if actual == Some(expected) {
+                continue;
+            }
+
             // With streams, another address may be that of a replacement, which stays (SIP.md S12).
             let is_plain_bridge = state.partner.is_some() && self.table.streams.is_empty();
-            if is_misrouted && (is_plain_bridge || actual.is_some_and(is_unconnected)) {
+            if is_plain_bridge || actual.is_some_and(is_unconnected) {
                 self.connect_inner(line).await?;
                 // The state of its filters is unknown too. With the stored state inverted,
                 // `set_filters` sends that state again.
@@ -343,7 +350,8 @@ impl Lines<'_> {
         }
     }
 
-    /// Keeps this step from attaching a replaced stream again (SIP.md S12).
+    /// Keeps this step from attaching a replaced stream again (SIP.md S12). It notes where the
+    /// engine now sends, and [`Self::answer_from_inner`] uses that address in place of the table's.
     pub(super) async fn keep_replacements(&mut self) {
         for line in Vec::from_iter(self.table.lines.keys().copied()) {
             // The step itself detects a failed engine.
@@ -367,11 +375,14 @@ impl Lines<'_> {
             return Ok(());
         }
 
-        let [before, after] = [previous, stream].map(|stream| Some(stream?.attachment));
+        let before = previous.map(|stream| stream.attachment);
+        let after = stream.map(|stream| stream.attachment);
         // The filters must be closed whenever the inner end sends to itself.
         if before.is_some() && before != after {
             self.set_filters().await?;
         }
+
+        // Delete the hop between a bot and a room if the change has removed one of its ends.
         if let Some(plan) = bot_hop {
             let wanted = self.table.wanted_bot_hop(self.table.attachment(id).line);
             if wanted.is_none_or(|wanted| wanted.lines != plan.lines) {
@@ -379,6 +390,7 @@ impl Lines<'_> {
             }
         }
 
+        // The stream may have moved from one line to another.
         let mut lines = Vec::from_iter([before, after].iter().flatten().map(|to| to.line));
         lines.dedup();
         for line in lines {
@@ -428,7 +440,7 @@ impl Lines<'_> {
         let is_renumbered = !uses_default_payload_type(&sdp);
         let state = self.store_line(line, sdp.params.layout).await?;
         state.mode = Some(sdp.mode);
-        // `hide` may have run before the engine knew the UA's tag.
+        // `hide_digits` may have run before the engine knew the UA's tag.
         if state.hides_digits && !is_reoffer {
             self.set_filter("block DTMF", ua_tag(line), false).await?;
         }
@@ -441,9 +453,11 @@ impl Lines<'_> {
 
         // Another engine restarts the rollover counter, so it may reuse the key only with new SSRCs
         // (RFC 3711 9.1). rtpengine 10.5 picks them when it renumbers payload types.
-        let key = match answer.lines().find(|line| line.starts_with("a=crypto:")) {
+        let crypto_line = answer.lines().find(|line| line.starts_with("a=crypto:"));
+        let key = match crypto_line {
             Some(key) if is_renumbered && self.replaces_ssrcs(line).await? => Some(key.to_owned()),
-            key => key.and_then(with_new_key),
+            Some(key) => with_new_key(key),
+            None => None,
         };
 
         let state = self.line_mut(line)?;
@@ -586,7 +600,11 @@ impl Lines<'_> {
     }
 
     /// Sets whether the UA's digits are kept from its partner and its streams.
-    pub(super) async fn hide(&mut self, line: LineId, hides: bool) -> Result<(), MediaError> {
+    pub(super) async fn hide_digits(
+        &mut self,
+        line: LineId,
+        hides: bool,
+    ) -> Result<(), MediaError> {
         let state = self.line_mut(line)?;
         state.hides_digits = hides;
         let is_answered = state.mode.is_some();
@@ -701,6 +719,7 @@ impl Lines<'_> {
         self.session.ask("start recording", json!({})).await?;
         self.table.is_recording = true;
 
+        // The engine records only what it receives, so the audio for a stream must now pass a hop.
         for id in self.table.streams.clone().into_keys() {
             let line = self.table.attachment(id).line;
             if self.update_hop(line).await? == HopUpdate::Changed {

@@ -55,8 +55,12 @@ async fn find_orphans(engine: &Engine, node: &Node) -> Option<HashSet<CallId>> {
         return None;
     }
 
+    let Ok(Some(listed)) = timeout(engine.config.sweep, list(engine)).await else {
+        return None;
+    };
+
     let mut orphans = HashSet::new();
-    for key in timeout(engine.config.sweep, list(engine)).await.ok()?? {
+    for key in listed {
         let is_ours = locked(&engine.own_calls).contains(&key);
         // The signal is harmless to a live call, which finds that it can stay.
         if !is_ours && is_call_gone(&signal_call(node, key, &MediaEvent::Lost {}).await) {

@@ -150,7 +150,7 @@ async fn set_up(engine: &Arc<Engine>, lines: &mut Lines<'_>) -> Result<(), Media
     lines.offer(CALLEE, MediaProfile::Rtp, false).await?;
     lines.accept(CALLEE, sdp(Law::Pcma)?).await?;
     lines.bridge(CALLER, CALLEE).await?;
-    lines.hide(CALLER, true).await
+    lines.hide_digits(CALLER, true).await
 }
 
 /// Makes an empty recording, and deletes it.
@@ -179,7 +179,8 @@ async fn check_dtmf(session: &EngineSession<'_>, reports: &mut TcpStream) -> Res
     };
 
     let stream = session.query_stream(&ua_tag(CALLER)).await?;
-    if !is_reported && stream["stats"]["packets"].as_u64() <= Some(0) {
+    let received_packets = stream["stats"]["packets"].as_u64().unwrap_or(0);
+    if !is_reported && received_packets == 0 {
         return Err(warning(&format!(
             "RTP from this node does not reach {to}, so DTMF reports are not checked and the \
              `dtmf` command has no effect"
@@ -203,6 +204,7 @@ async fn send_digits(socket: &UdpSocket, to: SocketAddr) {
             _ => (EVENTS, &[5, 0x8a, 3, 32][..]),
         };
 
+        // An RTP header of version 2, whose SSRC is any four bytes (RFC 3550 5.1).
         let header = [[0x80, payload_type], sequence.to_be_bytes()].concat();
         let timestamp = (u32::from(sequence) * 800 + 800).to_be_bytes();
         let packet = [&header, &timestamp[..], b"ssrc", payload].concat();

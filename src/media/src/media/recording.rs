@@ -2,7 +2,8 @@
 //!
 //! An engine writes a call's packets to a pcap file, which members read through `recording_dir`. A
 //! [`RecordingFile`] locates that file and lists the addresses of the streams in it. The call keeps
-//! it as a string, called its *place*.
+//! it as a string, called its *place*. The terms *line* and *inner end* are explained in
+//! [`lines`](super::lines).
 //!
 //! When a recording ends, [`RecordingUploader`] mixes its pcaps into a WAV file, posts that to the
 //! application, and deletes the pcaps that no other recording needs. A successor may repeat the
@@ -198,7 +199,8 @@ impl RecordingFile {
             file: format!("{}-{task}.pcap", self.file.trim_end_matches(".pcap")),
             ..self.clone()
         };
-        let Some((from, to)) = self.path(session.engine).zip(renamed.path(session.engine)) else {
+        let (Some(from), Some(to)) = (self.path(session.engine), renamed.path(session.engine))
+        else {
             return self;
         };
 
@@ -375,7 +377,9 @@ impl RecordingUploader {
 
         let last_pcap = pcaps.last().map(PathBuf::as_path);
         let id = format!("{}-{}", run.key, delivery.number);
-        if app.config.settings.recordings || !source.is_transcribed {
+        // An application without a destination for recordings may record only to get a transcript.
+        let is_only_transcribed = source.is_transcribed && !app.config.settings.recordings;
+        if !is_only_transcribed {
             self.deliver(&run, &delivery, Upload::of_call(&id), &audio, last_pcap)
                 .await?;
         }
@@ -422,7 +426,7 @@ impl RecordingUploader {
         ids: Vec<u64>,
         finished: Option<u32>,
     ) -> Result<(), BoxError> {
-        let Some((dir, id)) = self.engines.recording_dir().zip(ids.iter().min()) else {
+        let (Some(dir), Some(id)) = (self.engines.recording_dir(), ids.iter().min()) else {
             return Ok(()); // The host has reported that it cannot record.
         };
         tokio::time::sleep(FLUSH_TIME).await;

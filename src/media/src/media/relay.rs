@@ -4,6 +4,9 @@
 //! A relay *session* is a pair of tags on an engine, one for the caller and one for a callee. A
 //! call has several when it forks or is transferred. The task has no state of its own: the call
 //! keeps a [`RelayMemo`] for each session, and passes it with each request.
+//!
+//! A *tag* is rtpengine's name for one party of a call. A session's *sibling* is the other session
+//! that its call currently has, for callees that need another kind of offer.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -244,7 +247,8 @@ async fn create(
 
     // The caller keeps its port only if both sessions are on one engine.
     candidates.sort_by_cached_key(|engine| {
-        !(Some(engine.id()) == sibling_engine && engine.accepts_calls())
+        let is_preferred = Some(engine.id()) == sibling_engine && engine.accepts_calls();
+        !is_preferred // `false` sorts first.
     });
 
     for engine in candidates {

@@ -1,5 +1,10 @@
 //! Translates SDP between a UA and its line on the media engine. The engine sees one audio stream
 //! with one codec. The UA's other streams are restored, as rejected, in the SDP that it receives.
+//!
+//! A *line* is the audio connection to one UA, and its *inner end* is the side that uses plain
+//! G.711 (see [`lines`](super::lines)). [`EndpointSdp::parse`] reduces a UA's SDP for the engine,
+//! and keeps what it has removed in an [`SdpLayout`]. That layout later converts the engine's SDP
+//! back.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -202,8 +207,17 @@ fn value<'a>(lines: &[&'a str], name: &str) -> Option<&'a str> {
     lines.iter().find_map(|line| line.strip_prefix(name))
 }
 
-/// Selects the payload types of the codec and its telephone-event, and [`SdpLayout::events_as`].
-fn select_payload_types(stream: &Stream, preferred: &[u8]) -> Option<(Vec<u8>, Option<String>)> {
+/// The formats of a UA's stream that the engine is given.
+struct SelectedFormats {
+    /// The payload type of the codec, and that of its telephone-event if there is one.
+    payload_types: Vec<u8>,
+    /// See [`SdpLayout::events_as`].
+    events_as: Option<String>,
+}
+
+/// Selects a codec and its telephone-event. Returns `None` if an engine supports none of the
+/// codecs.
+fn select_formats(stream: &Stream, preferred: &[u8]) -> Option<SelectedFormats> {
     let listed: Vec<u8> = stream
         .formats
         .iter()
@@ -228,12 +242,21 @@ fn select_payload_types(stream: &Stream, preferred: &[u8]) -> Option<(Vec<u8>, O
     // AMR is the last resort, because Debian's engines can only decode it.
     let (codec, name) = supported.min_by_key(|(_, name)| name.starts_with("AMR"))?;
 
-    let events = format!("telephone-event/{}", name.split('/').nth(1)?);
+    // Prefer telephone-event at the codec's clock rate, and otherwise rename the one at 8 kHz.
+    let clock_rate = name.split('/').nth(1)?;
+    let events = format!("telephone-event/{clock_rate}");
     let named = |name: &str| listed.iter().copied().find(|number| maps_to(*number, name));
-    Some(match (named(&events), named(DEFAULT_EVENTS)) {
-        (Some(number), _) => (vec![codec, number], None),
-        (None, Some(number)) => (vec![codec, number], Some(events)),
-        (None, None) => (vec![codec], None),
+    let (payload_types, events_as) = if let Some(number) = named(&events) {
+        (vec![codec, number], None)
+    } else if let Some(number) = named(DEFAULT_EVENTS) {
+        (vec![codec, number], Some(events))
+    } else {
+        (vec![codec], None)
+    };
+
+    Some(SelectedFormats {
+        payload_types,
+        events_as,
     })
 }
 
@@ -302,7 +325,10 @@ impl EndpointSdp {
         let port: u16 = stream.port.parse().ok().filter(|port| *port > 0)?;
 
         let profile = &*stream.protocol;
-        let (payload_types, events_as) = select_payload_types(stream, preferred)?;
+        let SelectedFormats {
+            payload_types,
+            events_as,
+        } = select_formats(stream, preferred)?;
         let events = events_as.as_deref().unwrap_or(DEFAULT_EVENTS);
         // The stream's lines come first, so that they override those of the session.
         let lines = Vec::from_iter(

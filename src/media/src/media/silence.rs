@@ -73,10 +73,10 @@ impl SilenceDetector {
             }
         }
 
-        let samples = silent_since.map_or(0, |since| latest.saturating_sub(since).max(0));
+        let silent_samples = silent_since.map_or(0, |since| latest.saturating_sub(since).max(0));
         let silence = match previous {
             Some(previous) if !has_sound => previous.silence + (now - previous.at),
-            _ => Duration::from_millis(samples.unsigned_abs() / u64::from(RATE / 1_000)),
+            _ => Duration::from_millis(silent_samples.unsigned_abs() / u64::from(RATE / 1_000)),
         };
 
         let mut recordings = locked(&self.0);

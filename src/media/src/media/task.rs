@@ -265,7 +265,7 @@ impl<'a> StepRun<'a> {
                 self.runner.streams.prompts.on_stopped(self.run.key);
                 self.lines()?.stop(line).await?;
             }
-            MediaStep::Hide(line, hides) => self.lines()?.hide(line, hides).await?,
+            MediaStep::Hide(line, hides) => self.lines()?.hide_digits(line, hides).await?,
             MediaStep::Record(_) => self.record().await?,
             MediaStep::Recorded(_) => result = self.stop_recording().await?,
             MediaStep::Silence(_) => result = self.measure_silence().await?,
@@ -493,7 +493,8 @@ impl<'a> StepRun<'a> {
         let no_recording = || MediaError::Refused("no recording is active".into());
         let recording = self.memo.recording.as_ref().ok_or_else(no_recording)?;
         let pcap = recording.path(engine).ok_or_else(no_recording)?;
-        let sources = recording.selection(self.options.line, false);
+        let has_prompts = false;
+        let sources = recording.selection(self.options.line, has_prompts);
 
         let detector = self.runner.silence.clone();
         let measure = move || {

@@ -196,7 +196,8 @@ impl Entries {
         }
     }
 
-    /// Returns the prompt's current load, and the previous version if that load is new.
+    /// Returns the load of the entry `key`, and the prompt that the shared entry had until now. An
+    /// entry that is missing, has failed or has expired gets a new load, which has not started yet.
     fn load(&mut self, key: &Key, now: Instant) -> (Load, Option<Prompt>) {
         let previous = self.0.get(&key.shared()).and_then(Entry::prompt).cloned();
         let new = || Entry::new(&key.name, now);
@@ -226,10 +227,12 @@ impl Entries {
 
         // A prompt with a short `max_age` gets two entries: the shared one expires with that age,
         // and the call's own lasts until the call plays it.
-        match prompt.max_age.filter(|max_age| *max_age < FILE_TTL) {
+        let short_max_age = prompt.max_age.filter(|max_age| *max_age < FILE_TTL);
+        let is_own_entry = key == own;
+        match short_max_age {
             // A configured file belongs to no call, and needs no second entry.
-            _ if key == own && own.call.is_none() => {}
-            Some(max_age) if key == own => {
+            _ if is_own_entry && own.call.is_none() => {}
+            Some(max_age) if is_own_entry => {
                 self.0
                     .insert(key.shared(), Entry::loaded(prompt, now + max_age));
             }
@@ -239,7 +242,7 @@ impl Entries {
                     .insert(own.clone(), Entry::loaded(prompt, expires_at));
             }
             // The server now permits reuse, so other calls may share this load.
-            None if key == own => {
+            None if is_own_entry => {
                 self.0
                     .insert(key.shared(), Entry::loaded(prompt, expires_at));
             }
@@ -293,7 +296,7 @@ impl PromptCache {
         if key == own || prompt.is_reusable() {
             Ok(prompt)
         } else {
-            // The request may have been that of another call.
+            // The server forbids reuse, and the shared load may have been another call's request.
             self.get_or_load(&own, &own, &log_name, &source).await
         }
     }
@@ -350,7 +353,7 @@ impl PromptCache {
         let mut entries = locked(&self.entries);
         let now = Instant::now();
         let key = entries.select(&own_key(app, call, name));
-        entries.load(&key, now);
+        entries.load(&key, now); // This creates or renews the entry.
 
         let has_short_max_age = |prompt: &Prompt| {
             key.call.is_none() && prompt.max_age.is_some_and(|age| age < FILE_TTL)

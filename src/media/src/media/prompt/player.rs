@@ -120,7 +120,9 @@ impl Schedule {
         }
     }
 
-    /// Skips what the engine has played of the overlap. Returns false if the prompt has ended.
+    /// Catches up if the next segment is late. The engine has then continued with the audio that
+    /// the previous segment has beyond its boundary, so that much is skipped. Returns false if
+    /// nothing is left of the prompt.
     fn skip_to(&mut self, now: Instant) -> bool {
         let pause = Duration::from_millis(BOUNDARY_PAUSE_MS.into());
         let frames = (now.duration_since(self.due + pause).as_millis() as u32).div_ceil(FRAME_MS);
@@ -367,20 +369,22 @@ impl Player {
             return Ok(TagState::Replaced);
         }
 
-        let is_sending = tag["medias"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|media| media["type"] == "audio")
-            .filter_map(|media| media["flags"].as_array())
-            .flatten()
-            .any(|flag| flag == "send");
-        Ok(if is_sending {
+        Ok(if sends_audio(tag) {
             TagState::Ready
         } else {
             TagState::Unavailable
         })
     }
+}
+
+/// Returns whether the engine sends audio to a tag, given that tag's entry in a `query` response.
+fn sends_audio(tag: &Value) -> bool {
+    let has_send_flag = |media: &Value| {
+        let flags = media["flags"].as_array();
+        flags.is_some_and(|flags| flags.iter().any(|flag| flag == "send"))
+    };
+    let mut medias = tag["medias"].as_array().into_iter().flatten();
+    medias.any(|media| media["type"] == "audio" && has_send_flag(media))
 }
 
 /// Whether a feed may send to its tag.

@@ -124,7 +124,8 @@ pub(in crate::media) async fn probe_loop(engine: Arc<Engine>) {
     let address = engine.config.name();
     loop {
         let drops = drops_fragments(&engine).await;
-        if !path.drops_fragments.swap(drops, Relaxed) && drops {
+        let was_dropping = path.drops_fragments.swap(drops, Relaxed);
+        if drops && !was_dropping {
             log::warn!(%address, "{FRAGMENTS_DROPPED}");
         }
 

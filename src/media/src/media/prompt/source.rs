@@ -67,13 +67,15 @@ fn max_age(response: &Response<Bytes>) -> Option<Duration> {
     limits.min().map(Duration::from_secs)
 }
 
-/// Separates the login from a URL, if the application is one of Twilio's, which may have one.
+/// Separates the login from a URL, if it has one. Only a TwiML application may use logins.
 fn parse_url(app: &RemoteConfig, name: &str) -> Result<(Url, Option<String>), &'static str> {
-    let target = app.twiml.as_ref().and(Target::resolve("", name, true).ok());
-    match target.map(|target| target.split_login()) {
-        Some((url, Some(login))) => Ok((url.parse()?, Some(login))),
-        _ => Ok((name.parse()?, None)),
+    if app.twiml.is_some()
+        && let Ok(target) = Target::resolve("", name, true)
+        && let (url, Some(login)) = target.split_login()
+    {
+        return Ok((url.parse()?, Some(login)));
     }
+    Ok((name.parse()?, None))
 }
 
 /// Limits the concurrent requests separately for each application and server, so that a server that
@@ -194,8 +196,12 @@ async fn download(
     let limit = limits.of(app.settings.name, parse_url(app, name)?.0.host_and_port());
     let _permit = limit.acquire().await;
 
-    // Only Twilio's applications expect that a redirect is followed.
-    let redirects_max = app.twiml.as_ref().map_or(0, |_| REDIRECTS_MAX);
+    // Only TwiML applications expect that a redirect is followed.
+    let redirects_max = if app.twiml.is_some() {
+        REDIRECTS_MAX
+    } else {
+        0
+    };
     let mut name = name.to_owned();
     let mut redirects = 0;
     let mut shortest_max_age = None;

@@ -1,4 +1,8 @@
 //! Asks the engines whether they still send to a stream, for a host that cannot reach the call.
+//!
+//! In a partition, the call's new owner may have connected its leg to a stream at another host. The
+//! old host cannot learn that from the call. It can from the media engine, whose session lists the
+//! port to which each of its parties (*tags*) sends.
 
 use std::time::Duration;
 
@@ -30,6 +34,7 @@ pub(super) async fn has_detached(engines: &Engines, call: CallId, port: u16) -> 
         match timeout(QUERY_TIMEOUT, query).await {
             Ok(Ok(session)) if sends_to(&session, port) => return false,
             Ok(Ok(_)) => has_session = true,
+            // The engine has responded that it does not have the call.
             Ok(Err(MediaError::Lost)) if engine.is_up() => {}
             _ => have_all_responded = false,
         }

@@ -174,7 +174,6 @@ impl HostMonitor {
         };
 
         let silence = self.await_silence(node, host, [host_info.id, before.me]);
-
         let is_closed = Self::confirm_closed_port(node, paths, host, address);
 
         let reply = tokio::select! {
@@ -467,7 +466,9 @@ impl StreamHandle {
 /// Sends the signal about a lost stream, and retries after errors that may be temporary.
 async fn signal_loss(node: Node, call: CallId, signal: StreamSignal) {
     for attempt in 0_u64.. {
-        let Err(error) = node.signal(call, signal_body(signal, false)).await else {
+        // A signal that is not urgent fails at a member without the majority.
+        let is_urgent = false;
+        let Err(error) = node.signal(call, signal_body(signal, is_urgent)).await else {
             return;
         };
 

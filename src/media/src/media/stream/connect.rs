@@ -35,6 +35,13 @@ struct EarlyConnection {
     url: String,
 }
 
+/// An open connection to one of a stream's bots.
+pub(super) struct ConnectedBot {
+    pub(super) connection: Connection,
+    /// The position of the bot's URL among those of the stream.
+    pub(super) url_index: usize,
+}
+
 /// What the streams of a node share about bots.
 #[derive(Default)]
 pub(super) struct Bots {
@@ -84,14 +91,14 @@ pub(super) fn report_failure(context: ConnectContext<'_>, url: &BotUrl, error: &
     app.errors.report(&service, Some(call), &error);
 }
 
-/// Tries each URL once, from the one at `first`, but none after `deadline`. Returns the connection
-/// and the index of its URL.
+/// Tries each URL once, from the one at `first`, but none after `deadline`. Those that have failed
+/// recently come last.
 async fn try_each(
     context: ConnectContext<'_>,
     urls: &[BotUrl],
     first: usize,
     deadline: Instant,
-) -> Result<(Connection, usize), String> {
+) -> Result<ConnectedBot, String> {
     let ConnectContext { bots, app, .. } = context;
     let mut order = Vec::from_iter((first..).map(|at| at % urls.len()).take(urls.len()));
     order.sort_by_cached_key(|index| bots.is_avoided(app, &urls[*index]));
@@ -105,7 +112,10 @@ async fn try_each(
                 let service = Service::new(ServiceKind::Stream, url);
                 app.errors.succeeded(&service, began);
                 app.errors.succeeded(&service.invalid_responses(), began);
-                return Ok((connection, index));
+                return Ok(ConnectedBot {
+                    connection,
+                    url_index: index,
+                });
             }
             Err(error) => {
                 report_failure(context, url, &error);
@@ -122,17 +132,17 @@ async fn try_each(
 }
 
 /// Takes the call's early connection, or tries the URLs in turn until `patience_s` has passed.
-pub(super) async fn connect(
-    stream: &HostedStream,
-    first: usize,
-) -> Result<(Connection, usize), String> {
+pub(super) async fn connect(stream: &HostedStream, first: usize) -> Result<ConnectedBot, String> {
     let app = &*stream.app;
     let call = stream.new.call;
     let early = locked(&stream.bots.early).remove(&call);
     if let Some(EarlyConnection { connection, url }) = early
         && let Some(index) = stream.urls.iter().position(|known| known.text == url)
     {
-        return Ok((connection, index));
+        return Ok(ConnectedBot {
+            connection,
+            url_index: index,
+        });
     }
 
     let deadline = Instant::now() + app.config.settings.patience;
@@ -164,15 +174,20 @@ pub(in crate::media) async fn connect_early(
             app,
             call,
         };
-        let (connection, index) = try_each(context, &urls, 0, deadline)
+        let ConnectedBot {
+            connection,
+            url_index,
+        } = try_each(context, &urls, 0, deadline)
             .await
             .map_err(|error| {
                 locked(&app.stream_counters).failed += 1;
                 format!("no bot was reachable; {error}")
             })?;
 
-        let url = urls[index].text.clone();
+        let url = urls[url_index].text.clone();
         locked(&streams.bots.early).insert(call, EarlyConnection { connection, url });
+
+        // Close the connection if no stream takes it in time.
         let bots = streams.bots.clone();
         spawn(async move {
             sleep(EARLY_MAX).await;

@@ -160,12 +160,21 @@ pub(super) struct SharedState {
     pub(super) must_rewind: bool,
     /// Set when the call no longer uses the stream.
     pub(super) release: Option<Release>,
-    /// The number and the stream of a participant's bot, or why that could not be opened.
-    pub(super) bot: Option<(u32, Result<Weak<HostedStream>, String>)>,
+    /// The bot that this host has connected for a participant of a room.
+    pub(super) bot: Option<SeatBot>,
     /// The version of the last update.
     pub(super) version: Option<(u32, u32)>,
     /// Whether that update has connected the stream to an engine.
     is_attached: bool,
+}
+
+/// The bot of a participant, whose status is reported with that of the participant.
+#[derive(Clone)]
+pub(super) struct SeatBot {
+    /// Identifies the bot within its call.
+    pub(super) number: u32,
+    /// The bot's own stream, or why that could not be opened.
+    pub(super) stream: Result<Weak<HostedStream>, String>,
 }
 
 /// The streams of a host, by token. Their tasks own them, and each removes itself when dropped.
@@ -239,7 +248,7 @@ impl HostedStream {
         })?;
 
         let bot = locked(&self.state).bot.clone();
-        report.bot = bot.map(|(number, stream)| {
+        report.bot = bot.map(|SeatBot { number, stream }| {
             let phase = match stream.map(|stream| stream.upgrade()) {
                 Ok(Some(stream)) => locked(&stream.state).status.phase.clone(),
                 Ok(None) => StreamPhase::Failed("the stream was dropped".into()),
@@ -264,8 +273,10 @@ impl HostedStream {
         }
 
         let mut state = locked(&self.state);
-        if Some(update.version) >= state.version {
-            // A successor repeats a step under the same number.
+        let is_outdated = state.version.is_some_and(|last| update.version < last);
+        if !is_outdated {
+            // A successor repeats a step under the same number, and its digits must not be sent
+            // twice.
             let (_, step) = update.version;
             let is_repeated = state
                 .version
@@ -282,6 +293,7 @@ impl HostedStream {
 
             if let Some(next) = &update.speech {
                 let previous = std::mem::replace(&mut state.speech, next.clone());
+                // Another `collect` has started, so the result of the previous one is cleared.
                 if previous.number != next.number {
                     state.status.phase = StreamPhase::Connected;
                     state.report.speech = Some(SpeechStage::Waiting);
@@ -300,6 +312,7 @@ impl HostedStream {
             member, url, phase, ..
         } = locked(&self.state).status.clone();
         let state = match phase {
+            // A stream without URLs has no bot to wait for.
             StreamPhase::Waiting if self.urls.is_empty() => "connected",
             StreamPhase::Connecting | StreamPhase::Waiting => "connecting",
             StreamPhase::Connected => "connected",

@@ -1,8 +1,15 @@
-//! Sends the signals that a stream's [`StreamReporter`] requests to its call (SIP.md S12).
+//! Sends the signals by which a stream's host keeps in touch with the stream's call (SIP.md S12).
 //!
-//! The [`StreamReporter`] does no IO. It decides when to signal the call, and concludes from each
-//! outcome whether the stream must be released. This file sends one signal at a time in the
-//! background, so that the audio never waits. All times are in milliseconds on the stream's clock.
+//! The *host* is the member that has the stream's sockets, and a *signal* is a message to the
+//! call's current owner. A signal makes the call fetch a changed status. Its outcome also shows the
+//! host whether the call still uses the stream. If not, the host *releases* (drops) the stream.
+//!
+//! [`StreamReporter`] decides when to signal and when to release, and does no IO. [`Reporter`]
+//! sends its signals in the background, so that the audio never waits. A host that can reach no
+//! owner asks the media engines instead: if they no longer send to the stream, the signal counts as
+//! rejected.
+//!
+//! All times are in milliseconds on the stream's clock.
 
 use std::sync::Arc;
 
@@ -18,18 +25,22 @@ const RTP_TIMEOUT_MS: u64 = 30_000;
 /// While signals fail, the engines are queried after each period of this many ms without RTP.
 const ENGINE_CHECK_AFTER_MS: u64 = 2_000;
 
+/// Connects the [`StreamReporter`] of one stream to the node.
 pub(super) struct Reporter {
     stream: Arc<HostedStream>,
+    /// Decides on the signals. The stream's task notes RTP and changes of status in it.
     pub(super) state: StreamReporter,
-    /// The outcome of the signal in progress.
+    /// Receives the outcome of the latest signal.
     pending: Option<oneshot::Receiver<Result<(), SignalError>>>,
-    /// When the call was last notified that no RTP arrives.
+    /// When the last RTP timeout was counted.
     rtp_timeout_at: u64,
-    /// When the current period of `ENGINE_CHECK_AFTER_MS` began.
+    /// The time of the last RTP packet, or of the last signal with an engine check if that is
+    /// later.
     unchecked_since: u64,
 }
 
 impl Reporter {
+    /// Creates a reporter whose signals name the stream by `token`.
     pub(super) fn new(stream: Arc<HostedStream>, token: u64) -> Self {
         Self {
             state: StreamReporter::new(stream.new.call, (stream.new.line, token)),
@@ -40,10 +51,13 @@ impl Reporter {
         }
     }
 
-    /// Reports each period in which the endpoint has sent no RTP.
+    /// Counts a timeout in `report` after each [`RTP_TIMEOUT_MS`] without RTP, and makes a signal
+    /// due.
     pub(super) fn check_rtp(&mut self, report: &mut StreamReport, last_packet_at: u64, now: u64) {
         self.unchecked_since = self.unchecked_since.max(last_packet_at);
-        if now >= last_packet_at.max(self.rtp_timeout_at) + RTP_TIMEOUT_MS {
+
+        let period_start = last_packet_at.max(self.rtp_timeout_at);
+        if now >= period_start + RTP_TIMEOUT_MS {
             self.rtp_timeout_at = now;
             report.rtp_timeouts += 1;
             self.state.on_report();
@@ -55,6 +69,7 @@ impl Reporter {
     pub(super) fn on_tick(&mut self, now: u64) -> Result<(), Release> {
         let outcome = match self.pending.as_mut().map(oneshot::Receiver::try_recv) {
             Some(Ok(outcome)) => outcome,
+            // The task has ended without an outcome, which counts as a node that does not respond.
             Some(Err(TryRecvError::Closed)) => Err(SignalError::Mute),
             Some(Err(TryRecvError::Empty)) | None => {
                 if let Some(body) = self.state.poll_signal(now) {
@@ -68,23 +83,28 @@ impl Reporter {
         self.state.on_outcome(&outcome, now)
     }
 
+    /// Sends a signal in the background. The outcome of an earlier one is no longer awaited.
     fn send(&mut self, body: Vec<u8>, now: u64) {
         let node = self.stream.node.clone();
         let call = self.stream.new.call;
         let (sender, pending) = oneshot::channel();
         self.pending = Some(pending);
 
-        let mut check = None;
+        // The check is a future, which queries the engines only if it is awaited below.
+        let mut replacement_check = None;
         if now >= self.unchecked_since + ENGINE_CHECK_AFTER_MS {
             self.unchecked_since = now;
-            check = Some(self.stream.is_replaced());
+            replacement_check = Some(self.stream.is_replaced());
         }
 
         spawn(async move {
             let mut outcome = node.signal(call, body).await;
+
             // The call would reject the token of a replaced stream, if the signal reached it.
-            if let (Err(SignalError::NoOwner | SignalError::Mute), Some(check)) = (&outcome, check)
-                && check.await
+            let is_unreachable = matches!(outcome, Err(SignalError::NoOwner | SignalError::Mute));
+            if is_unreachable
+                && let Some(is_replaced) = replacement_check
+                && is_replaced.await
             {
                 outcome = Err(SignalError::Refused(SignalRejection::Forbidden));
             }

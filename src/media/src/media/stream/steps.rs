@@ -134,6 +134,7 @@ impl StreamSteps<'_> {
             Placement::Declined(phase) => return Ok(HostStatus::in_phase(phase, 0)),
         };
 
+        // A new stream takes the place of the stored one.
         if kept != Some(handle) {
             if stored.is_some() {
                 self.forget_replaced(&lines, line).await?;
@@ -168,7 +169,8 @@ impl StreamSteps<'_> {
             return Ok(HostStatus::in_phase(StreamPhase::Connecting, handle.token));
         };
 
-        // The conversation may continue on the other side of a partition.
+        // The end of a replaced stream is ignored, because the conversation may continue on the
+        // other side of a partition (SIP.md S12).
         let HostStatus { status, report } = &mut reply;
         let is_open = matches!(
             status.phase,
@@ -182,8 +184,9 @@ impl StreamSteps<'_> {
         Ok(reply)
     }
 
-    /// Makes the next step of each of the line's streams open a new one, if it has several and they
-    /// are replaced. The engine no longer shows that once one of them has been attached again.
+    /// Invalidates all streams of a line that has several, if they are replaced, so that the next
+    /// step of each opens a new one. This must happen now: once one of them is attached again, the
+    /// engine no longer shows that the others are replaced.
     async fn forget_replaced(&mut self, lines: &Lines<'_>, line: LineId) -> Result<(), MediaError> {
         let ids = Vec::from_iter(lines.table.streams_of(line).map(|(id, _)| id));
         if ids.len() > 1 && lines.is_replaced(line).await? {

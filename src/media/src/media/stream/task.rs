@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 use tungstenite::Message;
 use tungstenite::protocol::frame::coding::CloseCode;
 
-use super::connect::{ConnectContext, RETRY_DELAY, connect, report_failure};
+use super::connect::{ConnectContext, ConnectedBot, RETRY_DELAY, connect, report_failure};
 use super::connection::{Connection, Disconnect, is_accepting};
 use super::host::HostedStream;
 use super::reporter::Reporter;
@@ -92,7 +92,8 @@ impl StreamTask {
 
     /// Runs until the call no longer uses the stream.
     pub(super) async fn run(mut self) -> Result<Infallible, Release> {
-        // A bot may close its previous connection at once, so the engine must send here first.
+        // Wait for the call's first update, which follows the attachment of the stream to the
+        // engine. A bot may close the call's previous connection as soon as it gets a new one.
         while locked(&self.stream.state).version.is_none() {
             self.next_input().await?;
         }
@@ -131,7 +132,9 @@ impl StreamTask {
     /// Serves one bot after the other, and returns the stream's last phase.
     async fn serve_bots(&mut self) -> Result<StreamPhase, Release> {
         let stream = self.stream.clone();
+        // The connections in a row that were lost before `STABLE_AFTER`.
         let mut losses = 0;
+        // Whether the previous connection has ended without a close frame.
         let mut was_dropped = false;
 
         // The previous host's bot may still have the conversation.
@@ -139,13 +142,16 @@ impl StreamTask {
         let mut first = stream.urls.iter().position(is_previous).unwrap_or(0);
 
         loop {
-            let (mut connection, index) =
-                match self.wait_for(Box::pin(connect(&stream, first))).await? {
-                    Ok(connected) => connected,
-                    Err(reason) => return Ok(StreamPhase::Failed(reason)),
-                };
+            let connected = self.wait_for(Box::pin(connect(&stream, first))).await?;
+            let ConnectedBot {
+                mut connection,
+                url_index,
+            } = match connected {
+                Ok(bot) => bot,
+                Err(reason) => return Ok(StreamPhase::Failed(reason)),
+            };
 
-            let url = &stream.urls[index];
+            let url = &stream.urls[url_index];
             let began = Instant::now();
             let end = self.serve(&mut connection, url).await;
             if matches!(end, Err(Release::Ended)) {
@@ -158,6 +164,8 @@ impl StreamTask {
                 Ok(Disconnect::Normal) => drop(spawn(connection.close(CloseCode::Normal))),
                 _ => drop(spawn(connection.close(CloseCode::Away))),
             }
+
+            // The bot's queued audio keeps playing for as long as the end may be a deliberate one.
             self.session.on_disconnected(true);
 
             let error = match end? {
@@ -175,6 +183,7 @@ impl StreamTask {
                 }
             };
 
+            // The bot has failed, so its queued audio is discarded.
             self.session.on_disconnected(false);
             report_failure(ConnectContext::of(&stream), url, &error);
             losses = if began.elapsed() < STABLE_AFTER {
@@ -191,7 +200,7 @@ impl StreamTask {
             // The first two losses are retried at once.
             self.wait_for(sleep(RETRY_DELAY * losses.saturating_sub(2)))
                 .await?;
-            first = index + 1;
+            first = url_index + 1;
         }
     }
 
@@ -268,9 +277,11 @@ impl StreamTask {
         }
 
         let twiml = app.config.twiml.as_ref().map(|twiml| &twiml.settings);
-        let leg = twiml
-            .and(parameters.get("callring_leg"))
-            .map_or(0, |name| leg_number(name));
+        // Only in a TwiML application does each leg have a CallSid of its own.
+        let leg = match parameters.get("callring_leg") {
+            Some(name) if twiml.is_some() => leg_number(name),
+            _ => 0,
+        };
         let stream_sid = parameters.remove(STREAM_SID_PARAMETER);
         let start = Start {
             stream_sid: stream_sid
@@ -412,7 +423,8 @@ impl StreamTask {
         self.reporter.on_tick(now)
     }
 
-    /// Updates this stream's part of the node's queued bytes. A decrease wraps around twice.
+    /// Updates this stream's part of the node's queued bytes. With wrapping arithmetic, one
+    /// addition serves for both an increase and a decrease.
     fn set_queued(&mut self, bytes: usize) {
         let change = bytes.wrapping_sub(std::mem::replace(&mut self.queued, bytes));
         self.stream.node_queues.fetch_add(change, Relaxed);

@@ -1,4 +1,7 @@
 //! The threads that run audio streams, so that audio and signalling do not wait for each other.
+//!
+//! Each thread has a single-threaded tokio runtime. A new stream goes to the thread with the
+//! fewest, and threads are started only as the load requires.
 
 use std::io;
 use std::num::NonZero;
@@ -19,21 +22,36 @@ pub(super) struct Thread {
     pub(super) schedule: Schedule,
 }
 
-/// A thread ends when its sender is dropped.
+struct RunningThread {
+    thread: Thread,
+    /// The thread ends when this is dropped.
+    _keep_alive: oneshot::Sender<()>,
+}
+
+/// The stream threads that this node has started.
 #[derive(Default)]
-pub(super) struct Threads(Vec<(Thread, oneshot::Sender<()>)>);
+pub(super) struct Threads(Vec<RunningThread>);
 
 impl Threads {
     /// Returns the thread for a new stream.
     pub(super) fn select(&mut self) -> io::Result<Thread> {
         let load = |thread: &&Thread| Arc::strong_count(&thread.runtime);
         let cores = || std::thread::available_parallelism().map_or(1, NonZero::get);
-        if let Some(least) = self.0.iter().map(|(thread, _)| thread).min_by_key(load)
+        if let Some(least) = self
+            .0
+            .iter()
+            .map(|running| &running.thread)
+            .min_by_key(load)
             && (load(&least) < STREAMS_PER_THREAD || self.0.len() >= cores())
         {
             return Ok(least.clone());
         }
 
+        self.start()
+    }
+
+    fn start(&mut self) -> io::Result<Thread> {
+        // An idle thread sleeps until the next batch, so that single packets do not wake it.
         let schedule = Schedule::start();
         let runtime = Builder::new_current_thread()
             .enable_all()
@@ -47,7 +65,10 @@ impl Threads {
         let (sender, dropped) = oneshot::channel();
         let builder = std::thread::Builder::new().name(format!("streams-{}", self.0.len()));
         builder.spawn(move || runtime.block_on(dropped))?;
-        self.0.push((handle.clone(), sender));
+        self.0.push(RunningThread {
+            thread: handle.clone(),
+            _keep_alive: sender,
+        });
         Ok(handle)
     }
 }

@@ -7,6 +7,9 @@
 //!
 //! A room can end up at two members, as after a partition. [`rebalance`] then moves the
 //! participants to the member that ranks first.
+//!
+//! An *exit* is the report that a leg has left. The room's host replies whether the room has ended
+//! with it, and [`leave`] returns that to the call.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -83,6 +86,7 @@ fn candidates(node: &Node, app: &str, room: &str) -> Vec<Candidate> {
 }
 
 /// Asks a member whether it has a room. Returns `None` if it would not accept the room.
+/// A member that is draining accepts only if the `candidate` is marked as draining too.
 async fn probe(streams: &Streams, candidate: Candidate, app: &str, room: &str) -> Option<Probed> {
     let Candidate { host, is_draining } = candidate;
     let name = (app.to_owned(), room.to_owned());
@@ -139,21 +143,23 @@ async fn preferred(
     };
     let replies = Vec::from_iter(candidates.iter().map(start_probe));
 
-    let mut found = None;
+    let mut preferred = 0;
     for (index, reply) in replies.into_iter().enumerate() {
         let Ok(Some(probed)) = reply.await else {
             continue;
         };
+
         let is_served = probed.presence == Presence::Served;
-        if is_served || kept.is_some_and(|kept| kept.host == candidates[index].host) {
+        let has_kept_seat = kept.is_some_and(|kept| kept.host == candidates[index].host);
+        if is_served || has_kept_seat {
             // If it runs release 0.1.1, the room goes to the first member that accepts it.
-            found = probed.can_keep_room.then_some(index);
+            preferred = if probed.can_keep_room { index } else { 0 };
         }
         if is_served {
             break;
         }
     }
-    found.unwrap_or(0)
+    preferred
 }
 
 /// Sends a request to all members. A reply is `None` if its member has not responded.
@@ -169,11 +175,13 @@ pub(super) async fn ask_all(
             let message = message.clone();
             let name = view.name(host).to_string();
             replies.spawn_boxed(async move {
-                // A change of path repeats a request, so the path is found before a change is sent.
-                if matches!(
+                // A request is sent again if the path to its member changes meanwhile. Before one
+                // that must not be repeated, an empty check therefore finds the path.
+                let must_not_repeat = matches!(
                     *message,
                     HostRequest::Room(RoomRequest::Play(..) | RoomRequest::Record(..))
-                ) {
+                );
+                if must_not_repeat {
                     request(&streams, host, &HostRequest::Check(Vec::new())).await;
                 }
                 (name, request(&streams, host, &message).await)
@@ -255,7 +263,8 @@ async fn must_move(streams: &Streams, node: &Node, app: &str, room: &str) -> boo
 /// Signals the calls of a room at this member whenever the room must move.
 pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> Infallible {
     loop {
-        // The calls that a drain hands over move at once, so the others must follow as soon.
+        // A drain cuts this wait short. The calls that it hands over move to another host at once,
+        // so the room's other calls must follow without delay.
         for _ in 0..DRAIN_CHECKS {
             sleep(CHECK_INTERVAL / DRAIN_CHECKS).await;
             if streams.apps.node().is_some_and(is_draining) {
@@ -383,6 +392,9 @@ pub(in crate::media) async fn leave(
 
     // No member has a participant of the room any more.
     ask_all(&streams, RoomRequest::EndRinging(name, exit.state.id)).await;
-    let ids = Vec::from_iter(Some(exit.state.id).filter(|id| *id != 0));
+    let ids = match exit.state.id {
+        0 => Vec::new(),
+        id => vec![id],
+    };
     Ok(postcard::to_stdvec(&ids)?)
 }

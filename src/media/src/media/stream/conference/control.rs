@@ -276,19 +276,7 @@ pub async fn list_complete(
         let found = list(streams, query).await;
 
         let missing = Vec::from_iter(found.unreachable.iter().map(|name| NodeId::of(name)));
-        let is_unaffected = |room: &Conference| {
-            let rank = |host| host_rank((&room.app, &room.name), host);
-            room.hosted_s >= SETTLED_AFTER_S
-                && missing
-                    .iter()
-                    .all(|host| rank(*host) > rank(NodeId::of(&room.member)))
-        };
-        // A room that is settled at a host which ranks before the one missing member is complete.
-        let is_complete = missing.is_empty()
-            || (query.name.is_some()
-                && missing.len() == 1
-                && found.conferences.iter().any(is_unaffected));
-        if is_complete {
+        if is_complete(query, &found.conferences, &missing) {
             return Ok(found.conferences);
         }
 
@@ -299,6 +287,8 @@ pub async fn list_complete(
                 .map_err(unavailable)?;
         }
 
+        // The list stands without the missing members once their participants have had time to
+        // rejoin.
         if has_just_failed || has_ownerless_calls(node).await {
             settled_at = Instant::now() + REJOIN_TIME;
         } else if asked_at >= settled_at {
@@ -309,6 +299,19 @@ pub async fn list_complete(
             return Err(unavailable(Incomplete(found.unreachable)));
         }
         sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Returns whether the `rooms` that were found are complete without the `missing` members.
+fn is_complete(query: &RoomQuery, rooms: &[Conference], missing: &[NodeId]) -> bool {
+    match missing {
+        [] => true,
+        // A named room is complete if it has settled at a host that ranks before the missing one.
+        [missing] if query.name.is_some() => rooms.iter().any(|room| {
+            let rank = |host| host_rank((&room.app, &room.name), host);
+            room.hosted_s >= SETTLED_AFTER_S && rank(*missing) > rank(NodeId::of(&room.member))
+        }),
+        _ => false,
     }
 }
 
@@ -382,6 +385,7 @@ impl Control {
         }
     }
 
+    /// Validates the request, and executes it on the room `name`.
     pub async fn apply(
         self,
         streams: &Arc<Streams>,
@@ -398,9 +402,11 @@ impl Control {
         }
 
         // A participant's call has its state, so it can be changed while the room has no host.
-        let rooms = match (&app, action) {
-            (Some(_), Some(_)) => Vec::new(),
-            _ => find(streams, app.clone(), &name).await?,
+        let needs_lookup = app.is_none() || action.is_none();
+        let rooms = if needs_lookup {
+            find(streams, app.clone(), &name).await?
+        } else {
+            Vec::new()
         };
         let app = rooms.first().map(|room| room.app.clone()).or(app);
         let app = app.unwrap_or_default();
@@ -424,6 +430,7 @@ impl Control {
             return change_recording(streams, app, name, &rooms, change).await;
         }
 
+        // The only action left is `end`.
         for part in &rooms {
             end(streams, part).await;
         }
@@ -470,6 +477,8 @@ fn recording_outcome(
     hosts: &[&str],
     replies: Vec<(String, Option<HostReply>)>,
 ) -> Result<(), HttpError> {
+    // It stays `None` if no member has the room, and is true if the change has had an effect at
+    // any.
     let mut has_changed = None;
     for (member, reply) in replies {
         match reply {

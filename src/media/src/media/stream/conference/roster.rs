@@ -1,4 +1,8 @@
 //! A copy of what a room's task needs of the room, so that it mixes without the table's lock.
+//!
+//! A *seat* is one leg's place in a room, and is identified by a token. Each seat has a channel in
+//! the mixer, and a second one if its leg has brought a bot. A channel's *audience* is the set of
+//! channels that receive its audio.
 
 use std::collections::BTreeMap;
 
@@ -69,6 +73,7 @@ impl SeatMix {
 pub(super) struct Roster {
     /// The seats, by token.
     pub(super) seats: BTreeMap<u64, SeatMix>,
+    /// Whether the participants' audio is mixed.
     pub(super) is_mixed: bool,
     /// The recording that is running or paused.
     pub(super) recording: Option<RecordingId>,

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::roster::{SeatMix, bot_channel_id};
 use crate::media::stream::Streams;
-use crate::media::stream::host::{HostedStream, NewStream};
+use crate::media::stream::host::{HostedStream, NewStream, SeatBot};
 use crate::media::stream::reporter::Reporter;
 use crate::media::stream::threads::Thread;
 use crate::util::locked;
@@ -51,6 +51,7 @@ pub(super) struct SeatIo {
     socket: UdpSocket,
     reporter: Reporter,
     opened: Instant,
+    /// The engine's addresses for this seat, from the call's last update.
     route: Route,
     mix: SeatMix,
     /// When the leg's last packet arrived, in milliseconds since `opened`.
@@ -72,7 +73,8 @@ fn receive(socket: &UdpSocket, mut on_packet: impl FnMut(SocketAddr, &[u8])) -> 
     false
 }
 
-/// Returns the route of a leg's channel. The call reports a leg that has not answered as muted.
+/// Returns the route of a leg's channel. The call reports a leg that has not answered as muted, so
+/// that is undone for a ringing leg, whose early media the room may mix.
 fn leg_route(seat: &Route, is_ringing: bool) -> Route {
     let mut route = seat.clone();
     if is_ringing {
@@ -82,7 +84,8 @@ fn leg_route(seat: &Route, is_ringing: bool) -> Route {
     route
 }
 
-/// Returns the route of a following bot's channel, which nothing that interrupts its leg affects.
+/// Returns the route of a following bot's channel. It receives from the seat's second source, and
+/// is neither muted nor paused with the leg.
 fn following_route(seat: &Route) -> Route {
     Route {
         sources: [seat.sources[1], None],
@@ -125,7 +128,7 @@ impl SeatIo {
         self.reporter.state.on_report();
     }
 
-    /// Returns the digits that its leg has sent since the last call.
+    /// Removes and returns the digits that its leg has sent.
     pub(super) fn take_digits(&self) -> String {
         std::mem::take(&mut locked(&self.stream.state).digits)
     }
@@ -249,6 +252,7 @@ impl SeatIo {
         };
         let mut state = locked(&stream.state);
         state.route = Some(route(own));
+        // A stream's task waits for its first update, and no call sends one to this stream.
         state.version = Some((0, 0));
         let hosted = HostedBot {
             token: new.token,
@@ -279,7 +283,10 @@ impl SeatIo {
                 Ok((hosted, stream)) => (Some(hosted), Ok(stream)),
                 Err(error) => (None, Err(format!("cannot open the stream: {error}"))),
             };
-            locked(&self.stream.state).bot = Some((bot.number, stream));
+            locked(&self.stream.state).bot = Some(SeatBot {
+                number: bot.number,
+                stream,
+            });
             self.bot = Some(RequestedBot {
                 number: bot.number,
                 opened: hosted,
