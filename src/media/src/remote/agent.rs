@@ -1,6 +1,9 @@
-//! Responds to the events of an application that has `stream` and no `url`. It connects each call
-//! to a bot, and hangs up when the bot closes the stream. With `conference`, that module responds
-//! first.
+//! The built-in *agent*, which responds to the events of an application that has `stream` or
+//! `conference`, and no `url`.
+//!
+//! With `stream`, it connects each call to a bot, and hangs up when the bot closes the stream. With
+//! `conference`, that module responds first. The responses are the JSON that a webhook would send.
+//! A failure is returned as [`DeliveryOutcome::Bug`], which makes the call run its `fallback`.
 
 use std::sync::Weak;
 
@@ -8,6 +11,7 @@ use callring_apps::remote::task_payloads::{DeliveryOutcome, EventDelivery};
 use callring_proto::base::ids::CallId;
 use serde_json::Value;
 
+use super::conference::RoomResponse;
 use super::{RemoteApp, RemoteApps};
 use crate::util::wall;
 
@@ -20,6 +24,7 @@ pub(super) async fn respond(
     call: CallId,
     delivery: &EventDelivery,
 ) -> DeliveryOutcome {
+    // A call for a bot fails before it is answered if no member could host its stream.
     if delivery.event == "incoming"
         && app.config.room.is_none()
         && let Some(capacity) = apps.stream_capacity.get().and_then(Weak::upgrade)
@@ -34,11 +39,12 @@ pub(super) async fn respond(
         .as_object()
         .is_some_and(|legs| legs.len() == 1);
 
-    let room = app.config.room.as_ref();
-    match room.and_then(|room| room.respond(&event, &app.pins, wall().as_secs())) {
-        Some(Ok(response)) => return DeliveryOutcome::Answered(response.to_string()),
-        Some(Err(error)) => return DeliveryOutcome::Bug(error),
-        None => {}
+    if let Some(room) = &app.config.room {
+        match room.respond(&event, &app.pins, wall().as_secs()) {
+            RoomResponse::Json(response) => return DeliveryOutcome::Answered(response.to_string()),
+            RoomResponse::Failed(error) => return DeliveryOutcome::Bug(error),
+            RoomResponse::Unhandled => {}
+        }
     }
 
     let response = match &*delivery.event {

@@ -69,7 +69,12 @@ impl NextTry {
         let before = self
             .0
             .fetch_max(event_base | u64::from(tries), Ordering::Relaxed);
-        u32::try_from(before.saturating_sub(event_base)).map_or(tries, |known| known.max(tries))
+
+        // The value of an earlier event gives 0, and that of a later one does not fit.
+        match u32::try_from(before.saturating_sub(event_base)) {
+            Ok(known) => known.max(tries),
+            Err(_) => tries,
+        }
     }
 }
 
@@ -111,8 +116,11 @@ impl ConcurrencyLimit {
         capacity: &'a Semaphore,
     ) -> Result<RunPermit<'a>, DeliveryOutcome> {
         let mut state = locked(&self.state);
+        // Removing the call's previous run cancels it.
         let next_try = state.runs.remove(&call).map(|run| run.next_try);
 
+        // A destination may have no more runs than the node has left. New calls are rejected
+        // earlier, once there are twice as many runs as requests may be in flight.
         let count = state.runs.len();
         let is_busy = count >= 2 * self.max_in_flight;
         let fits = count < capacity.available_permits() && !(is_new && is_busy);
@@ -139,6 +147,7 @@ impl ConcurrencyLimit {
                 })
             }
             _ if is_new => Err(DeliveryOutcome::Overloaded),
+            // The event of an existing call is retried, after the others that were not admitted.
             _ => {
                 let now = Instant::now();
                 let next = state.last_retry.unwrap_or(now) + RETRY_GAP;

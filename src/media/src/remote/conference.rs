@@ -129,14 +129,32 @@ impl RawRoom {
     }
 }
 
+/// The result of [`RoomConfig::respond`].
+pub(super) enum RoomResponse {
+    /// The response, in the form that a webhook would send.
+    Json(Value),
+    /// The call needs its fallback, for this reason.
+    Failed(String),
+    /// The event does not concern the room.
+    Unhandled,
+}
+
+/// Responds to the event that a caller is no longer in the room.
+fn on_left(event: &Value) -> RoomResponse {
+    if let Some(error) = event["error"].as_str() {
+        return RoomResponse::Failed(error.to_owned());
+    }
+
+    match event["why"].as_str() {
+        Some("full") => RoomResponse::Failed("the room is full".into()),
+        Some("joined") => RoomResponse::Json(json!({})),
+        _ => RoomResponse::Json(json!({"do": [{"hangup": {}}]})),
+    }
+}
+
 impl RoomConfig {
-    /// Returns the response to an event that concerns the room, or why the call needs its fallback.
-    pub(super) fn respond(
-        &self,
-        event: &Value,
-        tally: &PinTally,
-        now_s: u64,
-    ) -> Option<Result<Value, String>> {
+    /// Responds to one event of a call.
+    pub(super) fn respond(&self, event: &Value, tally: &PinTally, now_s: u64) -> RoomResponse {
         let dialled = || Uri::parse(event["uri"].as_str()?).ok()?.user_text();
         // The room is the configured one, that of a PIN entry in progress, or the dialled user.
         let named = self.options["name"]
@@ -148,11 +166,13 @@ impl RoomConfig {
         options["name"] = json!(room);
         let enter = json!({"conference": options});
 
-        let kind = event["event"].as_str()?;
-        let legs = event["legs"].as_object()?.len();
+        let (Some(kind), Some(legs)) = (event["event"].as_str(), event["legs"].as_object()) else {
+            return RoomResponse::Unhandled;
+        };
+        let legs = legs.len();
         let is_arrival = matches!(kind, "incoming" | "answered");
         if is_arrival && legs == 1 && check_command(&enter).is_err() {
-            return Some(Err("expected a room's name of 1 to 64 bytes".into()));
+            return RoomResponse::Failed("expected a room's name of 1 to 64 bytes".into());
         }
 
         // A wrong PIN also counts if its caller has left. Only the fallback adds a second leg.
@@ -169,22 +189,19 @@ impl RoomConfig {
                 now_s,
             };
             if let Some(response) = entry.respond() {
-                return Some(Ok(response));
+                return RoomResponse::Json(response);
             }
         }
 
-        Some(Ok(match kind {
-            _ if legs != 1 => return None,
-            _ if is_arrival => json!({"do": [enter]}),
-            "conference_left" => match (event["why"].as_str(), event["error"].as_str()) {
-                (_, Some(error)) => return Some(Err(error.to_owned())),
-                (Some("full"), _) => return Some(Err("the room is full".into())),
-                (Some("joined"), _) => json!({}),
-                _ => json!({"do": [{"hangup": {}}]}),
-            },
+        if legs != 1 {
+            return RoomResponse::Unhandled;
+        }
+        match kind {
+            _ if is_arrival => RoomResponse::Json(json!({"do": [enter]})),
+            "conference_left" => on_left(event),
             // The room continues without its bot.
-            "streamed" => json!({}),
-            _ => return None,
-        }))
+            "streamed" => RoomResponse::Json(json!({})),
+            _ => RoomResponse::Unhandled,
+        }
     }
 }

@@ -268,13 +268,15 @@ impl DeliveryRun<'_> {
                         "{reason}, {STRIKES} times while other calls succeed"
                     ));
                 }
-                // Some servers close the connection of a failed handler. A restart does so once.
+                // Some servers close the connection when a handler fails. A restart also breaks it,
+                // but only once, so the second break counts as a failed handler.
                 AttemptOutcome::Failed(FailureKind::ConnectionBroken, reason)
                     if !self.app.config.retries_errors =>
                 {
-                    if std::mem::replace(&mut connection_has_broken, true) {
+                    if connection_has_broken {
                         return DeliveryOutcome::Bug(reason);
                     }
+                    connection_has_broken = true;
                 }
                 AttemptOutcome::Failed(..) => {}
             }
@@ -361,7 +363,8 @@ impl DeliveryRun<'_> {
 pub(super) async fn send_signal(apps: Arc<RemoteApps>, task: TaskRun) -> Result<Vec<u8>, BoxError> {
     let CallToCallSignal { to, word: signal } = postcard::from_bytes(&task.task.payload)?;
     let node = apps.members.node().ok_or("this node is starting")?;
-    let permit = apps.signals.admit(task.key, false, &apps.capacity);
+    let is_new_call = false;
+    let permit = apps.signals.admit(task.key, is_new_call, &apps.capacity);
     let _permit = permit.map_err(|_| "too many `tell` messages are in flight")?;
 
     let mut result = Ok(());

@@ -23,10 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest Retry-After that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
-/// The status 500 from an application without `retry_errors`.
-#[derive(Debug, thiserror::Error)]
-#[error("HTTP status 500; see the output of the application")]
-struct HandlerFailed;
+/// The reason for the status 500 from an application without `retry_errors`.
+const HANDLER_FAILED: &str = "HTTP status 500; see the output of the application";
 
 /// Equivalent webhook URLs, in order of preference.
 pub(super) struct Endpoints {
@@ -86,8 +84,10 @@ impl Endpoints {
     /// Selects the available URL at which this event has failed least often.
     fn pick(&self, history: &RetryHistory, now: Instant) -> Option<usize> {
         let mut health = locked(&self.health);
-        let is_available =
-            |at: &usize| history.at(*at).retry_at <= Some(now) && health[*at].admits(now);
+        let is_available = |at: &usize| {
+            let is_backing_off = history.at(*at).retry_at.is_some_and(|end| end > now);
+            !is_backing_off && health[*at].admits(now)
+        };
         let endpoint = (0..self.count())
             .filter(is_available)
             .min_by_key(|at| history.at(*at).failures)?;
@@ -123,31 +123,32 @@ impl Endpoints {
 
         let mut pause = None;
         let mut error = None;
-        let classified = match result {
-            Ok(Ok(response)) if response.status().is_success() => Ok(classify_response(&response)),
+        let mut has_handler_failed = false;
+        let attempt = match result {
+            Ok(Ok(response)) if response.status().is_success() => classify_response(&response),
             Ok(Ok(response)) => {
                 let response = response.map(|body| run.masked(&body).into());
                 pause = retry_after(&response);
                 error = Some(describe_response(url, &response));
-                match response.status().as_u16() {
-                    500 if !application.config.retries_errors => Err(HandlerFailed),
-                    _ => Ok(classify_response(&response)),
+
+                has_handler_failed =
+                    response.status().as_u16() == 500 && !application.config.retries_errors;
+                if has_handler_failed {
+                    AttemptOutcome::PermanentFailure(HANDLER_FAILED.to_owned())
+                } else {
+                    classify_response(&response)
                 }
             }
-            Ok(Err(failed)) => Ok(classify_failure(&failed)),
-            Err(_) => Ok(AttemptOutcome::Failed(
-                FailureKind::Timeout,
-                "no response within timeout_ms".into(),
-            )),
-        };
-        let attempt = match classified {
-            Ok(attempt) => {
-                run.report(url, &attempt, began, error.as_deref());
-                attempt
+            Ok(Err(failed)) => classify_failure(&failed),
+            Err(_) => {
+                AttemptOutcome::Failed(FailureKind::Timeout, "no response within timeout_ms".into())
             }
-            // The call skips this event, and reports that itself.
-            Err(failed @ HandlerFailed) => AttemptOutcome::PermanentFailure(failed.to_string()),
         };
+
+        // The call skips the event of a failed handler, and reports that itself.
+        if !has_handler_failed {
+            run.report(url, &attempt, began, error.as_deref());
+        }
 
         let now = Instant::now();
         let app = settings.name;
@@ -159,13 +160,16 @@ impl Endpoints {
         let health = &mut locked(&self.health)[endpoint];
         let was_up = health.is_up();
         health.record(run.call, &mut run.history, &attempt, began, now);
-        match (&attempt, was_up, health.is_up()) {
-            (_, false, true) => log::info!(app, %url, "the application's webhook is up again"),
-            (AttemptOutcome::Failed(_, reason), true, false) => log::warn!(
+        if !was_up && health.is_up() {
+            log::info!(app, %url, "the application's webhook is up again");
+        } else if was_up
+            && !health.is_up()
+            && let AttemptOutcome::Failed(_, reason) = &attempt
+        {
+            log::warn!(
                 app, %url, why = %Escaped(reason),
                 "the application's webhook is failing for all calls; probing it until it responds"
-            ),
-            _ => {}
+            );
         }
 
         attempt

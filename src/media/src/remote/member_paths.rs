@@ -1,7 +1,9 @@
 //! Sends requests about streams, rooms and workers to a member: on the direct link or, if that has
 //! failed, through a third member, the *witness*. PROTOCOL.md rule 35 does the same for calls.
 //!
-//! Pings select the path, so a request is sent twice only if its path changes while it is open.
+//! When a request fails or its response is late, a *search* pings the member on several paths at
+//! once, and the first to respond becomes the path. The request itself is sent twice only if its
+//! path changes while it is open.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -136,7 +138,12 @@ async fn search(node: Node, to: NodeId, path: watch::Sender<Path>) {
 
 /// Starts a search unless one is running.
 fn start_search(node: &Node, to: NodeId, path: &watch::Sender<Path>) {
-    if path.send_if_modified(|path| !std::mem::replace(&mut path.is_searching, true)) {
+    let is_new_search = path.send_if_modified(|path| {
+        let was_idle = !path.is_searching;
+        path.is_searching = true;
+        was_idle
+    });
+    if is_new_search {
         spawn(search(node.clone(), to, path.clone()));
     }
 }

@@ -115,11 +115,13 @@ impl PoolWorker {
             && (versions.is_empty() || version.is_none_or(|version| versions.contains(version)))
     }
 
-    fn was_full(&self) -> Option<Instant> {
+    /// Returns when its member reported it as full, if that was within [`SLOT_WAIT`].
+    fn recently_full_at(&self) -> Option<Instant> {
         self.full_at.filter(|at| at.elapsed() < SLOT_WAIT)
     }
 
-    /// Returns whether it is cooling down after a timeout. Afterwards it gets one job as a probe.
+    /// Returns whether it is cooling down after a timeout. After [`COOLDOWN`] that is true only
+    /// while it has a job, so that it is probed with one job at a time.
     fn is_cooling_down(&self) -> bool {
         self.timed_out_at
             .is_some_and(|at| self.leases > 0 || at.elapsed() < COOLDOWN)
@@ -134,7 +136,10 @@ struct PoolState {
 }
 
 impl PoolState {
-    /// Selects a free worker. A suspect one is chosen only if no other is eligible, however busy.
+    /// Selects a free worker.
+    ///
+    /// A worker is *suspect* if it is cooling down, or if this event has just failed at it. The
+    /// event waits for a busy worker rather than use a more suspect one that is free.
     fn choose(&self, criteria: &WorkerCriteria) -> Option<u64> {
         let eligible = self.workers.iter().filter(|(id, worker)| {
             let is_selected = criteria
@@ -146,12 +151,12 @@ impl PoolState {
         let suspicion = |id: u64, worker: &PoolWorker| {
             (worker.is_cooling_down(), criteria.avoid_worker == Some(id))
         };
-        let least = eligible
+        let least_suspicion = eligible
             .clone()
             .map(|(id, worker)| suspicion(*id, worker))
             .min()?;
-        let free =
-            eligible.filter(|(id, worker)| worker.is_free() && suspicion(**id, worker) == least);
+        let free = eligible
+            .filter(|(id, worker)| worker.is_free() && suspicion(**id, worker) == least_suspicion);
 
         // Prefer a worker without a recent failure, then a local one, then one that was not full,
         // and then the least loaded and the least recently used.
@@ -160,7 +165,7 @@ impl PoolState {
             (
                 failed_at,
                 !worker.is_local(),
-                worker.was_full(),
+                worker.recently_full_at(),
                 worker.leases,
                 worker.last_used,
             )
@@ -314,12 +319,13 @@ impl Lease {
     ) -> Option<AttemptOutcome> {
         let (waiter, result) = oneshot::channel();
         self.key = Some(job.key.clone());
+        // The worker may have left, or have changed its versions, since it was leased.
         let route = self.pool.with(self.worker, |worker| {
             if !worker.supports(job.version.as_ref()) {
                 return None;
             }
             worker.jobs.insert(job.key.clone(), waiter);
-            job.queues = worker.was_full().is_some();
+            job.queues = worker.recently_full_at().is_some();
             Some(worker.route.clone())
         })??;
 

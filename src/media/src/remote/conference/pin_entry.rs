@@ -4,6 +4,17 @@
 //! the `shared` command. A right and a wrong PIN take the same steps: a read, a conditional write
 //! and any wait. The caller gets the result only after them, so neither parallel calls nor an early
 //! hangup yield a guess that is not counted.
+//!
+//! Like a webhook, this module keeps no state of a call between its events. A response stores an
+//! [`EntryState`] in the call, and the next event brings it back:
+//!
+//! | event | response |
+//! |---|---|
+//! | `incoming` | Read the buckets. |
+//! | `digits` | Note whether the PIN is right, and read the buckets. |
+//! | `shared`, after a read | Refuse the caller, prompt it, or write the buckets back. |
+//! | `shared`, after a write | Start the wait if there is one, or else continue as for `timer`. |
+//! | `timer` | Let the caller enter, prompt it again, or hang up. |
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -123,7 +134,7 @@ impl PinEntry<'_> {
                 error,
                 "cannot count wrong PINs in the cluster; counting on this node"
             );
-            let admission = self.admit(&mut locked(&self.tally.local), &state);
+            let admission = self.admit_and_count(&mut locked(&self.tally.local), &state);
             return match admission {
                 PinAdmission::Allowed { wait_s } => self.proceed(state, wait_s),
                 PinAdmission::Refused { scope } => self.refuse(&state, scope),
@@ -132,7 +143,8 @@ impl PinEntry<'_> {
 
         let mut buckets = PinBuckets::deserialize(&self.event["value"]).unwrap_or_default();
         let current = Some(fingerprint(&json!(buckets)));
-        // A right PIN changes no bucket, so it need not write again after losing to another one.
+        // A right PIN changes no bucket. If its write has failed but the buckets are still the
+        // same, it has lost only to another right PIN, and need not write again.
         if let Some(attempt) = &state.attempt {
             let is_admitted = attempt.is_right && attempt.admitted_by == current;
             if self.event["written"] == true || is_admitted {
@@ -141,25 +153,28 @@ impl PinEntry<'_> {
             }
         }
 
-        match (self.admit(&mut buckets, &state), &mut state.attempt) {
-            (PinAdmission::Refused { scope }, _) => self.refuse(&state, scope),
-            (PinAdmission::Allowed { .. }, None) => self.proceed(state, 0),
-            (PinAdmission::Allowed { wait_s }, Some(attempt)) => {
-                attempt.admitted_by = current;
-                attempt.wait_s = wait_s;
-                let write = json!({
-                    "name": RECORD,
-                    "value": buckets,
-                    "if_version": self.event["version"],
-                    "ttl_s": REFILL_MAX_S,
-                });
-                json!({"state": state, "do": [{"shared": write}]})
-            }
-        }
+        let wait_s = match self.admit_and_count(&mut buckets, &state) {
+            PinAdmission::Allowed { wait_s } => wait_s,
+            PinAdmission::Refused { scope } => return self.refuse(&state, scope),
+        };
+        // A caller that has entered no PIN yet is prompted at once.
+        let Some(attempt) = &mut state.attempt else {
+            return self.proceed(state, 0);
+        };
+
+        attempt.admitted_by = current;
+        attempt.wait_s = wait_s;
+        let write = json!({
+            "name": RECORD,
+            "value": buckets,
+            "if_version": self.event["version"],
+            "ttl_s": REFILL_MAX_S,
+        });
+        json!({"state": state, "do": [{"shared": write}]})
     }
 
     /// Checks the limits, and counts a wrong PIN that is within them.
-    fn admit(&self, buckets: &mut PinBuckets, state: &EntryState) -> PinAdmission {
+    fn admit_and_count(&self, buckets: &mut PinBuckets, state: &EntryState) -> PinAdmission {
         let admission = buckets.admit(&state.caller, &state.room, self.now_s);
         let is_wrong = state.attempt.iter().any(|attempt| !attempt.is_right);
         if is_wrong && matches!(admission, PinAdmission::Allowed { .. }) {

@@ -61,7 +61,9 @@ impl Fixture {
             pin_prompt: BEEP.into(),
         };
         let response = config.respond(&event, &self.tally, NOW_S + self.elapsed_s);
-        let response = response.unwrap().unwrap();
+        let RoomResponse::Json(response) = response else {
+            panic!("the room has not responded to {event}");
+        };
         call.command = response["do"][0].clone();
         if let Some(state) = response.get("state") {
             call.state = state.clone();

@@ -1,4 +1,8 @@
 //! Sends audio to a server with OpenAI's `/v1/audio/transcriptions`, and reads its transcript.
+//!
+//! It serves two uses, each with its own limit on open requests. An *utterance* is what a caller
+//! has just said, and gets one attempt. A part of a recording is retried while the server is
+//! unavailable.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -98,7 +102,8 @@ fn words(text: &str) -> String {
         return String::new();
     }
 
-    // The limit also holds for the text in JSON.
+    // Cut the text at `TEXT_MAX` bytes. A quote or a backslash counts twice, because JSON escapes
+    // it.
     let mut bytes = 0;
     let fits = |letter: &char| {
         bytes += letter.len_utf8() + usize::from(matches!(letter, '"' | '\\'));

@@ -77,8 +77,10 @@ impl Post<'_> {
             return Ok(response.into_body());
         }
 
+        // The error quotes the response only where that is allowed, and never with the API key.
+        let may_quote = self.may_quote && !status.is_success();
         let quoted = response.map(|body| match key {
-            _ if !self.may_quote || status.is_success() => Bytes::new(),
+            _ if !may_quote => Bytes::new(),
             Some(key) => String::from_utf8_lossy(&body)
                 .replace(&key, "[redacted]")
                 .into(),

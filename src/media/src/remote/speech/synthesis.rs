@@ -37,7 +37,6 @@ fn voice<'a>(voices: &'a BTreeMap<String, String>, speech: Speech<'a>) -> Option
 
     // A mapping of the requested voice comes first, then a voice that the server may know, and
     // then a mapping of the language.
-
     entry(speech.voice).or(own).or_else(by_language)
 }
 

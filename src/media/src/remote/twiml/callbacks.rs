@@ -1,4 +1,7 @@
 //! Sends a call's queued callbacks, and stores its ended legs and conferences.
+//!
+//! A *callback* is a request that notifies a TwiML application of a change, and whose response is
+//! ignored. The call keeps a queue of them in its record, and runs one task for each in turn.
 
 use std::sync::Arc;
 
@@ -32,12 +35,22 @@ impl Twiml {
         mut request: Request,
     ) -> Result<Option<Request>, BoxError> {
         let recording = self.storage()?.await_recording(sid).await?;
-        if recording.is_none() && !queued.after_uploads && now() < queued.at + UPLOAD_TIME_MS {
+        // Unless the call has held the callback back until its uploads were done, one may still
+        // come.
+        let may_still_be_uploaded = !queued.after_uploads && now() < queued.at + UPLOAD_TIME_MS;
+        if recording.is_none() && may_still_be_uploaded {
             return Err("the recording is not stored yet".into());
         }
 
-        let status = recording.as_ref().map_or("absent", |_| "completed");
-        let is_wanted = queued.statuses.iter().all(|wanted| wanted.contains(status));
+        let status = if recording.is_some() {
+            "completed"
+        } else {
+            "absent"
+        };
+        let is_wanted = queued
+            .statuses
+            .as_ref()
+            .is_none_or(|wanted| wanted.contains(status));
         let Some(recording) = recording else {
             request
                 .params
@@ -45,7 +58,8 @@ impl Twiml {
             return Ok(is_wanted.then_some(request));
         };
 
-        // The upload may have waited for a long outage.
+        // The upload may have waited for a long outage, so the time for retries counts from its
+        // end.
         let stored_at = recording["date_created"].as_str().and_then(parse_date);
         queued.at = queued.at.max(stored_at.unwrap_or(0) * 1_000);
         for (name, field) in RECORDING_PARAMS {

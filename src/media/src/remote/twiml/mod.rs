@@ -2,6 +2,11 @@
 //!
 //! A handler may charge a card, so a request is sent again only if it has never left this node, or
 //! if the call has a new owner.
+//!
+//! TwiML is Twilio's XML language for call control. The interpreter, in `callring_twiml`, does no
+//! IO. For each event, [`Twiml::respond`] fetches the document that it requests, if any, and
+//! returns its commands as a webhook's response. A *SID* is Twilio's ID of a call, a recording or
+//! another resource.
 
 pub mod announcements;
 pub mod archive;
@@ -101,33 +106,29 @@ async fn send(
     )
     .await;
 
-    // The kind matters only if there is an error.
-    let (kind, error) = match &result {
-        Ok(Ok(response)) if response.status().as_u16() < 400 => (FailureKind::ErrorResponse, None),
+    let attempt = match &result {
+        Ok(Ok(response)) if response.status().as_u16() < 400 => {
+            AttemptOutcome::Answered(String::new())
+        }
         Ok(Ok(response)) => {
             let quoted = response
                 .clone()
                 .map(|body| app.quotable(&body).to_vec().into());
-            (
-                FailureKind::ErrorResponse,
-                Some(describe_response(&url, &quoted)),
-            )
+            AttemptOutcome::Failed(FailureKind::ErrorResponse, describe_response(&url, &quoted))
         }
-        Ok(Err(error)) if is_unsent(error) => (FailureKind::NotRunning, Some(error.to_string())),
-        Ok(Err(error)) => (FailureKind::ConnectionBroken, Some(error.to_string())),
-        Err(_) => (FailureKind::Timeout, Some(timed_out.to_string())),
+        Ok(Err(error)) if is_unsent(error) => {
+            AttemptOutcome::Failed(FailureKind::NotRunning, error.to_string())
+        }
+        Ok(Err(error)) => AttemptOutcome::Failed(FailureKind::ConnectionBroken, error.to_string()),
+        Err(_) => AttemptOutcome::Failed(FailureKind::Timeout, timed_out.to_string()),
     };
 
     // Paths may have IDs, so only the server is a service.
     let service = Service::new(ServiceKind::Application, &url.host_and_port());
-    match &error {
-        Some(error) => app.errors.report(&service, call, error),
-        None => app.errors.succeeded(&service, began),
+    match &attempt {
+        AttemptOutcome::Failed(_, error) => app.errors.report(&service, call, error),
+        _ => app.errors.succeeded(&service, began),
     }
-
-    let attempt = error.map_or(AttemptOutcome::Answered(String::new()), |error| {
-        AttemptOutcome::Failed(kind, error)
-    });
     locked(&app.delivery_counters).record_attempt(&attempt, began.elapsed());
     result.unwrap_or(Err(timed_out)).map(reply_of)
 }

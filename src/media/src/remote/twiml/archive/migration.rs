@@ -1,9 +1,12 @@
 //! Adds what release 0.1.1 has stored to the index, which that release does not write.
 //!
-//! The names in `index/ACCOUNT/progress/` are *marks*: each is a key up to which that is done. The
-//! objects are empty, so that a write that fails or crosses another member's cannot make them
-//! unreadable. While a member of that release is in the cluster, it stores more resources. The
-//! marks are then removed, and the work is repeated once the member has gone.
+//! The work goes through the stored resources in the order of their keys. Its progress is kept as
+//! *marks* in `index/ACCOUNT/progress/`: the name of each is the last key that has been indexed.
+//! The objects are empty, so that a write that fails or crosses another member's cannot make them
+//! unreadable.
+//!
+//! While a member of that release is in the cluster, it stores more resources. The marks are then
+//! removed, and the work is repeated once the member has gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +43,7 @@ impl Archive {
     async fn read_progress(&self) -> Result<String> {
         let keys = self.keys_below(&self.progress_directory()).await?;
         let mark = keys.last().and_then(|key| key.rsplit('/').next());
+        // A mark has `-` in place of each slash of its key.
         Ok(mark.unwrap_or_default().replace('-', "/"))
     }
 

@@ -1,8 +1,16 @@
 //! The recordings, the ended calls and the ended conferences in an application's storage.
 //!
-//! `calls/SID.json`, `conferences/SID.json` and `transcriptions/SID.json` are resources.
-//! `recordings/PREFIX/SID.json` is a recording's, and is written after its `.wav`. All recordings
-//! of one call or conference have the same prefix. `index` describes the keys below `index/`.
+//! A *resource* is the JSON object with which Twilio's REST API describes a call or another item,
+//! and a *SID* is its ID. The storage has these keys:
+//!
+//! | key | content |
+//! |---|---|
+//! | `calls/SID.json`, `conferences/SID.json`, `transcriptions/SID.json` | a resource |
+//! | `recordings/PREFIX/SID.json` | a recording's resource, written after its `.wav` |
+//! | `parts/SID/…` | the parts of an unfinished recording; see `recordings` |
+//! | `index/…` | the order of the lists; see `index` |
+//!
+//! All recordings of one call or conference have the same prefix.
 //!
 //! Accounts can share a storage. The keys of resources do not name the account, but each resource
 //! does.

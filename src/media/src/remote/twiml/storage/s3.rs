@@ -1,4 +1,8 @@
 //! A storage in a bucket of an S3-compatible store. `rusty_s3` builds and signs the requests.
+//!
+//! A configured URL does not show whether its bucket is named in the path or in the host. Each
+//! reading is a [`Location`]. Objects have the same URL in both, but listings do not, so
+//! [`S3::list`] tries them in turn and remembers the one that works.
 
 use std::fmt::Display;
 use std::ops::Range;
@@ -228,7 +232,8 @@ impl S3 {
         let began = Instant::now();
         let mut listed = self.list_at(index, directory, after, limit).await;
 
-        // Both are at one host, so the second would not respond either.
+        // The second location is tried only after a quick failure. Both are at one host, so after
+        // a timeout it would not respond either.
         let is_refused = listed.is_err() && began.elapsed() < TIMEOUT;
         if is_refused && known.is_none() && self.config.locations.len() > 1 {
             index = 1;
