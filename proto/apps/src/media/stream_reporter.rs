@@ -1,31 +1,47 @@
-//! Decides when the host of a stream signals its call, and when it drops the stream (SIP.md S12).
-//! The runtime and the simulator both drive it. Times are in ms since the stream was opened.
+//! Decides when the host of an audio stream signals its call, and when it drops the stream (SIP.md
+//! S12).
 //!
-//! The host, the member that has a stream's sockets, may outlive the call, or be replaced without
-//! noticing. It has two kinds of evidence that the call still uses the stream: RTP from the engine,
-//! and a signal that the call accepts. It signals when the status changes, when RTP stops, and
-//! periodically. It drops the stream when it is idle and the call has ended or rejects the signal.
+//! A *stream* carries a leg's audio between the media engine and a bot or a conference room. Its
+//! *host* is the member that has its sockets, and need not be the call's owner. The host cannot
+//! rely on being notified when the call ends, or when the call replaces the stream with one at
+//! another host. It therefore watches for two kinds of evidence that the stream is still in use:
+//!
+//! - RTP arrives from the engine, which sends a leg's audio only to the current stream.
+//! - The call accepts a *signal*, a message with the stream's token that is routed to the call's
+//!   owner. The call rejects a token that it no longer uses.
+//!
+//! The host sends a signal when the stream's status changes, before it connects to a bot without
+//! recent evidence, after 2 s without evidence, and otherwise every 10 s. The outcome of the signal
+//! decides whether it keeps the stream.
+//!
+//! [`StreamReporter`] does no I/O. Its driver, the runtime or the simulator, sends what
+//! [`StreamReporter::poll_signal`] returns, and passes the result to
+//! [`StreamReporter::on_outcome`]. All times are in ms since the stream was opened.
 
 use callring_app::{Signal, SignalError, SignalRejection};
 use callring_base::ids::CallId;
 
 use super::commands::{LineId, StreamPhase, StreamSignal};
 
-/// The call is signalled after this many ms without RTP or an accepted signal.
-const CHECK_AFTER_MS: u64 = 2_000;
-/// The stream is dropped after this many ms without either.
+/// A stream is *idle* after this long without RTP or an accepted signal.
+const IDLE_AFTER_MS: u64 = 2_000;
+/// After this long without either, any failed signal drops the stream.
 const ABANDON_AFTER_MS: u64 = 60_000;
 /// The interval between the signals of a stream that receives RTP.
 const CHECK_INTERVAL_MS: u64 = 10_000;
 /// The delay after a signal has failed.
 const RETRY_DELAY_MS: u64 = 250;
+/// A retry counts RTP as still arriving if the last packet is younger than this. It is shorter than
+/// the retry delay, so that packet has arrived after the failure.
+const RTP_ARRIVING_MS: u64 = RETRY_DELAY_MS / 2;
 /// How long a change of status waits for the outcome of an earlier signal. That outcome never
 /// arrives if the call's state is discarded at the end of a partition.
 const OUTCOME_WAIT_MS: u64 = 1_000;
 /// For how long RTP or an accepted signal shows that the call uses the stream.
 const CONFIRMED_FOR_MS: u64 = 250;
-/// After a longer gap, RTP counts once it has arrived for this long. A host that resumes from a
-/// stall first reads the packets from before the stall.
+/// After a gap of more than [`CONFIRMED_FOR_MS`], RTP is *steady* again once it has arrived for
+/// this long. A host that resumes from a stall first reads old packets from its socket, and those
+/// do not show that the engine still sends to it.
 const STEADY_AFTER_MS: u64 = 100;
 
 /// Why a host drops a stream.
@@ -37,7 +53,8 @@ pub enum Release {
     Superseded,
 }
 
-/// Returns the body of a signal. Unless it `is_urgent`, it fails at a member without a majority.
+/// Encodes the body of a signal. Unless it `is_urgent`, the body has a prefix that makes a member
+/// without a majority fail the signal instead of sending it.
 #[must_use]
 pub fn signal_body(signal: StreamSignal, is_urgent: bool) -> Vec<u8> {
     let prefix = if is_urgent {
@@ -52,6 +69,7 @@ pub fn signal_body(signal: StreamSignal, is_urgent: bool) -> Vec<u8> {
 #[derive(Clone, Copy, Debug)]
 struct PendingSignal {
     sent_at: u64,
+    /// Whether it has `has_changed` set, which must then be repeated if it fails.
     reports_change: bool,
 }
 
@@ -59,7 +77,7 @@ struct PendingSignal {
 #[derive(Debug)]
 pub struct StreamReporter {
     call: CallId,
-    /// The stream's line and token.
+    /// The ID of the stream in its call, and the token that identifies it at this host.
     stream: (LineId, u64),
     /// Whether the status has changed since the last signal.
     has_changed: bool,
@@ -67,8 +85,8 @@ pub struct StreamReporter {
     rtp_at: u64,
     /// The time from which RTP counts as evidence again, after a gap.
     steady_from: u64,
-    /// Whether a connection to a bot waits for an accepted signal.
-    is_unconfirmed: bool,
+    /// Whether [`Self::may_start`] has last returned false, so that a signal is needed at once.
+    needs_confirmation: bool,
     /// When the call last accepted a signal.
     accepted_at: u64,
     /// The latest time at which the call is known to have used the stream.
@@ -89,7 +107,7 @@ impl StreamReporter {
             has_changed: false,
             rtp_at: 0,
             steady_from: 0,
-            is_unconfirmed: false,
+            needs_confirmation: false,
             accepted_at: 0,
             used_at: 0,
             failed_at: None,
@@ -97,7 +115,8 @@ impl StreamReporter {
         }
     }
 
-    /// Notes that the stream has entered `phase`.
+    /// Notes that the stream has entered `phase`. The call is signalled for every phase except
+    /// `Connecting`.
     pub fn on_phase(&mut self, phase: &StreamPhase) {
         self.has_changed |= *phase != StreamPhase::Connecting;
     }
@@ -125,57 +144,82 @@ impl StreamReporter {
         now.saturating_sub(self.used_at)
     }
 
-    /// Returns whether a connection to a bot may start. If not, the call is signalled. A bot may
-    /// close a call's older connection, so a replaced stream that started one would end the call.
+    /// Returns whether a connection to a bot may start, which needs recent evidence that the call
+    /// uses this stream. Without that, a signal becomes due, and the caller should try again later.
+    ///
+    /// A bot may close a call's older connection when a new one arrives. A replaced stream that
+    /// connected would thereby end the stream that the call does use.
     pub fn may_start(&mut self, now: u64) -> bool {
-        let has_rtp = self.rtp_at >= self.steady_from && now <= self.rtp_at + CONFIRMED_FOR_MS;
-        self.is_unconfirmed = !has_rtp && now > self.accepted_at + CONFIRMED_FOR_MS;
-        !self.is_unconfirmed
+        let is_rtp_steady = self.rtp_at >= self.steady_from;
+        let is_rtp_recent = now <= self.rtp_at + CONFIRMED_FOR_MS;
+        let was_just_accepted = now <= self.accepted_at + CONFIRMED_FOR_MS;
+
+        let is_confirmed = (is_rtp_steady && is_rtp_recent) || was_just_accepted;
+        self.needs_confirmation = !is_confirmed;
+        is_confirmed
     }
 
-    /// Returns the time since the last RTP packet or accepted signal.
+    /// Returns the time since the last RTP packet, steady or not, or accepted signal.
     fn idle_for(&self, now: u64) -> u64 {
         now - self.rtp_at.max(self.accepted_at)
     }
 
-    /// Returns the body of the signal that is due. Its outcome goes to [`Self::on_outcome`], in
-    /// place of that of a signal in progress.
+    /// Returns whether there is a reason to signal the call.
+    fn needs_signal(&self, now: u64) -> bool {
+        let is_idle = self.idle_for(now) >= IDLE_AFTER_MS;
+        let is_check_due = now >= self.accepted_at + CHECK_INTERVAL_MS;
+        self.has_changed || self.needs_confirmation || is_idle || is_check_due
+    }
+
+    /// Returns whether an earlier signal delays the next, because it has just failed or has no
+    /// outcome yet.
+    fn must_wait(&self, now: u64) -> bool {
+        if let Some(failed_at) = self.failed_at
+            && now < failed_at + RETRY_DELAY_MS
+        {
+            return true;
+        }
+
+        match self.pending {
+            None => false,
+            // Only a change of status may overtake a signal in progress.
+            Some(pending) if self.has_changed => now < pending.sent_at + OUTCOME_WAIT_MS,
+            Some(_) => true,
+        }
+    }
+
+    /// Returns the body of a signal to send, if one is due. The driver passes its outcome to
+    /// [`Self::on_outcome`], and discards the outcome of any earlier signal.
     pub fn poll_signal(&mut self, now: u64) -> Option<Vec<u8>> {
-        let is_due = self.has_changed
-            || self.is_unconfirmed
-            || self.idle_for(now) >= CHECK_AFTER_MS
-            || now >= self.accepted_at + CHECK_INTERVAL_MS;
-        let may_retry = self
-            .failed_at
-            .is_none_or(|failed_at| now >= failed_at + RETRY_DELAY_MS);
-        let awaits_outcome = self
-            .pending
-            .is_some_and(|pending| !self.has_changed || now < pending.sent_at + OUTCOME_WAIT_MS);
-        if !is_due || !may_retry || awaits_outcome {
+        if !self.needs_signal(now) || self.must_wait(now) {
             return None;
         }
 
-        let signal = StreamSignal {
-            media_stream: self.stream,
-            has_changed: std::mem::take(&mut self.has_changed),
-        };
-
-        // A signal can make a minority take the call over. That is right only for the change of a
-        // stream that still has the caller's audio.
-        let has_audio = now < self.rtp_at + RETRY_DELAY_MS / 2;
-        let is_urgent = signal.has_changed && has_audio && self.failed_at.is_some();
-
+        let reports_change = std::mem::take(&mut self.has_changed);
         self.pending = Some(PendingSignal {
             sent_at: now,
-            reports_change: signal.has_changed,
+            reports_change,
         });
+
+        // A signal from the minority side of a partition can make that side take the call over.
+        // That is justified only if the call must learn of a change, the previous signal has
+        // failed, and the leg's audio still arrives here.
+        let is_rtp_arriving = now < self.rtp_at + RTP_ARRIVING_MS;
+        let is_urgent = reports_change && self.failed_at.is_some() && is_rtp_arriving;
+
+        let signal = StreamSignal {
+            media_stream: self.stream,
+            has_changed: reports_change,
+        };
         Some(signal_body(signal, is_urgent))
     }
 
     /// Handles the outcome of the signal in progress.
     ///
     /// # Errors
-    /// If the host must drop the stream.
+    /// If the host must drop the stream. That is so at once if the call has ended. If the call is
+    /// not found or rejects the token, the stream must also be idle. After any other failure, it
+    /// must have had no evidence for a minute.
     pub fn on_outcome(
         &mut self,
         outcome: &Result<(), SignalError>,
@@ -183,16 +227,17 @@ impl StreamReporter {
     ) -> Result<(), Release> {
         let pending = self.pending.take();
         let idle_for = self.idle_for(now);
-        let is_idle = idle_for >= CHECK_AFTER_MS;
+        let is_idle = idle_for >= IDLE_AFTER_MS;
 
         match outcome {
             Ok(()) => {
                 self.accepted_at = now;
                 self.failed_at = None;
-                // The outcome may have waited during a stall of the host.
-                self.used_at = self
-                    .used_at
-                    .max(pending.map_or(0, |pending| pending.sent_at));
+                // The outcome may have waited during a stall of the host, so it shows only that the
+                // stream was in use when the signal was sent.
+                if let Some(pending) = pending {
+                    self.used_at = self.used_at.max(pending.sent_at);
+                }
             }
             Err(SignalError::Ended) => return Err(Release::Ended),
             Err(SignalError::NoCall) if is_idle => return Err(Release::Ended),
@@ -204,6 +249,7 @@ impl StreamReporter {
                 return Err(Release::Superseded);
             }
             Err(_) => {
+                // The call has not learnt of the change, so the next signal must report it again.
                 self.has_changed |= pending.is_some_and(|pending| pending.reports_change);
                 self.failed_at = Some(now);
             }

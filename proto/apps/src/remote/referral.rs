@@ -1,8 +1,21 @@
-//! A transfer by a bridged UA (RFC 3515, RFC 5589). Its partner is separated from it, and the
-//! target is dialled for the partner. If that fails, the two are bridged again.
+//! Executes a REFER that a bridged UA sends to a webhook application's call (RFC 3515, RFC 5589).
 //!
-//! In an attended transfer, the target is the call that has the dialog that Replaces names. That
-//! dialog is looked up first (SIP.md S7).
+//! The sender of the REFER is the *transferor*, and the party that it is bridged to is the
+//! *transferee*. callring does not forward the REFER. It ends the bridge, and dials the target for
+//! the transferee with an ordinary `dial` command. `Legs::end_referral` later sends the NOTIFY with
+//! the outcome, and restores the bridge if the target has not answered.
+//!
+//! In an attended transfer, the transferor has a second call, with the *consulted party*, and names
+//! that call's dialog in Replaces. If the dialog is one of this cluster's, there are three steps
+//! (SIP.md S7):
+//!
+//! 1. The REFER stays unanswered as a [`PendingReferral`], and a signal asks the second call for
+//!    the consulted party's dialog.
+//! 2. That call responds. If it has no result, or the lookup times out, the REFER continues as a
+//!    blind transfer.
+//! 3. The consulted party is dialled. If possible, the INVITE goes to the second call over an
+//!    *internal dialog*, which stays inside the cluster, and that call puts the new leg in the
+//!    transferor's place. Otherwise it goes to the party's UA with Replaces, or to the party's URI.
 
 use callring_app::{Message, Reply, RequestId};
 
@@ -11,7 +24,7 @@ use super::commands::{Command, Dial, Verb};
 use super::context::EventContext;
 use super::events::{AppEvent, truncate};
 use super::inbox::InboxEntry;
-use super::party::{PendingReferral, ReferralUris, Referrer};
+use super::party::{Party, PendingReferral, ReferralUris, Referrer};
 use super::replacement;
 use crate::b2bua::dialog_id::{DialogLocation, DialogRef, USER_TO_USER, refer_to_fields};
 use crate::b2bua::dialog_lookup::{
@@ -25,222 +38,298 @@ use crate::dialler::rights::{ChosenBy, Target};
 struct Destination {
     /// The URI that the application and the CDR show.
     to: String,
+    /// The URIs to dial, in order.
     targets: Vec<String>,
+    /// The header fields to add to the INVITE: Replaces and User-to-User.
     headers: Fields,
-    /// The call that has the consulted party. It is tried first.
+    /// The call that has the consulted party. If it is set, it is the first target.
     internal: Option<InternalTarget>,
-    /// The dialog to replace, if its UA may be dialled directly.
+    /// The consulted party's dialog, if its UA is dialled directly.
     dialog: Option<DialogLocation>,
 }
 
+impl Destination {
+    /// Returns whether there is a target, and the values from the REFER are safe to send and store.
+    fn is_valid(&self) -> bool {
+        let to = &self.to;
+        let is_plain_uri = is_uri(to) && !to.contains('?');
+        let is_too_long = truncate(to) != to;
+        let has_control_character = self
+            .headers
+            .iter()
+            .any(|(_, value)| value.contains(char::is_control));
+
+        !self.targets.is_empty() && is_plain_uri && !is_too_long && !has_control_character
+    }
+}
+
+/// Whether the response to a REFER must wait for a lookup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lookup {
+    Started,
+    /// The REFER names no dialog of this cluster, or the call may not transfer anyway.
+    NotNeeded,
+}
+
+/// Returns the `dial` command that calls `targets` and joins the first to answer to `transferee`.
+fn dial_command(
+    transferor: &Party,
+    transferee: &Party,
+    targets: Vec<String>,
+    headers: Fields,
+) -> Command {
+    // A transferee that would stay after the transferor's hang-up also stays after the target's.
+    let mut keep = StringList::default();
+    if transferee.survives.contains(&transferor.number) {
+        keep.0.push(transferee.name().to_owned());
+    }
+
+    let verb = Verb::Dial(Dial {
+        to: StringList(targets),
+        join: Some(Name(transferee.name().to_owned())),
+        keep,
+        headers: Headers(headers),
+        ..Dial::default()
+    });
+    Command { verb, leg: None }
+}
+
 impl EventContext<'_> {
-    /// Handles a party's REFER. The response is delayed if the dialog in its Replaces must be
-    /// looked up.
+    /// Handles a REFER from the party at `index`. The response is delayed if the dialog in its
+    /// Replaces must be looked up.
     pub(super) fn on_refer(&mut self, index: usize, id: RequestId, refer: &Message) {
         if !self.may_refer(index) {
             let reason = "the party is not a dialled agent, and `refer_from` does not allow it";
             self.legs().warn(reason, "REFER declined");
-            self.call.respond(id, Reply::new(603));
-        } else if self.state.parties[index].pending_referral.is_some() {
-            self.call.respond(id, retry_later());
-        } else if self.settings.dial_to.is_empty() || !self.start_lookup(index, id, refer) {
+            return self.call.respond(id, Reply::new(603));
+        }
+        if self.state.parties[index].pending_referral.is_some() {
+            return self.call.respond(id, retry_later());
+        }
+
+        // Without `dial_to`, no target is allowed, so the REFER is declined without a lookup.
+        let lookup = if self.settings.dial_to.is_empty() {
+            Lookup::NotNeeded
+        } else {
+            self.start_lookup(index, id, refer)
+        };
+        if lookup == Lookup::NotNeeded {
             let reply = self.transfer(index, refer, None);
             self.call.respond(id, reply);
         }
     }
 
-    /// Looks up the dialog that the REFER names. Returns false if it names none of this cluster.
-    fn start_lookup(&mut self, index: usize, id: RequestId, refer: &Message) -> bool {
-        let (Some(name), Some(leg)) = (DialogRef::named_by(refer), self.state.parties[index].leg)
-        else {
-            return false;
+    /// Queries the call that has the dialog which the REFER names, if that is in this cluster.
+    fn start_lookup(&mut self, index: usize, id: RequestId, refer: &Message) -> Lookup {
+        let Some(name) = DialogRef::named_by(refer) else {
+            return Lookup::NotNeeded;
         };
-        let Some(owner) = dialog_lookup::owner_of(&self.call, &name) else {
-            return false;
+        let Some(leg) = self.state.parties[index].leg else {
+            return Lookup::NotNeeded;
+        };
+        let Some(other_call) = dialog_lookup::owner_of(&self.call, &name) else {
+            return Lookup::NotNeeded;
         };
 
         let mark = self.state.numbers.next();
         let until = self.now + ms(LOOKUP_TIMEOUT);
         self.state.parties[index].pending_referral = Some(PendingReferral { id, mark, until });
 
-        // A transferor can hand over only a call of its own.
+        // The other call checks this address, so that a UA can transfer only a call that it is in.
         let by = Some(Requester::Restricted(self.call.at(leg).source().address));
-        dialog_lookup::request(&mut self.call, owner, DialogQuery { name, by }, mark);
-        true
-    }
-
-    /// Removes and returns the party's REFER that waits for a lookup.
-    fn take_referral(&mut self, index: usize) -> Option<(RequestId, Message)> {
-        let id = self.state.parties[index].pending_referral.take()?.id;
-        Some((id, self.legs().leg(index)?.open_request(id)?))
+        dialog_lookup::request(&mut self.call, other_call, DialogQuery { name, by }, mark);
+        Lookup::Started
     }
 
     /// Repeats the lookups after a takeover, because responses to the previous owner may be lost.
     pub(super) fn repeat_lookups(&mut self) {
         for index in self.state.parties.indexes() {
-            if let Some((id, refer)) = self.take_referral(index) {
+            if let Some((id, refer)) = self.take_pending_refer(index) {
                 self.start_lookup(index, id, &refer);
             }
         }
     }
 
-    /// Continues the REFER whose lookup `matches`.
-    fn resume(&mut self, matches: impl Fn(PendingReferral) -> bool, found: Option<FoundDialog>) {
-        let waiting = self
-            .state
-            .parties
-            .iter()
-            .position(|party| party.pending_referral.is_some_and(&matches));
-        if let Some(index) = waiting
-            && let Some(leg) = self.state.parties[index].leg
-            && let Some((id, refer)) = self.take_referral(index)
-        {
-            let reply = self.transfer(index, &refer, found);
-            self.call.at(leg).respond(id, reply);
+    /// Continues the first REFER whose lookup has timed out.
+    pub(super) fn on_referral_timer(&mut self) {
+        if let Some(index) = self.find_transferor(|referral| referral.until <= self.now) {
+            self.finish_lookup(index, None);
         }
     }
 
-    pub(super) fn on_referral_timer(&mut self) {
-        let now = self.now;
-        self.resume(|referral| referral.until <= now, None);
-    }
-
+    /// Handles the response to this call's lookup, or the lookup of another call.
     pub(super) fn on_lookup_signal(&mut self, signal: LookupSignal) {
         match signal {
             LookupSignal::Response { found, mark } => {
-                self.resume(|referral| referral.mark == mark, found);
+                if let Some(index) = self.find_transferor(|referral| referral.mark == mark) {
+                    self.finish_lookup(index, found);
+                }
             }
             LookupSignal::Request {
                 dialog,
                 requester,
                 mark,
             } => {
-                let partner = |leg| replacement::other_leg(&self.state.parties, leg);
-                let located = dialog_lookup::locate(&self.call, dialog.name, partner);
-
-                // Only a UA of this call may take a party out of the application's control.
-                let found = match (located, dialog.by) {
-                    (Some((_, found)), Some(Requester::Restricted(address)))
-                        if is_participant(&self.call, address) =>
-                    {
-                        Some(found)
-                    }
-                    _ => None,
-                };
+                let found = self.find_dialog(dialog);
                 dialog_lookup::respond(&mut self.call, &requester, mark, found);
             }
         }
     }
 
-    /// Returns the destination of a REFER, unless it is invalid or its sender may not call it.
-    fn destination(&self, refer: &Message, found: Option<FoundDialog>) -> Option<Destination> {
-        let named = DialogRef::named_by(refer);
-        let mut headers = refer_to_fields(refer, USER_TO_USER);
-        let refer_to = header_uri(refer, "Refer-To");
-        let to = match found.as_ref().and_then(|found| found.party.clone()) {
-            Some(consulted) => consulted,
-            None if named.is_none() && headers.is_empty() => refer_to.to_owned(),
-            None => refer_to.split('?').next()?.to_owned(),
+    /// Returns the result of another call's lookup in this call.
+    fn find_dialog(&self, query: DialogQuery) -> Option<FoundDialog> {
+        // Only a UA of this call may take a party out of the application's control.
+        let Some(Requester::Restricted(address)) = query.by else {
+            return None;
         };
-
-        let internal = found
-            .as_ref()
-            .and_then(|found| found.internal_target(refer));
-        // A UA does not let anyone replace an early dialog that it has not initiated.
-        let found = found.filter(|found| !found.is_early && internal.is_none());
-
-        let is_foreign = |name: &DialogRef| dialog_lookup::is_foreign(&self.call, name);
-        let replaces = found.as_ref().map(|found| found.location.name.clone());
-        let replaces = replaces.or(named.filter(is_foreign));
-        headers.extend(replaces.map(|name| ("Replaces".to_owned(), name.text())));
-
-        let dialog = found.filter(|found| found.is_callable(&self.call, self.router));
-        let dialog = dialog.map(|found| found.location);
-
-        let dial_to = &self.settings.dial_to;
-        let is_allowed = Target::new(&to, ChosenBy::Transferor { dial_to })
-            .check(self.router)
-            .is_ok();
-
-        let mut targets = Vec::from_iter(internal.as_ref().map(|target| target.uri.clone()));
-        match &dialog {
-            Some(dialog) => targets.push(dialog.target.clone()),
-            None if is_allowed => targets.push(to.clone()),
-            None => {}
-        }
-
-        let is_plain = headers
-            .iter()
-            .all(|(_, value)| !value.contains(char::is_control));
-        let is_valid = is_uri(&to) && !to.contains('?') && truncate(&to) == to && is_plain;
-        if !is_valid || targets.is_empty() {
+        if !is_participant(&self.call, address) {
             return None;
         }
 
-        Some(Destination {
-            to,
-            targets,
-            headers,
-            internal,
-            dialog,
-        })
+        let other_leg = |leg| replacement::other_leg(&self.state.parties, leg);
+        let (_, found) = dialog_lookup::locate(&self.call, query.name, other_leg)?;
+        Some(found)
     }
 
-    /// Dials the target of a REFER for the party's partner, and returns the response to the REFER.
+    /// Returns the index of the first party whose pending REFER matches.
+    fn find_transferor(&self, matches: impl Fn(PendingReferral) -> bool) -> Option<usize> {
+        self.state
+            .parties
+            .iter()
+            .position(|party| party.pending_referral.is_some_and(&matches))
+    }
+
+    /// Ends the party's wait for a lookup. Returns its REFER, if that still needs a response.
+    fn take_pending_refer(&mut self, index: usize) -> Option<(RequestId, Message)> {
+        let referral = self.state.parties[index].pending_referral.take()?;
+        let refer = self.legs().leg(index)?.open_request(referral.id)?;
+        Some((referral.id, refer))
+    }
+
+    /// Executes the party's pending REFER with the result of its lookup, and responds to it.
+    fn finish_lookup(&mut self, index: usize, found: Option<FoundDialog>) {
+        if let Some(leg) = self.state.parties[index].leg
+            && let Some((id, refer)) = self.take_pending_refer(index)
+        {
+            let reply = self.transfer(index, &refer, found);
+            self.call.at(leg).respond(id, reply);
+        }
+    }
+
+    /// Dials the target of the party's REFER for the transferee, and returns the response to the
+    /// REFER. `found` is the consulted party's dialog, if a lookup has found it.
     fn transfer(&mut self, index: usize, refer: &Message, found: Option<FoundDialog>) -> Reply {
-        let partner = self.state.parties.partner_of(index);
-        let Some((partner, destination)) = partner.zip(self.destination(refer, found)) else {
+        let parties = &self.state.parties;
+        let destination = self.destination(refer, found);
+        let (Some(transferee), Some(destination)) = (parties.partner_of(index), destination) else {
             let reason = "a transfer requires a bridged leg and a target that matches dial_to";
             self.legs().warn(reason, "REFER declined");
             return Reply::new(603);
         };
 
-        let referrer = self.state.parties[index].number;
-        let partner = &self.state.parties[partner];
-        // A partner that would survive the referrer also survives the target.
-        let is_kept = partner.survives.contains(&referrer);
-        let mut keep = StringList::default();
-        if is_kept {
-            keep.0.push(partner.name().to_owned());
-        }
-        let to = destination.to.as_str();
-        let verb = Verb::Dial(Dial {
-            to: StringList(destination.targets),
-            join: Some(Name(partner.name().to_owned())),
-            keep,
-            headers: Headers(destination.headers),
-            ..Dial::default()
-        });
-
-        let mut commands = vec![Command { verb, leg: None }];
-        let event = self.state.parties[index].event(&AppEvent::Request {
+        let transferor = &parties[index];
+        let referrer = Referrer {
+            party: transferor.number,
+            cseq: refer.cseq_number(),
+        };
+        let mut commands = vec![dial_command(
+            transferor,
+            &parties[transferee],
+            destination.targets,
+            destination.headers,
+        )];
+        let event = transferor.event(&AppEvent::Request {
             method: "REFER",
             kind: None,
-            body: to,
+            body: &destination.to,
         });
-        if self.state.check(&mut commands).is_err()
-            || !self.state.events.inbox.try_push(InboxEntry::Event(event))
-        {
+
+        // The call must have room for another leg, and for the event that reports the REFER.
+        if self.state.check(&mut commands).is_err() {
+            return retry_later();
+        }
+        if !self.state.events.inbox.try_push(InboxEntry::Event(event)) {
             return retry_later();
         }
 
         self.state.parties.unjoin(index);
         self.execute(commands, None);
 
-        let cseq = refer.cseq_number();
-        let by = truncate(header_uri(refer, "From"));
-        if let Some(dialled) = self.state.parties.iter_mut().next_back() {
-            dialled.referral_uris = Some(ReferralUris {
-                by: by.to_owned(),
-                to: to.to_owned(),
+        // The command has added the target as the last party.
+        if let Some(target) = self.state.parties.iter_mut().next_back() {
+            target.referrer = Some(referrer);
+            target.referral_uris = Some(ReferralUris {
+                by: truncate(header_uri(refer, "From")).to_owned(),
+                to: destination.to,
             });
-            dialled.referrer = Some(Referrer {
-                party: referrer,
-                cseq,
-            });
-            dialled.replaces = destination.dialog;
-            dialled.internal_target = destination.internal;
+            target.replaces = destination.dialog;
+            target.internal_target = destination.internal;
         }
         Reply::new(202)
+    }
+
+    /// Returns the destination of a REFER, unless it is invalid or its sender may not call it.
+    fn destination(&self, refer: &Message, found: Option<FoundDialog>) -> Option<Destination> {
+        let named_dialog = DialogRef::named_by(refer);
+        let mut headers = refer_to_fields(refer, USER_TO_USER);
+
+        // The URI of Refer-To may have headers after a `?`. They are removed if they include a
+        // supported one. Otherwise they stay, and make the destination invalid.
+        let refer_to = header_uri(refer, "Refer-To");
+        let has_supported_header = named_dialog.is_some() || !headers.is_empty();
+        let consulted_uri = found.as_ref().and_then(|found| found.party.as_deref());
+        let to = match consulted_uri {
+            Some(uri) => uri.to_owned(),
+            None if has_supported_header => refer_to.split('?').next()?.to_owned(),
+            None => refer_to.to_owned(),
+        };
+
+        // Without an internal dialog, the consulted party's UA must replace its own dialog. A UA
+        // refuses that for an early dialog that it has not initiated (RFC 3891 3).
+        let internal = found
+            .as_ref()
+            .and_then(|found| found.internal_target(refer));
+        let replaceable = found.filter(|found| internal.is_none() && !found.is_early);
+
+        // Replaces has the ID that the UA knows. That of another system's dialog is passed on.
+        let replaces = match &replaceable {
+            Some(found) => Some(found.location.name.text()),
+            None => named_dialog
+                .filter(|name| dialog_lookup::is_foreign(&self.call, name))
+                .map(|name| name.text()),
+        };
+        if let Some(value) = replaces {
+            headers.push(("Replaces".to_owned(), value));
+        }
+
+        let dialog = replaceable
+            .filter(|found| found.is_callable(&self.call, self.router))
+            .map(|found| found.location);
+
+        let mut targets = Vec::new();
+        if let Some(other_call) = &internal {
+            targets.push(other_call.uri.clone());
+        }
+        if let Some(dialog) = &dialog {
+            targets.push(dialog.target.clone());
+        } else if self.is_allowed_transfer_target(&to) {
+            targets.push(to.clone());
+        }
+
+        let destination = Destination {
+            to,
+            targets,
+            headers,
+            internal,
+            dialog,
+        };
+        destination.is_valid().then_some(destination)
+    }
+
+    /// Returns whether a `dial_to` pattern allows a transferor to choose this URI.
+    fn is_allowed_transfer_target(&self, uri: &str) -> bool {
+        let dial_to = &self.settings.dial_to;
+        let target = Target::new(uri, ChosenBy::Transferor { dial_to });
+        target.check(self.router).is_ok()
     }
 }
