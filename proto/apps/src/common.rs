@@ -19,8 +19,8 @@ pub(crate) fn ms(span: Duration) -> Ms {
     Ms::try_from(span.as_millis()).unwrap_or(Ms::MAX)
 }
 
-/// Returns whether `deadline` has passed, and clears it if so.
-pub(crate) fn is_due(deadline: &mut Option<Ms>, now: Ms) -> bool {
+/// Clears `deadline` if it has passed. Returns whether it has done so.
+pub(crate) fn clear_if_due(deadline: &mut Option<Ms>, now: Ms) -> bool {
     deadline
         .take_if(|deadline_ms| *deadline_ms <= now)
         .is_some()

@@ -280,7 +280,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         let bindings: &[Binding] =
             &proxied::follow(callee, lookup.bindings, &mut self.push_devices);
         self.update_unresponsive(driver, bindings);
-        // Allow one poll interval for a response.
+        // An unresponsive UA gets a push notification, but only after the first poll, so that it
+        // has had time to respond.
         let unresponsive = if self.polls > 0 {
             self.unresponsive(driver)
         } else {
@@ -303,29 +304,34 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         let waits = is_waking || !awaited.is_empty();
 
         let min_weight = self.update_min_weight(&reachable);
-        let is_due = |binding: &&Binding| binding.weight >= min_weight;
+        let has_turn = |binding: &&Binding| binding.weight >= min_weight;
         let capacity = FORKS_MAX.saturating_sub(self.dialled.len());
-        for binding in reachable.into_iter().filter(is_due).take(capacity) {
+        for binding in reachable.into_iter().filter(has_turn).take(capacity) {
             self.ring(driver, binding);
         }
-        for binding in awaited.into_iter().filter(is_due) {
+        for binding in awaited.into_iter().filter(has_turn) {
             self.dial_contact(driver, binding);
             self.send_push(driver, binding);
         }
 
-        // A suspended UA leaves its connection open.
+        // A suspended UA leaves its connection open, so it looks reachable but must be woken.
         let is_unresponsive =
             |binding: &&Binding| unresponsive.iter().any(|fork| fork.binding == binding.id);
         for binding in bindings.iter().filter(is_unresponsive) {
             self.send_push(driver, binding);
         }
 
+        if waits || !self.forks.is_empty() {
+            return None;
+        }
+
         // NAMES.md N17: 480 if the user has no bindings, 404 if the user is unknown.
-        match bindings {
-            _ if waits || !self.forks.is_empty() => None,
-            [] if !lookup.is_known => Some(unanswered(driver, 404, Reason::UnknownUser)),
-            [_, ..] if driver.best_failure().is_some() => Some(ForkingEnd::Rejected),
-            _ => Some(unanswered(driver, 480, Reason::NotRegistered)),
+        if bindings.is_empty() && !lookup.is_known {
+            Some(unanswered(driver, 404, Reason::UnknownUser))
+        } else if !bindings.is_empty() && driver.best_failure().is_some() {
+            Some(ForkingEnd::Rejected)
+        } else {
+            Some(unanswered(driver, 480, Reason::NotRegistered))
         }
     }
 
@@ -390,12 +396,13 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
 
     /// Dials the Contact of a binding whose flow is lost, once, if the UA listens there.
     fn dial_contact(&mut self, driver: &mut impl ForkDialler<Id>, binding: &Binding) {
-        if binding.listens()
-            && self.direct_forks.len() < FORKS_MAX
-            && self.direct_forks.iter().all(|(_, id)| *id != binding.id)
-            && self.forks.iter().all(|fork| fork.device != binding.phone)
-            && let Some(leg) = driver.dial(binding, ForkPath::Contact)
-        {
+        let was_tried = self.direct_forks.iter().any(|(_, id)| *id == binding.id);
+        let is_ringing = self.forks.iter().any(|fork| fork.device == binding.phone);
+        if !binding.listens() || was_tried || is_ringing || self.direct_forks.len() >= FORKS_MAX {
+            return;
+        }
+
+        if let Some(leg) = driver.dial(binding, ForkPath::Contact) {
             self.add(leg, binding);
             self.direct_forks.push((leg, binding.id));
         }
@@ -526,7 +533,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             };
             let is_direct = self.direct_forks.contains(&(fork.leg, fork.binding));
 
-            // The member with the flow had failed undetected.
+            // The member that held the flow had already failed when the INVITE was sent. The fork
+            // is dropped, so that the UA is dialled at its Contact.
             let is_lost = |binding: &Binding| {
                 binding.id == fork.binding && !binding.is_there && binding.listens()
             };
@@ -549,11 +557,13 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             };
 
             if let Some(restarted) = new_bindings().find(has_same_port) {
-                // Our INVITE is still being retransmitted to that port.
+                // The UA has restarted on the same UDP port. It receives the retransmissions of our
+                // INVITE, so the fork continues for the new device.
                 for own in self.forks.iter_mut().filter(|own| own.leg == fork.leg) {
                     own.device = restarted.phone;
                 }
             } else if new_bindings().any(has_new_path) {
+                // The device has registered again, and is dialled over its new flow instead.
                 self.replace(driver, fork.leg);
             }
         }

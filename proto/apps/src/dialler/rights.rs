@@ -141,7 +141,8 @@ impl<'a> Target<'a> {
             return Ok(leg);
         }
 
-        // The parameter selects the outbound proxy, if several peers share the host.
+        // A peer that is down is not dialled, unless the INVITE has a flow of its own (`way`). The
+        // parameter `peer` selects the outbound proxy, if several peers share the host.
         let hop = format!("{};peer={peer}", next_hop_uri(&dial.target, &dial.routes));
         if dial.way.is_none() && call.is_target_down(&hop) {
             let is_stalled_pbx = peer_table(call).is_target_stalled(&hop) && router.is_pbx(&hop);
@@ -149,7 +150,8 @@ impl<'a> Target<'a> {
                 call.explain_failure(503, Reason::PeerDown.by(EndedBy::Callring));
                 return Err(503);
             }
-            // The INVITE waits, because the stall is recent or the other targets are down too.
+            // A PBX that has only just stopped responding may merely be slow. The INVITE waits for
+            // it, without the short timeout that leads to another target.
             dial.others = false;
         }
 

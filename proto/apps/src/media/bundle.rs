@@ -1,9 +1,13 @@
-//! BUNDLE groups (RFC 9143) for WebRTC clients, on an engine that needs a port for each stream.
+//! Adds BUNDLE groups (RFC 9143) to the SDP for WebRTC clients.
 //!
-//! A page with the `max-bundle` policy rejects SDP without a group, and no answer may remove a
-//! stream from an established group. An offer may do so (RFC 9143 7.5.2). Our offers therefore
-//! bundle only the first stream. An answer that must accept a larger group makes the other streams
-//! inactive. It then differs from the engine's SDP, so the relay follows it with an offer.
+//! BUNDLE puts several streams on one port, but the media engine needs a port for each. The group
+//! cannot simply be left out, because a client with the `max-bundle` policy rejects SDP without
+//! one. So the group is given only one active stream:
+//!
+//! - Our offers bundle only one stream. An offer may remove streams from a group (RFC 9143 7.5.2).
+//! - An answer may not remove a stream from an established group. One that must accept a larger
+//!   group makes all streams but the first inactive. It then differs from the engine's SDP, so the
+//!   relay follows it with an offer.
 
 use callring_sip::sdp::description::{DIRECTIONS, Description, STREAMS_MAX, Stream};
 
@@ -26,7 +30,8 @@ pub(crate) fn set_group(sdp: &mut Description, mids: &[&str]) {
     }
 }
 
-/// Adds the group to an offer, unless the client's `remote` and our `local` SDP work without one.
+/// Adds a group with one stream to an offer. It adds none if the client's last SDP, `remote`, or
+/// our last, `local`, shows that the session works without one.
 pub(crate) fn add_to_offer(offer: &mut Description, remote: &Description, local: &Description) {
     let is_unbundled = |sdp: &Description| sdp.enabled().next().is_some() && group(sdp).is_empty();
     if is_unbundled(remote) || is_unbundled(local) {
@@ -34,20 +39,26 @@ pub(crate) fn add_to_offer(offer: &mut Description, remote: &Description, local:
     }
 
     // The stream that our previous SDP has bundled stays in the group.
-    let mids = offer.enabled().filter_map(Stream::mid);
+    let mids = || offer.enabled().filter_map(Stream::mid);
     let established = group(local).first().copied();
-    let first = mids
-        .min_by_key(|mid| Some(*mid) != established)
-        .map(str::to_owned);
-    set_group(offer, first.as_deref().as_slice());
+    let kept = mids().find(|mid| Some(*mid) == established);
+    let bundled = kept.or_else(|| mids().next()).map(str::to_owned);
+    set_group(offer, bundled.as_deref().as_slice());
+}
+
+/// Returns whether the stream is in the group `mids`, but not its first.
+fn is_secondary(stream: &Stream, mids: &[&str]) -> bool {
+    mids.iter().skip(1).any(|mid| stream.mid() == Some(mid))
 }
 
 /// Returns the group of a client's `offer`, unless the client is known to work without one. `local`
 /// is our previous SDP.
 fn required_group<'a>(offer: &'a Description, local: &Description) -> Vec<&'a str> {
-    let is_optional = match local.enabled().next() {
-        Some(_) => group(local).is_empty(),
-        None => has_separate_transports(offer),
+    let has_session = local.enabled().next().is_some();
+    let is_optional = if has_session {
+        group(local).is_empty()
+    } else {
+        has_separate_transports(offer)
     };
     if is_optional {
         Vec::new()
@@ -64,7 +75,7 @@ pub(crate) fn without_associations(offer: &Description, local: &Description) -> 
 
     let mut changed = offer.clone();
     for (stream, previous) in changed.streams.iter_mut().zip(&local.streams) {
-        if previous.is_enabled() && mids.iter().skip(1).any(|mid| stream.mid() == Some(mid)) {
+        if previous.is_enabled() && is_secondary(stream, &mids) {
             stream
                 .lines
                 .retain(|line| !line.starts_with("a=fingerprint:"));
@@ -83,7 +94,7 @@ pub(crate) fn add_to_answer(answer: &mut Description, offer: &Description, local
     set_group(answer, &mids);
 
     for stream in &mut answer.streams {
-        if mids.iter().skip(1).any(|mid| stream.mid() == Some(mid)) {
+        if is_secondary(stream, &mids) {
             stream
                 .lines
                 .retain(|line| !DIRECTIONS.contains(&line.as_str()));

@@ -2,9 +2,13 @@
 //! Each leg keeps its profile, the order and identification of its streams, and its payload types.
 //! All of that is derived from the legs' SDP, so it survives takeovers and engine failures.
 //!
-//! Each function has three phases. It normalises the SDP for the engine, takes the engine's result
-//! from the session, and restores what the recipient expects. If the session has no result for that
-//! input, the error is the step that the engine must perform, after which the call tries again.
+//! The *engine* is the media relay, which rewrites the addresses and keys in SDP. A *profile* is a
+//! leg's RTP protocol with its method of exchanging SRTP keys.
+//!
+//! [`offer`], [`exchange`] and [`answer`] have three phases. They normalise the SDP for the engine,
+//! take the engine's result from the session, and restore what the recipient expects. If the
+//! session has no result for that input, the error is the step that the engine must perform, after
+//! which the call tries again.
 
 use callring_sip::dialog::Session;
 use callring_sip::sdp::description::{Description, Stream};
@@ -36,20 +40,31 @@ pub(crate) struct Recipient {
 
 /// Makes the engine convert an offer to the profile that its recipient requires, if there is one.
 fn apply_required_profile(input: &mut Rewrite, required: Option<LegProfile>) {
-    if let Some(required) = required
-        && !input.sdp.to_browser
-    {
-        input.sdp.set_required_protocol(&required.protocol);
-        // The negotiated profile has the suite that is in use.
-        let negotiated = input
-            .profile
-            .take()
-            .filter(|profile| profile.keys == required.keys);
-        input.profile = negotiated.or(Some(required));
+    let Some(required) = required else {
+        return;
+    };
+    // A browser always gets DTLS-SRTP.
+    if input.sdp.to_browser {
+        return;
     }
+
+    input.sdp.set_required_protocol(&required.protocol);
+    // A negotiated profile with the same key exchange is kept, because it has the suite in use.
+    let negotiated = input.profile.take();
+    let negotiated = negotiated.filter(|profile| profile.keys == required.keys);
+    input.profile = Some(negotiated.unwrap_or(required));
 }
 
-/// Prepares SDP for the engine.
+/// Returns the `c=` line of the session, or else the first of a stream, preferably an enabled one.
+fn connection_line(sdp: &Description) -> Option<String> {
+    let streams = sdp.enabled().chain(&sdp.streams);
+    let stream_lines = streams.flat_map(|stream| &stream.lines);
+    let mut lines = sdp.session.iter().chain(stream_lines);
+    lines.find(|line| line.starts_with("c=")).cloned()
+}
+
+/// Prepares SDP from the side `by` for the engine. `to_browser` and `profile` describe its
+/// recipient.
 fn engine_input(
     by: CallSide,
     mut sdp: Description,
@@ -58,17 +73,7 @@ fn engine_input(
 ) -> Rewrite {
     bundle::set_group(&mut sdp, &[]);
 
-    let lines = sdp
-        .enabled()
-        .chain(&sdp.streams)
-        .flat_map(|stream| &stream.lines);
-    let address = sdp
-        .session
-        .iter()
-        .chain(lines)
-        .find(|line| line.starts_with("c="))
-        .cloned();
-
+    let address = connection_line(&sdp);
     for stream in &mut sdp.streams {
         // The engine would remember the ICE and DTLS attributes of a disabled stream, and would
         // copy 0.0.0.0 from the first stream to the session.
@@ -97,9 +102,10 @@ fn engine_input(
 /// Adds the streams of the `previous` SDP that an offer omits (RFC 3264 8). The engine identifies
 /// streams by position, so the description with more streams determines their order.
 fn with_omitted_streams(offer: &Description, previous: &Description) -> Description {
-    match offer.streams.len() > previous.streams.len() {
-        true => offer.clone(),
-        false => offer.arranged_like(previous),
+    if offer.streams.len() > previous.streams.len() {
+        offer.clone()
+    } else {
+        offer.arranged_like(previous)
     }
 }
 
@@ -128,6 +134,8 @@ pub(crate) fn offer(
         .set_recipient_family(is_ipv6(&session.remote).or(to.is_ipv6));
 
     let rewritten = relay.offer(input)?;
+
+    // Restore the `a=mid` values, which the engine has not seen.
     let mut rewritten = Description::parse(rewritten);
     for (stream, original) in rewritten.streams.iter_mut().zip(&offer.streams) {
         stream.set_mid(original.mid());
@@ -156,13 +164,10 @@ fn keep_identification(offer: &mut Description, remote: &Description) {
             *stream = stream.disabled();
         }
 
-        // A stream that replaces a disabled one is new.
-        let previous = remote
-            .streams
-            .get(index)
-            .filter(|previous| previous.kind == stream.kind);
-        if let Some(previous) =
-            previous.filter(|previous| previous.is_enabled() || !stream.is_enabled())
+        // The client knows the stream, unless its kind has changed or it replaces a disabled one.
+        if let Some(previous) = remote.streams.get(index)
+            && previous.kind == stream.kind
+            && (previous.is_enabled() || !stream.is_enabled())
         {
             stream.protocol.clone_from(&previous.protocol);
             stream.set_mid(previous.mid());
@@ -194,6 +199,7 @@ pub(crate) fn exchange(
     let mut answer = answer.arranged_like(&offer);
     answer.streams.truncate(offer.streams.len());
 
+    // Both get both payload types of each codec that the answer has renumbered.
     let mut engine_offer = offer.clone();
     let mut engine_answer = answer.clone();
     for (offered, answered) in engine_offer
@@ -204,23 +210,37 @@ pub(crate) fn exchange(
         payload_types::unify(offered, answered);
     }
 
-    let answerer = LegProfile::required(&offer, &answer, &answer);
-    let offerer = LegProfile::negotiated(&original, &local);
-    let mut input = engine_input(from.side, engine_offer, is_webrtc(&answer), answerer);
-    apply_required_profile(&mut input, from.recipient.profile(&offer, &answer));
-    input.sdp.set_recipient_family(to_ipv6);
+    let answerer_profile = LegProfile::required(&offer, &answer, &answer);
+    let mut offer_input = engine_input(
+        from.side,
+        engine_offer,
+        is_webrtc(&answer),
+        answerer_profile,
+    );
+    apply_required_profile(&mut offer_input, from.recipient.profile(&offer, &answer));
+    offer_input.sdp.set_recipient_family(to_ipv6);
+
+    let offerer_profile = LegProfile::negotiated(&original, &local);
     let answer_input = engine_input(
         from.side.opposite(),
         engine_answer,
         is_webrtc(&offer),
-        offerer,
+        offerer_profile,
     );
-    let [offered, answered] = relay.offer_and_answer(input, answer_input)?;
 
-    // Restore the offerer's payload types, protocol names and `a=mid` values.
-    let mut answered = Description::parse(answered);
+    let [rewritten_offer, rewritten_answer] = relay.offer_and_answer(offer_input, answer_input)?;
+
+    let mut rewritten_answer = Description::parse(rewritten_answer);
+    restore_streams(&mut rewritten_answer, &offer, &answer);
+    restore_order(&mut rewritten_answer, &offer, &original);
+    Ok([rewritten_offer, rewritten_answer.to_string()])
+}
+
+/// Gives the answer that the engine has `rewritten` the offerer's payload types, protocol names and
+/// `a=mid` values. All three descriptions have their streams in the same order.
+fn restore_streams(rewritten: &mut Description, offer: &Description, answer: &Description) {
     let inputs = offer.streams.iter().zip(&answer.streams);
-    for (stream, (offered, accepted)) in answered.streams.iter_mut().zip(inputs) {
+    for (stream, (offered, accepted)) in rewritten.streams.iter_mut().zip(inputs) {
         if offered.is_enabled() && accepted.is_enabled() {
             payload_types::restore(offered, accepted, stream);
         } else {
@@ -231,18 +251,19 @@ pub(crate) fn exchange(
         }
         stream.set_mid(offered.mid());
     }
+}
 
-    // Undo the arrangement. The offerer receives exactly the streams that it offered.
-    let mut unmatched: Vec<_> = offer.streams.iter().zip(answered.streams).collect();
-    answered.streams = Vec::new();
+/// Turns the answer to the `arranged` offer into one to the `original`, so that the offerer
+/// receives exactly the streams that it has offered, in its own order.
+fn restore_order(answer: &mut Description, arranged: &Description, original: &Description) {
+    let answered_streams = std::mem::take(&mut answer.streams);
+    let mut unmatched: Vec<_> = arranged.streams.iter().zip(answered_streams).collect();
     for stream in &original.streams {
         if let Some(index) = unmatched.iter().position(|(offered, _)| *offered == stream) {
-            let (_, answer) = unmatched.remove(index);
-            answered.streams.push(answer);
+            let (_, answered) = unmatched.remove(index);
+            answer.streams.push(answered);
         }
     }
-
-    Ok([offered, answered.to_string()])
 }
 
 /// Like [`exchange`], but returns the answer that is to be sent to the offerer.
@@ -257,6 +278,7 @@ pub(crate) fn answer(
         return exchange(relay, to, sent, answer).map(|[_, answer]| answer);
     }
 
+    // A WebRTC client may require a BUNDLE group, which the engine does not support.
     let offer = bundle::without_associations(&original, &local).to_string();
     let offer = offer.as_bytes();
     let [_, answer] = exchange(relay, Offerer { offer, ..to }, sent, answer)?;

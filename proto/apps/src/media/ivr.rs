@@ -8,7 +8,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::commands::{DTMF_PREFIX, LegAudio, LineId, PlayingPrompt, Speech};
-use crate::common::{Ms, is_due};
+use crate::common::{Ms, clear_if_due};
 
 /// The minimum interval at which the `hold` prompt restarts.
 const HOLD_MIN: Ms = 300;
@@ -41,7 +41,7 @@ pub(crate) struct Playback {
     /// The total length of the prompts that have started, less what an interruption has cut off.
     #[serde(rename = "ms")]
     played_ms: Ms,
-    /// Whether it only fills silence, and repeats.
+    /// Whether it is a *filler*, such as hold music, which repeats until other audio replaces it.
     is_hold: bool,
 }
 
@@ -144,6 +144,7 @@ impl Playback {
         if number != self.number {
             return false;
         }
+        // A filler never fails. If it cannot be played, it is tried again later.
         if self.is_hold {
             self.played_ms = self.offset() + ms.unwrap_or_default();
             self.ends_at = Some(now + ms.unwrap_or(HOLD_RETRY).max(HOLD_MIN));
@@ -163,7 +164,7 @@ impl Playback {
     /// Advances to the next digit or prompt if the current one has ended. Returns true if it was
     /// the last. The `hold` prompt starts again.
     pub(crate) fn on_timer(&mut self, now: Ms) -> bool {
-        if !is_due(&mut self.ends_at, now) {
+        if !clear_if_due(&mut self.ends_at, now) {
             return false;
         }
 
@@ -229,7 +230,7 @@ impl DigitCollector {
 
     /// Returns whether the timeout has just expired.
     pub(crate) fn on_timer(&mut self, now: Ms) -> bool {
-        let has_expired = is_due(&mut self.deadline, now);
+        let has_expired = clear_if_due(&mut self.deadline, now);
         self.has_timed_out |= has_expired;
         has_expired
     }
@@ -328,8 +329,7 @@ impl SilenceLimit {
     }
 
     pub(crate) fn on_timer(&mut self, now: Ms) {
-        // The deadline is a copy, so `is_due` only tests it here.
-        if is_due(&mut self.deadline(), now) {
+        if self.deadline().is_some_and(|deadline| deadline <= now) {
             self.poll = SilencePoll::Due;
         }
     }

@@ -122,6 +122,7 @@ impl EngineState {
         None
     }
 
+    /// Returns the step that hides or reveals the line's digits, unless the engine already does.
     pub(crate) fn hide_digits(&mut self, line: LineId, hides: bool) -> NextStep {
         let has_changed = if hides {
             self.hidden.insert(line)
@@ -134,6 +135,7 @@ impl EngineState {
         step_without_result(MediaStep::Hide(line, hides))
     }
 
+    /// Returns the step that starts the playback's current prompt, if that is due.
     pub(crate) fn play(&mut self, line: LineId, playback: &Playback) -> NextStep {
         let (number, prompt) = playback.due()?;
 
@@ -148,6 +150,7 @@ impl EngineState {
             return None;
         }
 
+        // One file serves all recordings. It takes the highest of their part numbers.
         let due = recordings
             .iter()
             .filter_map(|recording| Some((recording.running_part()?, &recording.name)));
@@ -156,6 +159,7 @@ impl EngineState {
         Some((MediaStep::Record(part), StepPurpose::Record))
     }
 
+    /// Returns the step that adds the first of `joins` that the engine lacks.
     pub(crate) fn join(&mut self, joins: &Joins) -> NextStep {
         let &(one, other) = joins.difference(&self.joined).next()?;
         self.joined.insert((one, other));
@@ -243,11 +247,11 @@ impl LineSession {
     pub(crate) fn start(
         &mut self,
         app: &str,
-        next: NextStep,
+        step: MediaStep,
+        purpose: StepPurpose,
         before: EngineState,
         options: &StepOptions,
-    ) -> Option<Task> {
-        let (step, purpose) = next?;
+    ) -> Task {
         self.steps += 1;
         self.running = Some((purpose, before));
 
@@ -257,7 +261,7 @@ impl LineSession {
             memo: self.memo.clone(),
             step,
         };
-        Some(Task::new(MEDIA_STEP, request.encode(options)).timeout(STEP_TIMEOUT))
+        Task::new(MEDIA_STEP, request.encode(options)).timeout(STEP_TIMEOUT)
     }
 
     /// Ends the step in progress.
@@ -288,16 +292,19 @@ impl LineSession {
         })
     }
 
-    /// Undoes a step that found the engine lost. If no line `is_needed`, the session is dropped,
-    /// because nothing has to be cleaned up on a failed engine.
-    pub(crate) fn undo(&mut self, before: EngineState, is_needed: bool) {
-        self.actual = if is_needed {
-            before
-        } else {
-            EngineState::default()
-        };
-        self.needs_move = is_needed;
-        self.was_undone = is_needed;
+    /// Undoes a step that found the engine lost, and schedules a move to another engine.
+    pub(crate) fn undo_and_move(&mut self, before: EngineState) {
+        self.actual = before;
+        self.needs_move = true;
+        self.was_undone = true;
+    }
+
+    /// Forgets a session that is no longer needed, because nothing has to be cleaned up on a failed
+    /// engine.
+    pub(crate) fn abandon(&mut self) {
+        self.actual = EngineState::default();
+        self.needs_move = false;
+        self.was_undone = false;
     }
 
     /// Handles a move to an engine that has only these lines.

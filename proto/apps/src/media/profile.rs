@@ -182,6 +182,7 @@ impl LegProfile {
     }
 
     /// Returns the profile to which `offer` must be converted for a leg, or `None` if it fits.
+    /// `remote` is the SDP that the leg's UA has last sent, and `local` that which it has received.
     pub(crate) fn required(
         offer: &Description,
         remote: &Description,
@@ -192,18 +193,17 @@ impl LegProfile {
 
         let differs = |index: usize, stream: &Stream| {
             let keys = KeyExchange::of(offer, stream);
-            let fits = match per_stream.get(index) {
-                Some(Some(own)) => own.protocol == stream.protocol && own.keys == keys,
-                _ => keys >= strongest.keys,
+            let fits = match per_stream.get(index).and_then(Option::as_ref) {
+                // A stream that the leg has negotiated must keep its profile.
+                Some(own) => own.protocol == stream.protocol && own.keys == keys,
+                // A new one must not be weaker than the others.
+                None => keys >= strongest.keys,
             };
             stream.is_rtp() && stream.is_enabled() && !fits
         };
-        let needs_conversion = is_webrtc(offer)
-            || offer
-                .streams
-                .iter()
-                .enumerate()
-                .any(|(index, stream)| differs(index, stream));
+        let mut streams = offer.streams.iter().enumerate();
+        let needs_conversion =
+            is_webrtc(offer) || streams.any(|(index, stream)| differs(index, stream));
 
         needs_conversion.then_some(strongest)
     }
@@ -214,8 +214,8 @@ impl LegProfile {
 pub(crate) fn is_webrtc(sdp: &Description) -> bool {
     sdp.streams.iter().any(|stream| {
         let is_sdes = stream.protocol == "RTP/SAVP" && sdp.has(stream, "a=crypto:");
-        let is_dtls =
-            stream.protocol.contains("TLS/") || sdp.has(stream, "a=fingerprint:") && !is_sdes;
+        let has_fingerprint = sdp.has(stream, "a=fingerprint:");
+        let is_dtls = stream.protocol.contains("TLS/") || (has_fingerprint && !is_sdes);
         stream.protocol.contains("RTP/SAVP") && is_dtls && sdp.has(stream, "a=ice-ufrag:")
     })
 }
@@ -242,10 +242,12 @@ pub(crate) fn profile_of(dialog: &Dialog) -> MediaProfile {
         _ => is_webrtc(&remote),
     };
 
-    match (is_browser, requires_srtp(&remote)) {
-        (true, _) => MediaProfile::Webrtc,
-        (false, true) => MediaProfile::Srtp,
-        (false, false) => MediaProfile::Rtp,
+    if is_browser {
+        MediaProfile::Webrtc
+    } else if requires_srtp(&remote) {
+        MediaProfile::Srtp
+    } else {
+        MediaProfile::Rtp
     }
 }
 
@@ -257,6 +259,7 @@ pub(crate) fn requires_srtp(sdp: &Description) -> bool {
 
 /// Returns whether the event carries SDP with which the dialog's UA turns its encryption off.
 pub(crate) fn drops_encryption(dialog: &Dialog, event: &Event) -> bool {
+    // `had_keys` is whether the UA is taken to have used encryption before this message.
     let (message, had_keys) = match event {
         Event::Request {
             message,
@@ -267,19 +270,28 @@ pub(crate) fn drops_encryption(dialog: &Dialog, event: &Event) -> bool {
             message: Some(message),
             mark,
             ..
-        } => (message, *mark != 0),
+        } => {
+            // The initial INVITE has the mark 0, and a re-INVITE of ours has another.
+            let is_in_dialog = *mark != 0;
+            (message, is_in_dialog)
+        }
         Event::Ack { message } | Event::Redescribed { message } => (message, false),
         _ => return false,
     };
 
-    let local = &dialog.session.local;
+    // The SDP in OPTIONS or in a failure response only describes capabilities.
+    let is_failure = message.status() >= Some(300);
     let sdp = message.sdp();
-    let negotiates = *message.method() != Method::Options && message.status() < Some(300);
-    negotiates
-        && !sdp.is_empty()
-        && has_keys(local)
-        && !has_keys(sdp)
-        && (had_keys || requires_srtp(&Description::parse(local)))
+    if *message.method() == Method::Options || is_failure || sdp.is_empty() {
+        return false;
+    }
+
+    let local = &dialog.session.local;
+    if !has_keys(local) || has_keys(sdp) {
+        return false;
+    }
+    // A UA that has never had keys may decline optional ones (RFC 8643).
+    had_keys || requires_srtp(&Description::parse(local))
 }
 
 /// Returns false if the SDP has enabled streams and none of them is encrypted, or if it is empty.

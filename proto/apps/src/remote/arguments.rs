@@ -126,8 +126,8 @@ impl Stream {
             "url: expected wss://HOST/PATH",
         )?;
 
-        let is_listener = self.name.is_none() || self.listen.is_some();
-        ensure(is_listener, "name requires listen")?;
+        let is_name_allowed = self.name.is_none() || self.listen.is_some();
+        ensure(is_name_allowed, "name requires listen")?;
 
         let is_reserved = self
             .parameters

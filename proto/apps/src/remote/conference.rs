@@ -44,6 +44,7 @@ pub(super) fn enter(setup: &mut LegSetup<'_>, index: usize, mut command: Confere
         return setup.legs.warn(&reason, "a conference command is skipped");
     }
 
+    // A bot that follows the leg is detached first, so that the entry does not end its stream.
     let named = command.bot.value();
     let following = named.and_then(|bot| streams::take_bot(&mut setup.legs.parties[index], bot));
     if is_entry {
@@ -138,8 +139,8 @@ fn add_bot(legs: &mut Legs<'_>, index: usize, command: arguments::Stream) {
     membership.bot_began = legs.now;
 }
 
-/// Removes the party's bot or, if it has none, all bots of its room. Those stay while the party's
-/// entry waits for its answer or its prompt.
+/// Removes the party's bot or, if it has none, all bots of its room. If the party has yet to enter
+/// because it is ringing or has a prompt, the other bots stay until it does.
 fn remove_bots(legs: &mut Legs<'_>, index: usize) {
     if legs.end_bot(index, StreamEnd::Stopped) {
         return;
@@ -148,6 +149,7 @@ fn remove_bots(legs: &mut Legs<'_>, index: usize) {
     let party = &legs.parties[index];
     let is_delayed = party.is_dialing() || party.is_prompted();
     let entry_waits = is_delayed && !party.has_entered_room();
+    // The bots of this call's parties end here, and the room's host removes those of other calls.
     if !entry_waits {
         for other in legs.parties.indexes() {
             if legs.parties[other].room() == legs.parties[index].room() {
@@ -169,11 +171,17 @@ fn set_recorded(legs: &mut Legs<'_>, index: usize, records: bool, is_entry: bool
         return;
     }
 
-    let changes: &[_] = match (records, is_entry) {
-        (true, true) => &[RecordingChange::Start],
-        (true, false) => &[RecordingChange::Start, RecordingChange::Resume],
-        (false, true) => &[],
-        (false, false) => &[RecordingChange::Stop],
+    let changes: &[_] = if is_entry {
+        if records {
+            &[RecordingChange::Start]
+        } else {
+            &[]
+        }
+    } else if records {
+        // The room ignores whichever of the two does not apply to its recording.
+        &[RecordingChange::Start, RecordingChange::Resume]
+    } else {
+        &[RecordingChange::Stop]
     };
     let Some(membership) = legs.parties[index].membership_mut() else {
         return;
@@ -254,11 +262,11 @@ pub(super) fn on_signal(legs: &mut Legs<'_>, signal: &ParticipantSignal) -> bool
         return false;
     }
 
-    let matches = |index: &usize| {
+    let is_named = |index: &usize| {
         let party = &legs.parties[*index];
         party.room() == Some(room) && signal.leg.as_ref().is_none_or(|leg| leg == party.name())
     };
-    let found = Vec::from_iter(legs.parties.indexes().filter(matches));
+    let found = Vec::from_iter(legs.parties.indexes().filter(is_named));
     let [index] = found[..] else {
         return false;
     };
@@ -381,8 +389,9 @@ fn on_bot_report(legs: &mut Legs<'_>, index: usize, report: RoomReport) {
     }
 }
 
-/// Queues the upload of the recordings of the conference with these IDs. If the room continues,
-/// that is only the number that have `finished`.
+/// Queues the upload of a room's recordings. `ids` are those of the conferences that have merged
+/// into the room. While the room continues, `finished` is the number of its recordings that have
+/// been stopped. `None` uploads all of them, after the room's end.
 fn queue_upload(
     legs: &mut Legs<'_>,
     uploads: &mut Outbox,
@@ -406,8 +415,8 @@ fn queue_upload(
     uploads.push_encoded(delivery.encode(&source));
 }
 
-/// Handles the outcome of the first exit. The last participant's call reports the room's end, and
-/// uploads its recording.
+/// Handles the outcome of the task that has sent the oldest queued exit to its room. If that exit
+/// has ended the room, this call reports the end and uploads the room's recording.
 pub(super) fn on_exit(legs: &mut Legs<'_>, uploads: &mut Outbox, outcome: &TaskOutcome) {
     let exit = postcard::from_bytes::<Exit>(&legs.exits.first());
     legs.exits.on_outcome(outcome, legs.now);

@@ -1,8 +1,14 @@
 //! Handles one event of a webhook application's call: dispatches it to the part that it concerns,
 //! accepts or rejects the application's responses, and then reconciles every part.
 //!
+//! To *reconcile* is to compare what the state requests with what has been done, and to take the
+//! next step. Events for the application wait in the *inbox*, and one at a time is *in flight*.
+//!
 //! The core keeps a call without legs alive while it has a timer or a task. This module ensures
-//! that it has one exactly as long as work is outstanding.
+//! that it has one exactly as long as work is outstanding. Normally the call sends its last event,
+//! `over`, when it has no party and no timer left. If it is still without a leg after `legless_s`,
+//! it is *closed*, which ends its parties and timers. If its work is unfinished one delivery
+//! timeout later, it is discarded.
 
 use std::time::Duration;
 
@@ -36,7 +42,7 @@ use super::uploads::Uploads;
 use super::{conference, prompt_loads, redial, replacement, streams, transcriptions};
 use crate::b2bua::Router;
 use crate::b2bua::dialog_lookup::LookupSignal;
-use crate::common::{Ms, is_due, ms, unavailable};
+use crate::common::{Ms, clear_if_due, ms, unavailable};
 use crate::dialler::forking::{UserBindings, log_push_failure};
 use crate::dialler::internal::is_internal_leg;
 use crate::media::commands::{DELIVER_RECORDING, MediaEvent, StreamSignal};
@@ -64,13 +70,20 @@ pub(super) struct EventContext<'a> {
     /// Moved out of the call for the duration of the event, so that its parts can be lent out.
     pub(super) state: State,
     pub(super) settings: &'a Settings,
+    /// The default of `cut_prompt` in `dial` commands.
     pub(super) cuts_prompts: bool,
+    /// The default of `connect_first` in `stream` commands.
     pub(super) connects_first: bool,
+    /// Whether the node's TwiML interpreter responds to the events.
     pub(super) is_twiml: bool,
+    /// Whether the nodes can recognise speech.
     pub(super) has_recogniser: bool,
+    /// Whether an event is sent again after an invalid response.
     pub(super) retries_errors: bool,
+    /// The peers whose parties may transfer a TwiML call. `*` stands for every party.
     pub(super) refer_from: &'a [String],
     pub(super) router: &'a dyn Router,
+    /// The age of the call.
     pub(super) now: Ms,
 }
 
@@ -264,8 +277,8 @@ impl EventContext<'_> {
         match id {
             EVENT_TASK => self.on_delivery_result(outcome),
             MEDIA_TASK => {
-                if let Some((line, offer)) = self.media().on_response(outcome) {
-                    self.setup().invite(line, offer.into());
+                if let Some(offer) = self.media().on_response(outcome) {
+                    self.setup().invite(offer.line, offer.sdp.into());
                 }
             }
             SIGNAL_TASK => self.state.signals.on_outcome(&outcome, self.now),
@@ -286,6 +299,7 @@ impl EventContext<'_> {
         }
     }
 
+    /// Handles the end of a push notification's task. Its ID identifies the party and the request.
     fn on_push_result(&mut self, id: TaskId, outcome: TaskOutcome) {
         let Err(reason) = outcome else {
             return;
@@ -396,14 +410,18 @@ impl EventContext<'_> {
 
         let inbox = &mut self.state.events.inbox;
         let queued_before = inbox.len();
-        let is_queued = match signal_id {
-            _ if body.to_string().len() > BODY_MAX => false,
-            _ if self.state.lifecycle.is_over => is_repeated,
-            Some(id) => inbox.try_push_once(id, entry, self.now),
-            None => inbox.try_push(entry),
+        let is_accepted = if body.to_string().len() > BODY_MAX {
+            false
+        } else if self.state.lifecycle.is_over {
+            // No event may follow `over`, but a repeated signal has already been accepted.
+            is_repeated
+        } else if let Some(id) = signal_id {
+            inbox.try_push_once(id, entry, self.now)
+        } else {
+            inbox.try_push(entry)
         };
 
-        if !is_queued {
+        if !is_accepted {
             self.call.reject_signal(SignalRejection::Full);
         } else if inbox.len() > queued_before {
             self.interrupt_request(body);
@@ -458,18 +476,17 @@ impl EventContext<'_> {
 
         let state = &mut self.state;
         let now = self.now;
-        // `is_due` clears each deadline that has passed, and `reconcile` then starts the delayed
-        // work.
-        is_due(&mut state.engine.not_before, now);
-        is_due(&mut state.signals.not_before, now);
-        is_due(&mut state.uploads.not_before, now);
-        is_due(&mut state.exits.not_before, now);
-        is_due(&mut state.callbacks.not_before, now);
-        is_due(&mut state.transcriptions.not_before, now);
+        // Once a delay is cleared, `reconcile` starts the work that has waited for it.
+        clear_if_due(&mut state.engine.not_before, now);
+        clear_if_due(&mut state.signals.not_before, now);
+        clear_if_due(&mut state.uploads.not_before, now);
+        clear_if_due(&mut state.exits.not_before, now);
+        clear_if_due(&mut state.callbacks.not_before, now);
+        clear_if_due(&mut state.transcriptions.not_before, now);
 
         let mut legs = self.legs();
         for index in legs.parties.indexes() {
-            is_due(&mut legs.parties[index].sdp.not_before, now);
+            clear_if_due(&mut legs.parties[index].sdp.not_before, now);
             legs.with_dialing(index, Dialing::on_timer);
             legs.ivr().on_timer(index);
             legs.warn_of_waiting_callee(index);
@@ -481,7 +498,7 @@ impl EventContext<'_> {
 
         // A call without legs is closed at its first deadline, and discarded at its second.
         let lifecycle = &mut self.state.lifecycle;
-        if is_due(&mut lifecycle.until, now) {
+        if clear_if_due(&mut lifecycle.until, now) {
             if lifecycle.is_closed {
                 self.give_up();
             } else {
@@ -630,6 +647,7 @@ impl EventContext<'_> {
 
     fn on_delivery_result(&mut self, outcome: TaskOutcome) {
         self.call.cancel_task(REFRESH_TASK);
+        // Once the call is over, the event in flight is `over` itself.
         let is_last = self.state.lifecycle.is_over;
         let state = &mut self.state;
         let is_ringing = state.parties.iter().all(Party::is_ringing);
@@ -652,6 +670,7 @@ impl EventContext<'_> {
         }
     }
 
+    /// Validates the application's response to the event in flight, and executes its commands.
     fn on_app_response(&mut self, text: &str) {
         let mut response = match AppResponse::parse(text, self.is_twiml) {
             Ok(response) => response,
@@ -689,7 +708,8 @@ impl EventContext<'_> {
         }
 
         self.execute_response(response.commands, party);
-        // The interpreter continues by a timer of 0 s, which must not wait for a majority.
+        // The interpreter continues through timers of 0 s. They are queued here, because the core
+        // would hold its timer back while this member has no majority.
         if self.is_twiml {
             self.queue_due_timers();
         }
@@ -740,6 +760,7 @@ impl EventContext<'_> {
         self.state.events.in_flight = None;
     }
 
+    /// Acts on the expired deadlines of the event in flight.
     fn on_delivery_timer(&mut self) {
         let Some(in_flight) = &mut self.state.events.in_flight else {
             return;

@@ -23,7 +23,7 @@ use super::settings::Settings;
 use super::task_payloads::{
     DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EVENT_TASK, EventDelivery,
 };
-use crate::common::{Ms, is_due, ms};
+use crate::common::{Ms, clear_if_due, ms};
 
 /// How long one run of the delivery task keeps starting attempts. Each run costs a record update.
 const SPAN_MS: u32 = 5_000;
@@ -93,9 +93,9 @@ impl InFlightEvent {
 
     /// Clears the expired deadlines. While the call `has_parties`, the fallback's deadline repeats.
     pub(super) fn on_timer(&mut self, has_parties: bool, settings: &Settings, now: Ms) -> Expired {
-        let resend = is_due(&mut self.not_before, now);
-        let slow = is_due(&mut self.slow_at, now);
-        let fallback = is_due(&mut self.fallback_at, now);
+        let resend = clear_if_due(&mut self.not_before, now);
+        let slow = clear_if_due(&mut self.slow_at, now);
+        let fallback = clear_if_due(&mut self.fallback_at, now);
 
         if fallback && has_parties {
             self.fallback_at = Some(now + ms(settings.patience).max(SLOW_AFTER));

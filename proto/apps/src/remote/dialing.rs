@@ -14,7 +14,7 @@ use callring_app::{
 use serde::{Deserialize, Serialize};
 
 use super::commands;
-use crate::common::{Ms, is_due, ms};
+use crate::common::{Ms, clear_if_due, ms};
 use crate::dialler::forking::{
     ForkDialler, ForkDriver, ForkPath, ForkTimer, Forking, ForkingEnd, UserBindings,
 };
@@ -354,7 +354,7 @@ impl Dialing {
         let timer = match &self.lookup {
             Some(lookup) if lookup.until <= cx.now => ForkTimer::Ring,
             Some(lookup) if lookup.poll <= cx.now => ForkTimer::Poll,
-            _ if is_due(&mut self.probe_at, cx.now) => ForkTimer::Probe,
+            _ if clear_if_due(&mut self.probe_at, cx.now) => ForkTimer::Probe,
             _ => return,
         };
 

@@ -9,8 +9,10 @@ use super::legs::{ANSWER_MAX, Legs};
 use crate::media::sdp::{SDP, answer_for};
 
 impl Legs<'_> {
-    /// Returns the caller's INVITE if the party is the unanswered caller, has sent an offer
-    /// and has no early media yet, and a party that is dialled for it is to pass on its own.
+    /// Returns the party's INVITE if that is due to get a 183 with early media.
+    ///
+    /// The party must be the unanswered caller, whose INVITE has an offer and has had no such 183.
+    /// A party that is dialled for it with `early_media` must have sent SDP.
     pub(super) fn awaits_early_media(&self, index: usize) -> Option<(RequestId, Message)> {
         let caller = &self.parties[index];
         if !caller.is_ringing() || caller.early_answer.is_some() {
@@ -38,7 +40,8 @@ impl Legs<'_> {
             let reply = Reply::new(183).body(SDP, answer.clone());
             self.call.at(leg).respond(id, reply);
             caller.early_answer = Some(answer);
-            // An engine plays the ringback from now on. A 180 would start the UA's own.
+            // The engine plays any ringback from now on. A later 180 is suppressed, because it
+            // would make the UA play its own.
             caller.has_rung |= self.settings.media;
         }
     }
@@ -55,12 +58,14 @@ impl Legs<'_> {
         match self.awaits_early_media(partner) {
             // The 183 is sent when the engine has answered the caller's offer.
             Some(_) if self.settings.media => {}
+            // Without an engine, the callee's SDP serves as the answer if it fits the offer.
             Some((id, invite)) => match answer_for(sdp, invite.sdp()) {
                 Some(answer) if answer.len() <= ANSWER_MAX => {
                     self.start_early_media(partner, id, answer);
                 }
                 _ => self.ring(),
             },
+            // The caller has early media already.
             None if self.parties[partner].early_answer.is_some() => {}
             None => self.ring(),
         }

@@ -46,49 +46,79 @@ impl Protected {
 
     /// Protects the parties of the bridges that answers have made since the event was sent.
     fn by_response(parties: &Parties) -> Self {
-        let bridged = parties
-            .indexes()
-            .filter(|index| parties[*index].is_answer_unseen)
-            .filter_map(|index| Some([index, parties.bridged_to(index)?]))
-            .flatten();
-        Self {
-            parties: bridged.collect(),
-            is_strict: false,
+        let mut protected = Self::default();
+        for index in parties.indexes() {
+            if parties[index].is_answer_unseen
+                && let Some(partner) = parties.bridged_to(index)
+            {
+                protected.parties.extend([index, partner]);
+            }
         }
+        protected
     }
 
     /// Returns whether a command for `target` must be skipped. A `hangup` without a leg is not
     /// tested here, because it is executed for the unprotected parties.
     fn blocks(&self, verb: &Verb, target: Option<usize>, parties: &Parties) -> bool {
-        // Find the parties that the command concerns, and whether it would interrupt them.
-        let (concerned, interrupts) = match verb {
-            Verb::Timer(_) | Verb::Tell { .. } | Verb::Shared(_) => return false,
-            Verb::PauseRecording { .. } | Verb::ResumeRecording { .. } => return false,
+        let Some(impact) = Impact::of(verb, target, parties) else {
+            return false;
+        };
+
+        let is_protected = impact
+            .parties
+            .iter()
+            .any(|index| self.parties.contains(index));
+        is_protected && (impact.interrupts || self.is_strict)
+    }
+}
+
+/// How a command affects the parties.
+struct Impact {
+    /// The indexes of the parties that it concerns.
+    parties: Vec<usize>,
+    /// Whether it would end or interrupt their conversation.
+    interrupts: bool,
+}
+
+impl Impact {
+    /// Returns the impact of a command for `target`, or `None` if it is never skipped.
+    fn of(verb: &Verb, target: Option<usize>, parties: &Parties) -> Option<Self> {
+        let on_party = |index: Option<usize>, interrupts| Self {
+            parties: Vec::from_iter(index),
+            interrupts,
+        };
+
+        Some(match verb {
+            Verb::Timer(_) | Verb::Tell { .. } | Verb::Shared(_) => return None,
+            Verb::PauseRecording { .. } | Verb::ResumeRecording { .. } => return None,
             Verb::Dial(_) | Verb::Join(_) => {
-                let joined =
-                    Vec::from_iter(verb.joined().iter().map(|name| parties.named(&name.0)));
-                let keeps_bridge = match joined[..] {
-                    [Some(one), other] => parties.bridged_to(one) == other,
+                let index_of = |name: &Name| parties.named(&name.0);
+                // Joining two parties that are already bridged changes nothing.
+                let keeps_bridge = match verb.joined() {
+                    [one, other] => {
+                        index_of(one).is_some_and(|one| parties.bridged_to(one) == index_of(other))
+                    }
                     _ => false,
                 };
-                (joined, !keeps_bridge)
+                Self {
+                    parties: verb.joined().iter().filter_map(index_of).collect(),
+                    interrupts: !keeps_bridge,
+                }
             }
             Verb::Ring {} | Verb::Answer {} | Verb::Reject { .. } => {
                 let caller = parties.iter().position(|party| party.cdr.incoming);
-                (vec![caller], matches!(verb, Verb::Reject { .. }))
+                on_party(caller, matches!(verb, Verb::Reject { .. }))
             }
-            Verb::Stream(stream) => (vec![target], stream.listen.is_none()),
-            Verb::Collect(_) | Verb::Record(_) | Verb::Stop { .. } | Verb::Request(_) => {
-                (vec![target], false)
+            _ => {
+                let interrupts = match verb {
+                    Verb::Collect(_) | Verb::Record(_) => false,
+                    Verb::Stop { .. } | Verb::Request(_) => false,
+                    Verb::Stream(stream) => stream.listen.is_none(),
+                    _ => true,
+                };
+                on_party(target, interrupts)
             }
-            _ => (vec![target], true),
-        };
-
-        let is_protected = concerned
-            .iter()
-            .flatten()
-            .any(|index| self.parties.contains(index));
-        is_protected && (interrupts || self.is_strict)
+        })
     }
 }
 
@@ -104,19 +134,19 @@ enum HangupScope {
 impl EventContext<'_> {
     /// Executes the commands of a response to an event of `party`.
     pub(super) fn execute_response(&mut self, commands: Vec<Command>, party: Option<u32>) {
-        let mut protected = Protected::by_response(&self.state.parties);
-        // A list that ends one of these legs was written for a call without their bridge.
-        protected.is_strict = commands.iter().any(|command| {
-            let is_protected = match &command.leg {
-                Some(name) => self
-                    .state
-                    .parties
-                    .named(&name.0)
-                    .is_some_and(|index| protected.parties.contains(&index)),
-                None => true,
-            };
-            matches!(command.verb, Verb::Hangup {}) && is_protected
-        });
+        let parties = &self.state.parties;
+        let mut protected = Protected::by_response(parties);
+
+        // A list that hangs up a protected party was written for a call without the new bridge, so
+        // none of its commands for those parties applies.
+        let hangs_up_protected = |command: &Command| match (&command.verb, &command.leg) {
+            (Verb::Hangup {}, None) => true,
+            (Verb::Hangup {}, Some(Name(name))) => parties
+                .named(name)
+                .is_some_and(|index| protected.parties.contains(&index)),
+            _ => false,
+        };
+        protected.is_strict = commands.iter().any(hangs_up_protected);
 
         let skipped = self.execute_protecting(commands, party, protected);
         if !skipped.is_empty() {
@@ -200,6 +230,7 @@ impl EventContext<'_> {
     ) -> Vec<usize> {
         // A leg that gets `play` in this list is hung up or joined only after the prompt.
         let mut prompted = Vec::new();
+        // The parties whose join in this list waits for such a prompt.
         let mut joining = Vec::new();
         let mut skipped = Vec::new();
 
@@ -213,7 +244,8 @@ impl EventContext<'_> {
 
             let ends_all = matches!(verb, Verb::Hangup {}) && leg.is_none();
             if !ends_all && protected.blocks(&verb, target, parties) {
-                // What follows a prompt depends on it, as the recording of a message does.
+                // The commands after a skipped prompt may depend on it, as the recording of a
+                // message does. Those for the protected parties are therefore skipped too.
                 protected.is_strict |= matches!(verb, Verb::Play(_));
                 skipped.push(position);
                 continue;

@@ -1,4 +1,5 @@
-//! Selects what a party is played while it has neither a prompt nor the audio of its source.
+//! Selects what a party is played while it has no prompt, and no audio from a partner, a bot or a
+//! room.
 //!
 //! That audio is called the *filler*. It is hold music or a ringback tone if the party waits for
 //! something, and otherwise silence, which keeps RTP flowing. The choice is derived from the state
@@ -6,30 +7,31 @@
 
 use super::legs::Legs;
 use super::party::Party;
-use crate::common::{Ms, is_due};
+use crate::common::{Ms, clear_if_due};
 use crate::media::commands::{RINGING, SILENCE};
 
 /// A party that has been sent no RTP for this long gets silence, because a carrier may end a call
 /// without RTP.
 const SILENCE_AFTER: Ms = 5_000;
 
-/// Returns the prompt that fills the party's silence, and schedules it if it is not due yet.
+/// Returns the party's filler, if it needs one now. Silence starts only after a delay, which this
+/// function starts and resets.
 pub(super) fn select(legs: &mut Legs<'_>, index: usize) -> Option<String> {
     let music = music(legs, index);
-    let is_idle = music.is_none() && receives_nothing(legs, index);
+    let needs_silence = music.is_none() && receives_nothing(legs, index);
     let party = &mut legs.parties[index];
-    if !is_idle {
+    if !needs_silence {
         party.silence_at = None;
         return music;
     }
 
-    let is_playing = party
+    let has_silence = party
         .playing
         .as_ref()
         .is_some_and(|playback| playback.name() == SILENCE);
-    if !is_playing {
+    if !has_silence {
         party.silence_at.get_or_insert(legs.now + SILENCE_AFTER);
-        if !is_due(&mut party.silence_at, legs.now) {
+        if !clear_if_due(&mut party.silence_at, legs.now) {
             return None;
         }
     }
@@ -51,33 +53,49 @@ fn music(legs: &Legs<'_>, index: usize) -> Option<String> {
         };
     }
 
-    let bound = legs.parties.bound_to(index);
-    let bound = || bound.iter().map(|index| &legs.parties[*index]);
-    let is_audible = |other: &Party| {
-        let gets_prompt_first = party.is_held && other.is_prompted();
-        (other.is_up() && !other.sdp.has_put_on_hold && !gets_prompt_first)
-            || other.has_early_media()
-    };
-    let has_audio = party.is_up() || party.early_answer.is_some();
-    if !legs.settings.media || !has_audio || bound().any(is_audible) {
+    let can_receive_audio = party.is_up() || party.early_answer.is_some();
+    if !legs.settings.media || !can_receive_audio {
         return None;
     }
 
-    // At Twilio, a caller gets music only on hold and in a conference.
+    // The parties that are joined to this one, or are being dialled for it.
+    let partner_indexes = legs.parties.bound_to(index);
+    let partners = || partner_indexes.iter().map(|index| &legs.parties[*index]);
+    if partners().any(|partner| is_audible_to(partner, party)) {
+        return None;
+    }
+
+    // A TwiML application behaves like Twilio, which plays music only on hold and in a conference.
     let waiting_music = if legs.is_twiml { None } else { hold };
-    if bound().any(|other| other.is_dialing() && other.has_rung) {
+    if partners().any(|partner| partner.is_dialing() && partner.has_rung) {
         return Some(waiting_music.map_or(RINGING, String::as_str).to_owned());
     }
 
+    // Music for a slow application would disturb a `collect` or a recording.
     let is_recorded = legs
         .recordings
         .iter()
         .any(|recording| recording.party == party.number);
-    let is_busy = party.collecting.is_some() || is_recorded;
-    let waits_for_app = waiting_music.is_some() && legs.events.is_slow() && !is_busy;
-    let is_waiting =
-        party.is_held || waits_for_app || bound().any(|other| other.sdp.has_put_on_hold);
-    if is_waiting { hold.cloned() } else { None }
+    let is_giving_input = party.collecting.is_some() || is_recorded;
+    let waits_for_app = waiting_music.is_some() && legs.events.is_slow() && !is_giving_input;
+    let is_held_by_partner = partners().any(|partner| partner.sdp.has_put_on_hold);
+
+    if party.is_held || is_held_by_partner || waits_for_app {
+        hold.cloned()
+    } else {
+        None
+    }
+}
+
+/// Returns whether the audio of `partner` takes the place of music for `party`.
+fn is_audible_to(partner: &Party, party: &Party) -> bool {
+    if partner.has_early_media() {
+        return true;
+    }
+
+    // A party on hold keeps its music until the prompt of its new partner has ended.
+    let waits_for_prompt = party.is_held && partner.is_prompted();
+    partner.is_up() && !partner.sdp.has_put_on_hold && !waits_for_prompt
 }
 
 /// Returns whether the party's endpoint expects RTP, and no source sends it any.

@@ -11,7 +11,7 @@ use super::events::{AppEvent, PromptFailure, StoredEvent};
 use super::inbox::{Inbox, InboxEntry};
 use super::party::{Counter, Parties};
 use super::speech_input::{Progress, SpeechInput};
-use crate::common::{Ms, is_due};
+use crate::common::{Ms, clear_if_due};
 use crate::media::commands::LegAudio;
 use crate::media::ivr::{DigitCollector, Playback, Recording, SilenceLimit, TranscriptionOptions};
 
@@ -28,7 +28,7 @@ const ERROR_MAX: usize = 300;
 /// The `why` of a `collect` or a recording whose time has expired.
 const TIMED_OUT: &str = "time";
 
-/// Changes the desired prompts, digit collectors and recording. It sends nothing.
+/// Changes the desired prompts, digit collectors and recordings. It sends nothing.
 pub(super) struct Ivr<'a> {
     pub(super) parties: &'a mut Parties,
     pub(super) inbox: &'a mut Inbox,
@@ -68,10 +68,10 @@ impl Ivr<'_> {
                 && recording.began_at.is_none()
                 && !recording.has_prompts
         };
-        let has_sequel = party.collecting.is_some()
+        let leads_into_command = party.collecting.is_some()
             || party.is_leaving
             || self.recordings.iter().any(waits_for_prompt);
-        if !has_sequel {
+        if !leads_into_command {
             let (name, ms) = playing.interrupt(self.now);
             let event = party.closing_event(&AppEvent::Played { name, ms, reason });
             self.inbox.push(InboxEntry::Event(event));
@@ -174,11 +174,8 @@ impl Ivr<'_> {
                 let index = self.parties.numbered(number)?;
                 let party = &mut self.parties[index];
                 if !party.collects(digit) {
-                    return if party.collecting.is_none() {
-                        event
-                    } else {
-                        None
-                    };
+                    // A `collect` that does not take the digit still hides it from the application.
+                    return event.filter(|_| party.collecting.is_none());
                 }
 
                 party.stop_prompt();
@@ -211,6 +208,7 @@ impl Ivr<'_> {
 
         let digits = &collector.digits;
         let speech = party.end_speech(self.now);
+        // Speech decides the event only if no digit was collected and none has ended the `collect`.
         let progress = match &speech {
             Some(input) if digits.is_empty() && reason == TIMED_OUT => Some(&input.progress),
             _ => None,
@@ -353,14 +351,15 @@ impl Ivr<'_> {
         }
     }
 
+    /// Acts on the expired deadlines of the party's prompts, `collect` and recordings.
     pub(super) fn on_timer(&mut self, index: usize) {
         let party = &mut self.parties[index];
         let now = self.now;
-        is_due(&mut party.digits_hidden_until, now);
+        clear_if_due(&mut party.digits_hidden_until, now);
 
         party
             .speech_listener
-            .take_if(|listener| is_due(&mut listener.idle_until, now));
+            .take_if(|listener| clear_if_due(&mut listener.idle_until, now));
         if let Some(collector) = &mut party.collecting
             && collector.on_timer(now)
         {
@@ -391,12 +390,17 @@ impl Ivr<'_> {
     /// recording.
     pub(super) fn after_prompts(&mut self, index: usize, filler: Option<String>) {
         let party = &mut self.parties[index];
-        let music = party.replaced_music.take();
-        if filler.is_none() || filler.as_deref() != party.playing.as_ref().map(Playback::name) {
-            party.playing = filler.map(|name| {
-                let music = music.filter(|music| music.name() == name);
-                music.unwrap_or_else(|| Playback::of_filler(self.numbers.next(), name))
-            });
+        let interrupted_music = party.replaced_music.take();
+        let current = party.playing.as_ref().map(Playback::name);
+        match filler {
+            None => party.playing = None,
+            Some(name) if current == Some(name.as_str()) => {}
+            Some(name) => {
+                // Music that a prompt has interrupted resumes at its position.
+                let resumed = interrupted_music.filter(|music| music.name() == name);
+                let new_filler = || Playback::of_filler(self.numbers.next(), name);
+                party.playing = Some(resumed.unwrap_or_else(new_filler));
+            }
         }
 
         let is_ready = party.is_media_ready();
@@ -426,13 +430,13 @@ impl Ivr<'_> {
             }
         }
 
-        let is_due = |recording: &&mut Recording| {
+        let needs_part = |recording: &&mut Recording| {
             let is_new = recording.began_at.is_none();
             let waits = is_new && party.is_prompted() && !recording.has_prompts;
             let is_own = recording.party == party.number && party.is_media_ready();
             is_own && recording.part.is_none() && !waits
         };
-        for recording in self.recordings.iter_mut().filter(is_due) {
+        for recording in self.recordings.iter_mut().filter(needs_part) {
             recording.part = Some(self.numbers.next());
             recording.began_at.get_or_insert(self.now);
             if let Some(silence) = &mut recording.silence {

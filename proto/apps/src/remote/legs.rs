@@ -34,7 +34,7 @@ use super::settings::Settings;
 use super::stream_end_cause::StreamEnd;
 use super::task_payloads::push_task;
 use crate::b2bua::Router;
-use crate::common::{Fields, Ms, in_dialog_request, is_due, retry_later};
+use crate::common::{Fields, Ms, clear_if_due, in_dialog_request, retry_later};
 use crate::dialler::internal::is_internal_leg;
 use crate::media::codecs::Codecs;
 use crate::media::commands::LineId;
@@ -65,6 +65,7 @@ pub(super) struct Legs<'a> {
     /// The changes of rooms that must be sent before those exits.
     pub(super) final_updates: &'a mut Vec<FinalUpdate>,
     pub(super) cdr: &'a mut Cdr,
+    /// Issues marks, and the numbers of parties, playbacks and streams.
     pub(super) numbers: &'a mut Counter,
     pub(super) settings: &'a Settings,
     pub(super) is_twiml: bool,
@@ -98,7 +99,7 @@ impl<'a> Legs<'a> {
     /// Warns if an answered callee has waited long for the prompt of this party.
     pub(super) fn warn_of_waiting_callee(&mut self, index: usize) {
         let party = &mut self.parties[index];
-        let has_waited = is_due(&mut party.wait_warning_at, self.now);
+        let has_waited = clear_if_due(&mut party.wait_warning_at, self.now);
         if has_waited && party.is_announcing && party.is_prompted() && party.partner.is_some() {
             let reason = format!(
                 "the join waits for the prompt of the leg {:?}; set `cut_prompt` in the `dial` or \
@@ -448,6 +449,7 @@ impl<'a> Legs<'a> {
         self.cdr.add_leg(party.cdr.clone());
         self.events.inbox.push(InboxEntry::PartyEnded(party.number));
 
+        // Its partners end too, unless they are kept. The Reason of their BYE names a lost callee.
         let number = party.number;
         let options = if cause == LOST && !party.cdr.incoming {
             crate::redial::server_lost()
@@ -463,18 +465,23 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// Notifies the referrer that this party has answered or failed, and adds that to the CDR.
+    /// Notifies the sender of a REFER that its target has answered or failed, and adds that to the
+    /// CDR. Does nothing for a party that was not dialled for a REFER.
     pub(super) fn end_referral(&mut self, index: usize) {
         let party = &mut self.parties[index];
         let status = match party.cdr.status {
             _ if party.is_up() => 200,
+            // The attempt has ended without a failure response.
             ..300 => 487,
             status => status,
         };
 
-        let kind = match (party.replaces.take(), party.internal_target.take()) {
-            (None, None) => TransferKind::Blind,
-            _ => TransferKind::Attended,
+        let replaced_dialog = party.replaces.take();
+        let other_call = party.internal_target.take();
+        let kind = if replaced_dialog.is_some() || other_call.is_some() {
+            TransferKind::Attended
+        } else {
+            TransferKind::Blind
         };
 
         let Some(Referrer {
@@ -493,7 +500,8 @@ impl<'a> Legs<'a> {
             && let Some(leg) = self.parties[referrer].leg
         {
             let line = format!("SIP/2.0 {status} {}", callring_sip::status::reason(status));
-            self.call.at(leg).notify(cseq, &line, true);
+            let is_final = true;
+            self.call.at(leg).notify(cseq, &line, is_final);
 
             // If the transfer has failed, the referrer gets its former partner back.
             if let Some(waiting) = self.parties.partner_of(index)
@@ -614,8 +622,10 @@ impl<'a> Legs<'a> {
         if self.settings.media && (1..=ANSWER_MAX).contains(&answer.len()) {
             if self.parties[index].is_up() && self.parties[index].sdp.may_retry() {
                 let renumbered = self.renumbered_offer(index);
-                let pending = &mut self.parties[index].sdp.offer;
-                *pending = pending.take().or(renumbered);
+                let negotiation = &mut self.parties[index].sdp;
+                if negotiation.offer.is_none() {
+                    negotiation.offer = renumbered;
+                }
             }
 
             let answer = String::from_utf8_lossy(answer).into_owned();
@@ -639,18 +649,23 @@ impl<'a> Legs<'a> {
     fn on_reinvited(&mut self, index: usize, mark: u32, response: Option<&Message>) {
         let renumbered = self.renumbered_offer(index);
         let negotiation = &mut self.parties[index].sdp;
-        if negotiation.mark.take_if(|own| *own == mark).is_none() {
+        if negotiation.mark != Some(mark) {
             return;
         }
+        negotiation.mark = None;
 
-        let is_renumbering_rejected = renumbered.is_some()
-            && negotiation.offer == renumbered
-            && response
-                .is_some_and(|response| response.status() != Some(491) || !negotiation.may_retry());
-        // A UA that has lost its connection is retried for as long as its leg lasts.
-        let is_transient = response.is_none_or(|response| {
-            matches!(response.status(), Some(491 | 500)) && negotiation.may_retry_after_glare()
-        });
+        // An offer that only adopts the UA's payload types is optional. It is given up at the first
+        // rejection, except that glare (491) gets the usual retries.
+        let is_renumbering = renumbered.is_some() && negotiation.offer == renumbered;
+        let status = response.and_then(Message::status);
+        let retries_glare = status == Some(491) && negotiation.may_retry();
+        let is_renumbering_rejected = is_renumbering && response.is_some() && !retries_glare;
+
+        let is_transient = match response {
+            // A UA that has lost its connection is retried for as long as its leg lasts.
+            None => true,
+            Some(_) => matches!(status, Some(491 | 500)) && negotiation.may_retry_after_glare(),
+        };
 
         if let Some(accepted) = response.filter(|response| response.status() < Some(300)) {
             negotiation.offer = None;
@@ -714,16 +729,18 @@ impl<'a> Legs<'a> {
         (!sdp.is_empty()).then_some(sdp)
     }
 
-    /// Returns the offer for a party when there are no engines.
+    /// Returns the offer for a party when there are no engines: its partner's SDP, or else SDP for
+    /// the discard port.
     pub(super) fn direct_offer(&self, index: usize) -> Bytes {
-        let Some((sdp, partner)) = self.partner_sdp(index).zip(self.parties.partner_of(index))
+        let (Some(partner), Some(sdp)) = (self.parties.partner_of(index), self.partner_sdp(index))
         else {
             return discard_media().offer().into();
         };
-
         if self.parties[index].referrer.is_none() {
             return sdp;
         }
+
+        // Before a transfer the partner is often on hold, so its SDP may have only one codec.
         let codecs = self.parties[partner].codecs.clone();
         codecs.unwrap_or_default().transfer_offer(&sdp).into()
     }

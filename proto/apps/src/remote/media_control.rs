@@ -5,10 +5,13 @@
 //! `next_step` picks the most urgent: recovery from a takeover or an engine failure, removals, SDP
 //! that a party waits for, streams, additions such as prompts and bridges, and measurements of
 //! silence. Nothing is queued, so a successor or a new engine needs no history.
+//!
+//! A *line* is one leg's connection to the engine, and a *join* is a bridge between two lines. A
+//! *fork* is an outgoing INVITE that has no final response yet, and has a line of its own.
 
 use std::collections::BTreeSet;
 
-use callring_app::{EndedBy, Leg, Reason, Reply, RequestId, TaskOutcome};
+use callring_app::{EndedBy, Reason, Reply, RequestId, TaskOutcome};
 
 use super::filler;
 use super::legs::Legs;
@@ -17,11 +20,13 @@ use super::party::Party;
 use super::streams::NO_ENGINE;
 use super::task_payloads::MEDIA_TASK;
 use super::uploads::Uploads;
-use crate::common::{is_due, is_ipv6_target, unavailable};
-use crate::media::commands::{LineId, MediaProfile, MediaStep, StepOptions, StepResult};
+use crate::common::{clear_if_due, is_ipv6_target, unavailable};
+use crate::media::commands::{
+    LineId, MediaProfile, MediaStep, PlayingPrompt, StepOptions, StepResult,
+};
 use crate::media::ivr::{DIGIT_PAUSE, DIGIT_TONE_MS, Playback, Recording, SilencePoll};
 use crate::media::line_session::{
-    FinishedStep, Joins, LineSession, NextStep, StepPurpose, step_without_result,
+    EngineState, FinishedStep, Joins, LineSession, NextStep, StepPurpose, step_without_result,
 };
 use crate::media::profile::profile_of;
 use crate::media::sdp::is_ipv6;
@@ -34,8 +39,11 @@ pub(super) struct MediaControl<'a> {
     pub(super) streams: &'a mut OpenStreams,
 }
 
-/// The line of a fork, and the SDP offer for its INVITE.
-type ForkOffer = (LineId, String);
+/// The engine's SDP offer for a fork, whose INVITE can now be sent.
+pub(super) struct ForkOffer {
+    pub(super) line: LineId,
+    pub(super) sdp: String,
+}
 
 /// Returns the step that sends a playback's current digit, if that is due and is not a pause.
 fn send_digit(line: LineId, digit: char, playback: &Playback) -> NextStep {
@@ -46,6 +54,29 @@ fn send_digit(line: LineId, digit: char, playback: &Playback) -> NextStep {
     let (number, _) = playback.due()?;
     let step = MediaStep::SendDigit(line, digit, DIGIT_TONE_MS);
     Some((step, StepPurpose::Play(line, number)))
+}
+
+/// Returns the step that hides or reveals the party's digits, or starts its next prompt or digit.
+fn next_line_step(actual: &mut EngineState, party: &Party) -> NextStep {
+    let line = party.line;
+    let has_early_answer = party.early_answer.is_some() && actual.lines.contains(&line);
+    if !party.is_up() && !has_early_answer {
+        return None;
+    }
+
+    if let Some(step) = actual.hide_digits(line, party.hides_digits()) {
+        return Some(step);
+    }
+
+    let is_audible = has_early_answer || (party.is_media_ready() && !party.sdp.has_put_on_hold);
+    if !is_audible {
+        return None;
+    }
+    let playback = party.audible_playback()?;
+    match playback.digit() {
+        Some(digit) => send_digit(line, digit, playback),
+        None => actual.play(line, playback),
+    }
 }
 
 impl MediaControl<'_> {
@@ -60,29 +91,31 @@ impl MediaControl<'_> {
             return;
         }
 
+        // Selecting a step already applies it to `actual`, so keep a copy in case it is undone.
         let before = self.engine.actual.clone();
-        let next = self.next_step(&joins);
+        let Some((step, purpose)) = self.next_step(&joins) else {
+            return;
+        };
 
-        if matches!(next, Some((MediaStep::Record(_), _))) {
+        if matches!(step, MediaStep::Record(_)) {
             self.uploads
                 .on_file_starting(self.legs.recordings, self.legs.now);
         }
 
         let app = self.legs.settings.name;
-        let options = self.options_of(&next);
-        if let Some(task) = self.engine.start(app, next, before, &options) {
-            self.legs.call.run_task(MEDIA_TASK, task);
-        }
+        let options = self.options_of(&step);
+        let task = self.engine.start(app, step, purpose, before, &options);
+        self.legs.call.run_task(MEDIA_TASK, task);
     }
 
     /// Returns the most urgent step towards what the parties need.
     fn next_step(&mut self, joins: &Joins) -> NextStep {
-        let cleanup = self.next_recovery().or_else(|| {
-            self.streams
-                .next_removal(&mut self.legs, &self.engine.actual.lines)
-        });
-        if cleanup.is_some() {
-            return cleanup;
+        if let Some(step) = self.next_recovery() {
+            return Some(step);
+        }
+        let lines = &self.engine.actual.lines;
+        if let Some(step) = self.streams.next_removal(&mut self.legs, lines) {
+            return Some(step);
         }
 
         // The parts of recordings are complete only if no file is about to be finished.
@@ -90,64 +123,73 @@ impl MediaControl<'_> {
         if !matches!(removal, Some((MediaStep::Recorded(_), _))) {
             self.uploads.queue_parts(&mut self.legs);
         }
+        if removal.is_some() {
+            return removal;
+        }
 
-        removal
-            .or_else(|| {
-                self.legs
-                    .parties
-                    .indexes()
-                    .find_map(|index| self.next_sdp_step(index))
-            })
-            .or_else(|| {
-                self.streams
-                    .next_update(&mut self.legs, &self.engine.actual.lines)
-            })
-            .or_else(|| self.next_addition(joins))
-            .or_else(|| self.next_measurement())
+        for index in self.legs.parties.indexes() {
+            if let Some(step) = self.next_sdp_step(index) {
+                return Some(step);
+            }
+        }
+        let lines = &self.engine.actual.lines;
+        if let Some(step) = self.streams.next_update(&mut self.legs, lines) {
+            return Some(step);
+        }
+        if let Some(step) = self.next_addition(joins) {
+            return Some(step);
+        }
+        self.next_measurement()
     }
 
     /// Returns the options that accompany a step.
-    fn options_of(&self, next: &NextStep) -> StepOptions {
-        let party = |line| Some(&self.legs.parties[self.legs.parties.on_line(line)?]);
-
+    fn options_of(&self, step: &MediaStep) -> StepOptions {
         let mut options = StepOptions::default();
-        match next.as_ref().map(|(step, _)| step) {
-            Some(&MediaStep::Offer(line, _)) => options.to_ipv6 = self.is_for_ipv6(line),
-            Some(&MediaStep::Play(line, _)) => {
-                let playback = party(line).and_then(Party::audible_playback);
-                options.upcoming = playback.map(Playback::upcoming);
-                let offset = playback.map_or(0, Playback::offset);
-                options.offset_ms = offset.try_into().unwrap_or_default();
-
-                let is_recorded = || {
-                    self.legs
-                        .recordings
-                        .iter()
-                        .any(|recording| recording.has_prompts_of(line))
-                };
-                options.is_recorded = playback.is_some_and(Playback::is_prompt) && is_recorded();
-            }
-            Some(MediaStep::Attend(_)) => {
-                let playing = self.legs.parties.iter().filter_map(|party| {
-                    let mut playbacks = party.playing.iter().chain(&party.replaced_music);
-                    playbacks.find_map(|playback| playback.current(party.line, self.legs.now))
-                });
-                options.playing = playing.collect();
-            }
-            Some(&MediaStep::Silence(part)) => {
-                let recording = self
-                    .legs
-                    .recordings
-                    .iter()
-                    .find(|recording| recording.part == Some(part));
-                options.line = recording.and_then(|recording| Some(recording.leg?.line));
-            }
-            Some(&MediaStep::Stream(id, _)) => {
-                options = (self.streams.options(&self.legs, id)).unwrap_or_default();
+        match *step {
+            MediaStep::Offer(line, _) => options.to_ipv6 = self.is_for_ipv6(line),
+            MediaStep::Play(line, _) => return self.play_options(line),
+            MediaStep::Attend(_) => options.playing = self.playing_prompts(),
+            MediaStep::Silence(part) => options.line = self.recorded_line(part),
+            MediaStep::Stream(id, _) => {
+                return self.streams.options(&self.legs, id).unwrap_or_default();
             }
             _ => {}
         }
         options
+    }
+
+    /// Returns the options of a `Play` step for this line.
+    fn play_options(&self, line: LineId) -> StepOptions {
+        let parties = &*self.legs.parties;
+        let index = parties.on_line(line);
+        let Some(playback) = index.and_then(|index| parties[index].audible_playback()) else {
+            return StepOptions::default();
+        };
+
+        let mut recordings = self.legs.recordings.iter();
+        let records_prompts = recordings.any(|recording| recording.has_prompts_of(line));
+        StepOptions {
+            upcoming: Some(playback.upcoming()),
+            offset_ms: playback.offset().try_into().unwrap_or_default(),
+            is_recorded: playback.is_prompt() && records_prompts,
+            ..StepOptions::default()
+        }
+    }
+
+    /// Returns the audio that has started on each party's line and has not ended.
+    fn playing_prompts(&self) -> Vec<PlayingPrompt> {
+        let prompt_of = |party: &Party| {
+            let mut playbacks = party.playing.iter().chain(&party.replaced_music);
+            playbacks.find_map(|playback| playback.current(party.line, self.legs.now))
+        };
+        self.legs.parties.iter().filter_map(prompt_of).collect()
+    }
+
+    /// Returns the line of the recording with this part, or `None` if it records the whole call.
+    fn recorded_line(&self, part: u32) -> Option<LineId> {
+        let mut recordings = self.legs.recordings.iter();
+        let recording = recordings.find(|recording| recording.part == Some(part))?;
+        Some(recording.leg?.line)
     }
 
     /// Returns whether the line's UA is reached over IPv6.
@@ -162,11 +204,14 @@ impl MediaControl<'_> {
             return is_ipv6_target(flow, target) == Some(true);
         }
 
-        let leg = parties.on_line(line).and_then(|index| self.legs.leg(index));
-        leg.map(Leg::dialog).is_some_and(|dialog| {
-            let signalling = || is_ipv6_target(Some(&dialog.flow), "");
-            is_ipv6(&dialog.session.remote).or_else(signalling) == Some(true)
-        })
+        let Some(leg) = parties.on_line(line).and_then(|index| self.legs.leg(index)) else {
+            return false;
+        };
+        // The address in the UA's SDP decides. Until there is one, that of its signalling does.
+        let dialog = leg.dialog();
+        is_ipv6(&dialog.session.remote)
+            .or_else(|| is_ipv6_target(Some(&dialog.flow), ""))
+            .unwrap_or(false)
     }
 
     /// Returns the lines of the parties that have a leg, and of all forks.
@@ -194,13 +239,17 @@ impl MediaControl<'_> {
         };
 
         for (index, party) in parties.iter().enumerate() {
-            if let Some(other) = parties.partner_of(index).map(|index| &parties[index])
-                && other.partner.is_none_or(|partner| partner == party.number)
-                && is_free(party)
-                && is_free(other)
-                && taken.insert(party.line)
-                && taken.insert(other.line)
-            {
+            let Some(other) = parties.partner_of(index).map(|index| &parties[index]) else {
+                continue;
+            };
+            // While this party is being dialled, its partner does not refer back to it yet.
+            let is_other_available = other.partner.is_none_or(|partner| partner == party.number);
+            if !is_other_available || !is_free(party) || !is_free(other) {
+                continue;
+            }
+
+            // A line is in at most one bridge.
+            if taken.insert(party.line) && taken.insert(other.line) {
                 joins.insert((party.line.min(other.line), party.line.max(other.line)));
             }
         }
@@ -218,18 +267,19 @@ impl MediaControl<'_> {
             return None;
         }
 
-        let sessions = self
-            .legs
-            .parties
-            .iter()
-            .enumerate()
-            .filter_map(|(index, party)| {
-                let sdp = String::from_utf8_lossy(&self.legs.session(index)?.remote).into_owned();
-                let is_established =
-                    party.is_up() && self.engine.actual.lines.contains(&party.line);
-                (is_established && !sdp.is_empty()).then_some((party.line, sdp))
-            });
-        Some((MediaStep::Move(sessions.collect()), StepPurpose::Move))
+        // The new engine gets the latest SDP of each established line's UA.
+        let mut sessions = Vec::new();
+        for (index, party) in self.legs.parties.iter().enumerate() {
+            let is_established = party.is_up() && self.engine.actual.lines.contains(&party.line);
+            if is_established
+                && let Some(session) = self.legs.session(index)
+                && !session.remote.is_empty()
+            {
+                let sdp = String::from_utf8_lossy(&session.remote).into_owned();
+                sessions.push((party.line, sdp));
+            }
+        }
+        Some((MediaStep::Move(sessions), StepPurpose::Move))
     }
 
     /// Returns the next step that removes something that is not needed.
@@ -269,6 +319,7 @@ impl MediaControl<'_> {
             return Some((MediaStep::Accept(line, answer), StepPurpose::Accept(line)));
         }
 
+        // `Rtp` is also the default of an incoming leg, so the dialog then shows the real profile.
         let offer = || {
             let profile = match (party.profile, leg) {
                 (MediaProfile::Rtp, Some(leg)) => profile_of(leg.dialog()),
@@ -321,30 +372,12 @@ impl MediaControl<'_> {
             return Some(step);
         }
 
-        let step = self.legs.parties.iter().find_map(|party| {
-            let line = party.line;
-            let is_early = party.early_answer.is_some() && actual.lines.contains(&line);
-            if !party.is_up() && !is_early {
-                return None;
-            }
-
-            if let Some(step) = actual.hide_digits(line, party.hides_digits()) {
+        for party in self.legs.parties.iter() {
+            if let Some(step) = next_line_step(actual, party) {
                 return Some(step);
             }
-
-            let is_audible = is_early || (party.is_media_ready() && !party.sdp.has_put_on_hold);
-            if !is_audible {
-                return None;
-            }
-            let playback = party.audible_playback()?;
-            match playback.digit() {
-                Some(digit) => send_digit(line, digit, playback),
-                None => actual.play(line, playback),
-            }
-        });
-
-        step.or_else(|| actual.record(recordings))
-            .or_else(|| actual.join(joins))
+        }
+        actual.record(recordings).or_else(|| actual.join(joins))
     }
 
     /// Returns the step that measures a recording's silence, if that is due.
@@ -359,17 +392,20 @@ impl MediaControl<'_> {
     /// Applies the result of a step to the recording whose silence it has measured, if any.
     fn on_measured(&mut self, result: &StepResult) {
         let now = self.legs.now;
+        // The name of the recording that has reached its silence limit.
         let mut silent = None;
         for recording in self.legs.recordings.iter_mut() {
-            let name = recording.name.clone();
-            match (recording.silence_in(SilencePoll::Running), result) {
-                (None, _) => {}
-                (Some(silence), &StepResult::Silent(ms)) => {
-                    silent = silence.on_measured(ms.into(), now).then_some(name);
+            let Some(silence) = recording.silence_in(SilencePoll::Running) else {
+                continue;
+            };
+            match *result {
+                StepResult::Silent(ms) => {
+                    let is_limit_reached = silence.on_measured(ms.into(), now);
+                    silent = is_limit_reached.then(|| recording.name.clone());
                 }
                 // After the loss of the engine the measurement is repeated. Any other failure drops
                 // the limit.
-                (Some(silence), StepResult::Lost) => silence.poll = SilencePoll::Due,
+                StepResult::Lost => silence.poll = SilencePoll::Due,
                 _ => recording.silence = None,
             }
         }
@@ -410,18 +446,7 @@ impl MediaControl<'_> {
             (StepPurpose::Move, StepResult::Moved(offers)) => self.on_moved(offers),
             (StepPurpose::Move, StepResult::Nothing) => self.engine.on_stayed(self.legs.now),
             (StepPurpose::Move, _) => self.on_no_engine(),
-            (purpose, StepResult::Lost) => {
-                // What a failed engine has recorded is still uploaded.
-                let is_stopping = matches!(purpose, StepPurpose::FinishFile(..));
-                let has_part = !self.uploads.open.all.is_empty() && !is_stopping;
-                self.engine.undo(previous_state, has_part || has_lines);
-                // The engine may turn out to be alive, so keep the answer.
-                if let StepPurpose::Accept(line) = purpose {
-                    let index = self.legs.parties.on_line(line)?;
-                    self.legs
-                        .on_sdp_answer(index, &self.legs.session(index)?.remote);
-                }
-            }
+            (purpose, StepResult::Lost) => self.on_engine_lost(&purpose, previous_state, has_lines),
             (StepPurpose::Play(line, number), StepResult::Nothing) => {
                 // The prompt is still loading, and the line is unchanged.
                 self.engine.actual = previous_state;
@@ -433,25 +458,48 @@ impl MediaControl<'_> {
         None
     }
 
-    /// Handles the engine's answer or offer for a party's request.
+    /// Undoes a step that has found the engine lost. `has_lines` is whether a party still needs an
+    /// engine.
+    fn on_engine_lost(&mut self, purpose: &StepPurpose, before: EngineState, has_lines: bool) {
+        // What a failed engine has recorded is still uploaded, so an open recording keeps the
+        // session too, unless this step was the attempt to finish its file.
+        let was_finishing_file = matches!(purpose, StepPurpose::FinishFile(..));
+        let has_open_recording = !self.uploads.open.all.is_empty() && !was_finishing_file;
+        if has_lines || has_open_recording {
+            self.engine.undo_and_move(before);
+        } else {
+            self.engine.abandon();
+        }
+
+        // The engine may turn out to be alive, and then still needs the UA's answer.
+        if let StepPurpose::Accept(line) = *purpose
+            && let Some(index) = self.legs.parties.on_line(line)
+            && let Some(session) = self.legs.session(index)
+        {
+            self.legs.on_sdp_answer(index, &session.remote);
+        }
+    }
+
+    /// Handles the engine's answer or offer for the party's request `id`.
     fn on_described(&mut self, index: usize, id: RequestId, result: StepResult) {
         let legs = &mut self.legs;
         let party = &legs.parties[index];
-        let is_awaited = party.sdp.request == Some(id);
-        let is_early = party.is_ringing();
 
-        match (is_awaited, result) {
-            (true, StepResult::Described(sdp)) => legs.respond_with_sdp(index, sdp),
-            (true, _) => {
+        if party.sdp.request == Some(id) {
+            // The request waits for its final response.
+            if let StepResult::Described(sdp) = result {
+                legs.respond_with_sdp(index, sdp);
+            } else {
                 let outcome = Reason::MediaFailed.by(EndedBy::Callring);
                 legs.call.explain_failure(488, outcome);
                 legs.reply_to_offer(index, Reply::new(488));
             }
-            (false, StepResult::Described(sdp)) if is_early => {
-                legs.start_early_media(index, id, sdp);
+        } else if party.is_ringing() {
+            // The SDP was for a 183 with early media. Without it, the caller gets a 180.
+            match result {
+                StepResult::Described(sdp) => legs.start_early_media(index, id, sdp),
+                _ => legs.ring(),
             }
-            (false, _) if is_early => legs.ring(),
-            (false, _) => {}
         }
     }
 
@@ -463,7 +511,9 @@ impl MediaControl<'_> {
                 let index = legs.parties.on_line(line)?;
                 self.on_described(index, id, result);
             }
-            (StepPurpose::ForkOffer(line), StepResult::Described(sdp)) => return Some((line, sdp)),
+            (StepPurpose::ForkOffer(line), StepResult::Described(sdp)) => {
+                return Some(ForkOffer { line, sdp });
+            }
             (StepPurpose::ForkOffer(line), _) => legs.on_fork_failed(line, Some(503)),
             (StepPurpose::Reoffer(line), StepResult::Described(sdp)) => {
                 let index = legs.parties.on_line(line)?;
@@ -489,8 +539,8 @@ impl MediaControl<'_> {
             }
             (StepPurpose::Record, StepResult::Refused(_)) => {
                 self.uploads.on_file_refused();
-                let is_due = |recording: &Recording| recording.running_part().is_some();
-                legs.ivr().end_any_recordings("failed", is_due);
+                let is_running = |recording: &Recording| recording.running_part().is_some();
+                legs.ivr().end_any_recordings("failed", is_running);
             }
             (StepPurpose::FinishFile(..), StepResult::Recorded(place)) => {
                 self.uploads.on_file_finished(legs, place);
@@ -567,7 +617,7 @@ impl MediaControl<'_> {
         }
 
         // A hang-up waits for the prompt, unless the UA is on hold and would never receive it.
-        is_due(&mut party.audible_until, legs.now);
+        clear_if_due(&mut party.audible_until, legs.now);
         let awaits_playout = party.is_leaving && party.audible_until.is_some();
         let awaits_prompt = party.is_prompted() && !(party.is_leaving && party.sdp.has_put_on_hold);
         if awaits_playout || awaits_prompt {

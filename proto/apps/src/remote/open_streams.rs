@@ -1,9 +1,17 @@
-//! Derives the steps that give the hosts of streams what the parties have requested (SIP.md S12).
+//! Keeps the streams that are open at their hosts in line with those that the parties request
+//! (SIP.md S12).
 //!
-//! A stream's *host* is the member that has its sockets. An [`OpenStream`] records what that host
-//! was last sent. A step is due when the party's request differs from that record, or when the
-//! record may be out of date: after a takeover, a move to another engine, or a signal from the
-//! host. A stream that no party wants any more is closed.
+//! A stream's *host* is the member that has its sockets. The call reaches it in *steps*, the media
+//! requests that `media_control` runs one at a time. A `Stream` step opens or updates a stream, and
+//! returns its status. An [`OpenStream`] records what the host was last sent.
+//!
+//! A step is due when the party's request differs from that record, or when the record may be out
+//! of date: after a takeover, a move to another engine, or a signal from the host. A stream that no
+//! party wants any more is closed.
+//!
+//! Three values identify a stream. Its *ID* names it in steps and signals. Its *number* identifies
+//! the application's request, so a later request with the same ID has another. Its *token*
+//! identifies it at its host, and changes when another host resumes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +30,7 @@ use super::streams::number_of;
 use crate::common::{Ms, is_default};
 use crate::media::commands::{
     Attachment, LineId, MediaStep, StepOptions, StepResult, StreamPhase, StreamReport,
-    StreamRequest, StreamRole, StreamSignal, StreamStatus,
+    StreamRequest, StreamRole, StreamSignal, StreamSpec, StreamStatus,
 };
 use crate::media::conference::{ROOM_FULL, Ringing};
 use crate::media::line_session::{NextStep, step_without_result};
@@ -36,10 +44,12 @@ struct OpenStream {
     token: u64,
     /// The token and the number of the connection that was last reported.
     connection: Option<(u64, u32)>,
+    /// The last [`StreamRequest::is_paused`].
     is_paused: bool,
     /// Whether a step has fetched its status since the last change.
     is_current: bool,
-    /// Whether another owner may have attached another stream since the last step.
+    /// Whether the engine may be sending the line's audio to a stream that another owner has
+    /// opened. The next step then takes the audio back.
     reclaims: bool,
     /// The last [`StreamReport::rtp_timeouts`].
     #[serde(default, skip_serializing_if = "is_default")]
@@ -53,7 +63,7 @@ struct OpenStream {
     /// The number of the `collect` for which its host was last asked to recognise speech.
     #[serde(default, skip_serializing_if = "is_default")]
     collect: Option<u32>,
-    /// Whether that step has reported a prompt.
+    /// Whether the host was then notified that a prompt is playing.
     #[serde(default, skip_serializing_if = "is_default")]
     is_prompted: bool,
 }
@@ -65,6 +75,22 @@ struct RunningStep {
     id: LineId,
     /// Whether the step closes the stream.
     is_closing: bool,
+}
+
+impl RunningStep {
+    const fn updating(id: LineId) -> Self {
+        Self {
+            id,
+            is_closing: false,
+        }
+    }
+
+    const fn closing(id: LineId) -> Self {
+        Self {
+            id,
+            is_closing: true,
+        }
+    }
 }
 
 impl From<(LineId, bool)> for RunningStep {
@@ -88,27 +114,34 @@ pub(super) struct OpenStreams {
     running: Option<RunningStep>,
 }
 
-/// Returns the party that still wants the stream with this ID and number, and its slot.
-fn find(parties: &Parties, id: LineId, number: u32) -> Option<(usize, Slot)> {
-    parties.indexes().find_map(|index| {
-        let party = &parties[index];
-        let has_number = |slot| {
-            party
-                .stream(slot)
-                .is_some_and(|stream| stream.number == number)
-        };
-        let (slot, _) = party
-            .slots()
-            .find(|(slot, slot_id)| *slot_id == id && has_number(*slot))?;
-        Some((index, slot))
-    })
+/// The place of a stream among the parties.
+#[derive(Clone, Copy)]
+struct Location {
+    /// The index of its party.
+    index: usize,
+    slot: Slot,
 }
 
-/// Returns how the stream in this slot must be connected, if its line is among `lines`.
+/// Finds the stream with this ID and number. Returns `None` if no party wants it any more.
+fn locate(parties: &Parties, id: LineId, number: u32) -> Option<Location> {
+    for (index, party) in parties.iter().enumerate() {
+        for (slot, slot_id) in party.slots() {
+            let stream = party.stream(slot);
+            if slot_id == id && stream.is_some_and(|stream| stream.number == number) {
+                return Some(Location { index, slot });
+            }
+        }
+    }
+    None
+}
+
+/// Returns how the stream in this slot must be connected, or `None` if it cannot be yet. `lines`
+/// are the lines that exist on the engine.
 fn attachment(party: &Party, slot: Slot, lines: &BTreeSet<LineId>) -> Option<Attachment> {
     let has_line = lines.contains(&party.line);
     let role = match slot {
         Slot::Ringing if has_line && party.ringing() == Ringing::EarlyMedia => StreamRole::Main,
+        // Without early media the stream gets no RTP, and any line serves to identify the engine.
         Slot::Ringing => return Some(Attachment::new(*lines.first()?, StreamRole::Detached)),
         _ if !has_line || !party.is_up() => return None,
         Slot::Main => StreamRole::Main,
@@ -121,11 +154,53 @@ fn attachment(party: &Party, slot: Slot, lines: &BTreeSet<LineId>) -> Option<Att
     Some(attachment)
 }
 
+/// Returns whether the stream in this slot supplies the audio that the party receives.
+fn is_audio_source(party: &Party, slot: Slot) -> bool {
+    slot == Slot::Main && party.two_way_stream().is_some()
+}
+
+/// Returns whether the stream in this slot must exchange no audio for now.
+fn is_paused(party: &Party, slot: Slot) -> bool {
+    match slot {
+        Slot::Speech => !party.is_listening(),
+        _ => is_audio_source(party, slot) && (party.playing.is_some() || party.is_held),
+    }
+}
+
+/// Returns whether the stream in this slot may be sent to its host for the first time.
+fn may_begin(party: &Party, slot: Slot) -> bool {
+    if !party.is_media_ready() {
+        return false;
+    }
+
+    if !is_audio_source(party, slot) {
+        true
+    } else if party.room().is_some() {
+        // A participant enters its room after its prompt, even if it is on hold.
+        !party.is_prompted()
+    } else {
+        !is_paused(party, slot)
+    }
+}
+
+/// Adds the party's numbers to the parameters for a bot, unless the application has set them.
+fn add_numbers(spec: &mut StreamSpec, party: &Party) {
+    for (name, uri) in [
+        ("from_number", &party.cdr.from),
+        ("to_number", &party.cdr.to),
+    ] {
+        spec.parameters
+            .entry(name.into())
+            .or_insert_with(|| number_of(uri));
+    }
+}
+
 impl OpenStreams {
     /// Schedules a step for each stream, after a takeover or a move to another engine.
     pub(super) fn invalidate(&mut self) {
         for (id, open) in &mut self.open {
             open.is_current = false;
+            // The previous owner may have opened a stream in that step without storing its token.
             open.reclaims |= self.running.is_some_and(|step| step.id == *id);
         }
     }
@@ -137,7 +212,8 @@ impl OpenStreams {
             .any(|open| open.number == number && open.token != 0)
     }
 
-    /// Handles a signal. Returns false if the call does not use that stream.
+    /// Handles a host's signal. Returns false if it must be rejected, because the call does not use
+    /// that stream.
     pub(super) fn on_signal(&mut self, signal: StreamSignal) -> bool {
         let (id, token) = signal.media_stream;
         let is_running = self.running.is_some_and(|step| step.id == id);
@@ -173,10 +249,7 @@ impl OpenStreams {
                 && let Some(&line) = lines.first()
             {
                 open.attachment = Some(Attachment::new(line, StreamRole::Detached));
-                self.running = Some(RunningStep {
-                    id,
-                    is_closing: false,
-                });
+                self.running = Some(RunningStep::updating(id));
                 return step_without_result(MediaStep::Stream(id, final_update.request()));
             }
             // Without an open stream or a line, the update cannot be sent.
@@ -186,11 +259,8 @@ impl OpenStreams {
         let (&id, _) = self
             .open
             .iter()
-            .find(|(id, open)| find(legs.parties, **id, open.number).is_none())?;
-        self.running = Some(RunningStep {
-            id,
-            is_closing: true,
-        });
+            .find(|(id, open)| locate(legs.parties, **id, open.number).is_none())?;
+        self.running = Some(RunningStep::closing(id));
         step_without_result(MediaStep::CloseStream(id))
     }
 
@@ -208,8 +278,10 @@ impl OpenStreams {
         for index in order {
             let party = &mut legs.parties[index];
             for (slot, id) in Vec::from_iter(party.slots()) {
-                let step = attachment(party, slot, lines)
-                    .and_then(|attachment| self.update(party, slot, id, attachment, legs.now));
+                let Some(attachment) = attachment(party, slot, lines) else {
+                    continue;
+                };
+                let step = self.update(party, slot, id, attachment, legs.now);
                 if step.is_some() {
                     return step;
                 }
@@ -227,31 +299,23 @@ impl OpenStreams {
         attachment: Attachment,
         now: Ms,
     ) -> NextStep {
-        let is_source = slot == Slot::Main && party.two_way_stream().is_some();
-        let is_paused = match slot {
-            Slot::Speech => !party.is_listening(),
-            _ => is_source && (party.playing.is_some() || party.is_held),
-        };
+        let is_paused = is_paused(party, slot);
+        let may_begin = may_begin(party, slot);
         let ringing = (slot == Slot::Ringing).then(|| party.ringing());
         let speech = party.speech_options(slot);
-
-        // A participant enters its room also if it is on hold.
-        let waits = match party.room() {
-            Some(_) if is_source => party.is_prompted(),
-            _ => is_paused && is_source,
-        };
-        let may_begin = party.is_media_ready() && !waits;
         let is_held = party.is_held;
 
-        // The stream begins once the party's media is ready. That of a ringing leg does not wait.
+        // A party that is being dialled is sent to its room at once, but its stream does not count
+        // as begun until it has answered.
         let stream = party.stream_mut(slot)?;
-        if ringing.is_none() && stream.began.is_none() {
+        if slot != Slot::Ringing && stream.began.is_none() {
             if !may_begin {
                 return None;
             }
             stream.began = Some(now);
         }
 
+        // A change of the speech options or of the participant's options needs a step.
         let open = self.open.entry(id).or_default();
         if let Some(speech) = speech {
             open.is_current &=
@@ -267,8 +331,9 @@ impl OpenStreams {
 
         // The default attachment is left out of the step.
         let attachment = Some(attachment).filter(|own| *own != Attachment::main(id));
-        let is_same = open.is_paused == is_paused && open.attachment == attachment;
-        if open.is_current && is_same && open.ringing == ringing && stream.digits.is_empty() {
+        let is_unchanged =
+            open.is_paused == is_paused && open.attachment == attachment && open.ringing == ringing;
+        if open.is_current && is_unchanged && stream.digits.is_empty() {
             return None;
         }
 
@@ -277,21 +342,11 @@ impl OpenStreams {
         open.is_paused = is_paused;
         open.attachment = attachment;
         open.ringing = ringing;
-        self.running = Some(RunningStep {
-            id,
-            is_closing: false,
-        });
+        self.running = Some(RunningStep::updating(id));
 
         let mut spec = stream.spec.clone();
         let digits = std::mem::take(&mut stream.digits);
-        for (name, uri) in [
-            ("from_number", &party.cdr.from),
-            ("to_number", &party.cdr.to),
-        ] {
-            spec.parameters
-                .entry(name.into())
-                .or_insert_with(|| number_of(uri));
-        }
+        add_numbers(&mut spec, party);
 
         let request = StreamRequest {
             spec,
@@ -318,7 +373,7 @@ impl OpenStreams {
             });
         }
 
-        let (index, slot) = find(parties, id, open.number)?;
+        let Location { index, slot } = locate(parties, id, open.number)?;
         Some(StepOptions {
             speech: parties[index].speech_options(slot),
             has_ended: parties[index].stream(slot)?.has_ended,
@@ -345,30 +400,24 @@ impl OpenStreams {
             return;
         };
 
-        let found = find(legs.parties, id, open.number);
-        match (result, found) {
-            (StepResult::Lost, _) if has_lines || found.is_some() => open.is_current = false,
-            _ if is_closing => {
-                self.open.remove(&id);
-            }
-            (_, None) => open.on_final_result(legs, uploads, report),
-            (StepResult::Stream(status), Some((index, slot))) => {
-                open.on_report(legs, index, slot, &report);
-                if let Some(report) = report.room {
-                    conference::on_report(legs, uploads, index, slot, report);
-                }
+        // After the loss of the engine, the step is repeated unless the whole session is dropped.
+        let location = locate(legs.parties, id, open.number);
+        if *result == StepResult::Lost && (has_lines || location.is_some()) {
+            open.is_current = false;
+            return;
+        }
+        if is_closing {
+            self.open.remove(&id);
+            return;
+        }
+        let Some(location) = location else {
+            return open.on_final_result(legs, uploads, report);
+        };
 
-                open.token = status.token;
-                match (open.collect, report.speech) {
-                    (Some(number), Some(stage)) => {
-                        recognition::on_status(legs, index, number, &status.phase, stage);
-                    }
-                    (Some(_), None) => {}
-                    (None, _) => open.on_status(legs, index, slot, status),
-                }
-            }
-            (StepResult::Refused(reason), Some((index, slot))) => {
-                legs.end_slot(index, slot, StreamEnd::Failed(reason));
+        match result {
+            StepResult::Stream(status) => open.on_updated(legs, uploads, location, status, report),
+            StepResult::Refused(reason) => {
+                legs.end_slot(location.index, location.slot, StreamEnd::Failed(reason));
             }
             _ => {}
         }
@@ -376,6 +425,31 @@ impl OpenStreams {
 }
 
 impl OpenStream {
+    /// Handles a successful step for a stream that a party still wants.
+    fn on_updated(
+        &mut self,
+        legs: &mut Legs<'_>,
+        uploads: &mut Outbox,
+        location: Location,
+        status: &StreamStatus,
+        report: StreamReport,
+    ) {
+        let Location { index, slot } = location;
+        self.on_report(legs, index, slot, &report);
+        if let Some(room_report) = report.room {
+            conference::on_report(legs, uploads, index, slot, room_report);
+        }
+        self.token = status.token;
+
+        // The status of a stream that recognises speech concerns only its `collect`.
+        let Some(collect) = self.collect else {
+            return self.on_status(legs, index, slot, status);
+        };
+        if let Some(stage) = report.speech {
+            recognition::on_status(legs, index, collect, &status.phase, stage);
+        }
+    }
+
     /// Handles the result of a step for a stream that has ended, which may have been its final
     /// update.
     fn on_final_result(&self, legs: &mut Legs<'_>, uploads: &mut Outbox, report: StreamReport) {
@@ -407,8 +481,9 @@ impl OpenStream {
         }
     }
 
+    /// Applies the state of the connection to a bot or a room, which may end the party's stream.
     fn on_status(&mut self, legs: &mut Legs<'_>, index: usize, slot: Slot, status: &StreamStatus) {
-        if let Some(text) = self.describe_connection(&legs.parties[index], slot, status) {
+        if let Some(text) = self.note_connection(&legs.parties[index], slot, status) {
             legs.call.push_command(Command::StreamChanged(text));
         }
 
@@ -430,8 +505,9 @@ impl OpenStream {
         }
     }
 
-    /// Returns the line for `callring why`, if the status has a new connection.
-    fn describe_connection(
+    /// Remembers the connection in `status`. If it is new, returns a text about it for
+    /// `callring why`.
+    fn note_connection(
         &mut self,
         party: &Party,
         slot: Slot,

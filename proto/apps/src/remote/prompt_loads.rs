@@ -48,29 +48,43 @@ pub(super) fn reconcile(legs: &mut Legs<'_>, running: &[u32]) -> Vec<u32> {
     numbers
 }
 
-/// Handles the end of the task. If the task itself has failed, each prompt is tried again.
+/// The prompt whose loading has ended the task.
+struct LoadedPrompt {
+    name: String,
+    /// The error is why it cannot be played.
+    result: Result<(), String>,
+}
+
+/// Decodes the task's outcome. Returns `None` if the task itself has failed, or if the playback
+/// that it reports is no longer waiting.
+fn loaded_prompt(legs: &Legs<'_>, numbers: &[u32], outcome: TaskOutcome) -> Option<LoadedPrompt> {
+    let bytes = outcome.ok()?;
+    let (position, result): (usize, Result<(), String>) = postcard::from_bytes(&bytes).ok()?;
+    let loaded_number = *numbers.get(position)?;
+
+    let mut waiting = legs.parties.iter().filter_map(awaited);
+    let (_, name) = waiting.find(|(number, _)| *number == loaded_number)?;
+    Some(LoadedPrompt { name, result })
+}
+
+/// Handles the end of the task that has waited for the playbacks with these `numbers`. The result
+/// applies to every party that waits for the same prompt. Without one, all prompts are tried again.
 pub(super) fn on_outcome(legs: &mut Legs<'_>, numbers: &[u32], outcome: TaskOutcome) {
-    let result = outcome.ok().and_then(|bytes| {
-        let (position, result): (usize, Result<(), String>) = postcard::from_bytes(&bytes).ok()?;
-        let (_, prompt) = legs
-            .parties
-            .iter()
-            .filter_map(awaited)
-            .find(|(number, _)| numbers.get(position) == Some(number))?;
-        Some((prompt, result))
-    });
+    let loaded = loaded_prompt(legs, numbers, outcome);
 
     for index in legs.parties.indexes() {
-        let Some((number, awaited_prompt)) = awaited(&legs.parties[index]) else {
+        let Some((number, name)) = awaited(&legs.parties[index]) else {
             continue;
         };
-        match &result {
-            Some((prompt, _)) if *prompt != awaited_prompt => continue,
-            Some((_, Err(reason))) => {
+
+        if let Some(loaded) = &loaded {
+            if loaded.name != name {
+                continue;
+            }
+            if let Err(reason) = &loaded.result {
                 legs.log_warning(reason, "a media operation failed");
                 legs.ivr().on_prompt_started(index, number, Err(reason));
             }
-            _ => {}
         }
         legs.parties[index].loading_playback = None;
     }

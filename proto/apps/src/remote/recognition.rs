@@ -4,6 +4,10 @@
 //! The *listener* is a listen-only stream whose host runs the recogniser. If the caller speaks
 //! during the prompt, the prompt stops (barge-in). If that speech turns out to be blank, or audio
 //! was lost, the prompt is repeated so that the caller speaks again.
+//!
+//! Each report of the host has a [`SpeechStage`], from which the call derives the [`Progress`] of
+//! its `collect`. A transcript counts only once the stream is reported as closed. That report is
+//! withheld if another stream has taken the leg's audio, and the transcript may be incomplete.
 
 use super::commands::Collect;
 use super::events::truncate;
@@ -24,6 +28,7 @@ pub(super) fn start(
 ) {
     let legs = &mut setup.legs;
     let party = &mut legs.parties[index];
+    // Prompts that have ended long ago are not this `collect`'s question, so they are not repeated.
     if !party.is_prompted() {
         party
             .last_prompts
@@ -32,17 +37,13 @@ pub(super) fn start(
 
     let number = legs.numbers.next();
     party.speech_input = Some(Box::new(SpeechInput::new(command, number)));
-    let new_listener = || {
-        Box::new(SpeechListener::new(
-            &party.cdr.leg,
-            number,
-            setup.engine.new_line(),
-        ))
-    };
-    party
-        .speech_listener
-        .get_or_insert_with(new_listener)
-        .idle_until = None;
+
+    // The listener of an earlier `collect` is reused.
+    let listener = party.speech_listener.get_or_insert_with(|| {
+        let id = setup.engine.new_line();
+        Box::new(SpeechListener::new(&party.cdr.leg, number, id))
+    });
+    listener.idle_until = None;
 
     let reason = if !legs.settings.media {
         NO_ENGINE
@@ -77,21 +78,28 @@ pub(super) fn on_status(
     };
     let previous = input.progress.clone();
 
-    input.progress = match (stage, phase) {
-        (_, StreamPhase::Failed(error)) => Progress::Failed(truncate(error).to_owned()),
-        // A result that was reported while the stream was still open may be incomplete, so listen
-        // again.
-        (SpeechStage::Done(_), StreamPhase::Closed) if previous == Progress::Replaced => {
-            party.renew_listener(legs.numbers);
-            return;
+    input.progress = if let StreamPhase::Failed(error) = phase {
+        Progress::Failed(truncate(error).to_owned())
+    } else {
+        match stage {
+            SpeechStage::Waiting => Progress::Waiting,
+            SpeechStage::Settling => Progress::Settling,
+            SpeechStage::Speaking => {
+                let stops_prompt = is_prompted && input.may_barge_in;
+                if stops_prompt || previous == Progress::BargedIn {
+                    Progress::BargedIn
+                } else {
+                    Progress::Speaking
+                }
+            }
+            SpeechStage::Done(_) if *phase != StreamPhase::Closed => Progress::Replaced,
+            // The stream has lost the audio to another, so its result may be incomplete. A new
+            // listener starts again.
+            SpeechStage::Done(_) if previous == Progress::Replaced => {
+                return party.renew_listener(legs.numbers);
+            }
+            SpeechStage::Done(transcript) => Progress::Recognised(transcript),
         }
-        (SpeechStage::Done(transcript), StreamPhase::Closed) => Progress::Recognised(transcript),
-        (SpeechStage::Done(_), _) => Progress::Replaced,
-        (SpeechStage::Speaking, _) if is_prompted && input.may_barge_in => Progress::BargedIn,
-        (SpeechStage::Speaking, _) if previous == Progress::BargedIn => Progress::BargedIn,
-        (SpeechStage::Speaking, _) => Progress::Speaking,
-        (SpeechStage::Settling, _) => Progress::Settling,
-        (SpeechStage::Waiting, _) => Progress::Waiting,
     };
 
     if input.suspends_timeout()
@@ -108,10 +116,13 @@ pub(super) fn on_status(
         party.playing.take_if(|playback| playback.is_prompt());
     }
 
+    // The barge-in had no words, or audio was lost, so the caller is prompted again.
     let was_interrupted = matches!(previous, Progress::BargedIn | Progress::Settling);
     if input.progress == Progress::Waiting && was_interrupted && !is_prompted {
-        // The noise or the echo that has stopped the prompt would do so again.
-        input.may_barge_in &= previous != Progress::BargedIn;
+        if previous == Progress::BargedIn {
+            // The noise or the echo that has stopped the prompt would do so again.
+            input.may_barge_in = false;
+        }
         let prompts = RepeatablePrompts::repetition(party.last_prompts.as_ref());
         legs.ivr().play(index, prompts);
     }

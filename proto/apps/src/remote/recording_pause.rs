@@ -73,8 +73,8 @@ pub(super) fn stop(legs: &mut Legs<'_>, name: &str) {
 
 /// Requests a change of a room's recording, after the changes that the call has requested before.
 ///
-/// The parties' steps have no order, so all changes go through one party that has entered. A party
-/// that will change the recording at its entry repeats this change then, so as not to undo it.
+/// The steps of different parties reach the room in no particular order, so all changes go through
+/// one party that has entered. If none has entered, each party that waits to enter gets the change.
 pub(super) fn change_room_recording(legs: &mut Legs<'_>, room: &str, change: RecordingChange) {
     let parties = &mut *legs.parties;
     let is_member = |index: &usize| parties[*index].room().is_some_and(|own| own == room);
@@ -82,13 +82,22 @@ pub(super) fn change_room_recording(legs: &mut Legs<'_>, room: &str, change: Rec
     let (entered, mut waiting): (Vec<_>, Vec<_>) =
         members.partition(|index| parties[*index].has_entered_room());
 
+    // A party that still has unconfirmed changes is preferred, so that this one follows them.
+    let has_changes = |index: &&usize| parties[**index].first_room_change().is_some();
     let sender = entered
-        .into_iter()
-        .min_by_key(|index| parties[*index].first_room_change().is_none());
-    waiting.retain(|index| {
-        let membership = parties[*index].membership();
-        sender.is_none() || membership.is_some_and(Membership::changes_recording)
-    });
+        .iter()
+        .find(has_changes)
+        .or(entered.first())
+        .copied();
+
+    // A party that will change the recording at its entry must repeat this change afterwards.
+    // Otherwise its earlier change would undo this one.
+    if sender.is_some() {
+        waiting.retain(|index| {
+            let membership = parties[*index].membership();
+            membership.is_some_and(Membership::changes_recording)
+        });
+    }
 
     for index in sender.into_iter().chain(waiting) {
         if let Some(membership) = parties[index].membership_mut() {

@@ -1,5 +1,9 @@
-//! Lets another call take the place of a party's endpoint, through an internal dialog (SIP.md
-//! S7.2). The party keeps its name and its partner, so the application continues unchanged.
+//! Lets another call take the place of a party's endpoint (SIP.md S7.2).
+//!
+//! This is the receiving side of an attended transfer or a call pickup. The other call sends an
+//! INVITE over an *internal dialog*, whose messages stay inside the cluster, and names one of this
+//! call's dialogs. That dialog ends, and the new leg becomes the leg of its party. The party keeps
+//! its name and its partner, so the application continues unchanged.
 
 use callring_app::{Command, LegId, Message, Reply, RequestId};
 
@@ -10,29 +14,34 @@ use super::setup::LegSetup;
 use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, note_joined};
 use crate::media::commands::MediaProfile;
 
-/// Returns the leg that is bridged to `leg`, or one that is being dialled for it. Between two
-/// attempts, that is `leg` itself.
+/// Returns the leg that is bridged to `leg`, or one that is being dialled for it. If the partner is
+/// being dialled and has no INVITE outstanding, returns `leg` itself. Without a partner, `None`.
 pub(super) fn other_leg(parties: &Parties, leg: LegId) -> Option<LegId> {
-    let party = &parties[*parties.bound_to(parties.on_leg(leg)?).first()?];
-    let fork = party.forks().find_map(|fork| fork.leg);
-    party.leg.or(fork).or(Some(leg))
+    let index = parties.on_leg(leg)?;
+    let partner = &parties[*parties.bound_to(index).first()?];
+
+    let ringing_leg = partner.forks().find_map(|fork| fork.leg);
+    Some(partner.leg.or(ringing_leg).unwrap_or(leg))
 }
 
-/// Returns the party whose endpoint `invite` replaces, and its leg.
+/// Returns the index and the leg of the party whose endpoint `invite` replaces, or else the status
+/// with which to reject it.
 fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(usize, LegId), u16> {
     let request = ReplacementRequest::of(invite).ok_or(400_u16)?;
     let leg = request.leg(&legs.call).ok_or(NOT_REPLACEABLE)?;
     let index = legs.parties.on_leg(leg).ok_or(NOT_REPLACEABLE)?;
     let party = &legs.parties[index];
-    let other = other_leg(legs.parties, leg);
+    let partner_leg = other_leg(legs.parties, leg);
 
-    if other.is_none() || party.is_leaving || request.may_close_cycle(&legs.call, other) {
-        Err(NOT_REPLACEABLE)
-    } else if request.is_early_only && party.is_up() {
-        Err(486)
-    } else {
-        Ok((index, leg))
+    if partner_leg.is_none() || party.is_leaving || request.may_close_cycle(&legs.call, partner_leg)
+    {
+        return Err(NOT_REPLACEABLE);
     }
+    // RFC 3891 3: `early-only` is rejected with 486 once the dialog is confirmed.
+    if request.is_early_only && party.is_up() {
+        return Err(486);
+    }
+    Ok((index, leg))
 }
 
 /// Handles the initial INVITE of the current leg, which is internal.
@@ -43,6 +52,7 @@ pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Messag
         Err(status) => return legs.call.respond(id, Reply::new(status)),
     };
 
+    // The recordings of the replaced leg and its outstanding requests end with it.
     legs.ivr()
         .end_recordings(index, "left", |recording| recording.leg.is_some());
     legs.complete_requests(index, None, |_| true);

@@ -1,4 +1,8 @@
-//! The targets `route:NUMBER` of a `dial` command, which the dial plan turns into URIs.
+//! Resolves the targets `route:NUMBER` of a `dial` command.
+//!
+//! Such a target lets an application call a telephone number without knowing the trunks. The number
+//! is looked up in the dial plan, and the matching route supplies the URIs to try. The route can
+//! also replace the From address and add header fields.
 
 use callring_sip::Uri;
 
@@ -8,11 +12,11 @@ use super::display_name::display_name;
 use crate::b2bua::{AddressField, Router};
 use crate::common::uri_of;
 
-/// The end of a `from` that is only a number.
+/// The placeholder host of a `from` for which a TwiML application has given only a number.
 const NO_HOST: &str = "@callring.invalid";
 
 /// Replaces each such target with those of its route, whose `from` and added header fields then
-/// apply. `caller` is the From URI unless the command has one.
+/// apply. `caller` is the From URI unless the command has one. `seed` orders weighted targets.
 ///
 /// # Errors
 /// Why a number has no route. It is then left out.
@@ -54,17 +58,12 @@ pub(super) fn expand(
 /// Gives a `from` that is only a number the host of the first target, because a trunk may reject a
 /// From whose host does not exist.
 pub(super) fn complete_from(dial: &mut Dial) {
-    let first = dial
-        .to
-        .0
-        .first()
-        .and_then(|target| Uri::parse(target).ok())
-        .filter(Uri::is_sip);
-    let user = dial
-        .from
-        .as_ref()
-        .and_then(|from| from.strip_suffix(NO_HOST));
-    if let Some((user, target)) = user.zip(first) {
+    if let Some(from) = &dial.from
+        && let Some(user) = from.strip_suffix(NO_HOST)
+        && let Some(first) = dial.to.0.first()
+        && let Ok(target) = Uri::parse(first)
+        && target.is_sip()
+    {
         dial.from = Some(format!("{user}@{}", target.host));
     }
 }

@@ -1,9 +1,13 @@
 //! Sets up the call's legs: admits the incoming INVITE, and sends the outgoing INVITEs of `dial`
 //! commands and handles their responses.
 //!
-//! A dialled party passes through `dial`, which creates it, `next_target`, which adds the forks of
-//! one target, `invite`, once a fork's offer is ready, and `on_dialled`. The first fork to answer
-//! becomes the party's leg, and the party is then joined to the one that it was dialled for.
+//! A *fork* is one outgoing INVITE. A dialled party passes through four steps:
+//!
+//! 1. `dial` creates the party.
+//! 2. `next_target` adds the forks of one target. It runs again when all of them have failed.
+//! 3. `invite` sends a fork's INVITE, once its SDP offer is ready.
+//! 4. `on_dialled` handles the final response. The first fork to answer becomes the party's leg,
+//!    and the party is then joined to the one that it was dialled for.
 
 use std::collections::BTreeMap;
 
@@ -64,6 +68,7 @@ fn headers_by_name(fields: Vec<(String, String)>) -> BTreeMap<String, String> {
 /// What outgoing INVITEs inherit from the call's incoming INVITE.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct CallOrigin {
+    /// The caller's trust level and the privacy that it requests.
     caller: identity::Party,
     /// The URI that the caller dialled. It is our From when we call back.
     called: String,
@@ -226,9 +231,10 @@ impl LegSetup<'_> {
             return;
         };
 
-        // After the other call has failed, the remaining targets apply only if it was not
-        // replaceable.
-        if party.internal_target.is_some() && !dialing.target.is_empty() {
+        // In an attended transfer, the first target is the call that has the consulted party. If it
+        // cannot replace its dialog, that party is dialled anew. Any other failure is final.
+        let has_tried_target = !dialing.target.is_empty();
+        if party.internal_target.is_some() && has_tried_target {
             match dialing.status {
                 NOT_REPLACEABLE => party.internal_target = None,
                 _ => dialing.drop_targets(),
@@ -297,16 +303,22 @@ impl LegSetup<'_> {
         };
 
         let trust = self.trust_of(index, dialing);
-        let from = match (&dialing.from, &*self.origin, self.caller_of(index)) {
-            (Some(from), ..) => format!("<{from}>"),
-            (None, Some(origin), Some(caller)) => {
-                let dialog = self.legs.call.at(caller).dialog();
-                let filter = origin.filter_towards(trust);
-                let addresses = [dialog.remote_uri.clone(), to];
-                return filter.addresses(addresses, uri, &dialog.flow.advertise);
-            }
-            (None, Some(origin), _) if is_uri(&origin.called) => format!("<{}>", origin.called),
-            _ => format!("<sip:{}@callring.invalid>", self.legs.settings.name),
+        let from = if let Some(from) = &dialing.from {
+            format!("<{from}>")
+        } else if let Some(origin) = &*self.origin
+            && let Some(caller) = self.caller_of(index)
+        {
+            let dialog = self.legs.call.at(caller).dialog();
+            let filter = origin.filter_towards(trust);
+            let addresses = [dialog.remote_uri.clone(), to];
+            return filter.addresses(addresses, uri, &dialog.flow.advertise);
+        } else if let Some(origin) = &*self.origin
+            && is_uri(&origin.called)
+        {
+            // A party that is not dialled for the caller sees the URI that the caller has dialled.
+            format!("<{}>", origin.called)
+        } else {
+            format!("<sip:{}@callring.invalid>", self.legs.settings.name)
         };
 
         [from, to]
@@ -415,6 +427,7 @@ impl LegSetup<'_> {
         }
     }
 
+    /// Handles a provisional response to an outgoing initial INVITE.
     pub(super) fn on_progress(&mut self, response: &Message) {
         let leg = Some(self.legs.call.dialled());
         let Some((index, fork)) = self.legs.parties.find_fork(|fork| fork.leg == leg) else {
@@ -501,7 +514,8 @@ impl LegSetup<'_> {
             }
         }
 
-        // A prompt from another response than the join only covered the wait.
+        // A prompt that was requested together with the join plays to its end. Any other was only
+        // meant to fill the wait, and stops now.
         let partner = &mut legs.parties[partner];
         if !partner.is_announcing {
             partner.stop_prompt();

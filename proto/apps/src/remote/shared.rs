@@ -126,18 +126,28 @@ impl SharedQueue {
         let name = format!("app/{app}/{}", next.name);
         let record = call.shared(&name);
         let ttl = Duration::from_millis(next.ttl);
-        let expected = match next.condition {
-            Condition::HasVersion(version) => Some(SharedVersion(version)),
-            Condition::None | Condition::IsAbsent => None,
-        };
 
-        // The JSON value `null` stands for a removal.
-        match (next.value.as_deref(), next.condition, expected) {
-            (None, ..) | (Some("null"), Condition::IsAbsent, _) => record.get(SHARED_TASK),
-            (Some("null"), _, Some(expected)) => record.remove_if(SHARED_TASK, expected),
-            (Some("null"), ..) => record.remove(SHARED_TASK),
-            (Some(value), Condition::None, _) => record.put(SHARED_TASK, value.to_owned(), ttl),
-            (Some(value), ..) => record.put_if(SHARED_TASK, expected, value.to_owned(), ttl),
+        match next.value.as_deref() {
+            None => record.get(SHARED_TASK),
+            // The JSON value `null` stands for a removal.
+            Some("null") => match next.condition {
+                Condition::None => record.remove(SHARED_TASK),
+                // There is nothing to remove if the condition holds, so a read is enough.
+                Condition::IsAbsent => record.get(SHARED_TASK),
+                Condition::HasVersion(version) => {
+                    record.remove_if(SHARED_TASK, SharedVersion(version));
+                }
+            },
+            Some(value) => {
+                let value = value.to_owned();
+                match next.condition {
+                    Condition::None => record.put(SHARED_TASK, value, ttl),
+                    Condition::IsAbsent => record.put_if(SHARED_TASK, None, value, ttl),
+                    Condition::HasVersion(version) => {
+                        record.put_if(SHARED_TASK, Some(SharedVersion(version)), value, ttl);
+                    }
+                }
+            }
         }
     }
 
@@ -153,7 +163,8 @@ impl SharedQueue {
         let record = outcome.unwrap_or_default();
         let bytes = record.value.unwrap_or_default();
 
-        // Removing a value on the condition that there is none needs no write.
+        // A removal on the condition that there is no value has only read the record. It counts as
+        // written if that condition holds.
         let was_absent = operation.condition == Condition::IsAbsent && record.version.is_none();
 
         let event = AppEvent::Shared {

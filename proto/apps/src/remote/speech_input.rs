@@ -1,5 +1,12 @@
-//! The state of a `collect` that takes speech, of its listener, and of the prompt that it may have
-//! to repeat.
+//! The state of a `collect` command that takes speech. `recognition` changes it.
+//!
+//! A party has up to three pieces of it, which live for different times:
+//!
+//! - [`SpeechInput`] has the options and the progress of one `collect`, and ends with it.
+//! - [`SpeechListener`] is the listen-only stream to the member that runs the recogniser, which is
+//!   called the stream's *host*. The party's next `collect` reuses it.
+//! - [`RepeatablePrompts`] has the party's latest prompts, which are played again if the caller's
+//!   speech was missed.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +30,7 @@ const REPEATABLE_BYTES_MAX: usize = 6 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RepeatablePrompts {
     prompts: Vec<String>,
+    /// `None` until their playback is reported as ended.
     pub(super) ended_at: Option<Ms>,
 }
 
@@ -102,7 +110,9 @@ pub(super) enum Progress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SpeechInput {
     pub(super) options: SpeechOptions,
+    /// Whether the `collect` takes DTMF digits as well.
     pub(super) takes_digits: bool,
+    /// Whether speech stops a prompt that is playing.
     pub(super) may_barge_in: bool,
     pub(super) progress: Progress,
 }

@@ -192,9 +192,10 @@ impl State {
             }
 
             match verb {
-                Verb::Hangup {} => {
-                    present.retain(|name| leg.as_ref().is_some_and(|leg| leg.0 != *name));
-                }
+                Verb::Hangup {} => match leg {
+                    Some(Name(name)) => _ = present.remove(name),
+                    None => present.clear(),
+                },
                 _ if self.events.inbox.is_flooded() => {
                     return invalid("too many events are queued for this call");
                 }
@@ -239,8 +240,8 @@ impl State {
         Ok(())
     }
 
-    /// Returns the first party that waits only for the application. Those that are bridged or
-    /// connected to a bot do not.
+    /// Returns the first party that waits only for the application. A party does not if it is
+    /// bridged, is connected to a bot or a room, or has a prompt or music from the fallback.
     pub(super) fn first_waiting(&self) -> Option<usize> {
         self.parties.indexes().find(|&index| {
             let party = &self.parties[index];

@@ -1,7 +1,10 @@
-//! Transcribes a call's uploads, one part at a time (SIP.md S12.1).
+//! Transcribes a call's recordings after their upload (SIP.md S12.1).
 //!
-//! An upload saves its audio. The task that deletes it starts only after the record has the text of
-//! the last part, so a successor can repeat any step.
+//! The upload of such a recording also saves its audio, and a [`TranscriptionJob`] is queued for
+//! it. Each run of the task transcribes the next piece, which becomes a `transcribed` event, and
+//! the job is queued again with the offset of the piece after it. A last run without an offset
+//! deletes the audio. It starts only after the call's record has the text of the last piece, so a
+//! successor can repeat any step.
 
 use std::time::Duration;
 
@@ -18,7 +21,8 @@ use crate::media::speech::{TRANSCRIBE, TranscribedPart, TranscriptionJob};
 /// Long enough for the retries of one part, and for waiting behind other recordings.
 const TIMEOUT: Duration = Duration::from_mins(20);
 
-/// Starts the next task. At most one text waits in the inbox, because each may be large.
+/// Starts the next task, once the uploads have saved their audio. At most one text waits in the
+/// inbox, because each may be large.
 pub(super) fn start_next(state: &mut State, call: &mut Call<'_, ()>) {
     let is_due = state.transcriptions.len() > 0
         && state.uploads.len() == 0

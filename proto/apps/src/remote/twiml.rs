@@ -53,7 +53,7 @@ pub(super) fn interrupted_field(inbox: &Inbox) -> String {
 
 impl State {
     /// Marks the callback task as running and returns true if it should be started. The callback
-    /// of a recording waits for the uploads, and the later ones pass it.
+    /// of a recording waits until the uploads are complete, and later callbacks may overtake it.
     pub(super) fn try_start_callback(&mut self) -> bool {
         let is_uploading = self.is_uploading();
         let waits = |payload: &String| {
@@ -144,8 +144,12 @@ impl EventContext<'_> {
         }
     }
 
-    /// Returns whether a party may transfer the call. A TwiML application gets no request about the
-    /// new leg, so only its agents and the parties in `refer_from` may.
+    /// Returns whether a party may transfer the call with a REFER.
+    ///
+    /// A TwiML application gets no request about the new leg, so it cannot refuse it. Unless
+    /// `refer_from` has `*`, only two kinds of party may therefore transfer: those at a peer in
+    /// `refer_from`, and *agents*. An agent is a registered user or a SIP URI that the application
+    /// has dialled, and that is not a peer. docs/twiml.md has the table.
     pub(super) fn may_refer(&mut self, index: usize) -> bool {
         let is_listed = |name: &str| self.refer_from.iter().any(|listed| listed == name);
         if !self.is_twiml || is_listed("*") {
@@ -161,24 +165,28 @@ impl EventContext<'_> {
         }
         let leg = match party.leg {
             Some(leg) if !party.cdr.incoming => leg,
+            // A caller is never an agent.
             _ => return party.cdr.peer.as_deref().is_some_and(is_listed),
         };
 
         let call = self.call.at(leg);
         let source = call.source();
 
+        // A registered user is an agent, unless a peer is configured for that user in particular.
+        // It is then a gateway or a PBX, which leads to outside parties.
         if let Some(callee) = Callee::of(&party.cdr.to) {
-            // A user with a peer of its own is a gateway or a PBX, which leads to outside parties.
             let peer_of = |user| self.router.peer_from(Source { user, ..source });
             let peer_of_any_user = peer_of(Some(""));
             let peer = peer_of(Some(callee.user));
-            return peer == peer_of_any_user || peer.is_some_and(is_listed);
+            let is_agent = peer == peer_of_any_user;
+            return is_agent || peer.is_some_and(is_listed);
         }
 
         let peer = party.cdr.peer.as_deref().or(source.peer);
         match peer.or_else(|| self.router.peer_at(source.address)) {
             Some(peer) => is_listed(peer),
-            // A route can lead to a trunk that is not a peer.
+            // A dialled SIP URI is an agent. A number is not, because its route can lead to a trunk
+            // that is not a peer.
             None => !party.is_dialled_by_number,
         }
     }

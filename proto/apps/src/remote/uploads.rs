@@ -1,12 +1,17 @@
-//! Turns the files of an engine into uploads. Exactly one part of a recording is marked as the
-//! last.
+//! Turns the files that a media engine records into uploads to the application.
 //!
-//! An engine writes one file per call. It starts another whenever a recording begins, pauses,
-//! resumes or ends, so each recording consists of whole files, which it may share with others. It
-//! skips those that were written while it was paused.
+//! Three units are involved:
 //!
-//! A recording has one part per engine. When a part is uploaded after an engine failure, it is not
-//! yet known whether another will follow. If none does, an empty part marks the end.
+//! - A *recording* is what a `record` command requests. Several can run at once.
+//! - A *file* is what the engine writes, one at a time for the whole call. It starts another
+//!   whenever a recording begins, pauses, resumes or ends. Each recording therefore consists of
+//!   whole files, which it may share with others, and skips those from while it was paused.
+//! - A *part* is one upload: consecutive files of one recording on one engine. A recording starts
+//!   another part after a move to another engine, for example, or after [`FILES_MAX`] files.
+//!
+//! Exactly one part of a recording is marked as the last. When a part is uploaded after an engine
+//! failure, it is not yet known whether another will follow. If none does, an empty part marks the
+//! end.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -75,7 +80,8 @@ impl OpenRecording {
         self.part = Some(part);
         self.is_paused = false;
 
-        // The times of its packets show a pause between two files of a part.
+        // The upload derives a pause between two files from the times of their packets. One
+        // before the part's first audio has no such times, so its length is stored.
         let has_audio = self.paused_files.count_ones() as usize != self.files;
         if let Some(paused_at) = self.paused_at.take()
             && !has_audio
@@ -104,7 +110,9 @@ impl OpenRecordings {
 
 /// Queues the uploads of a call's recordings.
 pub(super) struct Uploads<'a> {
+    /// The parts that wait to be uploaded.
     pub(super) outbox: &'a mut Outbox,
+    /// The parts that wait to be transcribed.
     pub(super) transcriptions: &'a mut Outbox<String>,
     pub(super) open: &'a mut OpenRecordings,
 }
@@ -129,6 +137,7 @@ impl Uploads<'_> {
 
     /// Notes that the engine is asked to start a file for the recordings that are due.
     pub(super) fn on_file_starting(&mut self, recordings: &mut [Recording], now: Ms) {
+        // Every open recording skips the new file, except those that are resumed below.
         for open in &mut self.open.all {
             open.is_paused = true;
         }
@@ -175,27 +184,29 @@ impl Uploads<'_> {
     /// Queues the parts that are complete. Call it only when the engine has no file that is due to
     /// be finished.
     pub(super) fn queue_parts(&mut self, legs: &mut Legs<'_>) {
+        // The order is reversed because entries are removed.
         for index in (0..self.open.all.len()).rev() {
             let open = &mut self.open.all[index];
-            let wanted = legs
+            let recording = legs
                 .recordings
                 .iter_mut()
                 .find(|recording| open.is_of(recording));
-            let is_last = wanted.is_none();
+            let is_last = recording.is_none();
 
-            let is_silent = |wanted: &&mut Recording| wanted.is_paused && !wanted.skips_pause;
-            if wanted.as_ref().is_some_and(is_silent) {
-                open.paused_at.get_or_insert(legs.now);
-            }
-
-            // The part continues, unless it has too many files. The recording then starts another.
-            if let Some(wanted) =
-                wanted.filter(|wanted| wanted.part.is_some() && wanted.part == open.part)
-            {
-                if open.files < FILES_MAX {
-                    continue;
+            if let Some(recording) = recording {
+                // A pause becomes silence in the upload, unless it is to be left out.
+                if recording.is_paused && !recording.skips_pause {
+                    open.paused_at.get_or_insert(legs.now);
                 }
-                wanted.part = Some(legs.numbers.next());
+
+                let is_same_part = recording.part.is_some() && recording.part == open.part;
+                if is_same_part {
+                    if open.files < FILES_MAX {
+                        continue;
+                    }
+                    // The part is full, so the recording continues in a new one.
+                    recording.part = Some(legs.numbers.next());
+                }
             }
 
             if is_last || open.files > 0 {

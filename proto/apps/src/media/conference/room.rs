@@ -7,6 +7,8 @@
 //!
 //! After a host fails, the participants arrive at the next one individually. A new participant may
 //! meanwhile take the last place. One that has moved takes precedence, and the newest is *evicted*.
+//!
+//! A *coach* is a participant whose audio goes to one other participant, and not to the room.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -310,7 +312,8 @@ impl Room {
         RoomAudience::only(target.map(RoomChannel::Leg), own)
     }
 
-    /// Returns the audiences for which a ringing leg replaces the music of a room that waits.
+    /// Returns the audiences of the ringing legs that have ringback or early media. Until the room
+    /// starts, these get that audio in place of their music.
     fn ringing_audiences(&self) -> Vec<RoomAudience> {
         if self.state.has_started {
             return Vec::new();
@@ -345,7 +348,8 @@ impl Room {
             .map(|(token, _)| *token)
     }
 
-    /// Returns whether it would exceed its limit with this participant.
+    /// Returns whether it would exceed its limit with this participant. The limit is the lowest
+    /// `max` among the participants.
     pub(super) fn is_full(&self, entering: &Seat) -> bool {
         let size = self.participants().count() - self.evicted.len();
         let present = self.participants().map(|(_, seat)| seat);
@@ -462,8 +466,8 @@ impl Room {
         let own = self.state.recording;
         self.state.merge(copy);
 
-        // A copy with more changes from another host knows nothing of a pause or a stop at this
-        // one, and must not undo it.
+        // The copy with the higher version wins. One from another host may lack a stop or a pause
+        // that was requested here, so that is applied again under a new version.
         let merged = self.state.recording;
         let version = merged.version.saturating_add(1);
         if merged.finished < own.finished {
@@ -568,11 +572,12 @@ impl Room {
         self.seats.insert(token, seat);
         self.apply_changes(id, &changes);
 
-        if let Some((number, prompts)) = prompt
-            && self.prompts.insert(token, number) != Some(number)
-            && !self.play_to(call, prompts, self.prompt_audience(token))
-        {
-            tracing::warn!(key = %call, "too many prompts are waiting in a room; skipping one");
+        // The call repeats its prompts until they are confirmed, so each number plays only once.
+        if let Some((number, prompts)) = prompt {
+            let is_new = self.prompts.insert(token, number) != Some(number);
+            if is_new && !self.play_to(call, prompts, self.prompt_audience(token)) {
+                tracing::warn!(key = %call, "too many prompts are waiting in a room; skipping one");
+            }
         }
 
         self.state.has_started = self.state.has_started || self.is_ready_to_start();
@@ -582,6 +587,7 @@ impl Room {
     }
 
     /// Removes a seat. Unless its participant `has_left`, that may continue at another host.
+    /// Returns `None` if the token has no seat.
     pub(super) fn remove(&mut self, token: u64, has_left: bool, now: u64) -> Option<()> {
         let ringing = self.ringing_audiences();
         let seat = self.seats.remove(&token)?;

@@ -135,6 +135,18 @@ impl Rooms {
             .map_err(JoinError::as_str)
     }
 
+    /// Returns the existing room that a seat enters, which is normally the open one with its name.
+    /// A seat of a conference that has ended enters that room instead, and so learns of the end.
+    fn room_to_enter(&self, name: (&str, &str), seat: &Seat) -> Option<RoomKey> {
+        let is_own_ended_room = |room: &Room| {
+            // A room whose last participant has left has ended only for its ringing legs.
+            let has_ended = room.is_closed || (room.is_emptied && !seat.is_counted());
+            has_ended && room.ids.contains(&seat.participant.state.id)
+        };
+        self.find(name, is_own_ended_room)
+            .or_else(|| self.find(name, Room::is_open))
+    }
+
     /// Implements [`Self::join`].
     fn try_join(
         &mut self,
@@ -146,14 +158,10 @@ impl Rooms {
         now: u64,
     ) -> Result<RoomKey, JoinError> {
         let name = (app, seat.participant.room.as_str());
-        let id = seat.participant.state.id;
-
-        // A participant of a conference that has ended enters that room, and so learns of the end.
-        let has_ended = |room: &Room| room.is_closed || (room.is_emptied && !seat.is_counted());
-        let ended = self.find(name, |room| has_ended(room) && room.ids.contains(&id));
-        let found = ended.or_else(|| self.find(name, Room::is_open));
+        let found = self.room_to_enter(name, &seat);
         let room = found.as_ref().map(|key| &self.rooms[key]);
 
+        // The seat replaces one of the same leg, unless that comes from a later owner or step.
         let is_same_line = |other: &Seat| (other.call, other.line) == (seat.call, seat.line);
         let replaced = room.and_then(|room| room.find(is_same_line));
         let previous = room.zip(replaced).map(|(room, token)| &room.seats[&token]);
@@ -161,10 +169,12 @@ impl Rooms {
             return Err(JoinError::Superseded);
         }
 
+        // Only a new participant can be rejected as too many. One that knows the room's ID has
+        // already been admitted, perhaps by another host.
         let had_place = previous.is_some_and(Seat::is_counted);
+        let is_new_participant = seat.is_counted() && seat.participant.state.id == 0 && !had_place;
         let is_full = !has_space || room.is_some_and(|room| room.is_full(&seat));
-        // A participant with an ID was admitted by another host, and is never rejected as too many.
-        if is_full && id == 0 && seat.is_counted() && !had_place {
+        if is_new_participant && is_full {
             return Err(JoinError::Full);
         }
 
@@ -174,7 +184,8 @@ impl Rooms {
         });
 
         if let Some(replaced) = replaced {
-            self.remove(replaced, false, now);
+            let has_left = false;
+            self.remove(replaced, has_left, now);
         }
 
         let room = self.rooms.entry(key.clone()).or_default();
@@ -183,9 +194,10 @@ impl Rooms {
         Ok(key)
     }
 
-    /// Returns the phase of a leg that [`Self::join`] has rejected, or `None` for any other reason.
-    /// A superseded leg has not failed: just after a heal, its former owner can still commit alone,
-    /// and its application would end the call.
+    /// Returns the phase to report for an error of [`Self::join`], or `None` for any other text.
+    ///
+    /// A superseded request is not reported as a failure. Just after a partition heals, the call's
+    /// former owner can still commit alone, and its application would end the call.
     #[must_use]
     pub fn phase_after(reason: &str) -> Option<StreamPhase> {
         match JoinError::parse(reason)? {
@@ -194,7 +206,8 @@ impl Rooms {
         }
     }
 
-    /// Applies a participant's settings, unless a later step has sent others.
+    /// Applies a participant's settings. Returns `None` if the token has no seat, or if a later
+    /// step has sent other settings. `version` is a [`Seat::version`].
     pub fn update(
         &mut self,
         token: u64,
@@ -234,6 +247,7 @@ impl Rooms {
     }
 
     /// Removes a seat. Unless its participant `has_left`, that may continue at another host.
+    /// Returns `None` if the token has no seat.
     pub fn remove(&mut self, token: u64, has_left: bool, now: u64) -> Option<()> {
         let key = self.room_by_token.remove(&token)?;
         let room = self.rooms.get_mut(&key)?;
@@ -290,6 +304,7 @@ impl Rooms {
             return Some(self.rooms[&key].ids.clone());
         }
 
+        // The conference has continued after the exit if it has participants, or another was last.
         let has_outlasted = |room: &Room| room.has_participants() || room.emptied_by.is_some();
         let found = self.find(name, |room| {
             room.ids.contains(&exit.state.id) && has_outlasted(room)
