@@ -127,7 +127,8 @@ impl Room {
 impl Interpreter<'_> {
     /// Runs a `Dial` with a `Conference`. A leg that is being dialled enters at its answer.
     pub(crate) fn start_conference(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
-        if self.stops_legacy_stream(leg_name, &verb) {
+        if self.has_legacy_stream(leg_name) {
+            self.stop_legacy_stream(leg_name, &verb);
             return Ok(());
         }
 
@@ -227,7 +228,7 @@ impl Interpreter<'_> {
         }
 
         room.suspended = Some(std::mem::take(&mut leg.program));
-        leg.instant_documents = 0;
+        leg.reset_loop_detection();
         if target.is_audio() {
             leg.program
                 .verbs
@@ -293,7 +294,7 @@ impl Interpreter<'_> {
 
         self.publish_leg(leg_name);
         self.find_coached(room);
-        self.leg(leg_name).instant_documents = 0;
+        self.leg(leg_name).reset_loop_detection();
     }
 
     /// Handles the start of the conference, which ends the document of `waitUrl`.

@@ -262,8 +262,8 @@ impl Interpreter<'_> {
 
     /// Ends a `Dial` that has nothing to dial.
     pub(crate) fn fail_dial(&mut self, leg_name: &str, verb: &Element) {
-        // No timer is running. But once this event has a command, `finish_verb` defers what
-        // follows to an event of its own.
+        // The timer is not running. Cancelling it only serves to give this event a command,
+        // because `finish_verb` then defers what follows to an event of its own.
         self.set_timer(&format!("{DIAL_LIMIT_TIMER}{leg_name}"), None);
         let extra_params = params([("DialCallStatus", "failed"), ("DialBridged", "false")]);
         self.finish_verb(leg_name, verb, extra_params, WithoutAction::NextVerb);
@@ -359,15 +359,17 @@ impl Interpreter<'_> {
             }
         }
 
-        // A callee without verbs has been bridged, even if it has hung up since.
-        match self.leg(leg_name) {
-            leg if leg.room.is_some() => self.start_participant_options(leg_name),
-            leg if leg.is_redirected => {
-                let verbs = std::mem::take(&mut leg.program.verbs);
-                self.replace_verbs(leg_name, verbs.into());
-            }
-            leg if leg.is_callee && leg.program.verbs.is_empty() => self.bridge(leg_name),
-            _ => self.run_next_verb(leg_name),
+        let leg = self.leg(leg_name);
+        if leg.room.is_some() {
+            self.start_participant_options(leg_name);
+        } else if leg.is_redirected {
+            let verbs = std::mem::take(&mut leg.program.verbs);
+            self.replace_verbs(leg_name, verbs.into());
+        } else if leg.is_callee && leg.program.verbs.is_empty() {
+            // A callee without verbs counts as bridged, even if it has hung up since.
+            self.bridge(leg_name);
+        } else {
+            self.run_next_verb(leg_name);
         }
     }
 
@@ -399,7 +401,7 @@ impl Interpreter<'_> {
 
         self.leg(callee).activity = Activity::Passive;
         self.mark_answered(leg_name);
-        self.leg(leg_name).instant_documents = 0;
+        self.leg(leg_name).reset_loop_detection();
         self.start_dial_limits(leg_name, &verb);
 
         let recording = self.record_call(leg_name, &verb, "DialVerb").ok().flatten();
@@ -521,7 +523,7 @@ impl Interpreter<'_> {
 
         // The `Dial` has taken time, so a document that dials again is not a redirect loop.
         if has_rung {
-            self.leg(leg_name).instant_documents = 0;
+            self.leg(leg_name).reset_loop_detection();
         }
         self.finish_verb(
             leg_name,
@@ -559,6 +561,7 @@ impl Interpreter<'_> {
             Some(bridged) => bridged == callee,
             // Another callee may still answer.
             None if !self.session.callees(leg_name).is_empty() => false,
+            // The parent has hung up, so no further noun is dialled.
             None if !self.is_present(leg_name) => true,
             // A sequential `Dial` continues with its next noun.
             None => self.dial_next(leg_name) != DialProgress::Dialled,
@@ -569,6 +572,7 @@ impl Interpreter<'_> {
         }
     }
 
+    /// Runs a `Refer`, which answers the leg and sends it a REFER.
     pub(crate) fn start_refer(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
         self.action(leg_name, &verb)?;
         let destination = Destination::of(self.settings, &verb.children[0])?;

@@ -1,4 +1,7 @@
-//! The parameters of a request to the REST API.
+//! Reads and validates the parameters of a request to Twilio's REST API.
+//!
+//! A [`Form`] keeps the decoded names and values, and its methods convert them to URLs, numbers and
+//! verbs. An invalid value yields the error code with which the API rejects the request.
 
 use serde::{Deserialize, Serialize};
 use url::form_urlencoded;

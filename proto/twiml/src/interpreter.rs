@@ -433,8 +433,9 @@ impl<'a> Interpreter<'a> {
         }
     }
 
-    /// Returns whether this event ends the application's `fallback` commands: a leg has failed, the
-    /// event completes a command, and only one leg is left.
+    /// Returns whether this event ends the application's `fallback` commands, after which the call
+    /// is hung up. Those commands run outside the interpreter, so their end is inferred: a leg has
+    /// failed, the event completes a command, and only one leg is left.
     fn has_fallback_ended(&self) -> bool {
         let kind = self.event_text("event");
         let has_failed = self
@@ -442,7 +443,7 @@ impl<'a> Interpreter<'a> {
             .legs
             .values()
             .any(|leg| matches!(leg.activity, Activity::Failed(_)));
-        let is_last = match kind {
+        let completes_command = match kind {
             "played" | "digits" | "speech" | "recorded" | "done" | "failed" | "left" => true,
             // Only the stream of a `Start` has a name, and that stream is not a fallback command.
             "streamed" => !self.event["name"].is_string(),
@@ -450,7 +451,7 @@ impl<'a> Interpreter<'a> {
         };
 
         let present = self.event["legs"].as_object();
-        has_failed && is_last && present.is_some_and(|legs| legs.len() == 1)
+        has_failed && completes_command && present.is_some_and(|legs| legs.len() == 1)
     }
 
     /// Dispatches the event: first the kinds that concern the call, then those of one leg.
@@ -680,7 +681,7 @@ impl<'a> Interpreter<'a> {
         let leg = self.leg(leg_name);
         leg.activity = Activity::Next;
         if seconds > 0 {
-            leg.instant_documents = 0;
+            leg.reset_loop_detection();
         }
         self.set_timer(leg_name, Some(seconds));
     }

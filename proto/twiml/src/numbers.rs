@@ -1,4 +1,9 @@
 //! Telephone numbers: their syntax, their conversion to E.164, and the numbers of an account.
+//!
+//! An application that was written for Twilio expects numbers such as `+4930123456`, but trunks
+//! often send them in national form. If the application has a [`NumberingPlan`], numbers are
+//! converted by it. A [`PhoneNumber`] is one of the application's own, and has the URLs for its
+//! incoming calls.
 
 use serde_json::{Value, json};
 
@@ -61,18 +66,19 @@ impl NumberingPlan {
         }
 
         let code = &self.country_code;
-        // In order: an international number; a short number in a plan without a national prefix; a
-        // number with the national prefix, or with a leading 0 in a plan without one; and a number
-        // that already starts with a country code.
+        let has_national_prefix = !self.national_prefix.is_empty();
+        let is_short = number.len() < INTERNATIONAL_DIGITS_MIN;
+
         let digits = if let Some(rest) = number.strip_prefix(&self.international_prefix) {
             rest.to_owned()
-        } else if self.national_prefix.is_empty() && number.len() < INTERNATIONAL_DIGITS_MIN {
-            format!("{code}{number}")
-        } else if let Some(rest) = number.strip_prefix(&self.national_prefix)
-            && (!self.national_prefix.is_empty() || number.starts_with('0'))
+        } else if has_national_prefix && let Some(rest) = number.strip_prefix(&self.national_prefix)
         {
             format!("{code}{rest}")
-        } else if number.len() >= INTERNATIONAL_DIGITS_MIN || number.starts_with(code) {
+        } else if !has_national_prefix && (is_short || number.starts_with('0')) {
+            // It is too short to have a country code, or starts with 0 as no country code does.
+            format!("{code}{number}")
+        } else if !is_short || number.starts_with(code) {
+            // It already starts with a country code.
             number.to_owned()
         } else {
             return None;

@@ -202,6 +202,7 @@ impl Interpreter<'_> {
         let count = prompts.len();
         let is_gather = verb.name == "Gather";
         if count == 0 && !is_gather {
+            // A verb without any prompt has taken no time, so the next gets an event of its own.
             if is_first_batch {
                 self.defer(leg_name, Activity::Next);
             } else {
@@ -224,7 +225,7 @@ impl Interpreter<'_> {
         }
         let room = self.leg(leg_name).room.as_ref();
         if room.is_some_and(|room| room.verb.flag("hangupOnStar", false)) {
-            // This collects a `*` during a participant's side document.
+            // A participant can leave its conference with `*` also during these prompts.
             self.command_for(leg_name, "collect", json!({"max": 1, "first_s": 0}));
         }
 
@@ -233,7 +234,7 @@ impl Interpreter<'_> {
         let leg = self.leg(leg_name);
         let takes_no_time = has_failed || (count == 0 && gather::timeout(&verb) == 0);
         if !takes_no_time {
-            leg.instant_documents = 0;
+            leg.reset_loop_detection();
         }
         let next = if is_gather && !has_more {
             PromptCursor::END

@@ -410,7 +410,7 @@ impl Interpreter<'_> {
         self.mark_answered(leg_name);
         let leg = self.leg(leg_name);
         leg.activity = Activity::Record(verb, recording);
-        leg.instant_documents = 0;
+        leg.reset_loop_detection();
         Ok(())
     }
 

@@ -290,7 +290,7 @@ impl Interpreter<'_> {
 
         let leg = self.leg(leg_name);
         leg.program.verbs.clear();
-        leg.instant_documents = 0;
+        leg.reset_loop_detection();
 
         // A verb of the fallback document must not request that document again.
         let fallback = leg.fallback.clone();

@@ -3,6 +3,10 @@
 //! The state is read from JSON for each event and written back afterwards, so a successor can
 //! continue in the same verb. Nodes of other releases read it too, which fixes the JSON names.
 //! Most fields are omitted at their default value, because the state's size is limited.
+//!
+//! A [`Session`] has a [`Leg`] for each party. A leg has a [`Program`], the verbs of its document
+//! that have not started, and an [`Activity`], which is the verb or step that it is in. While it is
+//! in a conference, it also has a [`Room`].
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -185,7 +189,8 @@ pub(crate) struct Room {
     pub(crate) wait_url: Option<Target>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) hold_url: Option<Target>,
-    /// The leg's own document, while that of `waitUrl`, `HoldUrl` or `AnnounceUrl` runs.
+    /// The leg's own document, while a *side document* runs: that of `waitUrl`, `HoldUrl` or
+    /// `AnnounceUrl`.
     pub(crate) suspended: Option<Program>,
     /// Whether the running side document is that of `AnnounceUrl`. The one of `waitUrl` or
     /// `HoldUrl` starts again after it.
@@ -275,12 +280,18 @@ pub(crate) struct Leg {
 }
 
 impl Leg {
-    /// Returns the whole seconds since its answer.
+    /// Returns the seconds from its answer to its end or to `now`, rounded up.
     pub(crate) fn duration(&self, now: u64) -> u64 {
         let end = self.ended_at.unwrap_or(now);
         self.answered_at.map_or(0, |answered_at| {
             end.saturating_sub(answered_at).div_ceil(1_000)
         })
+    }
+
+    /// Restarts the count of [`Self::instant_documents`], by which a loop of redirects is detected.
+    /// Call it when the leg does something that takes time, or abandons its document.
+    pub(crate) fn reset_loop_detection(&mut self) {
+        self.instant_documents = 0;
     }
 
     pub(crate) fn parent_sid(&self, call_key: &str) -> Option<String> {

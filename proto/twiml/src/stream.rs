@@ -16,6 +16,7 @@ use crate::webhook::{Effect, date, params};
 const LISTENERS_MAX: usize = 4;
 
 impl Interpreter<'_> {
+    /// Sends the stream's status callback for this `StreamEvent`, if it has a callback.
     fn report_stream(&mut self, leg_name: &str, stream: &Stream, event: &str, error: Option<&str>) {
         let Some(target) = &stream.callback else {
             return;
@@ -38,13 +39,15 @@ impl Interpreter<'_> {
         )));
     }
 
-    /// Ends the leg's unnamed stream for a verb that needs its place, and then runs that verb
-    /// again. Returns false if there is none. Only 0.1.1 runs a `Start` as an unnamed stream.
-    pub(crate) fn stops_legacy_stream(&mut self, leg_name: &str, verb: &Element) -> bool {
-        if self.leg(leg_name).stream.is_none() {
-            return false;
-        }
+    /// Returns whether the leg has an unnamed stream when it starts a verb. That is so only in a
+    /// call from release 0.1.1, which runs a `Start` as an unnamed stream.
+    pub(crate) fn has_legacy_stream(&self, leg_name: &str) -> bool {
+        let leg = self.session.legs.get(leg_name);
+        leg.is_some_and(|leg| leg.stream.is_some())
+    }
 
+    /// Ends that stream for a verb that needs its place, and then runs the verb again.
+    pub(crate) fn stop_legacy_stream(&mut self, leg_name: &str, verb: &Element) {
         self.warn(format!(
             "line {}: <{}> ends the <Stream> that an earlier release has started",
             verb.line, verb.name
@@ -52,7 +55,6 @@ impl Interpreter<'_> {
         self.command_for(leg_name, "stop", json!({"what": "stream"}));
         self.leg(leg_name).program.verbs.push_front(verb.clone());
         self.defer(leg_name, Activity::Next);
-        true
     }
 
     /// Reads a `Stream` noun. An event starts at most one, so its ID makes the SID unique.
@@ -70,11 +72,13 @@ impl Interpreter<'_> {
 
     /// Runs `Connect`.
     pub(crate) fn connect_stream(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
-        if self.stops_legacy_stream(leg_name, &verb) {
+        if self.has_legacy_stream(leg_name) {
+            self.stop_legacy_stream(leg_name, &verb);
             return Ok(());
         }
 
         let noun = &verb.children[0];
+        // An invalid `action` fails the verb now, before the stream starts.
         self.action(leg_name, &verb)?;
         let stream = self.new_stream(leg_name, noun);
 
@@ -87,7 +91,7 @@ impl Interpreter<'_> {
         let leg = self.leg(leg_name);
         leg.stream = Some(stream);
         leg.activity = Activity::Await(verb);
-        leg.instant_documents = 0;
+        leg.reset_loop_detection();
         Ok(())
     }
 

@@ -228,7 +228,7 @@ impl Interpreter<'_> {
 
         let leg = self.leg(leg_name);
         leg.program.verbs = verbs.into();
-        leg.instant_documents = 0;
+        leg.reset_loop_detection();
         leg.is_redirected = is_ringing;
         if !is_ringing {
             self.command_for(leg_name, "stop", json!({"what": "collect"}));

@@ -1,8 +1,11 @@
-//! The elements and attributes of TwiML that callring supports.
+//! The elements and attributes of TwiML that callring supports, and the check of a parsed document
+//! against them.
 //!
 //! As at Twilio, an unknown attribute or an invalid value is a warning, and the default applies. An
 //! unknown, misplaced or incomplete element is a warning too, and is skipped. Only an element that
 //! Twilio would run and callring cannot is an error.
+
+use std::ops::RangeInclusive;
 
 use crate::document::Element;
 
@@ -100,47 +103,61 @@ pub(crate) fn is_dtmf(text: &str) -> bool {
     text.chars().all(|key| "0123456789*#ABCDwW".contains(key))
 }
 
+/// The values that an attribute may have.
+enum ValueRule<'a> {
+    Text,
+    /// One of these words, which are separated by `|`.
+    Choice(&'a str),
+    Number(RangeInclusive<u64>),
+}
+
+impl<'a> ValueRule<'a> {
+    /// Finds the rule of the attribute `name` among an element's attributes in [`ELEMENTS`].
+    fn find(attribute_rules: &'a str, name: &str) -> Option<Self> {
+        let suffix = attribute_rules
+            .split_whitespace()
+            .filter_map(|attribute| attribute.strip_prefix(name))
+            .find(|rest| rest.is_empty() || rest.starts_with(['=', '?']))?;
+
+        let values = match suffix {
+            "" => return Some(Self::Text),
+            "?" => "true|false",
+            _ => &suffix[1..],
+        };
+        if let Some((min, max)) = values.split_once("..")
+            && let (Ok(min), Ok(max)) = (min.parse(), max.parse())
+        {
+            return Some(Self::Number(min..=max));
+        }
+        Some(Self::Choice(values))
+    }
+}
+
 /// Checks an attribute against its element's `attribute_rules` from [`ELEMENTS`]. Returns the value
 /// in its normal form, or why it is ignored.
 fn check_value(attribute_rules: &str, name: &str, value: &str) -> Result<String, String> {
-    let rule = attribute_rules
-        .split_whitespace()
-        .filter_map(|attribute| attribute.strip_prefix(name))
-        .find(|rest| rest.is_empty() || rest.starts_with(['=', '?']));
-    let choices = match rule.ok_or("is not supported")? {
-        "" if matches!(name, "voice" | "language") && !is_short_printable(value) => {
-            return Err("must be 1 to 64 bytes".to_owned());
+    match ValueRule::find(attribute_rules, name).ok_or("is not supported")? {
+        ValueRule::Text => match name {
+            "voice" | "language" if !is_short_printable(value) => {
+                Err("must be 1 to 64 bytes".to_owned())
+            }
+            "digits" | "sendDigits" if !is_dtmf(value) => {
+                Err("may have only 0 to 9, *, #, A to D, w and W".to_owned())
+            }
+            _ => Ok(value.to_owned()),
+        },
+        ValueRule::Choice(choices) => {
+            let is_chosen = |choice: &&str| choice.eq_ignore_ascii_case(value.trim());
+            match choices.split('|').find(is_chosen) {
+                Some(choice) => Ok(choice.to_owned()),
+                None => Err(format!("must be {}", choices.replace('|', " or "))),
+            }
         }
-        "" if matches!(name, "digits" | "sendDigits") && !is_dtmf(value) => {
-            return Err("may have only 0 to 9, *, #, A to D, w and W".to_owned());
-        }
-        "" => return Ok(value.to_owned()),
-        "?" => "true|false",
-        rule => &rule[1..],
-    };
-
-    let value = value.trim();
-    let range = choices
-        .split_once("..")
-        .and_then(|(min, max)| Some(min.parse().ok()?..=max.parse().ok()?));
-    let found = match range {
-        Some(range) => value
-            .parse::<u64>()
-            .ok()
-            .filter(|number| range.contains(number))
-            .map(|number| number.to_string()),
-        None => choices
-            .split('|')
-            .find(|choice| choice.eq_ignore_ascii_case(value))
-            .map(str::to_owned),
-    };
-
-    found.ok_or_else(|| {
-        format!(
-            "must be {}",
-            choices.replace('|', " or ").replace("..", " to ")
-        )
-    })
+        ValueRule::Number(range) => match value.trim().parse::<u64>() {
+            Ok(number) if range.contains(&number) => Ok(number.to_string()),
+            _ => Err(format!("must be {} to {}", range.start(), range.end())),
+        },
+    }
 }
 
 /// Returns why an element whose parts are valid must be skipped.
@@ -162,7 +179,8 @@ fn fault(element: &Element) -> Option<&'static str> {
     })
 }
 
-/// Removes the nouns of a verb that it cannot have beside its first.
+/// Removes a verb's surplus nouns, each with a warning. A `Dial` has either one `Conference` or up
+/// to [`NOUNS_MAX`] other nouns, and the other verbs with nouns have one.
 fn limit_nouns(verb: &mut Element, warnings: &mut Vec<String>) {
     let is_room = |noun: &Element| noun.name == "Conference";
     let limit = match &*verb.name {

@@ -1,4 +1,9 @@
-//! The HTTP requests to an application, and their results.
+//! The HTTP requests that a TwiML application receives, in the form in which Twilio sends them.
+//!
+//! A [`Target`] is a URL with its method, and a [`Request`] adds the parameters and the cookies.
+//! There are two kinds of request. One for a document is sent while an event is handled, and its
+//! [`Reply`] goes to the interpreter. A *callback* only notifies the application. It is an
+//! [`Effect`], which waits in the call's record and is sent in the background.
 
 use std::time::{Duration, UNIX_EPOCH};
 
