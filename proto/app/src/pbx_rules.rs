@@ -1,5 +1,9 @@
-//! The settings of a PBX that depend on a phone's address or transport. The PBX sees only those of
-//! callring, so callring applies them in its place.
+//! The settings of a PBX that depend on a phone's address or transport.
+//!
+//! A PBX behind callring sees only callring's address and transport, so it cannot apply such
+//! settings itself. callring applies them in its place: [`Permit`] restricts the networks from
+//! which a user may send requests, and [`PbxRules`] selects the media address for phones outside
+//! the local networks and the transport towards the PBX.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -51,23 +55,24 @@ impl Permit {
             return None;
         }
 
-        let from = request.from().ok().and_then(|from| from.uri.user_text());
-        let from = from.filter(|user| !user.eq_ignore_ascii_case("anonymous"));
+        let from_user = request.from().ok().and_then(|from| from.uri.user_text());
+        let from_user = from_user.filter(|user| !user.eq_ignore_ascii_case("anonymous"));
         let credentials = request.fields().filter(|field| {
             matches!(
                 field.name,
                 HeaderName::Authorization | HeaderName::ProxyAuthorization
             )
         });
-        let logins = credentials.filter_map(|field| username_of(field.value));
+        // The user name is a quoted string, which may have backslash escapes.
+        let login_users = credentials
+            .filter_map(|field| username_of(field.value))
+            .map(|login| login.replace('\\', ""));
 
-        logins
-            .map(|login| login.replace('\\', ""))
-            .chain(from)
-            .find(|user| {
-                let rule = rules.iter().find(|rule| rule.users.matches(user));
-                rule.is_some_and(|rule| !contains(&rule.networks, source))
-            })
+        let is_denied = |user: &String| {
+            let first_rule = rules.iter().find(|rule| rule.users.matches(user));
+            first_rule.is_some_and(|rule| !contains(&rule.networks, source))
+        };
+        login_users.chain(from_user).find(is_denied)
     }
 }
 

@@ -1,9 +1,10 @@
 //! The peer table: call counts, call rates and address health of the configured peers. It enforces
 //! `max_calls` and `max_cps`.
 //!
-//! Each shard has its own table, and the limits apply to the whole cluster. The shards therefore
-//! exchange reports: [`PeerTable::tell`] produces this shard's, and [`PeerTable::on_news`] takes
-//! the merged reports of the others.
+//! A *peer* is a trunk or another configured endpoint, never a node of the cluster. A *shard* is a
+//! worker thread of a node. Each shard has its own table, and the limits apply to the whole
+//! cluster. The shards therefore exchange reports: [`PeerTable::tell`] produces this shard's, and
+//! [`PeerTable::on_news`] takes the merged reports of the others.
 //!
 //! Counts cannot drift. The local count covers the calls that this shard runs, whose records name
 //! their peers. The remote count is the sum of the live members' latest reports. `max_cps` is

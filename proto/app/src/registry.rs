@@ -159,16 +159,26 @@ pub struct Apps {
     others: Vec<Arc<dyn AnyApp>>,
     /// Selects the application for a new call. See [`Apps::chosen_by`].
     router: Option<Arc<dyn Choose>>,
+    /// The tasks that one member runs for the whole cluster.
     periodic: Vec<Periodic>,
+    /// The session timer that every session gets, in seconds.
     session_expires: Option<u32>,
+    /// See [`Apps::flow_wait`].
     flow_wait: Duration,
+    /// See [`Apps::wait_for_majority`].
     needs_majority: bool,
+    /// Our credentials for the challenges of remote parties.
     logins: Option<Arc<Logins>>,
+    /// The parties whose Allow header omits REFER.
     refer_hidden: Option<Arc<SourceFilter>>,
+    /// The users that can authenticate with us. `None` disables digest authentication.
     users: Option<Arc<Users>>,
+    /// `None` disables the registrar.
     registrar: Option<RegistrarRules>,
     urls: Arc<RegistrarUrls>,
+    /// The rules of each PBX, by the name of its peer.
     pbx_rules: Arc<BTreeMap<String, PbxRules>>,
+    /// The per-source quotas. See [`Apps::shares`].
     quotas: Option<Arc<Quotas>>,
     cdr_sinks: Vec<CdrSink>,
 }

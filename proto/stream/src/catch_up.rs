@@ -1,9 +1,10 @@
 //! Decides which of a bot's audio is dropped to remove the delay that a pause has caused.
 //!
-//! A bot that sends in real time never lets its queue drain, so each pause of playback would delay
-//! it for good. Silence and continuous background are therefore dropped from the end of the queue
-//! as they arrive, until the queue is as long as it would be without pauses. That length is the
-//! bot's *lead*: how far it has sent ahead of real time.
+//! A *pause* is a time in which the bot's audio stays queued, as during an application's prompt. A
+//! bot that sends in real time never lets its queue drain, so each pause would delay it for good.
+//! Silence and continuous background noise are therefore dropped from the end of the queue as they
+//! arrive, until the queue is as long as it would be without pauses. That length is the bot's
+//! *lead*: how far it has sent ahead of real time.
 //!
 //! A bot with a short lead is *paced*. One with a long lead has sent a *burst*, such as a whole
 //! sentence at once, and more of its silence is kept.
@@ -108,14 +109,12 @@ impl CatchUp {
             return 0;
         }
 
-        // Silence that arrives early in a pause, as after a stall, would remain as a delay.
-        let is_idle = self.is_paused && self.quiet_length >= FRAME;
-        let kept = if is_idle { 0 } else { self.lead };
-        let new_end = self
-            .droppable_from(&queue)
-            .max(self.protected_until)
-            .max(queue.start + kept)
-            .min(queue.end);
+        // The queue keeps its lead, unless silence arrives during a pause. Such silence can come
+        // early, as after a stall, and would remain as a delay.
+        let is_silent_in_pause = self.is_paused && self.quiet_length >= FRAME;
+        let min_length = if is_silent_in_pause { 0 } else { self.lead };
+        let min_end = self.protected_until.max(queue.start + min_length);
+        let new_end = self.droppable_from(&queue).max(min_end).min(queue.end);
 
         // What is dropped must not count as lead, or as the position of any sound.
         if new_end < queue.end {
@@ -148,7 +147,8 @@ impl CatchUp {
                 self.sound_end = start + length;
             }
 
-            // A few samples at the end of a message may be quiet in any sound.
+            // Only a whole quiet frame breaks the sound. A message may end in a chunk of a few
+            // samples, which can be quiet in the middle of any sound.
             if self.quiet_length >= FRAME || !self.is_paced() {
                 self.unbroken = None;
             } else {
@@ -168,12 +168,21 @@ impl CatchUp {
 
     /// Returns the position after which the queue has only silence or background.
     const fn droppable_from(&self, queue: &Range<u64>) -> u64 {
-        match self.unbroken {
-            Some(unbroken) if unbroken.length >= BACKGROUND_AFTER => unbroken.start,
-            _ if self.sound_end <= queue.start => queue.start,
-            _ if self.is_paced() && self.is_finishing(queue) => self.sound_end,
-            _ if self.is_paced() => self.sound_end + GAP_KEPT,
-            _ => self.sound_end + BURST_GAP_KEPT,
+        if let Some(unbroken) = self.unbroken
+            && unbroken.length >= BACKGROUND_AFTER
+        {
+            return unbroken.start;
+        }
+
+        if self.sound_end <= queue.start {
+            // The queue has only silence.
+            queue.start
+        } else if !self.is_paced() {
+            self.sound_end + BURST_GAP_KEPT
+        } else if self.is_finishing(queue) {
+            self.sound_end
+        } else {
+            self.sound_end + GAP_KEPT
         }
     }
 }

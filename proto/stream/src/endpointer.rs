@@ -8,6 +8,9 @@
 //! speech counts during a prompt. Background voices must not keep an utterance open, so sound far
 //! below the speaker's level counts as a pause. And after packet loss the start of an utterance may
 //! be missing, so the endpointer *settles*: it discards speech until the next pause.
+//!
+//! While the endpointer is *suspended*, it ignores all speech. Durations are in blocks unless
+//! their name has another unit.
 
 use std::collections::VecDeque;
 
@@ -230,6 +233,7 @@ impl Endpointer {
             self.speaker_blocks = 0.0;
         }
 
+        // A voice that is far quieter than the speaker is background.
         self.since_voiced += 1;
         if is_voiced && power * BELOW_SPEAKER >= self.speaker_power {
             self.since_voiced = 0;
@@ -237,6 +241,7 @@ impl Endpointer {
             self.speaker_power += (power - self.speaker_power) / self.speaker_blocks;
         }
 
+        // Any sound shortly after a voiced block may be a consonant, and continues the speech.
         let has_sound = latest().next().is_some_and(|sound| sound != Sound::Other);
         self.since_speech = if has_sound && self.since_voiced <= CONSONANTS_MAX {
             0
@@ -254,21 +259,22 @@ impl Endpointer {
             .len()
             .min(self.since_suspended.saturating_sub(ECHO_MAX));
 
+        // The number of consecutive blocks that count as speech.
         let mut run = 0;
-        self.detector
-            .sounds()
-            .take(count)
-            .enumerate()
-            .any(|(age, sound)| {
-                let may_be_echo = age + QUIET_ECHO_MAX >= self.since_prompted;
-                let weakest = if may_be_echo {
-                    Sound::Loud
-                } else {
-                    Sound::Voiced
-                };
-                run = if sound >= weakest { run + 1 } else { 0 };
-                run == ONSET_BLOCKS
-            })
+        for (age, sound) in self.detector.sounds().take(count).enumerate() {
+            let may_be_echo = age + QUIET_ECHO_MAX >= self.since_prompted;
+            let weakest = if may_be_echo {
+                Sound::Loud
+            } else {
+                Sound::Voiced
+            };
+
+            run = if sound >= weakest { run + 1 } else { 0 };
+            if run == ONSET_BLOCKS {
+                return true;
+            }
+        }
+        false
     }
 
     /// Ends the utterance, and trims its closing pause to the post-roll.

@@ -169,7 +169,12 @@ impl Mixer {
             let targets = audience.targets().filter(|target| target != id);
             self.private
                 .extend(targets.map(|target| (target, participant.input)));
-            if audience == Audience::Room && participant.gate.decide(loudest.contains(*id)) {
+            if audience != Audience::Room {
+                continue;
+            }
+
+            participant.gate.update(loudest.contains(*id));
+            if participant.gate.is_open() {
                 add(room, &participant.input);
                 subtract(&mut participant.correction, &participant.input);
             }

@@ -64,9 +64,13 @@ impl NoiseGate {
         (self.active_slots == 0).then_some(self.smoothed * advantage)
     }
 
-    /// Returns whether the line is mixed in this slot.
-    pub(crate) const fn decide(&mut self, is_among_loudest: bool) -> bool {
+    /// Opens the gate for this slot if the line is active or among the loudest idle ones, and
+    /// otherwise closes it.
+    pub(crate) const fn update(&mut self, is_among_loudest: bool) {
         self.is_open = self.active_slots > 0 || is_among_loudest;
+    }
+
+    pub(crate) const fn is_open(&self) -> bool {
         self.is_open
     }
 }

@@ -128,6 +128,7 @@ impl Playout {
             [] => UNCONFIRMED_MAX.min(self.silence_sent + FRAME_SAMPLES),
             _ => 0,
         };
+        // The silence since the audio counts towards its age, so old audio is not repeated.
         let age = self.unconfirmed.len() + audio.len() + self.silence_sent;
         self.unconfirmed
             .drain(..age.saturating_sub(UNCONFIRMED_MAX));
@@ -197,7 +198,8 @@ impl Playout {
         let length = self.audio.len().min(FRAME_SAMPLES);
 
         // The bot is speaking but its next frame is incomplete, so wait a few slots for the rest.
-        if length < FRAME_SAMPLES && (self.is_active || length > 0) {
+        let is_speaking = self.is_active || length > 0;
+        if is_speaking && length < FRAME_SAMPLES {
             if self.last_waited_slot != Some(slot) {
                 self.last_waited_slot = Some(slot);
                 self.waited_slots += 1;

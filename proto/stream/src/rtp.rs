@@ -1,4 +1,7 @@
-//! Parses and builds the RTP packets that a host exchanges with a media engine.
+//! Parses and builds the RTP packets (RFC 3550) that are exchanged with a media engine.
+//!
+//! An outgoing packet has one frame of G.711 or a telephone event (RFC 4733). Its timestamp is
+//! derived from its *slot*, the number of the 20 ms interval that it belongs to.
 
 use std::net::SocketAddr;
 
@@ -11,6 +14,8 @@ const VERSION: u8 = 2;
 const HAS_PADDING: u8 = 0x20;
 const HAS_EXTENSION: u8 = 0x10;
 const CSRC_COUNT: u8 = 0x0f;
+/// The bits of the second byte that follow the marker bit.
+const PAYLOAD_TYPE: u8 = 0x7f;
 /// The digits in the order of their event codes (RFC 4733 3.2).
 pub(crate) const DIGITS: &[u8] = b"0123456789*#ABCD";
 /// The power of a digit, in -dBm0.
@@ -52,7 +57,7 @@ impl<'a> Packet<'a> {
         }
 
         Some(Self {
-            payload_type: marker_and_type & 127,
+            payload_type: marker_and_type & PAYLOAD_TYPE,
             sequence: u16::from_be_bytes([high, low]),
             timestamp: u32::from_be_bytes(*timestamp),
             ssrc: u32::from_be_bytes(*ssrc),
@@ -128,7 +133,7 @@ impl Sender {
     fn header(&mut self, slot: u64, payload_type: u8, has_marker: bool) -> [u8; HEADER_BYTES] {
         self.sequence = self.sequence.wrapping_add(1);
 
-        let mut header = [0x80; _];
+        let mut header = [VERSION << 6; _];
         header[1] = u8::from(has_marker) << 7 | payload_type;
         header[2..4].copy_from_slice(&self.sequence.to_be_bytes());
         header[4..8].copy_from_slice(&((slot * FRAME_BYTES as u64) as u32).to_be_bytes());

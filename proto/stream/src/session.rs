@@ -5,7 +5,8 @@
 //! bot's audio is queued in a [`Playout`] and sent as RTP.
 //!
 //! The media engine can fail, and the audio that was sent to it is then lost. So while it is
-//! unclear whether the engine is alive, a mark is returned only for audio that it has confirmed.
+//! unclear whether the engine is alive, a *mark*, by which the bot learns that its audio has been
+//! played, is returned only for audio that the engine has confirmed.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -64,10 +65,12 @@ pub struct Route {
 /// [`poll_message`](Self::poll_message). Times are in ms since the session was created.
 #[derive(Default)]
 pub struct Session {
-    /// The tracks of a listen-only stream.
+    /// For a listen-only stream, whether it has the inbound and the outbound track.
     listens_to: Option<[bool; 2]>,
     route: Route,
+    /// The receivers of the inbound and the outbound track.
     receivers: [Receiver; 2],
+    /// The bot's audio and marks that are queued for the endpoint.
     playout: Playout,
     /// The current connection to a bot.
     encoder: Option<Encoder>,
@@ -127,19 +130,25 @@ impl Session {
 
     /// Adds an input to the backlog while there is one, and otherwise sends it to the bot.
     fn deliver(&mut self, input: Input) {
-        match (&mut self.backlog, &mut self.encoder, input) {
+        if let Some(backlog) = &mut self.backlog {
             // The backlog starts with the first sound.
-            (Some(backlog), _, Input::Audio { frame, .. })
-                if backlog.is_empty() && is_quiet(&frame) => {}
-            (Some(backlog), _, input) => {
-                backlog.drain(..(backlog.len() + 1).saturating_sub(BACKLOG_MAX));
-                backlog.push_back(input);
+            if backlog.is_empty() && matches!(&input, Input::Audio { frame, .. } if is_quiet(frame))
+            {
+                return;
             }
-            (None, Some(encoder), Input::Digit(digit)) => encoder.dtmf(digit),
-            (None, Some(encoder), Input::Audio { track, time, frame }) if !self.route.is_paused => {
-                encoder.media(track, &frame, time);
-            }
-            (None, ..) => {}
+            backlog.drain(..(backlog.len() + 1).saturating_sub(BACKLOG_MAX));
+            backlog.push_back(input);
+            return;
+        }
+
+        // Between two connections, the input is dropped.
+        let Some(encoder) = &mut self.encoder else {
+            return;
+        };
+        match input {
+            Input::Digit(digit) => encoder.dtmf(digit),
+            Input::Audio { .. } if self.route.is_paused => {}
+            Input::Audio { track, time, frame } => encoder.media(track, &frame, time),
         }
     }
 

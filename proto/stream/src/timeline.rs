@@ -1,14 +1,17 @@
-//! Places the audio of one track in time, by its RTP timestamps, and cuts it into frames.
+//! Turns the RTP packets of one track into a continuous series of 20 ms frames.
 //!
-//! A gap in the timestamps becomes silence. If no packet arrives, the sender either suppresses
-//! silence or its network has stalled. Silence is generated soon in the first case, because a bot
-//! detects the end of speech by it. In the second, the audio is still to come.
+//! A bot needs audio without gaps, because it detects the end of speech by silence. Each packet is
+//! therefore placed in time by its RTP timestamp, and a gap in the timestamps becomes silence.
 //!
-//! Speech that arrives after its time has been filled is still passed on. Later silence is omitted
-//! in its place. All times are in samples since the session was created.
+//! If no packet arrives, either the sender suppresses silence or its network has stalled. In the
+//! first case silence is generated soon. In the second the audio is still to come, so the timeline
+//! waits longer. Speech that arrives after its time has been filled is still passed on. The output
+//! is then ahead, and later silence is omitted to make up for it.
 //!
 //! Silence is generated in whole frames. Otherwise the end of each later packet would wait for the
 //! next one to complete its frame.
+//!
+//! The methods take `now` in ms. All other times are in samples since the session was created.
 
 use std::collections::VecDeque;
 
@@ -109,9 +112,11 @@ impl Timeline {
         self.covered_until = self.covered_until.max(time);
     }
 
-    /// Returns the time at which a packet of this length begins.
+    /// Returns the time at which a packet of this length begins, and tracks whether it is late.
     fn locate(&mut self, timestamp: u32, length: i64, now: i64) -> i64 {
         let gap = |anchor: Anchor| i64::from(timestamp.wrapping_sub(anchor.timestamp) as i32);
+        let start_by_arrival = frame_start(now - length);
+
         let Some(anchor) = self.anchor.filter(|anchor| gap(*anchor) >= 0) else {
             // There is no earlier packet to count from, or the timestamp has jumped back. The
             // packet continues the audio so far if that is recent, and otherwise ends about now.
@@ -119,23 +124,27 @@ impl Timeline {
             return if is_continuous {
                 self.covered_until
             } else {
-                frame_start(now - length)
+                start_by_arrival
             };
         };
 
         // A jump in the timestamps must not place audio in the future.
-        let start = (anchor.time + gap(anchor)).min(frame_start(now).max(anchor.time));
+        let latest_start = frame_start(now).max(anchor.time);
+        let start = (anchor.time + gap(anchor)).min(latest_start);
+
         let is_late = start + length + SILENCE_AFTER < now;
-        self.late_since = if is_late {
-            self.late_since.or(Some(now))
-        } else {
-            None
-        };
-        match self.late_since.take_if(|since| now - *since >= SLIP_AFTER) {
-            // The sender's clock has slipped, so the packet is placed by its arrival.
-            Some(_) => frame_start(now - length),
-            None => start,
+        if !is_late {
+            self.late_since = None;
+            return start;
         }
+        let late_since = *self.late_since.get_or_insert(now);
+        if now - late_since < SLIP_AFTER {
+            return start;
+        }
+
+        // All packets have been late for a while, so the sender's clock has slipped.
+        self.late_since = None;
+        start_by_arrival
     }
 
     /// Adds the audio of a packet. It `is_next` if no packet before it is missing.

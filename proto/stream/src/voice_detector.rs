@@ -31,6 +31,8 @@ const LOUD_POWER_MIN: f32 = 540_000.0;
 /// within 33 dB of the strongest.
 const ABOVE_NOISE: f32 = 8.0;
 const BELOW_STRONGEST: f32 = 2_000.0;
+/// A DTMF digit or a ringback tone has at most this many harmonics.
+const TONE_HARMONICS_MAX: usize = 2;
 /// The neural detector reports a voice from this score.
 const SCORE_MIN: f32 = 0.5;
 /// The noise's spectrum is the mean of about this many quiet blocks.
@@ -49,9 +51,10 @@ static TABLES: LazyLock<([f32; WINDOW], [f32; BINS])> = LazyLock::new(|| {
     )
 });
 
-/// What a block contains, if it exceeds the noise floor.
+/// What a block contains, from the weakest evidence of speech to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Sound {
+    /// Audio at the noise floor, or audio that the neural detector does not take for a voice.
     Other,
     /// A consonant, a tone or noise. It is speech only next to a voiced block.
     Unvoiced,
@@ -159,7 +162,7 @@ impl VoiceDetector {
         let sound = if is_quiet || score < SCORE_MIN {
             Sound::Other
         } else if power < VOICED_POWER_MIN
-            || count_harmonics(spectrum(&self.window), &self.noise) <= 2
+            || count_harmonics(spectrum(&self.window), &self.noise) <= TONE_HARMONICS_MAX
         {
             Sound::Unvoiced
         } else if power < LOUD_POWER_MIN {

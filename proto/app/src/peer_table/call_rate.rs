@@ -47,7 +47,8 @@ impl CallRate {
             return false;
         }
 
-        // The oldest call of the burst must have left the window.
+        // At most `available - 1` admitted calls may be within the window, so the one before those
+        // must have left it.
         let available = burst - pending;
         let oldest = self.admitted.iter().rev().nth(available as usize - 1);
         oldest.is_none_or(|started| now.since(*started) >= window)
@@ -112,7 +113,8 @@ pub(super) struct Rate {
 }
 
 /// Computes the max-min fair share of `limit` for a shard with unbounded demand, given the other
-/// shards' `rates`: what they leave, but at least an equal share.
+/// shards' `rates`: what they leave, but at least an equal share. If `n` shards share `c` calls per
+/// second, the result is `c` calls in `n` seconds, which avoids rounding.
 pub(super) fn fair_share(limit: u32, rates: &[u32]) -> Rate {
     let mut rates = rates.to_vec();
     rates.sort_unstable();

@@ -113,6 +113,7 @@ impl Outage {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outages {
+    /// The servers that the pings have found down.
     by_server: BTreeMap<SocketAddr, Outage>,
     /// The servers that have been down for [`RESTART_PERIOD`].
     restarting: BTreeSet<SocketAddr>,
@@ -147,7 +148,7 @@ impl PeerTable {
         self.outages.update_requalifying(&before, now);
 
         for entry in self.peers.iter().filter(|entry| !entry.down.is_empty()) {
-            // While a virtual IP moves, all servers seem down.
+            // All servers can seem down although none has failed, as while a virtual IP moves.
             let is_another_up = self
                 .addresses_of(&entry.rules.name)
                 .any(|address| !entry.down.contains(&address));
@@ -158,8 +159,8 @@ impl PeerTable {
                     .copied()
                     .unwrap_or_else(|| Outage::new(now));
 
-                // The stall period counts only while another server is up, so it restarts until
-                // an update has found one.
+                // A stalled server is given up only if a spare is available, so its stall period
+                // restarts until an update has found another server up.
                 let was_another_up = outage.restart_assumed_at.is_some();
                 if !was_another_up && self.is_stalled(server) {
                     outage.extend_stall(now);
@@ -183,7 +184,8 @@ impl PeerTable {
             .min()
     }
 
-    /// Records that a server's port is closed, so that its silence is no stall.
+    /// Records that a server's port is closed. Once it is down, it is then lost without waiting for
+    /// the [`STALL_PERIOD`].
     pub fn set_closed(&mut self, server: SocketAddr, now: Instant) {
         self.servers.closed.insert(server, now + STALL_PERIOD);
         self.schedule_report(now);
@@ -258,7 +260,7 @@ impl PeerTable {
         self.any_server(target, |address| address == server)
     }
 
-    /// Returns whether a server has been silent so briefly that no spare replaces it yet.
+    /// Returns whether a server has stopped responding so recently that no spare replaces it yet.
     #[must_use]
     pub fn keeps_endpoints(&self, server: SocketAddr) -> bool {
         let outage = self.outages.by_server.get(&server);
