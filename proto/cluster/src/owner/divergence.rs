@@ -70,7 +70,7 @@ pub(super) struct Divergence {
     served_before: Step,
     /// A holder has been absent since this member took the call over or last reconciled it.
     had_absent: bool,
-    /// When an absent holder last returned. It is cleared when one is found to have stopped.
+    /// When an absent holder last returned.
     returned_at: Option<Instant>,
     /// The previous owner, if the call had already ended there.
     ended_by: Option<MemberId>,
@@ -161,7 +161,8 @@ impl<H> OwnedCall<H> {
             && u128::from(self.age_ms(now)) >= T1_X64.as_millis()
     }
 
-    /// Returns whether another member may yet report a state of the call.
+    /// Returns whether another member may yet report a state of the call: a holder is absent, or
+    /// has returned within [`REPORT_TIME`].
     pub(crate) fn awaits_report(&self, now: Instant) -> bool {
         let returned_at = self
             .divergence
@@ -278,10 +279,7 @@ impl<H> OwnedCall<H> {
                     self.divergence().returned_at = Some(now);
                     self.purge_no_earlier_than(cx, now + T1_X64);
                 }
-                HolderStatus::Stopped => {
-                    self.divergence().returned_at = None;
-                    self.purge_no_earlier_than(cx, now);
-                }
+                HolderStatus::Stopped => self.purge_no_earlier_than(cx, now),
             }
 
             self.divergence().lineage.absent.remove(index);

@@ -5,9 +5,10 @@ use bytes::Bytes;
 use super::scenario::{
     KEY, assert_answered, assert_unanswered, ballot_of, bystander, send_step, with_call,
 };
-use super::world::{MS, World};
+use super::world::{Event, MS, World};
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::policy::AckPolicy;
+use crate::view::MemberState;
 use crate::wire::RelayPayload;
 use callring_base::ids::MemberId;
 use callring_base::time::Instant;
@@ -44,6 +45,31 @@ fn report_that_is_sent_once_waits_while_its_member_may_not_claim() {
     send_report(&mut world, side[0], 0);
     assert_unanswered(&mut world, 0, 1_000);
     assert_answered(&mut world, 0, 5_000);
+}
+
+/// Rule 22: the owner expects a report for 5 s after a holder's return, whatever the others do.
+#[test]
+fn report_of_a_returned_holder_is_awaited_although_another_has_stopped() {
+    let awaits_report = |world: &mut World| {
+        let now = world.node_now(0);
+        world.cluster(0).awaits_report(KEY, now)
+    };
+    let (mut world, replicas) = with_call(5, 3, AckPolicy::One);
+    let (returning, stopping) = (replicas[0], replicas[1]);
+    let stopped = world.nodes[stopping].member;
+    world.pause(returning, MS * 1_000);
+    world.crash(stopping, MS * 200);
+    send_step(&mut world, 0, 2);
+    assert_answered(&mut world, 2, 900);
+    world.run_for(MS * 2_000);
+
+    world.deliver(0, Event::Learn(stopped, MemberState::Left));
+    send_step(&mut world, 0, 3);
+    assert_answered(&mut world, 3, 100);
+    assert!(awaits_report(&mut world), "{}", world.trace_of(None));
+
+    world.run_for(MS * 5_000);
+    assert!(!awaits_report(&mut world), "{}", world.trace_of(None));
 }
 
 #[test]
