@@ -12,7 +12,7 @@ use crate::view::{MemberInfo, Metadata, View};
 use callring_base::ids::MemberId;
 
 /// The members with a store that were live at this member's last write. After a restart, comparing
-/// these lists tells a whole-cluster outage from a local one.
+/// these lists distinguishes a whole-cluster outage from a local one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastMembership {
     /// The member that wrote the list.

@@ -63,7 +63,8 @@ pub enum Effect<H> {
         /// restored from a store, and that its endpoints went unserved for a while (rule 31).
         taken_from: Option<MemberId>,
     },
-    /// This member has lost the call. Discard all its state at once (rule 8).
+    /// This member no longer owns the record: it has lost it to another, or has purged it. Discard
+    /// all its state at once (rule 8).
     Yielded {
         /// The call.
         key: CallId,

@@ -11,7 +11,7 @@
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use crate::wire::Record;
+use crate::wire::{PLACEHOLDER_OWNER, Record};
 use callring_base::extension::{Extensions, Tag};
 use callring_base::ids::{Ballot, MemberId, Version};
 
@@ -37,7 +37,7 @@ pub(crate) struct Step {
 impl Step {
     pub(crate) fn new(rank: (Ballot, Version)) -> Self {
         let (ballot, version) = rank;
-        let owner = if ballot.owner == MemberId::DARK {
+        let owner = if ballot.owner == PLACEHOLDER_OWNER {
             UNKNOWN_OWNER
         } else {
             // Keep the highest 31 bits, so that adding one avoids `UNKNOWN_OWNER` without overflow.

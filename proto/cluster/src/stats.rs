@@ -59,7 +59,8 @@ impl Buckets {
 /// The cluster counters of one shard.
 #[derive(Clone, Debug)]
 pub struct Stats {
-    /// Outputs released while no live member held a replica (rule 25).
+    /// Outputs released while no replica was present or, under `ack = site`, none in another site
+    /// (rule 25).
     pub degraded: u64,
     /// Outputs released.
     pub released: u64,

@@ -25,7 +25,8 @@ pub enum MemberState {
     Alive,
     /// It missed a probe, and has time to refute the suspicion. It counts as live.
     Suspect,
-    /// It was declared dead. This incarnation never returns.
+    /// It was declared dead. This incarnation never returns, unless the declaration held only in
+    /// this view and is revoked (PROTOCOL.md rule 37).
     Down,
     /// It left gracefully. This incarnation never returns.
     Left,
@@ -377,6 +378,11 @@ impl View {
     /// Returns whether a member is known to be in another site than this node.
     #[must_use]
     pub fn is_abroad(&self, member: MemberId) -> bool {
+        self.is_off_site(member)
+    }
+
+    /// The same as [`View::is_abroad`], whose name is part of the released API.
+    pub(crate) fn is_off_site(&self, member: MemberId) -> bool {
         let site = |id: MemberId| self.node(id.node).map(|info| &info.meta.site);
         self.has_sites && site(member).is_some_and(|theirs| Some(theirs) != site(self.me))
     }
@@ -478,6 +484,7 @@ impl View {
         let before = chosen.len();
         let full = before.saturating_add(count);
 
+        // `rest` has the candidates that add no failure domain. They fill the remaining places.
         let rest = if self.has_sites {
             let rest = choose(candidates, &mut chosen, full, |meta| &*meta.site);
             choose(rest, &mut chosen, full, |meta| (&*meta.site, &*meta.zone))
@@ -495,6 +502,7 @@ impl View {
     }
 }
 
+/// Members in the order of their selection.
 type Chosen<'a> = SmallVec<[&'a MemberInfo; 8]>;
 
 /// Adds candidates whose failure `domain` is not yet in `chosen`, until it has `full` entries.

@@ -1,4 +1,4 @@
-//! The messages of PROTOCOL.md section 3, version 3.
+//! The messages of PROTOCOL.md section 3.
 //!
 //! *Ordered* frames travel on the replication stream, and keep their order within a session. All
 //! others may be reordered, duplicated or lost with a connection.
@@ -39,7 +39,7 @@ pub enum Frame {
     Deaf(Isolated),
     /// Ordered: the sender's earlier acks may have become invalid.
     Missed(Missed),
-    /// A member is silent, and its clients have left it.
+    /// A member appears to have failed, so the receiver should check whether it is silent.
     Deserted(Abandoned),
     /// Queries who owns a call.
     Locate(Locate),
@@ -178,11 +178,12 @@ pub struct Missed {
     pub session: u64,
 }
 
-/// Reports that clients have left a member. Successors that also find it silent need not wait for
-/// membership (FLOWS.md F4.6).
+/// Reports that a member appears to have failed: its port is closed, it is silent to a majority, or
+/// its clients have left it. Successors that also find it silent need not wait for membership (rule
+/// 34, FLOWS.md F4.6).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Abandoned {
-    /// The member that clients have left.
+    /// That member.
     pub member: MemberId,
 }
 

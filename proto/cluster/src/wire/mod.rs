@@ -2,7 +2,7 @@
 //!
 //! postcard is not self-describing, so bodies are frozen per protocol version, and a node reads the
 //! versions from [`VERSION_MIN`] to [`VERSION`]. A record's `state` is opaque, so a replica can
-//! store and return what it cannot parse. `golden/` has sample files of every version.
+//! store and return what it cannot parse. `proto/tests/golden/` has sample files of every version.
 
 mod codec;
 mod envelope;
@@ -25,6 +25,7 @@ pub use frame::{
 };
 pub use hello::{Greeting, HELLO_BYTES_MAX, HELLO_HEAD_BYTES, Hello, HelloRefusal};
 pub use named_record::{MergeAck, MergeRequest};
+pub(crate) use record::PLACEHOLDER_OWNER;
 pub use record::{Ending, Lease, Members, Record};
 pub use relay::{Egress, NotOwner, Relay, RelayPayload, SignalAnswer};
 pub use setup::{

@@ -7,6 +7,10 @@ use smallvec::SmallVec;
 
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
 
+/// The owner that a record is given when it is restored from a store. It counts as gone in every
+/// view, so the call is taken over as after a failure (PROTOCOL.md rule 31).
+pub(crate) const PLACEHOLDER_OWNER: MemberId = MemberId::DARK;
+
 /// The replicas of a record, excluding the owner.
 pub type Members = SmallVec<[MemberId; 2]>;
 
@@ -78,6 +82,11 @@ impl Record {
     /// Returns whether this is the placeholder from which a new record is claimed (NAMES.md N2).
     #[must_use]
     pub fn is_nothing(&self) -> bool {
+        self.is_placeholder()
+    }
+
+    /// Returns whether this stands for a record that does not exist yet. No real one has epoch 0.
+    pub(crate) fn is_placeholder(&self) -> bool {
         self.ballot.epoch == 0
     }
 

@@ -62,6 +62,11 @@ impl RelayPayload {
             _ => None,
         }
     }
+
+    /// Returns whether this is a signal that originates its call.
+    pub(crate) fn is_originate_request(&self) -> bool {
+        self.order().is_some()
+    }
 }
 
 /// Reports that the receiver of a [`Relay`] does not own the call.

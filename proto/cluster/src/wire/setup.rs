@@ -36,6 +36,19 @@ pub struct Reservation {
     pub end: Bytes,
 }
 
+impl Reservation {
+    /// Returns whether it has a fallback response, which the owner clears once the caller has had a
+    /// final response.
+    pub(crate) fn has_fallback_response(&self) -> bool {
+        !self.end.is_empty()
+    }
+
+    /// Returns whether the owner repeats it to show that the call is still ringing (S3.3).
+    pub(crate) fn is_refresh(&self) -> bool {
+        self.instead == Some(self.key)
+    }
+}
+
 /// The reply to a [`ReservationBatch`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdicts {
