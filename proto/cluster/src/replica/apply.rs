@@ -1,12 +1,16 @@
-//! Stores, acknowledges and releases replicas, and replies to lookups (PROTOCOL.md rules 4, 18 and
-//! 21).
+//! Stores, acknowledges and drops replicas, and replies to lookups (PROTOCOL.md rules 4 and 18).
 //!
-//! A replica never decides anything from the absence of a record.
+//! An owner sends its records in batches. Each has the owner's *ballot*, which rises with every
+//! change of owner, and a version. Records are ordered by *rank*: ballot first, and then version.
+//! This member keeps the record with the highest rank. If it has promised a higher ballot to
+//! another member, it rejects the record instead, and its ack fences the sender. In turn, a record
+//! of a higher ballot ends this member's own ownership or claim.
 //!
-//! It stores a record unless it has promised a higher ballot, and its ack then carries that ballot,
-//! which fences the sender. A record or a release of a higher ballot also ends this member's own
-//! ownership or claim. A replica is dropped only on a *release* from the owner, which names the
-//! ballot and version up to which it applies.
+//! An owner that no longer needs a replica sends a *release*, which names a rank. A replica at or
+//! below that rank is dropped. The rank is kept as the *release mark*, so that a delayed record
+//! cannot recreate the replica.
+//!
+//! A key for which `is_name` holds belongs to a named record, which `named_merge` handles.
 
 use super::ReplicaHandler;
 use crate::context::{ENDED, MemberShard};
@@ -41,7 +45,8 @@ impl<H> ReplicaHandler<'_, H> {
             return;
         };
 
-        // Rule 24: the records have aged on their way.
+        // A successor derives a call's timers from the age of its record, so the time in transit
+        // must count (rule 24).
         let transit = self.cx.streams.clocks.on_stamp(shard, batch.stamp, now);
         let transit_ms = if self.cx.sabotage.reverts(Revert::RecordDatedAtArrival) {
             0
@@ -52,10 +57,9 @@ impl<H> ReplicaHandler<'_, H> {
         let mut refused = Vec::new();
         for mut record in batch.records {
             record.age_ms = record.age_ms.saturating_add(transit_ms);
-            let key = record.key;
-            self.cx.writes.request(key);
-            if let Some(promised) = self.apply(record, now) {
-                refused.push(RejectedRecord { key, promised });
+            self.cx.writes.request(record.key);
+            if let Err(rejected) = self.apply(record, now) {
+                refused.push(rejected);
             }
         }
 
@@ -68,14 +72,15 @@ impl<H> ReplicaHandler<'_, H> {
         self.cx.acknowledge(shard, ack);
     }
 
-    /// Stores a record unless a higher ballot has been promised (rule 4), in which case it returns
-    /// that ballot.
-    fn apply(&mut self, record: Record, now: Instant) -> Option<Ballot> {
+    /// Stores a record if this member needs it. Fails only if a higher ballot has been promised
+    /// (rule 4): a record that is merely outdated is acknowledged without being stored.
+    fn apply(&mut self, record: Record, now: Instant) -> Result<(), RejectedRecord> {
         let key = record.key;
         let no_fencing = self.cx.breaks(Break::NoFencing);
         let entry = self.records.entry(key, now);
         if record.ballot < entry.promised && !no_fencing {
-            return Some(entry.promised);
+            let promised = entry.promised;
+            return Err(RejectedRecord { key, promised });
         }
 
         // Rule 18: a late record must not recreate a replica that was released.
@@ -85,25 +90,26 @@ impl<H> ReplicaHandler<'_, H> {
             .is_some_and(|mark| record.rank() <= *mark)
             && !self.cx.breaks(Break::LateRecordRecreates);
         if !record.lists(self.cx.me()) || is_released {
-            return None;
+            return Ok(());
         }
 
         let known_rank = entry.record().map(Record::rank);
         match &entry.role {
-            // Rules 22 and 8: yield to the higher ballot, then store the record as a replica.
+            // The call has two owners, and this one has the lower ballot. It yields, and becomes a
+            // replica (rules 8 and 22).
             Role::Owned(owned) if owned.record().ballot < record.ballot => {
                 self.cx.stats.fenced += 1;
                 self.owner().yield_to(key, record.ballot, now);
             }
-            Role::Owned(_) => return None,
+            Role::Owned(_) => return Ok(()),
             Role::Claiming(claiming) if claiming.ballot() < record.ballot => {
                 self.claimant().abort_claim(key, record.ballot, now);
             }
-            Role::Claiming(claiming) if !claiming.awaits_owner_promise() => return None,
+            Role::Claiming(claiming) if !claiming.awaits_owner_promise() => return Ok(()),
             Role::Claiming(_) => {
                 // Rule 16: the owner that requested the handover serves the call until it promises.
                 self.update_claim_replica(record, now);
-                return None;
+                return Ok(());
             }
             Role::Replica(_) | Role::None => {}
         }
@@ -113,7 +119,7 @@ impl<H> ReplicaHandler<'_, H> {
         } else if known_rank.is_none_or(|known| self.cx.is_newer(record.rank(), known)) {
             self.replace_replica(record, now);
         }
-        None
+        Ok(())
     }
 
     /// Stores a newer record of a call, and reports the one that it supersedes.
@@ -126,7 +132,8 @@ impl<H> ReplicaHandler<'_, H> {
         entry.promise(ballot);
         let is_handover = entry.is_handed_to(ballot);
 
-        // The new owner may have started from another state than the one known here.
+        // The new owner may have started from another state than the one known here, and must then
+        // learn what that state lacks, such as the end of the call (rules 22 and 29).
         if let Some(former) = entry.record()
             && former.ballot < ballot
             && former.bare_state() != record.bare_state()
@@ -212,7 +219,8 @@ impl<H> ReplicaHandler<'_, H> {
                 self.cx.stats.fenced += 1;
                 self.owner().yield_to(key, release.ballot, now);
             }
-            // Rule 22: the sender may be an owner that no replica of this ballot can fence.
+            // The sender may still own the call under a lower ballot. The reply shows it this one,
+            // and so fences it (rule 20).
             Some(Role::Owned(owned)) if owned.is_active() && from == owner && !key.is_name() => {
                 self.on_locate(shard, key, now);
             }
@@ -256,41 +264,50 @@ impl<H> ReplicaHandler<'_, H> {
 
     /// Replies with what this member knows of a call.
     pub(crate) fn on_locate(&mut self, shard: MemberShard, key: CallId, now: Instant) {
-        let released_ballot = self.records.mark(key).map(|(ballot, _)| ballot);
-        let entry = self.records.get(key);
-        let result = match entry.map(|entry| (&entry.role, entry.ballot())) {
-            None | Some((Role::None, _)) if self.is_loading_store() => return,
-            None | Some((Role::None, _)) => {
-                let stored = self.pending.locate_result(key, self.cx.me());
-                stored.unwrap_or(LocateResult::Unknown {
-                    let_go: released_ballot,
-                })
-            }
-            Some((Role::Owned(owned), ballot)) if owned.record().ballot == ballot => {
-                LocateResult::Owner { ballot }
-            }
-            Some((_, ballot)) => {
-                let members = self.records.members_of(key, self.cx);
-                let owner_silent = self.cx.is_unreachable(ballot.owner, key);
-                if !owner_silent {
-                    // The sender may soon need to know whether the owner is silent.
-                    self.cx.probe(ballot.owner, key, now);
-                }
-                LocateResult::Copy {
-                    ballot,
-                    members,
-                    owner_silent,
+        let standing = match self.records.get(key) {
+            Some(entry) if !matches!(entry.role, Role::None) => {
+                let ballot = entry.ballot();
+                let is_owner = entry
+                    .owned()
+                    .is_some_and(|owned| owned.record().ballot == ballot);
+                if is_owner {
+                    LocateResult::Owner { ballot }
+                } else {
+                    self.locate_as_replica(key, ballot, now)
                 }
             }
+            _ if self.is_loading_store() => return,
+            _ => self.locate_without_record(key),
         };
 
-        self.cx.send_shard(
-            shard,
-            Frame::Located(Located {
-                key,
-                standing: result,
-            }),
-        );
+        self.cx
+            .send_shard(shard, Frame::Located(Located { key, standing }));
+    }
+
+    /// Returns the reply of a member that has a replica, and knows no ballot above `ballot`. Pings
+    /// the owner, because the sender of the query may soon need to know whether that is silent.
+    fn locate_as_replica(&mut self, key: CallId, ballot: Ballot, now: Instant) -> LocateResult {
+        let members = self.records.members_of(key, self.cx);
+        let owner_silent = self.cx.is_unreachable(ballot.owner, key);
+        if !owner_silent {
+            self.cx.probe(ballot.owner, key, now);
+        }
+
+        LocateResult::Copy {
+            ballot,
+            members,
+            owner_silent,
+        }
+    }
+
+    /// Returns the reply of a member that has at most a record from its store, or a release mark.
+    fn locate_without_record(&self, key: CallId) -> LocateResult {
+        if let Some(from_store) = self.pending.locate_result(key, self.cx.me()) {
+            return from_store;
+        }
+
+        let released = self.records.mark(key).map(|(ballot, _)| ballot);
+        LocateResult::Unknown { let_go: released }
     }
 
     /// Replies to a lookup of many calls, most of which are unknown.
@@ -318,7 +335,8 @@ impl<H> ReplicaHandler<'_, H> {
         }
     }
 
-    /// Rule 31: until its store is loaded, a member cannot state that it lacks a call.
+    /// Returns whether this member has yet to load its store. Until then, it must not reply that it
+    /// lacks a call (rule 31).
     pub(super) fn is_loading_store(&self) -> bool {
         self.cx
             .topology

@@ -1,4 +1,8 @@
 //! The replica's side of the protocol: stores other owners' records and decides on claims for them.
+//!
+//! `apply` stores, acknowledges and drops the replicas of calls. `named_merge` does that for named
+//! records, such as a user's registrations, whose states are merged. `promise` replies to members
+//! that want to become the owner.
 
 mod apply;
 mod named_merge;
@@ -12,12 +16,12 @@ use crate::context::ClusterContext;
 use crate::ownership::OwnerHandler;
 use crate::records::RecordTable;
 use crate::recovery::PendingRecords;
-use callring_base::ids::{Ballot, CallId, MemberId};
+use callring_base::ids::{Ballot, CallId};
 
-/// Another member's claim that waits for local evidence about the owner.
+/// Another member's claim that waits until the owner replies to this member, or is unreachable.
 #[derive(Clone, Copy, Debug)]
 struct DeferredClaim {
-    from: MemberId,
+    /// The ballot that is claimed. Its owner is the claimant.
     ballot: Ballot,
     /// The owner's reply to the query whether it still owns the call.
     owner_reply: OwnerReply,

@@ -1,9 +1,13 @@
-//! Replicas of named records, which are merged rather than replaced, and dropped only once the
-//! owner has all their state (NAMES.md N3 to N5).
+//! Replicas of named records, which are merged rather than replaced (NAMES.md N3 to N5).
 //!
-//! A replica that has more than the owner, or has been released, sends merge requests until the
-//! owner acknowledges one. A release therefore needs no state, and a lost or late one loses no
-//! data.
+//! A *named record*, such as a user's registrations, has a key that any member can compute. After a
+//! partition, both sides may have confirmed changes to one, so no state may be discarded in favour
+//! of another. A replica therefore merges each record from the owner into its own.
+//!
+//! If the replica has state that the owner lacks, or the owner has *released* it (no longer needs
+//! it), it sends that state in a merge request (`Frame::Offer`) until the owner acknowledges it
+//! (`Frame::Taken`). A released replica is dropped only then, or once its state has expired. A lost
+//! or late release therefore loses no data.
 
 use std::collections::BTreeMap;
 
@@ -51,8 +55,8 @@ impl PendingMerges {
 impl<H> ReplicaHandler<'_, H> {
     // ---- records from the owner ----
 
-    /// Rule 4 for named records: merges the incoming record into the replica, so that an ack means
-    /// that the replica contains what was sent.
+    /// Merges a record from the owner into the replica, so that the ack means that the replica
+    /// contains what was sent.
     pub(super) fn merge_replica(&mut self, record: Record, now: Instant) {
         let key = record.key;
         let ballot = record.ballot;
@@ -73,25 +77,29 @@ impl<H> ReplicaHandler<'_, H> {
             .filter(|before| before.record.ballot < ballot)
             .map(|before| before.record.clone());
 
-        // `has_more` means that the former replica has state that the owner lacks.
-        let (replica, has_more) = match before {
-            None => (incoming, false),
+        let kinds = self.cx.kinds;
+        let owner_lacks_state = before
+            .as_ref()
+            .is_some_and(|before| !incoming.has_all(before, kinds, now));
+        let replica = match before {
+            None => incoming,
             Some(before) => {
-                let cx = &*self.cx;
-                let has_more = !incoming.has_all(&before, cx.kinds, now);
-                let is_newer = cx.is_newer(incoming.record.rank(), before.record.rank());
-                if is_newer && !has_more {
-                    (incoming, false)
+                let is_newer = self
+                    .cx
+                    .is_newer(incoming.record.rank(), before.record.rank());
+                if is_newer && !owner_lacks_state {
+                    incoming
                 } else {
-                    let state = before.merge(&incoming, cx.kinds, now);
-                    let higher = if is_newer { incoming } else { before };
-                    (higher.with_state(state, now), has_more)
+                    // The merged state keeps the ballot and version of the newer record.
+                    let state = before.merge(&incoming, kinds, now);
+                    let newer = if is_newer { incoming } else { before };
+                    newer.with_state(state, now)
                 }
             }
         };
         entry.role = Role::Replica(Box::new(replica));
 
-        if has_more {
+        if owner_lacks_state {
             self.request_merge(key, ballot.owner, now);
         } else {
             self.merges.0.remove(&key);
@@ -188,9 +196,7 @@ impl<H> ReplicaHandler<'_, H> {
         let has_backlog = due.len() == MERGES_PER_ROUND;
 
         for key in due {
-            if !self.send_merge(key, now) {
-                self.merges.0.remove(&key);
-            }
+            self.send_merge(key, now);
         }
 
         if !self.merges.0.is_empty() {
@@ -203,10 +209,11 @@ impl<H> ReplicaHandler<'_, H> {
         }
     }
 
-    /// Sends one merge request. Returns whether it is still needed.
-    fn send_merge(&mut self, key: CallId, now: Instant) -> bool {
+    /// Sends one merge request. Claims the record instead if it has no owner, and stops the
+    /// requests if this member is no longer a replica.
+    fn send_merge(&mut self, key: CallId, now: Instant) {
         let Some(pending) = self.merges.0.get_mut(&key) else {
-            return false;
+            return;
         };
 
         // Jitter keeps two competing claimants out of lockstep.
@@ -216,14 +223,17 @@ impl<H> ReplicaHandler<'_, H> {
 
         let replica = match self.records.role(key) {
             Some(Role::Replica(replica)) => replica,
-            // Keep it in case the claim fails.
-            Some(Role::Claiming(_)) => return true,
-            _ => return false,
+            // The request stays scheduled, in case the claim fails.
+            Some(Role::Claiming(_)) => return,
+            Some(Role::Owned(_) | Role::None) | None => {
+                self.merges.0.remove(&key);
+                return;
+            }
         };
 
         if self.cx.view().is_gone(pending.to) || std::mem::take(&mut pending.ownerless) {
             self.cx.work.claim(key, None);
-            return true;
+            return;
         }
 
         let to = pending.to;
@@ -231,7 +241,6 @@ impl<H> ReplicaHandler<'_, H> {
         if !self.cx.is_unreachable(to, key) {
             self.cx.send(to, key, Frame::Offer(request));
         }
-        true
     }
 
     /// Handles a merge request that reached a non-owner: redirects it to the owner, or claims the
@@ -290,7 +299,8 @@ impl<H> ReplicaHandler<'_, H> {
 
         self.merges.0.remove(&key);
         let mark = (ack.ballot, ack.version);
-        if !ack.stays && replica.record.rank() <= mark {
+        let is_still_listed = ack.stays;
+        if !is_still_listed && replica.record.rank() <= mark {
             self.drop_replica(key, mark, now);
         }
     }

@@ -1,50 +1,62 @@
-//! Decides whether to promise a call to a claimant (PROTOCOL.md rules 11 and 13).
+//! Decides whether to promise a call to a member that wants to take it over (PROTOCOL.md rule 11).
 //!
-//! Only the local failure detector decides whether the owner is silent, never the claimant's.
+//! Every owner of a call has a *ballot*: an epoch number and its own ID. A member becomes the owner
+//! by *claiming* a higher ballot, and this module is the acceptor's side of that, as in the first
+//! phase of Paxos. After a *promise*, this member rejects the records of lower ballots, which
+//! fences the old owner. The promise also carries this member's record, so that the claimant
+//! continues from the latest state.
 //!
-//! A new claim is rejected at once if its epoch is not higher than all that this member knows, or
-//! if this member owns the call and has not requested a handover. It is promised at once if no
-//! other owner can object, for example because this member has no record or the owner is
-//! unreachable. Otherwise it is *deferred*: this member queries the owner, and decides when that
-//! has replied or has become silent.
+//! Unlike in Paxos, a higher ballot is not enough, because one bad link would then let a claimant
+//! take the calls of a healthy owner. This member checks the owner for itself:
+//!
+//! 1. It rejects a claim whose epoch has been used. As the owner, it rejects every claim except
+//!    that of the successor to which it is handing the call over.
+//! 2. It promises at once if no other owner can be serving the call, for example because its own
+//!    failure detector finds the owner unreachable.
+//! 3. Otherwise it *defers* the claim, and asks the owner whether it still owns the call. It
+//!    rejects the claim if so, and promises if the owner has yielded or becomes unreachable.
+//!
+//! Conditions with [`Break`] disable a rule in tests, and are irrelevant in production.
 
 use super::{DeferredClaim, OwnerReply, ReplicaHandler};
 use crate::owner::OwnedCall;
 use crate::records::Role;
 use crate::sabotage::Break;
 use crate::wire::{
-    Claim, ClaimRejection, Frame, Locate, LocateResult, Located, Promise, PromiseRecord,
-    RejectionReason,
+    Claim, ClaimRejection, Frame, Locate, LocateResult, Located, PLACEHOLDER_OWNER, Promise,
+    PromiseRecord, RejectionReason,
 };
 use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::limits::T1_X64;
 use callring_base::time::Instant;
 
-impl<H> ReplicaHandler<'_, H> {
-    fn reject(&mut self, claimant: MemberId, key: CallId, ballot: Ballot, reason: RejectionReason) {
-        let rejection = ClaimRejection {
-            key,
-            ballot,
-            refusal: reason,
-        };
-        self.cx.send(claimant, key, Frame::Refuse(rejection));
-    }
+/// What to do with a deferred claim.
+#[derive(Clone, Copy, Debug)]
+enum Decision {
+    Promise,
+    Reject(RejectionReason),
+    /// Keep the claim until this owner replies or becomes unreachable.
+    WaitFor(MemberId),
+}
 
-    /// Promises, rejects or defers another member's claim (rule 11).
+impl<H> ReplicaHandler<'_, H> {
+    /// Promises, rejects or defers another member's claim.
     pub(crate) fn on_claim(&mut self, from: MemberId, claim: &Claim, now: Instant) {
         let Claim { key, ballot } = *claim;
+        // A member may claim only for itself. From here on, `ballot.owner` is the claimant.
         if ballot.owner != from {
             return;
         }
 
-        // Rule 31: an originated call may be in the store that is still loading. The claimant
-        // retransmits.
-        let is_new_call = ballot.epoch == 1 && !key.is_name();
-        if is_new_call && self.is_loading_store() {
+        // A claim of the first epoch creates a call, and the store that is still loading may have
+        // one with that key (rule 31). The claimant retransmits.
+        let creates_call = ballot.epoch == 1 && !key.is_name();
+        if creates_call && self.is_loading_store() {
             return;
         }
 
-        // Rule 16: the call has sent a request since the handover was requested.
+        // The call has become busy since its handover was requested. The successor would repeat the
+        // open request or task, so its claim is ignored for a while (rule 16).
         if let Some(owned) = self.records.owned_mut(key)
             && owned.has_requested_handover(from, now)
             && !owned.poll_handover_ready(now)
@@ -52,51 +64,34 @@ impl<H> ReplicaHandler<'_, H> {
             return;
         }
 
-        if let Some(reason) = self.rejection(key, ballot, now) {
-            self.reject(from, key, ballot, reason);
+        if let Some(reason) = self.rejection_reason(key, ballot, now) {
+            self.reject(key, ballot, reason);
             if let Some(owned) = self.records.owned_mut(key) {
                 owned.on_claim_rejected(self.cx, from, ballot, now);
             }
             return;
         }
 
-        let owner = self.records.record(key).map(|record| record.ballot.owner);
-        if let Some(owner) = owner
-            && owner != from
-            && owner != self.cx.me()
-            && !self.cx.is_unreachable(owner, key)
-            && !self.cx.breaks(Break::PromiseOnHearsay)
-        {
-            self.defer_claim(from, claim, owner, now);
-        } else {
-            self.promise(key, from, ballot, now);
+        match self.owner_to_ask(key, from) {
+            Some(owner) => self.defer_claim(key, ballot, owner, now),
+            None => self.promise(key, ballot, now),
         }
     }
 
-    /// Queries the `owner`, and keeps the claim until there is local evidence about it.
-    fn defer_claim(&mut self, from: MemberId, claim: &Claim, owner: MemberId, now: Instant) {
-        let Claim { key, ballot } = *claim;
-        self.cx.probe(owner, key, now);
-        self.cx.send(owner, key, Frame::Locate(Locate { key }));
-
-        let deferred = self.deferred_claims.0.entry(key).or_default();
-        if !deferred.iter().any(|known| known.ballot == ballot) {
-            deferred.push(DeferredClaim {
-                from,
-                ballot,
-                owner_reply: OwnerReply::Pending,
-            });
-        }
-    }
-
-    /// Returns the reason to reject a claim of `ballot`, whatever the state of the owner.
-    fn rejection(&self, key: CallId, ballot: Ballot, now: Instant) -> Option<RejectionReason> {
-        // Rule 31: a record that was loaded from the store has used its epoch too.
+    /// Returns the reason to reject a claim of `ballot` that holds even if the owner has failed.
+    fn rejection_reason(
+        &self,
+        key: CallId,
+        ballot: Ballot,
+        now: Instant,
+    ) -> Option<RejectionReason> {
+        // A record that was loaded from the store, and is not restored yet, has used its epoch too
+        // (rule 31).
         let stored_epoch = self.pending.epoch(key);
         if ballot.epoch <= stored_epoch && self.records.record(key).is_none() {
             let stored = Ballot {
                 epoch: stored_epoch,
-                owner: MemberId::DARK,
+                owner: PLACEHOLDER_OWNER,
             };
             return Some(RejectionReason::Promised { ballot: stored });
         }
@@ -106,6 +101,7 @@ impl<H> ReplicaHandler<'_, H> {
             return None;
         }
 
+        // An owner gives its call only to the successor of a handover.
         if let Role::Owned(owned) = &entry.role
             && !owned.has_requested_handover(ballot.owner, now)
         {
@@ -114,15 +110,16 @@ impl<H> ReplicaHandler<'_, H> {
             });
         }
 
-        // A claimant's `best` record is not a promise by this member. Only its own replica counts.
+        // While this member is itself claiming, `entry.record()` may have come from another
+        // member's promise. Only the local replica binds this member.
         let record_epoch = match &entry.role {
             Role::Claiming(claiming) => claiming.replica().record.ballot.epoch,
             _ => entry.record().map_or(0, |record| record.ballot.epoch),
         };
 
-        let is_repeat = ballot == entry.promised;
-        let is_higher = ballot.epoch > entry.promised.epoch && ballot.epoch > record_epoch;
-        if is_repeat || is_higher {
+        let is_retransmission = ballot == entry.promised;
+        let is_new_epoch = ballot.epoch > entry.promised.epoch && ballot.epoch > record_epoch;
+        if is_retransmission || is_new_epoch {
             return None;
         }
 
@@ -131,73 +128,57 @@ impl<H> ReplicaHandler<'_, H> {
         })
     }
 
-    /// Re-evaluates the claims that wait for evidence about the owner.
-    pub(crate) fn advance_deferred_claims(&mut self, key: CallId, now: Instant) {
-        let Some(deferred) = self.deferred_claims.0.remove(&key) else {
-            return;
-        };
+    /// Returns the owner of the call if it is a third member that may still be serving it.
+    fn owner_to_ask(&self, key: CallId, claimant: MemberId) -> Option<MemberId> {
+        let owner = self.records.record(key)?.ballot.owner;
+        let is_third_member = owner != claimant && owner != self.cx.me();
+        let may_be_serving = is_third_member && !self.cx.is_unreachable(owner, key);
 
-        for claim in deferred {
-            let DeferredClaim { from, ballot, .. } = claim;
-            if let Some(reason) = self.rejection(key, ballot, now) {
-                self.reject(from, key, ballot, reason);
-                continue;
-            }
+        (may_be_serving && !self.cx.breaks(Break::PromiseOnHearsay)).then_some(owner)
+    }
 
-            // The claim is promised unless the owner may still be serving the call.
-            let known_ballot = self.records.record(key).map(|record| record.ballot);
-            let live_ballot = known_ballot.filter(|current| {
-                current.owner != from
-                    && claim.owner_reply != OwnerReply::Yielded
-                    && !self.cx.is_unreachable(current.owner, key)
+    // ---- deferred claims ----
+
+    /// Asks `owner` whether it still owns the call, and keeps the claim of `ballot` meanwhile.
+    fn defer_claim(&mut self, key: CallId, ballot: Ballot, owner: MemberId, now: Instant) {
+        // The ping starts the timeout after which an owner that does not reply is silent.
+        self.cx.probe(owner, key, now);
+        self.cx.send(owner, key, Frame::Locate(Locate { key }));
+
+        let deferred = self.deferred_claims.0.entry(key).or_default();
+        if !deferred.iter().any(|known| known.ballot == ballot) {
+            deferred.push(DeferredClaim {
+                ballot,
+                owner_reply: OwnerReply::Pending,
             });
-            match live_ballot {
-                Some(current) if claim.owner_reply == OwnerReply::StillOwner => {
-                    self.reject(
-                        from,
-                        key,
-                        ballot,
-                        RejectionReason::Alive { ballot: current },
-                    );
-                }
-                Some(current) => {
-                    self.cx.watch(current.owner, key);
-                    self.deferred_claims.0.entry(key).or_default().push(claim);
-                }
-                None => self.promise(key, from, ballot, now),
-            }
         }
     }
 
-    /// Handles a `Located` reply. A higher ballot from any member fences a call owned here (rule
-    /// 8), and the owner's own reply decides deferred claims (rule 11).
+    /// Handles a member's report of what it knows of a call, such as the reply to a `Locate`.
     pub(crate) fn on_located(&mut self, from: MemberId, located: &Located, now: Instant) {
         let key = located.key;
-        if let LocateResult::Owner { ballot } | LocateResult::Copy { ballot, .. } = located.standing
+        let result = &located.standing;
+
+        // If this member is the owner, a higher ballot in any member's report fences it (rule 8).
+        if let LocateResult::Owner { ballot } | LocateResult::Copy { ballot, .. } = *result
             && self.records.owned(key).is_some_and(OwnedCall::is_active)
             && !self.cx.breaks(Break::NoFencing)
         {
             self.owner().fenced(key, ballot, now);
         }
 
+        // Only the owner's own report decides deferred claims.
         let Some(current) = self.records.record(key).map(|record| record.ballot) else {
-            return;
-        };
-        let Some(deferred) = self.deferred_claims.0.get_mut(&key) else {
             return;
         };
         if current.owner != from {
             return;
         }
-
-        let reply = match &located.standing {
-            LocateResult::Owner { .. } => OwnerReply::StillOwner,
-            LocateResult::Copy { ballot, .. } if *ballot > current => OwnerReply::Yielded,
-            // The owner released the call, for a higher ballot or because it ended, which the
-            // claimant will also learn (rule 13). This ballot sends nothing more.
-            LocateResult::Unknown { let_go } if *let_go >= Some(current) => OwnerReply::Yielded,
-            // A late reply from before that member owned the call.
-            LocateResult::Unknown { .. } | LocateResult::Copy { .. } => return,
+        let Some(reply) = owner_reply(result, current) else {
+            return;
+        };
+        let Some(deferred) = self.deferred_claims.0.get_mut(&key) else {
+            return;
         };
 
         for claim in deferred.iter_mut() {
@@ -206,32 +187,76 @@ impl<H> ReplicaHandler<'_, H> {
         self.advance_deferred_claims(key, now);
     }
 
+    /// Promises or rejects the deferred claims for a call that can be decided now.
+    pub(crate) fn advance_deferred_claims(&mut self, key: CallId, now: Instant) {
+        let Some(deferred) = self.deferred_claims.0.remove(&key) else {
+            return;
+        };
+
+        for claim in deferred {
+            match self.decide_deferred(key, claim, now) {
+                Decision::Promise => self.promise(key, claim.ballot, now),
+                Decision::Reject(reason) => self.reject(key, claim.ballot, reason),
+                Decision::WaitFor(owner) => {
+                    self.cx.watch(owner, key);
+                    self.deferred_claims.0.entry(key).or_default().push(claim);
+                }
+            }
+        }
+    }
+
+    fn decide_deferred(&self, key: CallId, claim: DeferredClaim, now: Instant) -> Decision {
+        // Another claim may have been promised while this one waited.
+        if let Some(reason) = self.rejection_reason(key, claim.ballot, now) {
+            return Decision::Reject(reason);
+        }
+
+        let Some(record) = self.records.record(key) else {
+            return Decision::Promise;
+        };
+        let owner = record.ballot.owner;
+        if owner == claim.ballot.owner || self.cx.is_unreachable(owner, key) {
+            return Decision::Promise;
+        }
+
+        match claim.owner_reply {
+            OwnerReply::Pending => Decision::WaitFor(owner),
+            OwnerReply::StillOwner => Decision::Reject(RejectionReason::Alive {
+                ballot: record.ballot,
+            }),
+            OwnerReply::Yielded => Decision::Promise,
+        }
+    }
+
+    // ---- replies to the claimant ----
+
+    /// Rejects the claim of `ballot`.
+    fn reject(&mut self, key: CallId, ballot: Ballot, reason: RejectionReason) {
+        let rejection = ClaimRejection {
+            key,
+            ballot,
+            refusal: reason,
+        };
+        self.cx.send(ballot.owner, key, Frame::Refuse(rejection));
+    }
+
     /// Promises `ballot`, and sends the claimant all that this member knows of the call.
-    fn promise(&mut self, key: CallId, to: MemberId, ballot: Ballot, now: Instant) {
+    fn promise(&mut self, key: CallId, ballot: Ballot, now: Instant) {
+        // The promise would fence this member's own claim, so that cannot succeed any more.
         if matches!(self.records.role(key), Some(Role::Claiming(_))) {
             self.claimant().abort_claim(key, ballot, now);
         }
 
-        let mark = self.records.mark(key);
-        let stored = self.pending.promised(key, self.cx, now);
         let entry = self.records.entry(key, now);
-        // Rule 15: note when the competing claim arrived, so that this member backs off from it.
+        // This member may want to claim the call too. It then backs off from this time, so that two
+        // claimants do not keep superseding each other (rule 15).
         if ballot > entry.promised && entry.replica().is_some() {
             entry.since = now;
             entry.seen_epoch = entry.seen_epoch.max(ballot.epoch);
         }
         entry.promise(ballot);
 
-        let record = match &entry.role {
-            Role::Replica(replica) => PromiseRecord::Known(replica.aged(now)),
-            Role::Owned(owned) => PromiseRecord::Known(owned.aged(now)),
-            Role::Claiming(claiming) => PromiseRecord::Known(claiming.replica().aged(now)),
-            Role::None => match (mark, stored) {
-                (Some((ballot, version)), _) => PromiseRecord::Released { ballot, version },
-                (None, Some(record)) => PromiseRecord::Known(record),
-                (None, None) => PromiseRecord::Unknown,
-            },
-        };
+        // An entry that holds only the promise expires after 64*T1.
         if matches!(entry.role, Role::None) {
             entry.since = now;
             self.cx.timers.revisit(now + T1_X64, key);
@@ -240,18 +265,59 @@ impl<H> ReplicaHandler<'_, H> {
         let promise = Promise {
             key,
             ballot,
-            record,
+            record: self.record_to_promise(key, now),
         };
-        self.cx.send(to, key, Frame::Promise(promise));
+        self.cx.send(ballot.owner, key, Frame::Promise(promise));
 
+        // An owner promises only in a handover, which this completes (rule 16).
         if self.records.owned(key).is_some() && !self.cx.breaks(Break::NoFencing) {
-            // Rule 16: the owner yields with its promise. Rule 15 applies if the handover fails.
-            if let Some(entry) = self.records.get_mut(key) {
-                entry.handed_to = Some(Box::new(to));
-                self.cx.stats.handed_over += 1;
-            }
-            self.owner().yield_to(key, ballot, now);
-            self.cx.timers.revisit(now + self.cx.fenced_wait(), key);
+            self.yield_to_successor(key, ballot, now);
         }
+    }
+
+    /// Returns what a promise reports about this member's record of the call.
+    fn record_to_promise(&self, key: CallId, now: Instant) -> PromiseRecord {
+        match self.records.role(key) {
+            Some(Role::Replica(replica)) => PromiseRecord::Known(replica.aged(now)),
+            Some(Role::Owned(owned)) => PromiseRecord::Known(owned.aged(now)),
+            Some(Role::Claiming(claiming)) => PromiseRecord::Known(claiming.replica().aged(now)),
+            Some(Role::None) | None => {
+                // This member has dropped its replica. The ballot and version up to which that was
+                // released can show the claimant that its own is obsolete (rule 13).
+                if let Some((ballot, version)) = self.records.mark(key) {
+                    return PromiseRecord::Released { ballot, version };
+                }
+
+                let from_store = self.pending.promised(key, self.cx, now);
+                from_store.map_or(PromiseRecord::Unknown, PromiseRecord::Known)
+            }
+        }
+    }
+
+    /// Gives up an owned call whose successor has been promised `ballot`.
+    fn yield_to_successor(&mut self, key: CallId, ballot: Ballot, now: Instant) {
+        if let Some(entry) = self.records.get_mut(key) {
+            entry.handed_to = Some(Box::new(ballot.owner));
+            self.cx.stats.handed_over += 1;
+        }
+        self.owner().yield_to(key, ballot, now);
+
+        // If no record of the successor arrives, this member claims the call again (rule 15).
+        self.cx.timers.revisit(now + self.cx.fenced_wait(), key);
+    }
+}
+
+/// Interprets a report from the owner of the ballot `current`. Returns `None` for a late one, which
+/// that member sent before it became the owner.
+fn owner_reply(result: &LocateResult, current: Ballot) -> Option<OwnerReply> {
+    match *result {
+        LocateResult::Owner { .. } => Some(OwnerReply::StillOwner),
+        // It has become a replica under a higher ballot.
+        LocateResult::Copy { ballot, .. } if ballot > current => Some(OwnerReply::Yielded),
+        // It has dropped its record, because the call has moved or ended.
+        LocateResult::Unknown {
+            let_go: Some(released),
+        } if released >= current => Some(OwnerReply::Yielded),
+        LocateResult::Copy { .. } | LocateResult::Unknown { .. } => None,
     }
 }
