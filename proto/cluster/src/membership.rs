@@ -1,8 +1,9 @@
 //! Cluster membership by SWIM (Das, Gupta, Motivala 2002), implemented with foca.
 //!
-//! It knows nothing of calls or records, and only passes members' metadata on. Its verdict is
-//! `Down`, which is final for an incarnation if a majority responds; see `verdict`. *Silence*,
-//! which moves calls at once, is detected separately on the fabric.
+//! The *fabric* is the set of links between the nodes. Membership knows nothing of calls or
+//! records, and only passes members' metadata on. Its verdict is `Down`, which is final for an
+//! incarnation if a majority responds; see `verdict`. *Silence*, which moves calls at once, is
+//! detected separately on the fabric.
 //!
 //! ```text
 //!  Alive --no reply---> Suspect --suspicion over, fabric silent too--> Down
@@ -109,7 +110,7 @@ pub struct Membership {
     linked: BTreeMap<NodeId, (Incarnation, Instant)>,
     /// This node has left, and ignores all input.
     has_left: bool,
-    /// When this node last revoked its verdicts.
+    /// When this node last revoked the Down states that held only in its own view.
     revoked_at: Option<Instant>,
     /// Breaks a rule on purpose in tests.
     sabotage: Sabotage,
@@ -462,6 +463,7 @@ impl Membership {
         let mut collisions = 0;
         let mut has_returned = false;
         for (index, member) in self.foca.iter_membership_state().enumerate() {
+            // Skip the members that have not changed since the last comparison.
             match self.compared.get_mut(index) {
                 Some(compared) if compared == member => continue,
                 Some(compared) => compared.clone_from(member),
@@ -504,8 +506,8 @@ impl Membership {
         self.drain_outbox(now);
     }
 
-    /// Moves to a higher incarnation if necessary. Returns whether this node's identity has
-    /// changed.
+    /// Moves to a higher incarnation if the others know one, and reports a change of identity,
+    /// which foca also makes when this node is declared Down. Returns whether there was one.
     fn update_incarnation(&mut self, now: Instant) -> bool {
         let me = self.foca.identity().clone();
         let highest = self
@@ -532,9 +534,10 @@ impl Membership {
 
         // foca treats a changed identity as disconnected until the next message. This makes it
         // check again.
+        let broadcast = true;
         let result = self
             .foca
-            .apply_many(std::iter::empty(), true, &mut self.outbox);
+            .apply_many(std::iter::empty(), broadcast, &mut self.outbox);
         self.note_fault(result);
 
         self.counts.renamed += 1;
@@ -578,6 +581,15 @@ impl Membership {
     fn set_alarm(&mut self, at: Instant, alarm: Alarm) {
         self.alarms_set += 1;
         self.alarms.insert((at, self.alarms_set), alarm);
+    }
+
+    /// Passes a member's new state to foca, which gossips it to the others.
+    fn gossip_state(&mut self, member: Member<Identity>) {
+        let broadcast = true;
+        let result = self
+            .foca
+            .apply_many(std::iter::once(member), broadcast, &mut self.outbox);
+        self.note_fault(result);
     }
 
     /// Counts and logs an error from foca.

@@ -72,6 +72,7 @@ impl<H> MaintenanceHandler<'_, H> {
             .0
             .insert(member, Abandonment::Hinted { at: now, reporter });
 
+        // The first shard is pinged even without a link, so that its timeout starts.
         let first = MemberShard::first(member);
         let further: Vec<_> = self
             .cx

@@ -86,7 +86,8 @@ impl<H> MaintenanceHandler<'_, H> {
         let pause = if !self.jobs.adoption.own_calls.is_empty() {
             ROUND_INTERVAL
         } else if self.jobs.adoption.cursor.is_over() {
-            if !std::mem::take(&mut self.jobs.adoption.found_any) {
+            let needs_rescan = std::mem::take(&mut self.jobs.adoption.found_any);
+            if !needs_rescan {
                 self.jobs.adoption.scans_survived.clear();
                 return;
             }

@@ -77,7 +77,11 @@ impl<H> MaintenanceHandler<'_, H> {
             self.jobs.owner_rebalance.counting = true;
         }
 
-        if self.jobs.owner_rebalance.counting && !self.count_movable() {
+        if self.jobs.owner_rebalance.counting {
+            self.count_movable();
+        }
+        // The count takes several steps if the shard has many records.
+        if self.jobs.owner_rebalance.counting {
             self.cx
                 .timers
                 .arm(now + STEP_INTERVAL, ClusterTimer::RebalanceOwners);
@@ -98,8 +102,9 @@ impl<H> MaintenanceHandler<'_, H> {
         }
     }
 
-    /// Continues to count the movable calls. Returns `true` once each member's quota is known.
-    fn count_movable(&mut self) -> bool {
+    /// Continues to count the movable calls. Once all are counted, sets each member's quota and
+    /// clears `counting`.
+    fn count_movable(&mut self) {
         let is_movable = |owned: &OwnedCall<H>| {
             let record = owned.record();
             owned.is_quiescent() && !record.has_ended() && !record.key.is_name()
@@ -107,7 +112,7 @@ impl<H> MaintenanceHandler<'_, H> {
         let cursor = &mut self.jobs.owner_rebalance.cursor;
         cursor.scan_owned(self.records, usize::MAX, is_movable);
         if !cursor.has_seen_all() {
-            return false;
+            return;
         }
 
         // The load is that of the whole node, and this is one of its shards.
@@ -119,7 +124,6 @@ impl<H> MaintenanceHandler<'_, H> {
             .map(|(to, part)| (to, share(part)))
             .collect();
         self.jobs.owner_rebalance.counting = false;
-        true
     }
 
     /// Requests a handover if one of the call's replicas has quota left. Returns whether it did.

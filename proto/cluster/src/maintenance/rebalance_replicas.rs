@@ -3,6 +3,10 @@
 //!
 //! The owner drives this at a limited rate, one change per call at a time, and only while no member
 //! involved is silent. Silent members are replaced by repair.
+//!
+//! A named record (`is_name`, NAMES.md) is looked up only at its ring position, so its ownership
+//! moves there too. That takes a second step, and the scan is repeated until all named records are
+//! in place.
 
 use super::MaintenanceHandler;
 use super::pace::Pace;
@@ -73,6 +77,14 @@ impl<H> MaintenanceHandler<'_, H> {
             return self.end_rebalance(now);
         }
 
+        self.move_found_replicas(now);
+        self.cx
+            .timers
+            .arm(now + pause, ClusterTimer::RebalanceReplicas);
+    }
+
+    /// Moves the replicas of the calls that the scan has found, as many as the pace allows.
+    fn move_found_replicas(&mut self, now: Instant) {
         let pace = &mut self.jobs.replica_rebalance.pace;
         let room = pace.begin_round(self.cx, self.records.len(), now);
         let mut changed = 0;
@@ -99,9 +111,6 @@ impl<H> MaintenanceHandler<'_, H> {
         }
 
         self.jobs.replica_rebalance.pace.end_round(changed);
-        self.cx
-            .timers
-            .arm(now + pause, ClusterTimer::RebalanceReplicas);
     }
 
     /// Finishes a scan. Named records may need another, because their replicas move first and

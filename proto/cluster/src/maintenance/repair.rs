@@ -28,8 +28,8 @@ pub(super) struct RepairProgress {
     /// The scan for under-replicated calls.
     cursor: RingCursor,
     pace: Pace,
-    /// The calls for which their round had no room. The scan goes on without them, because a call
-    /// that may also run on a returning member must not wait.
+    /// The calls that were found after their round was full. The scan continues past them, so that
+    /// it soon reaches any call that a returning member may also be running.
     postponed: BTreeSet<CallId>,
 }
 

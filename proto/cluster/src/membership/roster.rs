@@ -193,7 +193,8 @@ impl Roster {
         self.nodes.get(&node).is_some_and(|node| node.revocable)
     }
 
-    /// Returns whether a live `identity` is the process against which a revocable verdict stands.
+    /// Returns whether `identity` belongs to the same process as a member that is Down only in this
+    /// view.
     pub(super) fn has_returned(&self, identity: &Identity) -> bool {
         self.nodes.get(&identity.member().node).is_some_and(|node| {
             node.revocable && node.identity.incarnation.boot == identity.incarnation.boot
@@ -356,6 +357,7 @@ impl Roster {
             .collect();
         gone.dyn_sort();
 
+        // `gone` is sorted oldest first, so both the surplus and the expired nodes are a prefix.
         let surplus = gone.len().saturating_sub(GONE_MAX);
         let expired = gone
             .iter()

@@ -51,9 +51,7 @@ impl Membership {
 
         let known = self.roster.identity(remote.member().node);
         if !self.has_left && known.is_some_and(|known| known.incarnation < remote.incarnation) {
-            let alive = std::iter::once(Member::alive(remote));
-            let result = self.foca.apply_many(alive, true, &mut self.outbox);
-            self.note_fault(result);
+            self.gossip_state(Member::alive(remote));
             self.reconcile(now);
         }
     }
@@ -84,9 +82,7 @@ impl Membership {
 
         self.compared.clear();
         if self.roster.set_leaving(&identity) {
-            let down = std::iter::once(Member::down(identity));
-            let result = self.foca.apply_many(down, true, &mut self.outbox);
-            self.note_fault(result);
+            self.gossip_state(Member::down(identity));
         }
         true
     }
@@ -96,11 +92,14 @@ impl Membership {
     fn filter_gossip(&mut self, from: NodeId, message: &[u8], now: Instant) -> Option<Vec<u8>> {
         let (header, body) = postcard::take_from_bytes::<Header<Identity>>(message).ok()?;
 
-        // Otherwise false gossip could push this node past the ceiling, one number at a time.
-        let mut may_rise = self.identity().incarnation.number < self.ceiling;
-        // The certificate identifies the sender, not the message.
-        if header.src.member().node != from || (header.message == Message::TurnUndead && !may_rise)
-        {
+        // The certificate identifies the sender, so the message must not name another.
+        if header.src.member().node != from {
+            return None;
+        }
+
+        // `TurnUndead` reports that this node is Down, which makes it raise its incarnation. False
+        // gossip must not push it past the ceiling in that way, one number at a time.
+        if header.message == Message::TurnUndead && !self.is_below_ceiling() {
             return None;
         }
 
@@ -122,20 +121,42 @@ impl Membership {
         }
 
         // A message without a count has no entries to filter.
-        let Some((count, mut rest)) = body.split_first_chunk() else {
+        let Some((count, entries)) = body.split_first_chunk() else {
             return Some(message.to_vec());
         };
+
+        let head = message.get(..message.len() - body.len())?;
+        let count = u16::from_be_bytes(*count);
+        self.filter_entries(&header.src, head, count, entries, now)
+    }
+
+    fn is_below_ceiling(&self) -> bool {
+        self.identity().incarnation.number < self.ceiling
+    }
+
+    /// Rebuilds a message from its encoded header `head`, and the plausible ones among the `count`
+    /// entries at the start of `rest`. Returns `None` if an entry is malformed.
+    fn filter_entries(
+        &mut self,
+        sender: &Identity,
+        head: &[u8],
+        count: u16,
+        mut rest: &[u8],
+        now: Instant,
+    ) -> Option<Vec<u8>> {
+        // An entry about this node can make it raise its incarnation.
+        let mut may_rise = self.is_below_ceiling();
         let mut kept = Vec::new();
         let mut count_kept = 0_u16;
         let mut to_contact = None;
-        for _ in 0..u16::from_be_bytes(*count) {
+        for _ in 0..count {
             let (entry, after) = postcard::take_from_bytes::<Member<Identity>>(rest).ok()?;
             let bytes = rest.get(..rest.len() - after.len())?;
             rest = after;
 
             let is_own = entry.id().name == self.identity().name;
             if let Some(reason) = self.check_entry(entry.id(), now) {
-                self.note_ignored(&header.src, entry.id(), reason);
+                self.note_ignored(sender, entry.id(), reason);
                 if !is_own && entry.state() != State::Down {
                     to_contact = Some(entry.id().clone());
                 }
@@ -153,7 +174,6 @@ impl Membership {
             self.announce_to(other); // If the entry is true, the node will confirm it.
         }
 
-        let head = message.get(..message.len() - body.len())?;
         Some([head, &count_kept.to_be_bytes(), &kept, rest].concat())
     }
 

@@ -78,10 +78,7 @@ impl Membership {
         {
             let number = suspect.incarnation().saturating_add(1);
             let renewed = Member::new(suspect.id().clone(), number, State::Suspect);
-            let result = self
-                .foca
-                .apply_many([renewed].into_iter(), true, &mut self.outbox);
-            self.note_fault(result);
+            self.gossip_state(renewed);
         }
     }
 
@@ -96,7 +93,8 @@ impl Membership {
     /// Makes a verdict final without announcing it.
     pub(super) fn finalise(&mut self, member: Identity) {
         let down = std::iter::once(Member::down(member));
-        let result = self.foca.apply_many(down, false, &mut self.outbox);
+        let broadcast = false;
+        let result = self.foca.apply_many(down, broadcast, &mut self.outbox);
         self.note_fault(result);
     }
 }

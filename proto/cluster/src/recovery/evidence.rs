@@ -17,7 +17,7 @@ use super::format::{EXPIRY, StoredRecord};
 use super::startup::LATE_JOIN;
 use crate::cold_start::{ColdStartState, LastMembership};
 use crate::view::{MemberInfo, MemberState, Role, View};
-use crate::wire::Record;
+use crate::wire::{PLACEHOLDER_OWNER, Record};
 use callring_base::ids::{MemberId, NodeId};
 use callring_base::time::{Duration, Instant, millis};
 
@@ -126,23 +126,29 @@ impl Received {
         self.report.wall.abs_diff(self.at) <= CLOCK_TOLERANCE
     }
 
-    /// How long after `current_at` on this node's clock the reporter's time `served` lies.
+    /// Returns how long after a record's time `current_at` a node served. The first time is on this
+    /// node's clock, whereas `served` is on the reporter's.
     ///
-    /// The two clocks may have agreed at the time, or they may always have differed as they do now.
-    /// The result is the smaller one of the readings that are possible.
+    /// The clocks may have agreed then, or may always have differed as they do now. Each assumption
+    /// gives an estimate, and the smaller of the plausible ones is returned.
     fn served_after(&self, served: Duration, current_at: Duration) -> Duration {
-        let direct = served.saturating_sub(current_at);
-        let own_elapsed = self.at.checked_sub(current_at);
-        let Some((own, theirs)) = own_elapsed.zip(self.report.wall.checked_sub(served)) else {
-            return direct;
-        };
+        let if_clocks_agreed = served.saturating_sub(current_at);
 
-        let relative = own.saturating_sub(theirs);
+        // Each of these durations is measured on a single clock, so an offset does not affect it.
+        let Some(since_written) = self.at.checked_sub(current_at) else {
+            return if_clocks_agreed;
+        };
+        let Some(since_served) = self.report.wall.checked_sub(served) else {
+            return if_clocks_agreed;
+        };
+        let if_clocks_differed = since_written.saturating_sub(since_served);
+
+        // The reporter's clock has not reached the record's time yet, so it cannot have agreed.
         if current_at > self.report.wall {
-            relative
-        } else {
-            relative.min(direct)
+            return if_clocks_differed;
         }
+
+        if_clocks_differed.min(if_clocks_agreed)
     }
 }
 
@@ -230,6 +236,7 @@ impl Evidence {
     /// Estimates the time since `current_at`. The shortest reading is taken, because a timer that
     /// fires late ends no call.
     fn downtime(&self, current_at: Duration, wall: Duration) -> Downtime {
+        // One reading per clock. A reporter's clock is advanced by the time since its report.
         let readings = || {
             self.reports
                 .values()
@@ -249,8 +256,8 @@ impl Evidence {
         }
     }
 
-    /// Returns how long after `current_at` the node was seen to serve, or `None` if no report
-    /// mentions it.
+    /// Returns how long after `current_at` the node was seen to serve, or `None` if it has neither
+    /// sent a report nor is mentioned in one.
     fn served_after(&self, node: NodeId, current_at: Duration) -> Option<Duration> {
         let seen = self.reports.values().filter_map(|received| {
             let served = received.report.served.get(&node)?;
@@ -261,19 +268,31 @@ impl Evidence {
 
     /// Whether a node that the record lists has served since, or may have.
     fn is_outdated(&self, stored: &StoredRecord, me: NodeId) -> bool {
-        let since = stored.current_at;
-        let has_served = |node| self.served_after(node, since).map(|after| after > MARGIN);
-        let any_served = || {
-            self.reports
-                .keys()
-                .any(|reporter| has_served(*reporter) == Some(true))
-        };
+        if stored.outdated {
+            return true;
+        }
 
-        // While a record was unresolved here, this node did not run its call.
-        let mut candidates =
-            holders(&stored.record).filter(|holder| !stored.pinned || holder.node != me);
-        stored.outdated
-            || candidates.any(|holder| has_served(holder.node).unwrap_or_else(any_served))
+        let has_served = |node| {
+            self.served_after(node, stored.current_at)
+                .is_some_and(|after| after > MARGIN)
+        };
+        for holder in holders(&stored.record) {
+            // While a record was unresolved here, this node did not run its call.
+            if stored.pinned && holder.node == me {
+                continue;
+            }
+
+            let may_have_served = match self.served_after(holder.node, stored.current_at) {
+                Some(after) => after > MARGIN,
+                // No report mentions the node, so the service of any reporter counts instead.
+                None => self.reports.keys().copied().any(has_served),
+            };
+            if may_have_served {
+                return true;
+            }
+        }
+
+        false
     }
 
     /// Assesses one record. Returns `None` if it has expired, or if a replica that it lists has
@@ -323,7 +342,7 @@ impl Evidence {
 pub(super) fn holders(record: &Record) -> impl Iterator<Item = MemberId> + '_ {
     std::iter::once(record.ballot.owner)
         .chain(record.listed())
-        .filter(|member| *member != MemberId::DARK)
+        .filter(|member| *member != PLACEHOLDER_OWNER)
 }
 
 #[cfg(test)]

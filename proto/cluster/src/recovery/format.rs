@@ -140,7 +140,7 @@ impl StoredRecord {
         let (written, mut record, mut suffix) = decode::<Record>(bytes)?;
         let pin = suffix.section::<Pin>().ok()?.unwrap_or(Pin::Unpinned);
         record.set_extensions(&suffix.finish().ok()?);
-        if record.is_nothing() {
+        if record.is_placeholder() {
             return None;
         }
 

@@ -4,10 +4,11 @@
 //! queried about it first, so that a restart does not disturb running calls.
 //!
 //! The record is dropped if the call has an owner or has ended, and stays pending while a running
-//! member has a replica. Otherwise it is restored as a replica of the placeholder owner
-//! `MemberId::DARK`, which counts as gone, so that the ordinary takeover follows. An outdated
-//! record is restored only if an endpoint confirms the call in a probe. Messages for the call are
-//! *parked* here until the decision (PROTOCOL.md rule 31, c to f).
+//! member has a replica. Otherwise it is restored as a replica of a placeholder owner
+//! ([`PLACEHOLDER_OWNER`]), which counts as gone, so that the ordinary takeover follows. A record
+//! is *outdated* if its call may have changed since it was written. It is then restored only if an
+//! endpoint confirms the call in a probe. Messages for the call are *parked* here until the
+//! decision (PROTOCOL.md rule 31, c to f).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,7 +18,9 @@ use crate::lineage::Lineage;
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::named_record::fingerprint;
 use crate::records::{RecordTable, Replica, Role};
-use crate::wire::{Batch, Frame, Keys, LocateResult, Members, MergeAck, Record, RelayPayload};
+use crate::wire::{
+    Batch, Frame, Keys, LocateResult, Members, MergeAck, PLACEHOLDER_OWNER, Record, RelayPayload,
+};
 use crate::work_queue::Work;
 use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::limits::{CSEQ_LEASE, T1_X64};
@@ -95,7 +98,7 @@ impl From<&LocateResult> for RecoveryReply {
                 ballot,
                 owner_silent,
                 ..
-            } if ballot.owner == MemberId::DARK => Self::Stored {
+            } if ballot.owner == PLACEHOLDER_OWNER => Self::Stored {
                 outdated: !owner_silent,
             },
             LocateResult::Copy { .. } => Self::Replica,
@@ -111,7 +114,7 @@ fn pending_locate_result(me: MemberId, outdated: bool) -> LocateResult {
     LocateResult::Copy {
         ballot: Ballot {
             epoch: 0,
-            owner: MemberId::DARK,
+            owner: PLACEHOLDER_OWNER,
         },
         members: Members::from_iter([me]),
         owner_silent: !outdated,
@@ -281,6 +284,7 @@ impl<H> RecoveryHandler<'_, H> {
             mut record,
             outdated,
         } = assessed;
+        // Endpoints reject a CSeq number below one that they have seen.
         if outdated {
             record.lease = record.lease.saturating_add(LEASES_SKIPPED * CSEQ_LEASE);
         }
@@ -338,7 +342,11 @@ impl<H> RecoveryHandler<'_, H> {
                 continue;
             }
 
-            for member in self.decide(key, now) {
+            let awaited = self.awaited_members(key, now);
+            if awaited.is_empty() {
+                self.decide(key, now);
+            }
+            for member in awaited {
                 let shard = self.cx.topology.shard_of(member, key);
                 queries
                     .entry(shard)
@@ -396,32 +404,35 @@ impl<H> RecoveryHandler<'_, H> {
             .is_some_and(|owned| owned.merge_from(self.cx, me, &request, now).is_some())
     }
 
-    /// Takes the next step for a record once the members have answered. Returns those whose answer
-    /// is still awaited, in which case nothing has changed.
-    fn decide(&mut self, key: CallId, now: Instant) -> Members {
+    /// Returns the members whose answer about a record is still needed.
+    fn awaited_members(&self, key: CallId, now: Instant) -> Members {
         let Some(pending) = self.pending.records.get(&key) else {
             return Members::new();
         };
 
-        let cx = &*self.cx;
-        let view = cx.view();
         let awaits_absent = now < pending.wait_until;
-        let unanswered: Members = view
-            .live()
-            .map(|info| info.id)
-            .filter(|member| *member != cx.me() && !pending.answered.contains(member))
-            .filter(|member| awaits_absent || !cx.is_absent(*member, key))
-            .collect();
-        if !unanswered.is_empty() {
-            return unanswered;
-        }
+        self.cx
+            .topology
+            .others()
+            .filter(|member| !pending.answered.contains(member))
+            .filter(|member| awaits_absent || !self.cx.is_absent(*member, key))
+            .collect()
+    }
 
+    /// Takes the next step for a record, once all awaited members have answered and none owns it.
+    fn decide(&mut self, key: CallId, now: Instant) {
+        let Some(pending) = self.pending.records.get(&key) else {
+            return;
+        };
+
+        let view = self.cx.view();
+        let awaits_absent = now < pending.wait_until;
         let is_down = |holder: MemberId| {
             !view
                 .node(holder.node)
                 .is_some_and(|info| info.state.is_live())
         };
-        // No member has answered that it owns the call.
+
         let record = &pending.replica.record;
         if self.records.has_role(key) {
             self.defer(key, now);
@@ -441,8 +452,6 @@ impl<H> RecoveryHandler<'_, H> {
             self.pending
                 .restart(key, Stage::Querying, now + RETRY_DELAY);
         }
-
-        Members::new()
     }
 
     /// Asks the shard to probe the endpoints of an outdated record.
@@ -515,7 +524,9 @@ impl<H> RecoveryHandler<'_, H> {
         if !pending.answered.contains(&from) {
             pending.answered.push(from);
         }
-        self.decide(key, now);
+        if self.awaited_members(key, now).is_empty() {
+            self.decide(key, now);
+        }
     }
 
     /// Handles the ack that the owner of a named record has merged the pending state.
@@ -550,7 +561,8 @@ impl<H> RecoveryHandler<'_, H> {
             );
         }
 
-        // Rule 22: the owner may be a member that was absent when the record was written.
+        // The owner may be a member that was cut off when the record was written. It then lacks the
+        // steps that were taken here, and must be sent the record (rule 22).
         let must_report = outcome == Outcome::Superseded
             && self.cx.reports_discarded
             && !pending.outdated
@@ -565,6 +577,8 @@ impl<H> RecoveryHandler<'_, H> {
         let mut parked = pending.parked.take();
         parked.retain(|routed| now.since(routed.since) < T1_X64);
         if must_report {
+            // The owner's ballot is unknown. The messages are delayed, so that the report precedes
+            // them.
             let ballot = Ballot::default();
             self.cx.report_discarded(pending.replica.aged(now), ballot);
             self.cx.work.add(Work::RouteLater {
@@ -588,7 +602,7 @@ impl<H> RecoveryHandler<'_, H> {
         let entry = self.records.entry(record.key, now);
         entry.promise(record.ballot);
         entry.role = Role::Replica(Box::new(Replica { record, at: now }));
-        self.cx.scan_if_orphaned(MemberId::DARK, now);
+        self.cx.scan_if_orphaned(PLACEHOLDER_OWNER, now);
     }
 }
 
@@ -612,7 +626,7 @@ fn with_placeholder_owner<H>(mut record: Record, cx: &ClusterContext<H>) -> Reco
     let mut lineage = Lineage::of(&record);
     for holder in former_holders() {
         let is_back = members.iter().any(|member| member.node == holder.node);
-        if !is_back && holder != MemberId::DARK {
+        if !is_back && holder != PLACEHOLDER_OWNER {
             lineage.add_absent(holder);
         }
     }
@@ -620,7 +634,7 @@ fn with_placeholder_owner<H>(mut record: Record, cx: &ClusterContext<H>) -> Reco
 
     record.members = members;
     record.old = Members::new();
-    record.ballot.owner = MemberId::DARK;
+    record.ballot.owner = PLACEHOLDER_OWNER;
     // Rule 23: the next block may have been in use before it reached any store.
     record.lease = record.lease.saturating_add(CSEQ_LEASE);
     record

@@ -3,6 +3,9 @@
 //! A restarted node waits for the nodes that its store's head lists. A running member also needs to
 //! know whether a store is missing: a call that no member has may then still come back, and must
 //! not be denied with 481 (PROTOCOL.md rule 31).
+//!
+//! Each member gossips its [`ColdStartState`]: `Waits` before it loads its store, `Woke` for a
+//! while afterwards, and then `Over`. The first two carry the members that its store listed.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +36,9 @@ pub fn others_serve(last: &LastMembership, view: &View) -> bool {
         .filter(|other| other.known && other.id != view.me)
         .any(|other| match other.meta.cold_start() {
             ColdStartState::Over => true,
+            // It is still the incarnation that this node knew, so it has survived.
             _ if last.lives.contains(&other.id) => true,
+            // It has stopped waiting, and its store listed this node.
             ColdStartState::Woke(members) => {
                 members.iter().any(|member| member.node == view.me.node)
             }
