@@ -9,6 +9,10 @@
 //! that member's record. When every member that responds has promised, the claimant continues the
 //! call from the highest-ranked record. [`PendingClaim`] collects the promises, and this module
 //! changes the member's role when the claim starts, succeeds or fails.
+//!
+//! A *ballot* is an epoch number and its owner's ID, and records *rank* by ballot and then version.
+//! Two kinds of record are created by a claim if no member has them: a named record (`is_name`,
+//! NAMES.md), and a call that an external client asks the cluster to *originate* (rule 30).
 
 use crate::context::{ClusterContext, ENDED, MemberShard, ReleaseMark};
 use crate::message_queue::{MessageQueue, WAIT_MAX};
@@ -23,6 +27,9 @@ use callring_base::time::{Duration, Instant};
 
 /// The delay before a former owner retries a rejected claim.
 const CLAIM_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// After a handover, a former owner waits this many times as long as a fenced one, provided that
+/// its successor responds (rule 16).
+const HANDOVER_WAIT_FACTOR: u32 = 10;
 
 /// Handles this member's claims, with access to the context and the record table.
 #[derive(Debug)]
@@ -59,9 +66,8 @@ impl<H> ClaimHandler<'_, H> {
             Some(Role::Replica(replica)) => {
                 let owner = replica.record.ballot.owner;
                 let backoff_until = self.records.backoff_until(key, self.cx);
-                if self.cx.is_unreachable(owner, key)
-                    && backoff_until.is_none_or(|until| now >= until)
-                {
+                let is_backing_off = backoff_until.is_some_and(|until| now < until);
+                if self.cx.is_unreachable(owner, key) && !is_backing_off {
                     self.start_claim(key, MessageQueue::default(), None, now);
                 } else {
                     // The message that follows will wait for local evidence, so start probing now.
@@ -207,7 +213,8 @@ impl<H> ClaimHandler<'_, H> {
         }
 
         claim.add_promise(self.cx, from, promise.record, now);
-        if claim.accept_owner_promise(from) {
+        if claim.awaited_owner() == Some(from) {
+            claim.on_owner_promised();
             self.continue_handover(key, promise.ballot, now);
         }
         self.advance_claim(key, now);
@@ -256,7 +263,8 @@ impl<H> ClaimHandler<'_, H> {
         };
 
         if let Some(entry) = self.records.get_mut(key) {
-            // Rule 15: claims of one epoch reject each other, so the higher one skips the next.
+            // Two claims of one epoch reject each other, and their retries would collide again. The
+            // one with the higher ballot therefore skips an epoch (rule 15).
             let wins_tie = ballot.epoch == rejection.ballot.epoch
                 && ballot < rejection.ballot
                 && matches!(rejection.refusal, RejectionReason::Promised { .. });
@@ -413,6 +421,7 @@ impl<H> ClaimHandler<'_, H> {
             return;
         }
 
+        // This node is the former owner. It first gives the next one time to send its record.
         let pause = self.cx.fenced_wait();
         let until = entry.backoff_until(self.cx).unwrap_or(entry.since + pause);
         if now < until {
@@ -421,8 +430,11 @@ impl<H> ClaimHandler<'_, H> {
 
         // A responsive successor is only slow, and reclaiming the call would slow it further.
         let awaits_successor = entry.successor().is_some_and(|successor| {
-            self.cx.is_present(successor, key)
-                && now < entry.since + self.cx.claim_timeout(successor, key).max(pause * 10)
+            let handover_timeout = self
+                .cx
+                .claim_timeout(successor, key)
+                .max(pause * HANDOVER_WAIT_FACTOR);
+            self.cx.is_present(successor, key) && now < entry.since + handover_timeout
         });
         if awaits_successor {
             self.cx.timers.revisit(now + pause, key);

@@ -6,6 +6,10 @@
 //! The variants of [`Frame`] keep their released names, and several of those are not the usual
 //! term. `Deaf` reports isolation, `Invite` requests a handover, and `Offer` and `Taken` request
 //! and acknowledge the merge of a named record.
+//!
+//! A *stall* is a time in which this process did not run. Its timeouts prove nothing then, so a
+//! long one is followed by a *grace period*, in which the other members get time to respond before
+//! they count as silent (PROTOCOL.md rule 26).
 
 use std::sync::Arc;
 
@@ -40,6 +44,12 @@ use callring_base::time::{Duration, Instant};
 /// waited in the link, and its call may have another owner now. It is dropped. A sender that still
 /// owns the call retransmits.
 const STALE_EGRESS: Duration = Duration::from_secs(1);
+
+/// Returns whether `frame` returns one of this member's timestamps, which proves that the link
+/// works in both directions.
+fn is_echo(frame: &Frame) -> bool {
+    matches!(frame, Frame::Ack(_) | Frame::Pong(_))
+}
 
 /// The ownership protocol for all calls of one shard, as a sans-IO state machine. `H` is the type
 /// of the outputs held at the gate (output commit).
@@ -156,7 +166,8 @@ impl<H> Cluster<H> {
 
     /// Handles a change of membership or metadata.
     pub fn on_view(&mut self, view: Arc<View>, now: Instant) {
-        let (ViewChange { joined, moved }, gone) = self.cx.set_view(view, now);
+        let gone = self.cx.linked_members_gone_in(&view);
+        let ViewChange { joined, moved } = self.cx.set_view(view, now);
         if joined {
             // A new member may have records that lookups did not find.
             self.lookups.clear_not_found();
@@ -202,8 +213,8 @@ impl<H> Cluster<H> {
         self.run_pending(now);
     }
 
-    /// Continues as the new incarnation `me` after a false Down, and claims the calls that this
-    /// member owned again. It keeps all records (rules 15 and 22).
+    /// Continues as the new incarnation `me`, because this member was declared Down while it was
+    /// running, and claims its calls again. It keeps all records (rules 15 and 22).
     pub fn on_renamed(&mut self, me: MemberId, now: Instant) {
         let is_ours = |role: &Role<H>| matches!(role, Role::Owned(_) | Role::Claiming(_));
         let owned = self.records.keys_where(|_, entry| is_ours(&entry.role));
@@ -303,14 +314,8 @@ impl<H> Cluster<H> {
 
         // This must be decided before the frame updates the failure detector.
         let is_stale = self.is_stale_egress(shard, &frame, now);
-        let is_echo = matches!(frame, Frame::Ack(_) | Frame::Pong(_));
-        // A keep-alive stands in for the echo of a busy shard.
-        let is_keep_alive = matches!(&frame, Frame::Ping(ping) if ping.session != session);
-
-        // Each of these steps updates state, and runs only if the previous one permits it.
-        let is_one_way = !is_keep_alive && self.cx.detector.check_one_way(shard, is_echo, now);
-        let is_alive = !is_one_way && self.cx.paths.on_direct_frame(shard, is_echo);
-        let was_silent = is_alive && self.cx.on_received(shard, now);
+        let is_echo = is_echo(&frame);
+        let was_silent = self.note_sign_of_life(shard, session, &frame, now);
 
         if !is_stale {
             self.handle_frame(shard, session, frame, now);
@@ -325,6 +330,31 @@ impl<H> Cluster<H> {
         }
 
         self.run_pending(now);
+    }
+
+    /// Passes a frame from the direct link to the failure detector, if it counts as a sign of life.
+    /// Returns whether that has ended the silence of its sender.
+    fn note_sign_of_life(
+        &mut self,
+        shard: MemberShard,
+        session: u64,
+        frame: &Frame,
+        now: Instant,
+    ) -> bool {
+        let is_echo = is_echo(frame);
+        // A keep-alive is a ping of another session, from a shard that is blocked and cannot echo.
+        let is_keep_alive = matches!(frame, Frame::Ping(ping) if ping.session != session);
+
+        // If the link has failed only towards the sender, its frames still arrive but its acks
+        // never will. It must then become silent, so that it is replaced.
+        if !is_keep_alive && self.cx.detector.check_one_way(shard, is_echo, now) {
+            return false;
+        }
+        if !self.cx.paths.on_direct_frame(shard, is_echo) {
+            return false;
+        }
+
+        self.cx.on_received(shard, now)
     }
 
     /// Returns whether `frame` is a datagram that has waited too long; see [`STALE_EGRESS`].
@@ -418,7 +448,7 @@ impl<H> Cluster<H> {
     }
 
     fn on_promise(&mut self, from: MemberId, promise: Promise, now: Instant) {
-        if self.cx.detector.is_later(now) {
+        if self.cx.detector.has_time_passed(now) {
             // The promise may have waited in a buffer during a stall that is not detected yet.
             self.detect_stall(now);
         }
@@ -623,7 +653,7 @@ impl<H> Cluster<H> {
     /// Returns the next effect. Replication batches are formed here, from all changes since the
     /// last drain.
     pub fn poll_effect(&mut self, now: Instant) -> Option<Effect<H>> {
-        if self.cx.detector.is_later(now) {
+        if self.cx.detector.has_time_passed(now) {
             // The process may have stalled in the middle of an iteration, holding old inputs.
             self.detect_stall(now);
             self.run_pending(now);
@@ -643,8 +673,8 @@ impl<H> Cluster<H> {
 
     // ---- stalls and silence ----
 
-    /// Returns whether this member has just stalled for long enough that others may have waited for
-    /// it.
+    /// Checks how late this shard is running, and starts a grace period after a long stall. Returns
+    /// whether it has stalled for long enough that others may have waited for it.
     fn detect_stall(&mut self, now: Instant) -> bool {
         let deadline = self.cx.next_deadline();
         let StallCheck { stalled, grace } = self.cx.detector.detect_stall(deadline, now);
@@ -666,15 +696,17 @@ impl<H> Cluster<H> {
         self.setup().give_up_backlog(&grace, now);
 
         let is_early = |key| self.records.owned(key).is_some_and(OwnedCall::is_early);
-        let expired = grace.follows_stall_of(T1_X64);
+        let has_outlasted_transactions = grace.follows_stall_of(T1_X64);
         SetupHandler {
             cx: &mut self.cx,
             setup: &mut self.setup,
         }
-        .reopen_reservations(expired, is_early, now);
+        .reopen_reservations(has_outlasted_transactions, is_early, now);
 
-        if expired {
-            // So late, a REGISTER with an old CSeq would count as a restart (NAMES.md N13).
+        if has_outlasted_transactions {
+            // The senders of the queued messages have timed out. A REGISTER that is served so late
+            // could undo a newer one, because its old CSeq would count as a restart of the UA
+            // (NAMES.md N13).
             self.drop_held(|key, message| key.is_name() || is_sip(message), now);
         }
     }

@@ -24,7 +24,7 @@ pub(super) struct RoutedMessage {
     pub(super) since: Instant,
     /// The sender will abandon the call if it is reported as not found. This is false during call
     /// setup, when the message can start the call again.
-    pub(super) miss_is_final: bool,
+    pub(super) not_found_is_final: bool,
 }
 
 impl RoutedMessage {
@@ -34,7 +34,7 @@ impl RoutedMessage {
             message,
             hops: 0,
             since,
-            miss_is_final: true,
+            not_found_is_final: true,
         }
     }
 
@@ -45,7 +45,7 @@ impl RoutedMessage {
             message,
             hops: 0,
             since,
-            miss_is_final: false,
+            not_found_is_final: false,
         }
     }
 

@@ -79,17 +79,23 @@ impl RecordKinds {
         self.0.inherit(kind(key), aged)
     }
 
-    /// Returns whether a state expired at least `for_ms` ago. Owners pass a positive time. Replicas
-    /// pass 0, and then get the allowance [`EXPIRY_SKEW_MS`].
-    pub(crate) fn has_expired(self, key: CallId, aged: AgedState<'_>, for_ms: u32) -> bool {
-        let lifetime_ms = match aged.state {
+    /// Returns whether the owner's state expired at least `for_ms` ago.
+    pub(crate) fn has_expired_for(self, key: CallId, aged: AgedState<'_>, for_ms: u32) -> bool {
+        aged.age_ms >= self.lifetime_ms(key, aged).saturating_add(for_ms)
+    }
+
+    /// Returns whether a replica's state has expired. Its age lags a little behind the owner's, so
+    /// [`EXPIRY_SKEW_MS`] is added.
+    pub(crate) fn has_expired_on_replica(self, key: CallId, aged: AgedState<'_>) -> bool {
+        aged.age_ms.saturating_add(EXPIRY_SKEW_MS) >= self.lifetime_ms(key, aged)
+    }
+
+    /// Returns the age at which a state expires.
+    fn lifetime_ms(self, key: CallId, aged: AgedState<'_>) -> u32 {
+        match aged.state {
             [] => 0,
             state => self.0.lasts_ms(kind(key), state),
-        };
-
-        // A replica's age lags a little behind the owner's.
-        let skew_ms = if for_ms == 0 { EXPIRY_SKEW_MS } else { 0 };
-        aged.age_ms.saturating_add(skew_ms) >= lifetime_ms.saturating_add(for_ms)
+        }
     }
 }
 

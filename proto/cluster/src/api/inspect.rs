@@ -211,7 +211,7 @@ impl<H> Cluster<H> {
                 gauges.ownerless += u64::from(is_ownerless);
                 self.gauge_replica(record, gauges);
             }
-            Role::Claiming(claim) if claim.best().is_nothing() => {}
+            Role::Claiming(claim) if claim.best().is_placeholder() => {}
             Role::Claiming(claim) => {
                 gauges.ownerless += u64::from(!claim.best().has_ended());
                 self.gauge_replica(claim.best(), gauges);

@@ -25,12 +25,17 @@ impl<H> Cluster<H> {
 
         let owner = record.ballot.owner;
         let me = self.cx.me().node;
-        match entry.role {
-            Role::Claiming(_) => true,
-            // A former owner's record is current after a handover, and outdated after a takeover.
-            _ if owner.node == me && entry.ballot().owner.node != me => entry.successor().is_some(),
-            _ => owner.node == me || !owners.contains(&owner),
+        if matches!(entry.role, Role::Claiming(_)) {
+            return true;
         }
+        if owner.node != me {
+            return !owners.contains(&owner);
+        }
+
+        // A former owner's record is current after a handover, and outdated after a takeover.
+        let has_yielded = entry.ballot().owner.node != me;
+        let was_handed_over = entry.successor().is_some();
+        !has_yielded || was_handed_over
     }
 
     /// Returns the milliseconds since this shard last yielded a record to another owner.

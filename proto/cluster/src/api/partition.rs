@@ -47,7 +47,10 @@ impl<H> Cluster<H> {
         let minority_since = cx.initiative.minority_since();
         let alone_since = minority_since.max(cx.readiness.returned_at());
         match alone_since {
+            // Without the majority, the call must have been served since this member lost it or
+            // returned from stepping aside.
             Some(since) => served_at >= since && !cx.detector.is_in_grace_period(),
+            // The majority is back, but the other side may have taken the call over before.
             None => cx.holds_majority(key) && !cx.initiative.has_regained_since(served_at),
         }
     }
@@ -153,7 +156,7 @@ impl<H> Cluster<H> {
     /// Returns whether this member has stepped aside, and its endpoints may have moved to others.
     #[must_use]
     pub fn may_be_deserted(&self) -> bool {
-        self.cx.readiness.may_be_deserted()
+        self.cx.readiness.may_have_lost_endpoints()
     }
 
     /// Returns whether this member has stepped aside, and serves again without the majority.

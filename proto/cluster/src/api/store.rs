@@ -42,12 +42,13 @@ impl<H> Cluster<H> {
             .take(limit)
             .collect();
         keys.into_iter()
-            .filter_map(|key| self.change(key, now))
+            .filter_map(|key| self.take_change(key, now))
             .collect()
     }
 
-    /// Returns what to write under `key`, unless the store has been given that already.
-    fn change(&mut self, key: CallId, now: Instant) -> Option<(CallId, Option<Record>)> {
+    /// Returns the key with the record to write, or with no record if the key must be deleted.
+    /// Returns `None` if the store needs no change. A change counts as written from now on.
+    fn take_change(&mut self, key: CallId, now: Instant) -> Option<(CallId, Option<Record>)> {
         // After a restart, nothing would show that a first record needs a new verdict of the
         // arbiters (SIP.md S3.9).
         let is_tentative = self.records.owned(key).is_some_and(OwnedCall::is_tentative);
@@ -89,7 +90,7 @@ impl<H> Cluster<H> {
         let mut write = std::mem::take(&mut self.cx.writes.next);
         let mut changes = Vec::new();
         for &key in &write.keys {
-            changes.extend(self.change(key, now));
+            changes.extend(self.take_change(key, now));
             if let Some(owned) = self.records.owned(key)
                 && !owned.is_tentative()
             {
@@ -156,7 +157,8 @@ impl<H> Cluster<H> {
 
     /// Reports whether an endpoint has confirmed the call.
     pub fn end_probe(&mut self, key: CallId, confirmed: bool, now: Instant) {
-        if self.recovery().end_probe(key, confirmed, now) {
+        let is_dropped = self.recovery().end_probe(key, confirmed, now);
+        if is_dropped {
             self.run_pending(now);
         }
     }

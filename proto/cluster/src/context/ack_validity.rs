@@ -1,9 +1,13 @@
 //! Decides whether an old ack of a named record is still valid (NAMES.md N9).
 //!
-//! Rule 6 infers validity from echoes without a gap, but there is always a gap in the minute
-//! between two refreshes. Replicas therefore report silence explicitly: a stream is ordered, and
-//! `Missed` precedes every echo after a silence. A fresh echo without a preceding `Missed` proves
-//! that the replica made no promise on the grounds of silence.
+//! An ack is valid while its sender cannot have found the owner silent, because it may then have
+//! promised the record to another member. For a call, the owner infers that from an unbroken series
+//! of replies, or *echoes* (PROTOCOL.md rule 6). A named record, such as a user's registrations, is
+//! idle for a minute between two refreshes, so its series always has a gap.
+//!
+//! Replicas therefore report silence explicitly, with a `Missed` frame. A stream is ordered, so
+//! that frame precedes every later echo. A fresh echo without a preceding `Missed` proves that the
+//! replica made no promise on the grounds of silence.
 
 use std::collections::BTreeMap;
 

@@ -1,13 +1,18 @@
-//! The failure detector, which decides whether a member's shard is silent (PROTOCOL.md, Terms).
+//! The failure detector, which decides whether a member's shard is silent (PROTOCOL.md,
+//! Definitions).
 //!
-//! A shard is *silent* if no frame has arrived from it for `silence` while a reply was due. The
-//! shard's own thread answers pings, so a hung shard is silent even if its connection is up.
+//! Pings and batches carry a timestamp, which the receiver *echoes* in its reply. A shard is
+//! *silent* if a reply is due and no frame has arrived from it for the timeout `silence`. That
+//! timeout follows the round-trip time, and grows after false alarms. The shard's own thread
+//! replies to pings, so a hung shard is silent even if its connection is up.
+//!
 //! Silence is local evidence, not membership: other members may still reach the shard, and any
 //! frame from it ends the silence, unless the link works in that direction only. The detector sends
 //! nothing; it only reports when to ping.
 //!
-//! It also tracks echoes (rule 6). An echoed timestamp proves that the shard received from this
-//! member after that time, and so cannot have found it silent since.
+//! Echoes also show whether an ack is still valid (rule 6). An echoed timestamp proves that the
+//! shard received from this member after that time. While such echoes follow each other closely,
+//! the shard cannot have found this member silent.
 //!
 //! After this member has itself stalled or been isolated, its timeouts prove nothing. In the
 //! [`GracePeriod`] that follows, each shard is *unconfirmed* until it echoes a new timestamp.
@@ -44,7 +49,7 @@ const LATE_RESTARTS_MAX: u8 = 3;
 struct ContactState {
     /// When the latest frame arrived.
     received_at: Option<Instant>,
-    /// The time of the oldest probe that no echo has covered.
+    /// Since when a reply has been due, or `None` if every timestamp has been echoed.
     due_since: Option<Instant>,
     /// When the latest ping was sent.
     pinged_at: Option<Instant>,
@@ -53,6 +58,7 @@ struct ContactState {
     /// From this timestamp to `echo`, no gap was long enough for the shard to find this member
     /// silent.
     unbroken_since: Instant,
+    /// The shard has been found silent, and has given no sign of life since.
     silent: bool,
     /// The shard has not proved that it is alive since the grace period began (rule 26).
     unconfirmed: bool,
@@ -226,6 +232,8 @@ impl FailureDetector {
             return false;
         };
 
+        // The link is one-way once an echo is long overdue although other frames keep the shard
+        // from becoming silent. It stays so until the next echo or grace period.
         let is_overdue = |due: Instant| {
             let since = due.max(contact.returned_at).max(self.grace_ended_at);
             !contact.silent && now.since(since) >= self.silence_max(contact)
@@ -291,7 +299,7 @@ impl FailureDetector {
         let floor = self.floor;
         let in_grace = self.grace.is_some();
         let proves_liveness = match &mut self.grace {
-            Some(grace) => stamp <= now && grace.proves(stamp, now),
+            Some(grace) => stamp <= now && grace.on_echo(stamp, now),
             None => true,
         };
 
@@ -316,7 +324,10 @@ impl FailureDetector {
 
         contact.echo = Some(stamp);
         contact.late_restarts = 0;
-        contact.unconfirmed &= !proves_liveness;
+        if proves_liveness {
+            contact.unconfirmed = false;
+        }
+
         // The oldest probe is answered. If a later ping is in flight, its reply is due next.
         if contact.due_since.is_some_and(|since| since <= stamp) {
             contact.due_since = contact.pinged_at.filter(|pinged_at| *pinged_at > stamp);
@@ -423,14 +434,15 @@ impl FailureDetector {
         self.grace.as_ref().is_some_and(GracePeriod::is_isolated)
     }
 
-    /// Returns whether a recent stall or isolation bars this member from arbitration (rule 27).
+    /// Returns whether this member has recently stalled or been isolated. It may have missed
+    /// reservations of INVITEs then, and must not grant any (rule 27).
     #[must_use]
     pub(crate) fn must_abstain(&self, now: Instant) -> bool {
         self.grace.is_some() || now < self.abstain_until
     }
 
     /// Returns whether time has passed since this shard last ran, so that it may have stalled.
-    pub(crate) fn is_later(&self, now: Instant) -> bool {
+    pub(crate) fn has_time_passed(&self, now: Instant) -> bool {
         now > self.ran_at
     }
 
@@ -484,6 +496,7 @@ impl FailureDetector {
                 .floor
                 .max(contact.rtt.unwrap_or_default() * SILENCE_ROUND_TRIPS);
             let is_overdue = |due: Instant| match contact.received_at {
+                // The start of the grace period has reset `due`, so only the last frame counts.
                 Some(at) if contact.unconfirmed => now.since(at) >= base,
                 Some(at) => now.since(at.max(due)) >= base,
                 None => true,
@@ -529,7 +542,8 @@ impl FailureDetector {
     /// Returns when the grace period ends, if one is in progress.
     fn grace_deadline(&self) -> Option<Instant> {
         let grace = self.grace.as_ref()?;
-        Some(grace.until(self.has_several(|_| true), self.floor))
+        let had_several_members = self.has_several(|_| true);
+        Some(grace.until(had_several_members, self.floor))
     }
 
     /// Returns whether two or more members owe a reply and nothing is received, which points to a
@@ -607,7 +621,7 @@ impl FailureDetector {
     }
 
     /// Returns when the shard becomes silent, if its timeout is running.
-    fn due(&self, contact: &ContactState) -> Option<Instant> {
+    fn silence_deadline(&self, contact: &ContactState) -> Option<Instant> {
         if contact.silent || contact.unconfirmed {
             return None;
         }
@@ -619,7 +633,7 @@ impl FailureDetector {
 
     /// Returns each shard from which a reply is due, and when to search for an indirect path to it
     /// (rule 35). That leaves three quarters of the base timeout until it becomes silent.
-    pub(super) fn overdue(&self) -> impl Iterator<Item = (MemberShard, Instant)> + '_ {
+    pub(super) fn search_starts(&self) -> impl Iterator<Item = (MemberShard, Instant)> + '_ {
         self.awaited.iter().filter_map(|shard| {
             let contact = self.contacts.get(shard)?;
             let since = contact
@@ -641,7 +655,7 @@ impl FailureDetector {
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.awaited
             .iter()
-            .filter_map(|shard| self.due(self.contacts.get(shard)?))
+            .filter_map(|shard| self.silence_deadline(self.contacts.get(shard)?))
             .chain(self.grace_deadline())
             .min()
     }
@@ -664,19 +678,7 @@ impl FailureDetector {
         self.end_grace_period(now);
 
         let mut timeouts = Timeouts::default();
-        let expired: Vec<ExpiredTimeout> = self
-            .awaited
-            .iter()
-            .filter_map(|shard| {
-                let contact = self.contacts.get(shard)?;
-                Some(ExpiredTimeout {
-                    shard: *shard,
-                    deadline: self.due(contact)?,
-                    silence: self.silence(contact),
-                })
-            })
-            .filter(|timeout| timeout.deadline <= now)
-            .collect();
+        let expired = self.expired_timeouts(now);
 
         // Rule 26: if nothing arrives from any member, the fault is probably local.
         if !expired.is_empty() && !stalled && self.seems_isolated(now) {
@@ -684,15 +686,11 @@ impl FailureDetector {
             return timeouts;
         }
 
-        for ExpiredTimeout {
-            shard,
-            deadline,
-            silence,
-        } in expired
-        {
+        for timeout in expired {
+            let shard = timeout.shard;
             let contact = self.contact(shard);
             // A timeout that this member handles late may be its own fault, so it starts again.
-            let is_handled_late = stalled || now.since(deadline) > silence / 4;
+            let is_handled_late = stalled || now.since(timeout.deadline) > timeout.silence / 4;
             if is_handled_late && contact.late_restarts < LATE_RESTARTS_MAX {
                 contact.late_restarts += 1;
                 contact.due_since = Some(now);
@@ -704,6 +702,24 @@ impl FailureDetector {
             }
         }
         timeouts
+    }
+
+    /// Returns the timeouts whose deadline has passed, in the order of their shards.
+    fn expired_timeouts(&self, now: Instant) -> Vec<ExpiredTimeout> {
+        let mut expired = Vec::new();
+        for &shard in &self.awaited {
+            if let Some(contact) = self.contacts.get(&shard)
+                && let Some(deadline) = self.silence_deadline(contact)
+                && deadline <= now
+            {
+                expired.push(ExpiredTimeout {
+                    shard,
+                    deadline,
+                    silence: self.silence(contact),
+                });
+            }
+        }
+        expired
     }
 
     /// Ends the grace period if its deadline has passed.

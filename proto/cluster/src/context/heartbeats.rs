@@ -26,8 +26,9 @@ fn is_within(at: Option<Instant>, span: Duration, now: Instant) -> bool {
 }
 
 impl<H> ClusterContext<H> {
-    /// Sends the pings that are due. A shard that `is_empty` and has no release pending sends none.
-    /// The timer runs in any case, because its lateness reveals a stall.
+    /// Sends the pings that are due. A shard that has no calls (`is_empty`) and no release pending
+    /// depends on no other member, and sends none. The timer runs in any case, because its lateness
+    /// reveals a stall.
     pub(crate) fn send_heartbeats(&mut self, is_empty: bool, now: Instant) {
         let interval = self.heartbeat_interval();
         self.sends_heartbeats = !is_empty || self.streams.releases.due(self.view()) > 0;
@@ -38,9 +39,10 @@ impl<H> ClusterContext<H> {
                 self.links().send_stamps(now);
             }
         } else if self.detector.suspects_no_shard() && self.paths.is_empty() {
-            self.ping_quiet(interval, now);
+            // No shard is silent or unconfirmed, and no indirect path is in use or being sought.
+            self.ping_quiet_links(interval, now);
         } else {
-            self.ping_idle(interval / 2, now);
+            self.ping_all_due(interval / 2, now);
         }
 
         self.settle_view();
@@ -73,13 +75,13 @@ impl<H> ClusterContext<H> {
     }
 
     /// Pings each linked shard that has not been pinged within `period`.
-    fn ping_idle(&mut self, period: Duration, now: Instant) {
+    fn ping_all_due(&mut self, period: Duration, now: Instant) {
         let is_due = |cx: &Self, shard| !is_within(cx.detector.pinged_at(shard), period, now);
         self.ping_if(is_due, now);
     }
 
     /// Pings the shards that can have calls in common with this one, and have sent nothing lately.
-    fn ping_quiet(&mut self, interval: Duration, now: Instant) {
+    fn ping_quiet_links(&mut self, interval: Duration, now: Instant) {
         let is_due = |cx: &Self, shard| {
             let pinged = cx.detector.pinged_at(shard);
             let received = cx.detector.received_at(shard);
@@ -104,25 +106,21 @@ impl<H> ClusterContext<H> {
     /// is the one that is cut off (rule 26).
     pub(super) fn ping_linked(&mut self, now: Instant) {
         if self.sends_heartbeats {
-            self.ping_idle(self.heartbeat_interval(), now);
+            self.ping_all_due(self.heartbeat_interval(), now);
         }
     }
 
     /// Pings a shard whose reply to another member is overdue, because a takeover would need this
     /// member's own evidence (rule 11). The cap applies, because under load many are overdue.
     pub(super) fn ping_suspect(&mut self, shard: MemberShard, now: Instant) {
-        if self.sends_heartbeats
-            && !is_within(
-                self.detector.received_at(shard),
-                self.policy.silence / 4,
-                now,
-            )
-            && !is_within(
-                self.detector.pinged_at(shard),
-                self.heartbeat_interval(),
-                now,
-            )
-        {
+        let received_at = self.detector.received_at(shard);
+        let has_just_responded = is_within(received_at, self.policy.silence / 4, now);
+        if !self.sends_heartbeats || has_just_responded {
+            return;
+        }
+
+        let pinged_at = self.detector.pinged_at(shard);
+        if !is_within(pinged_at, self.heartbeat_interval(), now) {
             self.links().ping(shard, now);
         }
     }

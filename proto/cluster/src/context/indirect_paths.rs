@@ -1,6 +1,9 @@
 //! The indirect paths of one shard: the witnesses through which other shards still respond when
 //! their direct links do not (PROTOCOL.md rule 35). All state is per member shard, none per call.
 //!
+//! A *witness* is a third member that forwards frames. A path is *proven* once the shard has echoed
+//! a timestamp through one. `witnesses` takes the steps between these phases:
+//!
 //! ```text
 //!   New -> PingedFew -> PingedAll -> Failed
 //!           ^     |        |         |
@@ -148,14 +151,18 @@ impl IndirectPaths {
     /// If the link has failed only towards the shard, its frames arrive but its acks never will. It
     /// must then become silent, or it would hold up outputs while no member may take over.
     pub(crate) fn on_direct_frame(&mut self, shard: MemberShard, is_echo: bool) -> bool {
-        match self.all.get(&shard) {
-            Some(path) if path.is_requested && !is_echo => path.echo.is_none(),
-            Some(_) => {
-                self.all.remove(&shard);
-                true
-            }
-            None => true,
+        let Some(path) = self.all.get(&shard) else {
+            return true;
+        };
+
+        // The shard receives nothing on this link. Its frames count only until a path is proven.
+        if path.is_requested && !is_echo {
+            return path.echo.is_none();
         }
+
+        // The direct link works, so the path is no longer needed.
+        self.all.remove(&shard);
+        true
     }
 
     /// Restarts all searches and checks, because the earlier ones prove nothing (rule 26).
@@ -186,7 +193,7 @@ impl IndirectPaths {
         }
 
         let new_searches = detector
-            .overdue()
+            .search_starts()
             .filter(|(shard, _)| !self.all.contains_key(shard))
             .map(|(_, at)| at);
         let steps = self.all.values().filter_map(|path| path.due);

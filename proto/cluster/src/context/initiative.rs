@@ -12,6 +12,9 @@
 //!
 //! [`Initiative::check_contact`] and the queries that use it take `&mut self`, because they request
 //! a probe if there has been no contact. [`Initiative::poll_probe`] passes that on to the shard.
+//!
+//! A member that is cut off in a larger cluster *steps aside*: it stops serving SIP, so that the
+//! endpoints move to the others (rule 39). Contact does not count while it does.
 
 use callring_base::time::{Duration, Instant};
 
@@ -76,6 +79,18 @@ struct Minority {
     after_step_aside: Option<AfterStepAside>,
 }
 
+impl Minority {
+    /// Returns whether no other member responds.
+    fn is_alone(&self) -> bool {
+        self.responding <= 1
+    }
+
+    /// Returns whether fewer than half of the members respond, so the others may be a majority.
+    fn is_outnumbered(&self) -> bool {
+        self.responding * 2 < self.total
+    }
+}
+
 /// The probes of endpoints during one minority.
 #[derive(Clone, Copy, Debug)]
 struct ProbeSchedule {
@@ -124,8 +139,9 @@ impl Initiative {
         } = headcount;
         self.resumes_at.take_if(|at| *at <= now);
         self.has_met_others |= responding > 1;
-        // The two are equal if a minority begins or ends with this update.
-        if is_majority == self.minority.is_some() {
+
+        let was_majority = self.minority.is_none();
+        if is_majority != was_majority {
             tracing::debug!(
                 responding,
                 total,
@@ -168,10 +184,11 @@ impl Initiative {
 
         // The majority can also return because a lost member no longer counts, which is no heal.
         let is_healed = responding > past.responding;
+        // One of two members that had contact has gone on serving its calls.
         let has_acted = past.has_contact && total == 2;
         if is_healed && now.since(past.since) >= ADOPTION_AFTER && !has_acted {
             self.resumes_at = Some(now + RECONNECT_TIME);
-            let was_disconnected = !past.has_contact && past.responding <= 1;
+            let was_disconnected = !past.has_contact && past.is_alone();
             self.reconnected_at = was_disconnected.then_some(now);
         }
     }
@@ -236,7 +253,7 @@ impl Initiative {
             LINK_WAIT
         };
         self.minority.as_ref().is_some_and(|minority| {
-            minority.responding * 2 < minority.total && now.since(minority.since) < link_wait
+            minority.is_outnumbered() && now.since(minority.since) < link_wait
         })
     }
 
@@ -266,20 +283,18 @@ impl Initiative {
     /// Returns whether neither another node nor an endpoint responds. Asks for a probe if so.
     /// `is_falling_silent` means that the last members are about to become silent.
     pub(crate) fn seems_disconnected(&mut self, is_falling_silent: bool) -> bool {
-        let is_alone = self
-            .minority
-            .as_ref()
-            .is_some_and(|minority| minority.responding <= 1);
-        (is_alone || is_falling_silent || self.is_aside) && self.can_probe && !self.check_contact()
+        let is_alone = self.minority.as_ref().is_some_and(Minority::is_alone);
+        let lacks_members = is_alone || is_falling_silent || self.is_aside;
+        lacks_members && self.can_probe && !self.check_contact()
     }
 
     /// Returns whether fewer than half of the members respond, and they may have lost the endpoints
     /// too, just after the `arrival` of a message. Asks for a probe if so.
     pub(crate) fn may_be_disconnected_since(&mut self, arrival: Instant) -> bool {
-        let is_older = self.minority.as_ref().is_some_and(|minority| {
-            minority.responding * 2 < minority.total && arrival < minority.since + FORWARDING_TIME
+        let may_predate_minority = self.minority.as_ref().is_some_and(|minority| {
+            minority.is_outnumbered() && arrival < minority.since + FORWARDING_TIME
         });
-        is_older && self.can_probe && !self.check_contact()
+        may_predate_minority && self.can_probe && !self.check_contact()
     }
 
     /// Returns whether the first endpoint has reached this member so recently that it may have been
@@ -293,33 +308,13 @@ impl Initiative {
     pub(crate) fn on_contact(&mut self, now: Instant) -> bool {
         self.first_contact_at.get_or_insert(now);
 
-        let minority = self.minority.as_mut();
-        let Some(minority) = minority.filter(|minority| minority.contact_from.is_none()) else {
+        // Only the first contact in a minority changes anything.
+        let probation = match &self.minority {
+            Some(minority) if minority.contact_from.is_none() => self.probation(minority, now),
+            _ => return false,
+        };
+        let Some(minority) = &mut self.minority else {
             return false;
-        };
-
-        let first_probe = minority.probes.map_or(now, |probes| probes.first);
-        let has_just_returned = self
-            .reconnected_at
-            .is_some_and(|at| now.since(at) < RECONNECT_TIME);
-        let timeout = if self.has_met_others {
-            PROBE_TIMEOUT
-        } else {
-            PROBE_TIMEOUT_AFTER_START
-        };
-
-        // Rules 36 and 39: contact counts at once only if nothing suggests that this member's own
-        // network was down.
-        let probation = match minority.after_step_aside {
-            Some(AfterStepAside::HadContact) => None,
-            Some(AfterStepAside::LackedContact { returned_at })
-                if now.since(returned_at) < ADDRESS_RETURN =>
-            {
-                Some(PROBATION)
-            }
-            None if now.since(first_probe) <= timeout && !has_just_returned => None,
-            _ if minority.total <= 2 || self.is_aside => Some(PROBATION),
-            _ => Some(PROBATION_AMONG_MANY),
         };
 
         minority.has_contact = probation.is_none();
@@ -327,6 +322,43 @@ impl Initiative {
         minority.wants_probe = false;
         tracing::debug!(counts_now = minority.has_contact, "an endpoint is in reach");
         minority.has_contact
+    }
+
+    /// Returns how long contact that begins `now` must wait before it counts. It counts at once
+    /// only if nothing suggests that this member's own network was down (rules 36 and 39).
+    fn probation(&self, minority: &Minority, now: Instant) -> Option<Duration> {
+        match minority.after_step_aside {
+            Some(AfterStepAside::HadContact) => return None,
+            Some(AfterStepAside::LackedContact { returned_at })
+                if now.since(returned_at) < ADDRESS_RETURN =>
+            {
+                return Some(PROBATION);
+            }
+            None if self.is_prompt_contact(minority, now) => return None,
+            Some(AfterStepAside::LackedContact { .. }) | None => {}
+        }
+
+        if minority.total <= 2 || self.is_aside {
+            Some(PROBATION)
+        } else {
+            Some(PROBATION_AMONG_MANY)
+        }
+    }
+
+    /// Returns whether contact that begins `now` follows the first probe closely, and this member
+    /// has not just been disconnected.
+    fn is_prompt_contact(&self, minority: &Minority, now: Instant) -> bool {
+        let first_probe = minority.probes.map_or(now, |probes| probes.first);
+        let timeout = if self.has_met_others {
+            PROBE_TIMEOUT
+        } else {
+            PROBE_TIMEOUT_AFTER_START
+        };
+        let has_just_reconnected = self
+            .reconnected_at
+            .is_some_and(|at| now.since(at) < RECONNECT_TIME);
+
+        now.since(first_probe) <= timeout && !has_just_reconnected
     }
 
     /// Notes that a virtual IP has moved to this node. Earlier probes could not use it, so their
@@ -347,7 +379,7 @@ impl Initiative {
         };
 
         // A member that stays alone probes in any case, so that it can tell if contact is late.
-        let needs_first_probe = minority.responding <= 1
+        let needs_first_probe = minority.is_alone()
             && now.since(minority.since) >= FIRST_PROBE_AFTER
             && minority.probes.is_none()
             && minority.contact_from.is_none();

@@ -26,13 +26,27 @@ pub(super) struct Headcount {
 pub(crate) struct Majority {
     /// The nodes of the last view in which all members responded.
     settled: BTreeSet<NodeId>,
-    /// Members whose port was found closed since they last responded.
+    /// Members whose host has refused a connection since they last responded. Their process has
+    /// probably stopped.
     pub(super) port_closed: BTreeSet<MemberId>,
     /// When a port was last found closed. Frames that were in flight then disprove nothing.
     pub(super) port_closed_at: Option<Instant>,
     /// This member has started alone with stored records that name others. It counts as one of two
     /// until another joins, because it cannot tell their failure from its own lost network.
     expects_others: bool,
+}
+
+/// Returns whether the `live` nodes are enough to replace the `previous` settled view.
+fn may_replace(live: &BTreeSet<NodeId>, previous: &BTreeSet<NodeId>) -> bool {
+    let are_most_live =
+        |nodes: &BTreeSet<NodeId>| live.intersection(nodes).count() * 2 > nodes.len();
+    if previous.len() <= 1 || are_most_live(previous) {
+        return true;
+    }
+
+    // New nodes count too. An operator who starts replacements for lost members has chosen the side
+    // that continues.
+    are_most_live(&(previous | live))
 }
 
 impl Majority {
@@ -51,18 +65,16 @@ impl Majority {
     ) -> bool {
         let view = &topology.view;
         let is_known = |info: &MemberInfo| self.settled.contains(&info.id.node);
-        if view.live().count() == self.settled.len() && view.live().all(is_known) {
+        let is_unchanged = view.live().count() == self.settled.len() && view.live().all(is_known);
+        if is_unchanged {
             return false;
         }
 
+        // A node that has stopped cannot be on the other side of a partition.
         let mut previous = self.settled.clone();
         previous.retain(|node| view.node(*node).is_none_or(|info| !self.has_stopped(info)));
         let live: BTreeSet<NodeId> = view.live().map(|info| info.id.node).collect();
-        let are_most_live =
-            |nodes: &BTreeSet<NodeId>| live.intersection(nodes).count() * 2 > nodes.len();
-        // An operator who starts replacements for lost members has chosen the side that continues.
-        let are_enough =
-            previous.len() <= 1 || are_most_live(&previous) || are_most_live(&(&previous | &live));
+        let are_enough = may_replace(&live, &previous);
 
         let was_held = self.is_held(topology, &responds);
         // A partition removes members one by one, and an idle shard may not find the rest silent.

@@ -10,6 +10,11 @@
 //! - *silent*: it owes this member a reply, and the failure detector's timeout has expired.
 //! - *absent*: gone or silent. It is *present* if it is linked and not absent.
 //! - *unreachable*: absent, and no third member (a *witness*) can forward frames to it.
+//!
+//! A member that has lost the others may be the one that is cut off. It therefore acts on its own
+//! *initiative*, for example to run a call's timers, only with the majority, or in a cluster of two
+//! if it has *contact* with endpoints (PROTOCOL.md rule 36). The queries about that mutate the
+//! context, because they recount the members and may request a probe of the endpoints.
 
 mod ack_validity;
 mod clocks;
@@ -61,7 +66,7 @@ use crate::policy::Replication;
 use crate::sabotage::{Break, Revert, Sabotage};
 use crate::stats::Stats;
 use crate::view::{MemberState, View};
-use crate::wire::{Ending, Frame, Members, Record};
+use crate::wire::{Ending, Frame, Members, PLACEHOLDER_OWNER, Record};
 use crate::work_queue::{Work, WorkQueue};
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::rng::Rng;
@@ -257,12 +262,17 @@ impl<H> ClusterContext<H> {
 
     // ---- views and links ----
 
-    /// Installs a new view. Returns what has changed, and the linked members that are gone.
-    pub(crate) fn set_view(
-        &mut self,
-        view: Arc<View>,
-        now: Instant,
-    ) -> (ViewChange, BTreeSet<MemberId>) {
+    /// Returns the members that have a stream, and are gone in `view`.
+    pub(crate) fn linked_members_gone_in(&self, view: &View) -> BTreeSet<MemberId> {
+        self.streams
+            .shards()
+            .map(|shard| shard.member)
+            .filter(|member| view.is_gone(*member))
+            .collect()
+    }
+
+    /// Installs a new view, and returns what has changed.
+    pub(crate) fn set_view(&mut self, view: Arc<View>, now: Instant) -> ViewChange {
         if self.awaits_first_member() {
             self.timers.arm(now, ClusterTimer::Readiness);
         }
@@ -271,13 +281,7 @@ impl<H> ClusterContext<H> {
             .port_closed
             .retain(|member| view.member(*member).is_some());
 
-        let gone = self
-            .streams
-            .shards()
-            .map(|shard| shard.member)
-            .filter(|member| view.is_gone(*member))
-            .collect();
-        (self.topology.set_view(view, now), gone)
+        self.topology.set_view(view, now)
     }
 
     /// Starts a session with each shard of `member`.
@@ -298,8 +302,8 @@ impl<H> ClusterContext<H> {
         self.timers.arm(now, ClusterTimer::Readiness);
     }
 
-    /// Drops the state about a member that is gone. If its verdict is revocable, it keeps its
-    /// session, which it would continue on its return (rule 37).
+    /// Drops the state about a member that is gone. If it is Down only in this member's view, it
+    /// keeps its session, which it would continue on its return (rule 37).
     pub(crate) fn forget(&mut self, member: MemberId) {
         self.detector.forget(member);
         self.paths.forget(member);
@@ -366,10 +370,11 @@ impl<H> ClusterContext<H> {
     /// Returns whether `member` is present, or may respond through a witness.
     pub(crate) fn is_reachable(&self, member: MemberId, key: CallId) -> bool {
         let shard = self.topology.shard_of(member, key);
-        let has_link = self.streams.session(shard).is_some()
+        // A silent shard needs no session. Unless it is unreachable, a witness may forward to it.
+        let has_route = self.streams.session(shard).is_some()
             || self.detector.is_silent(shard)
             || self.paths.is_proven(shard);
-        has_link && !self.is_unreachable(member, key)
+        has_route && !self.is_unreachable(member, key)
     }
 
     /// Returns whether `member` is linked and not absent.
@@ -386,13 +391,13 @@ impl<H> ClusterContext<H> {
     }
 
     /// Returns whether a member that does not respond may be running behind a partition.
-    pub(crate) fn may_be_cut_off(&self, member: MemberId) -> bool {
+    pub(crate) fn may_be_partitioned(&self, member: MemberId) -> bool {
         let is_closed = self.majority.port_closed.contains(&member);
         !is_closed && self.majority.may_be_running(self.view(), member)
     }
 
     /// Returns whether membership reports the member as gone, or has forgotten it.
-    pub(crate) fn is_gone_for_good(&self, shard: MemberShard) -> bool {
+    pub(crate) fn is_gone_or_forgotten(&self, shard: MemberShard) -> bool {
         let is_linked = self.streams.session(shard).is_some();
         let is_forgotten = self.view().node(shard.member.node).is_none() && !is_linked;
         is_forgotten || self.view().is_gone(shard.member)
@@ -547,13 +552,16 @@ impl<H> ClusterContext<H> {
             return true;
         }
 
-        // An owner that has restarted or left cannot be serving the call across a partition.
+        // An owner that has restarted or left cannot be serving the call across a partition. After
+        // a long minority, however, a member on the other side may have taken the call over.
         if self.has_restarted_or_left(owner) {
             if is_reverted || !self.initiative.is_resuming(now) {
                 return true;
             }
-            if self.responding_incarnation(owner, key).is_some() && self.initiative.is_lasting(now)
-            {
+
+            // The owner's node is on this side, and no heal is in progress.
+            let is_back = self.responding_incarnation(owner, key).is_some();
+            if is_back && self.initiative.is_lasting(now) {
                 return true;
             }
         }
@@ -570,7 +578,8 @@ impl<H> ClusterContext<H> {
     }
 
     /// Returns whether this member has lacked the majority recently, and so waits for links that
-    /// have failed again. The shards of one call fall silent before their members do.
+    /// have failed again. That includes the time before a minority begins, because the shards that
+    /// handle one call can become silent before the other shards of their members.
     pub(crate) fn awaits_flapping_link(&mut self, now: Instant) -> bool {
         let may_wait = self.must_await_majority(now) || !self.initiative.is_in_minority();
         may_wait && self.majority.total() > 2 && self.initiative.is_flapping(now)
@@ -585,11 +594,11 @@ impl<H> ClusterContext<H> {
 
     // ---- absent holders (rules 20 and 22) ----
 
-    /// Returns whether `member` is absent although its process may be running. `MemberId::DARK`,
-    /// the placeholder owner of a stored record, never is.
+    /// Returns whether `member` is absent although its process may be running. The placeholder
+    /// owner of a stored record never is.
     pub(crate) fn may_run_unseen(&self, member: MemberId, key: CallId) -> bool {
         self.is_absent(member, key)
-            && member != MemberId::DARK
+            && member != PLACEHOLDER_OWNER
             && member.node != self.me().node
             && !self.has_restarted_or_left(member)
             && !self.majority.port_closed.contains(&member)
@@ -633,10 +642,16 @@ impl<H> ClusterContext<H> {
         self.links().ping(shard, now)
     }
 
-    /// Returns whether any member has echoed a timestamp from `since` or later, or none is left
-    /// that could. Otherwise pings some. To an isolated member the others become silent one by one,
-    /// and until the last has, it cannot tell that the fault is its own (rule 12).
-    pub(crate) fn is_answered_since(&mut self, since: Instant, key: CallId, now: Instant) -> bool {
+    /// Checks that this member is not isolated. Returns whether any member has echoed a timestamp
+    /// from `since` or later, or none is left that could. Otherwise pings some. To an isolated
+    /// member the others become silent one by one, and until the last has, it cannot tell that the
+    /// fault is its own (rule 12).
+    pub(crate) fn check_any_echo_since(
+        &mut self,
+        since: Instant,
+        key: CallId,
+        now: Instant,
+    ) -> bool {
         let others: Vec<_> = self
             .topology
             .others()
@@ -725,7 +740,7 @@ impl<H> ClusterContext<H> {
     /// Returns a candidate replica in another site if `members` has none (rule 32). Named records
     /// are exempt, because their ring positions already span sites.
     pub(crate) fn missing_off_site(&self, key: CallId, members: &Members) -> Option<MemberId> {
-        let is_off_site = |member: &MemberId| self.view().is_abroad(*member);
+        let is_off_site = |member: &MemberId| self.view().is_off_site(*member);
         if !self.view().has_sites() || key.is_name() || members.iter().any(is_off_site) {
             return None;
         }
@@ -801,7 +816,8 @@ impl<H> ClusterContext<H> {
         let to = self.topology.shard_of(member, key);
         self.streams.releases.insert(to, key, mark);
 
-        // Rule 18: a silent member may still receive, and its side may need the replica.
+        // Without the majority, the release for a silent member waits until that responds. It may
+        // still receive frames, and its side of a partition may need the replica (rule 18).
         let responds = |other| !self.is_absent(other, key);
         if responds(member) || self.majority.count(&self.topology, responds).is_majority {
             self.streams.send_releases(to, now);
@@ -841,8 +857,8 @@ impl<H> ClusterContext<H> {
         });
     }
 
-    /// Notifies the winning ballot that an endpoint ended the call at a losing one (rule 22). An
-    /// end caused by a timer is not reported.
+    /// Notifies the owner of `ballot` if an endpoint ended the call in the `former` record (rule
+    /// 22). An end caused by a timer is not reported.
     pub(crate) fn report_ended(&mut self, former: &Record, ballot: Ballot) {
         if former.end != Ending::ByPhone {
             return;

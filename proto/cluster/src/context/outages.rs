@@ -1,5 +1,9 @@
-//! Notes when links work again after an outage, so that the messages which a heal releases can
-//! wait for the other side's state of their call (PROTOCOL.md rule 22).
+//! Notes when links work again after an outage, so that messages can be delayed briefly after a
+//! partition (PROTOCOL.md rule 22).
+//!
+//! If both sides have run a call, the side that loses it reports its state to the owner. The
+//! messages that were buffered in the links arrive at the same moment. One that overtook the report
+//! would be served from a state that is about to be replaced.
 
 use std::collections::BTreeMap;
 

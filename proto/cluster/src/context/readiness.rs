@@ -1,10 +1,10 @@
 //! Decides when a member that is cut off steps aside, so that endpoints move to the others
 //! (PROTOCOL.md rule 39).
 //!
-//! It counts *rounds*, in each of which enough members must echo a stamp. If a round is overdue,
-//! the member *steps aside*: it reports that it is not ready, and stops serving SIP. It returns
-//! when the round completes or, unless `minority = "wait"`, when the others have had time to
-//! reconnect.
+//! It counts *rounds*, in each of which enough members must reply to this one by echoing a
+//! timestamp. If a round is overdue, the member *steps aside*: it reports that it is not ready, and
+//! stops serving SIP. It returns when the round completes or, unless `minority = "wait"`, when the
+//! others have had time to reconnect.
 //!
 //! The failure detector is not enough for this: its timeouts grow with the latency, and it does not
 //! watch the links of a shard without calls.
@@ -50,7 +50,7 @@ impl Readiness {
     }
 
     /// Returns whether this member has stepped aside, and no endpoint has returned to it.
-    pub(crate) fn may_be_deserted(&self) -> bool {
+    pub(crate) fn may_have_lost_endpoints(&self) -> bool {
         self.is_aside() || (self.returned_at().is_some() && !self.is_reached)
     }
 
@@ -93,18 +93,20 @@ impl<H> ClusterContext<H> {
             return false;
         }
 
-        let before = self.readiness.phase;
+        // The round is overdue. This member stays aside for as long as the others may reconnect,
+        // and then returns without them, unless it is configured to wait for the majority.
+        let was_aside = self.readiness.is_aside();
         let must_wait = self.readiness.needs_majority
             || (self.readiness.returned_at().is_none() && self.awaits_links(now));
         if must_wait {
             self.readiness.phase = Phase::Aside;
             self.initiative.step_aside();
-        } else if before == Phase::Aside {
+        } else if was_aside {
             self.readiness.phase = Phase::Returned(now);
             self.readiness.is_reached = false;
             self.initiative.end_step_aside(now);
         }
-        must_wait && before != Phase::Aside
+        must_wait && !was_aside
     }
 
     /// Returns whether this member waits for a majority, and has met no other since its start. It
@@ -127,7 +129,9 @@ impl<H> ClusterContext<H> {
             return false;
         }
 
-        if std::mem::take(&mut self.readiness.phase) == Phase::Aside {
+        let was_aside = self.readiness.is_aside();
+        self.readiness.phase = Phase::Serving;
+        if was_aside {
             self.initiative.end_step_aside(now);
         }
         self.readiness.echoed.clear();
@@ -161,13 +165,15 @@ impl<H> ClusterContext<H> {
 
         // Members that reach each other still replicate, and serve their calls without a pause.
         // This member steps aside only if it reaches none, and those whose port is not closed are a
-        // majority without it. The count includes this member.
+        // majority without it.
         let is_closed = |member| self.majority.port_closed.contains(&member);
         let closed_and_me = self.majority.count(&self.topology, is_closed).responding;
-        headcount.responding <= 1 && (total - closed_and_me) * 2 > total
+        let others_running = total - closed_and_me;
+        headcount.responding <= 1 && others_running * 2 > total
     }
 
-    /// Returns whether rules 26 and 36 still keep this member from continuing without the others.
+    /// Returns whether it is too early to continue without the others: their links may still return
+    /// (rule 36), they are not found silent yet, or a grace period lasts (rule 26).
     fn awaits_links(&mut self, now: Instant) -> bool {
         self.must_await_majority(now)
             || !self.initiative.is_in_minority()

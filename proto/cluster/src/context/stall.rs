@@ -1,13 +1,16 @@
 //! The grace period after this member has stalled or been isolated (PROTOCOL.md rules 26 and 27).
 //!
-//! During it, no member counts as silent until it has echoed a new timestamp or has had time to. An
-//! isolated member, which receives from no other, also stops sending, so that the others find it
-//! silent and take over. This module sets the duration; the failure detector applies it to each
-//! member.
+//! A *stall* is a time in which this process did not run, and an *echo* is a reply that returns one
+//! of its timestamps.
+//!
+//! During the period, no member counts as silent until it has echoed a new timestamp or has had
+//! time to. An isolated member, which receives from no other, also stops sending, so that the
+//! others find it silent and take over. This module sets the duration; the failure detector applies
+//! it to each member.
 
 use callring_base::time::{Duration, Instant};
 
-/// T of rule 26: comfortably longer than lost links need to reconnect.
+/// The time allowed for lost links to reconnect, with a wide margin. Rule 26 calls it T.
 pub(crate) const RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// A member that had two or more others and receives nothing for this long assumes that it is the
 /// only one left.
@@ -90,7 +93,7 @@ impl GracePeriod {
     }
 
     /// Records an echo, and returns whether it proves that its sender is alive.
-    pub(super) fn proves(&mut self, stamp: Instant, now: Instant) -> bool {
+    pub(super) fn on_echo(&mut self, stamp: Instant, now: Instant) -> bool {
         let proves = stamp >= self.since;
         if proves {
             self.echoed.get_or_insert(now);

@@ -99,7 +99,8 @@ impl Streams {
         self.outages.forget(member.node);
     }
 
-    /// Sends `Missed` to a shard that is silent or newly linked.
+    /// Sends `Missed` to a shard that is silent or newly linked, so that it no longer relies on
+    /// this member's earlier acks of named records (NAMES.md N9).
     pub(crate) fn send_missed(&mut self, to: MemberShard) {
         if let Some(session) = self.session(to) {
             self.to(to).push_control(Frame::Missed(Missed { session }));

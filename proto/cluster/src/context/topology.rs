@@ -46,7 +46,8 @@ pub(crate) struct Topology {
     previous_view: Arc<View>,
     /// The number of shards that each linked member announced.
     pub(super) shards: BTreeMap<MemberId, u16>,
-    /// When this member last rejoined after a false Down. Older replicas may be stale.
+    /// When this member last rejoined, having been declared Down while it ran. Older replicas may
+    /// be stale.
     rejoined_at: Option<Instant>,
     /// Since when no other member has been live.
     alone_since: Option<Instant>,
@@ -79,7 +80,8 @@ impl Topology {
         }
     }
 
-    /// Returns the members whose verdict the latest view has revoked (rule 37).
+    /// Returns the members that were Down only in this member's previous view, and are live again
+    /// (rule 37).
     pub(crate) fn revived(&self) -> Vec<MemberId> {
         let was_gone = |member: &MemberId| self.previous_view.is_gone(*member);
         self.others().filter(was_gone).collect()
@@ -115,7 +117,7 @@ impl Topology {
 
     // ---- incarnations ----
 
-    /// Continues as the new incarnation `me` after a false Down.
+    /// Continues as the new incarnation `me`, without a restart.
     pub(crate) fn rejoin_as(&mut self, me: MemberId, now: Instant) {
         self.me = me;
         self.rejoined_at = Some(now);
@@ -171,7 +173,8 @@ impl Topology {
         current.chain(self.previous_view.holders(position, count))
     }
 
-    /// Returns the replicas that the ring proposes, except this member and those to `avoid` (N8).
+    /// Returns the replicas that the ring proposes, except this member and those to `avoid`. For a
+    /// named record, these are simply the first members at its position (NAMES.md N8).
     pub(crate) fn proposed(
         &self,
         key: CallId,

@@ -39,6 +39,21 @@ struct Step {
     wait: Duration,
 }
 
+/// How unlikely a member is to be a good witness. The lowest penalty is tried first. Earlier fields
+/// take precedence, and `false` sorts before `true`.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Penalty {
+    /// Its own direct link is in doubt.
+    is_in_doubt: bool,
+    /// It is not the witness of any path yet.
+    is_unused: bool,
+    is_not_edge: bool,
+    /// It is in the site of one end of the failed link, and so may be affected too.
+    shares_site: bool,
+    /// The members that follow this one in ID order come first, which spreads the load.
+    precedes_me: bool,
+}
+
 /// Handles indirect paths, with access to the context only.
 #[derive(Debug)]
 pub(crate) struct WitnessHandler<'a, H> {
@@ -58,7 +73,7 @@ impl<H> WitnessHandler<'_, H> {
         }
 
         let paths_before = paths.len();
-        for (shard, _) in detector.overdue().filter(|(_, at)| *at <= now) {
+        for (shard, _) in detector.search_starts().filter(|(_, at)| *at <= now) {
             // A takeover that may have begun is not interrupted by a search.
             let phase = if detector.is_silent(shard) {
                 Phase::Failed(0)
@@ -127,7 +142,7 @@ impl<H> WitnessHandler<'_, H> {
 
         path.phase = phase;
         path.pinged = now;
-        path.due = (!self.cx.is_gone_for_good(shard)).then_some(now + wait);
+        path.due = (!self.cx.is_gone_or_forgotten(shard)).then_some(now + wait);
         self.cx.paths.all.insert(shard, path);
         has_failed && was_searching
     }
@@ -135,7 +150,9 @@ impl<H> WitnessHandler<'_, H> {
     /// Returns the next step for `path`.
     fn plan(&mut self, shard: MemberShard, path: &Path, now: Instant) -> Step {
         let silence = self.cx.policy.silence;
-        if let (Phase::Confirmed, Some(witness)) = (path.phase, path.witness) {
+        if path.phase == Phase::Confirmed
+            && let Some(witness) = path.witness
+        {
             return Step {
                 phase: Phase::Checking,
                 witnesses: vec![witness],
@@ -145,6 +162,7 @@ impl<H> WitnessHandler<'_, H> {
 
         let mut witnesses = self.candidates(shard, path.witness);
         match path.phase {
+            // A search begins, because the path is new, has no witness or has missed its check.
             Phase::New | Phase::Confirmed | Phase::Checking if !witnesses.is_empty() => {
                 witnesses.truncate(FIRST_WITNESSES);
                 Step {
@@ -177,8 +195,14 @@ impl<H> WitnessHandler<'_, H> {
                     witnesses = vec![witnesses[0], witnesses[turn]];
                 }
 
+                // The retries back off only once the shard is silent.
                 let is_silent = self.cx.detector.is_silent(shard);
-                let factor = 1 << retries.min(if is_silent { BACKOFF_MAX } else { 0 });
+                let doublings = if is_silent {
+                    retries.min(BACKOFF_MAX)
+                } else {
+                    0
+                };
+                let factor = 1 << doublings;
                 let wait = self.interval().max(silence * factor);
                 Step {
                     phase: Phase::Failed(retries.saturating_add(1)),
@@ -200,7 +224,7 @@ impl<H> WitnessHandler<'_, H> {
     fn candidates(&self, subject: MemberShard, current: Option<MemberShard>) -> Vec<MemberShard> {
         let cx = &*self.cx;
         let view = cx.view();
-        if cx.sabotage.reverts(Revert::NoWitnesses) || cx.is_gone_for_good(subject) {
+        if cx.sabotage.reverts(Revert::NoWitnesses) || cx.is_gone_or_forgotten(subject) {
             return Vec::new();
         }
 
@@ -230,22 +254,14 @@ impl<H> WitnessHandler<'_, H> {
             // The current witness may only have stalled.
             let responds = !cx.detector.is_silent(witness) || Some(witness) == current;
             if responds && cx.streams.session(witness).is_some() {
-                let is_in_doubt = cx.paths.all.contains_key(&witness);
-                let is_unused = in_use.binary_search(&member).is_err();
-                let is_not_edge = info.meta.role != Role::Edge;
-                let shares_site = end_sites.contains(&Some(&*info.meta.site));
-                // The members that follow this one come first, which spreads the load.
-                let precedes_me = member < cx.me();
-
-                // `false` sorts first, so each of these makes a witness less likely.
-                let rank = (
-                    is_in_doubt,
-                    is_unused,
-                    is_not_edge,
-                    shares_site,
-                    precedes_me,
-                );
-                ranked.push((rank, witness));
+                let penalty = Penalty {
+                    is_in_doubt: cx.paths.all.contains_key(&witness),
+                    is_unused: in_use.binary_search(&member).is_err(),
+                    is_not_edge: info.meta.role != Role::Edge,
+                    shares_site: end_sites.contains(&Some(&*info.meta.site)),
+                    precedes_me: member < cx.me(),
+                };
+                ranked.push((penalty, witness));
             }
         }
 
@@ -317,7 +333,8 @@ impl<H> WitnessHandler<'_, H> {
         let Forwarded { from, to, .. } = forwarded;
         let is_for_former_self = to.node == self.cx.me().node && to != self.cx.me();
         if is_for_former_self || from == self.cx.me() || self.cx.view().is_gone(from) {
-            return None; // Rule 1
+            // Frames from or to an earlier incarnation are ignored (rule 1).
+            return None;
         }
         if to != self.cx.me() {
             self.forward(sender, &forwarded, now);

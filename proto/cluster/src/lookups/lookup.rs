@@ -88,7 +88,8 @@ pub(super) struct Lookup {
     pub(super) since: Instant,
     /// When the latest message was routed.
     pub(super) used_at: Instant,
-    /// The initiator limits its own rate, so the shared rate limit does not apply.
+    /// The sender of a queued message limits its own rate, so this lookup may query all members
+    /// without a token from the shared bucket.
     pub(super) is_paced: bool,
 }
 
@@ -111,6 +112,7 @@ impl Lookup {
         }
     }
 
+    /// Returns whether no message is waiting, in whatever phase.
     pub(super) fn is_idle(&self) -> bool {
         self.queue.is_empty()
     }

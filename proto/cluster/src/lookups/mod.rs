@@ -26,8 +26,8 @@ use callring_base::ids::{CallId, MemberId};
 use callring_base::map::{KeyedState, Map};
 use callring_base::time::Instant;
 
-/// The maximum number of messages for named records that may follow one that has not been served
-/// yet.
+/// Messages for named records count as congested once this many have been routed since, and
+/// including, one that is still waiting.
 const NAMES_WINDOW: usize = 512;
 
 /// All lookups of one shard.

@@ -1,7 +1,10 @@
-//! Lookup of named records, and of originated calls (PROTOCOL.md rule 30).
+//! Lookup of the records that are created on demand.
 //!
-//! The first member at the ring position either has the record or creates it with a claim (NAMES.md
-//! N2). A read never creates one (N9).
+//! Any member can compute the key of a *named record*, such as a user's registrations (NAMES.md),
+//! and of a call that an external client asks the cluster to *originate* (PROTOCOL.md rule 30).
+//! Such a record may not exist yet, and two members should not both create it. While no owner is
+//! known, its messages therefore go to the first member at its ring position. That member either
+//! has the record or creates it with a claim (N2). A read never creates one (N9).
 
 use super::LookupHandler;
 use crate::message_queue::{MessageQueue, RoutedMessage};
@@ -20,7 +23,7 @@ pub(super) fn creates(key: CallId, message: &RelayPayload) -> bool {
             }
         }
     } else {
-        message.order().is_some()
+        message.is_originate_request()
     }
 }
 
@@ -34,8 +37,8 @@ impl<H> LookupHandler<'_, H> {
 
         let first = self.cx.first_at(key, &lookup.excluded);
         match first.filter(|first| *first != self.cx.me()) {
-            Some(first) => self.relay_all(key, first, None, now),
-            None if self.creates(key) => self.create(key),
+            Some(first) => self.relay_all(key, first, now),
+            None if self.has_creating_message(key) => self.claim_from_lookup(key),
             None => self.query_members(key, now),
         }
     }
@@ -43,11 +46,11 @@ impl<H> LookupHandler<'_, H> {
     /// Returns whether the queued messages go to the first member at the position while no owner is
     /// known.
     pub(super) fn routes_by_position(&self, key: CallId) -> bool {
-        key.is_name() || self.creates(key)
+        key.is_name() || self.has_creating_message(key)
     }
 
     /// Returns whether any queued message creates the record if it does not exist.
-    fn creates(&self, key: CallId) -> bool {
+    fn has_creating_message(&self, key: CallId) -> bool {
         self.lookups.open.get(&key).is_some_and(|lookup| {
             lookup
                 .queue
@@ -56,16 +59,17 @@ impl<H> LookupHandler<'_, H> {
         })
     }
 
-    fn create(&mut self, key: CallId) {
+    /// Ends the lookup, and claims the record for its messages.
+    fn claim_from_lookup(&mut self, key: CallId) {
         let messages = self.lookups.close(key).take();
         self.claim_for(key, messages);
     }
 
     /// Starts a claim, which finds the record if any member has it and creates it otherwise.
     pub(super) fn claim_for(&mut self, key: CallId, messages: Vec<RoutedMessage>) {
-        // This is a request to originate a call.
         if !key.is_name() {
-            // The shard decides whether it has capacity for a new call.
+            // A request to originate a call is reported as not found. The shard then decides
+            // whether it has capacity for a new call, and claims it if so.
             let (originates, others): (Vec<_>, _) = messages
                 .into_iter()
                 .partition(|routed| creates(key, &routed.message));
@@ -89,8 +93,8 @@ impl<H> LookupHandler<'_, H> {
             .get(&key)
             .is_some_and(|lookup| lookup.has_holder)
             || self.records.replica(key).is_some();
-        if is_held || self.creates(key) {
-            return self.create(key);
+        if is_held || self.has_creating_message(key) {
+            return self.claim_from_lookup(key);
         }
 
         self.cx.work.not_found(key, self.lookups.close(key).take());

@@ -1,6 +1,7 @@
 //! Queries other members for a call that is unknown here, and decides when it does not exist.
 //!
-//! Queries are rate-limited, and only requests with an authentic locator cause them.
+//! Queries are rate-limited, and only requests with an authentic *locator* cause them. That is the
+//! call key in one of callring's own tags or branches.
 //!
 //! A lookup first queries the likely holders of the record, and then all members. Concluding that a
 //! call does not exist is the delicate step, because the resulting 481 makes an endpoint hang up.
@@ -84,36 +85,40 @@ impl<H> LookupHandler<'_, H> {
         }
 
         // No reply has led to an owner, so widen the query.
-        let phase = lookup.phase;
-        let hint = lookup.hint;
-        let is_paced = lookup.is_paced;
-        let targets: MemberList = match phase {
+        match lookup.phase {
+            LookupPhase::Idle | LookupPhase::Paused(_) | LookupPhase::Relayed(..) => {
+                let holders = self
+                    .likely_holders(key)
+                    .into_iter()
+                    .chain(lookup.hint)
+                    .collect();
+                self.begin_step(key, LookupPhase::QueryingHolders, holders, now);
+            }
+            // A record that is created on demand is looked up only at its ring position.
             LookupPhase::QueryingHolders | LookupPhase::QueryingAll
                 if self.routes_by_position(key) =>
             {
-                return self.on_named_not_found(key);
+                self.on_named_not_found(key);
             }
-            LookupPhase::QueryingAll => return self.not_found(key, now),
             LookupPhase::QueryingHolders => {
                 self.lookups.batcher.note_miss(now);
-                if !is_paced && !self.lookups.batcher.broadcasts.take(now) {
+                if !lookup.is_paced && !self.lookups.batcher.broadcasts.take(now) {
                     return self.drop_lookup(key, now);
                 }
-                self.cx.view().live().map(|info| info.id).collect()
-            }
-            LookupPhase::Idle | LookupPhase::Paused(_) | LookupPhase::Relayed(..) => {
-                self.likely_holders(key).into_iter().chain(hint).collect()
-            }
-        };
 
+                let all = self.cx.view().live().map(|info| info.id).collect();
+                self.begin_step(key, LookupPhase::QueryingAll, all, now);
+            }
+            LookupPhase::QueryingAll => self.not_found(key, now),
+        }
+    }
+
+    /// Enters `phase`, and queries the `targets` that this attempt has not asked yet.
+    fn begin_step(&mut self, key: CallId, phase: LookupPhase, targets: MemberList, now: Instant) {
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
             return;
         };
-        lookup.phase = if phase == LookupPhase::QueryingHolders {
-            LookupPhase::QueryingAll
-        } else {
-            LookupPhase::QueryingHolders
-        };
+        lookup.phase = phase;
 
         let mut unasked = MemberList::new();
         for member in targets {
@@ -164,16 +169,7 @@ impl<H> LookupHandler<'_, H> {
         }
 
         if answered.is_empty() && unanswered.is_empty() {
-            // There is no other member, or none is known yet because this node has just started.
-            let long_enough = |since| now.since(since) >= ISOLATION_TIMEOUT;
-            let is_alone = self.cx.policy.copies <= 1
-                || self.cx.topology.alone_since().is_some_and(long_enough);
-            let may_join = self.cx.has_started_alone() && self.cx.initiative.may_be_joining(now);
-            return if is_alone && !may_join {
-                Denial::ByAll
-            } else {
-                Denial::None
-            };
+            return self.denial_while_alone(now);
         }
 
         let has_responded = |member: &MemberId| {
@@ -185,6 +181,21 @@ impl<H> LookupHandler<'_, H> {
             Denial::ByAll
         } else if covers_a_replica && unanswered.iter().all(has_responded) {
             Denial::ByMost
+        } else {
+            Denial::None
+        }
+    }
+
+    /// Decides for a member that knows no other. It may just have started, and not have found the
+    /// members that have the call yet.
+    fn denial_while_alone(&self, now: Instant) -> Denial {
+        let long_enough = |since| now.since(since) >= ISOLATION_TIMEOUT;
+        let is_alone =
+            self.cx.policy.copies <= 1 || self.cx.topology.alone_since().is_some_and(long_enough);
+        let may_join = self.cx.has_started_alone() && self.cx.initiative.may_be_joining(now);
+
+        if is_alone && !may_join {
+            Denial::ByAll
         } else {
             Denial::None
         }
@@ -259,8 +270,9 @@ impl<H> LookupHandler<'_, H> {
     /// so senders that would abandon the call wait until membership declares those members down.
     /// Other messages, such as an INVITE, fail at once.
     fn deny_some(&mut self, key: CallId, queue: Vec<RoutedMessage>, now: Instant) {
-        let (waiting, others): (Vec<_>, Vec<_>) =
-            queue.into_iter().partition(|routed| routed.miss_is_final);
+        let (waiting, others): (Vec<_>, Vec<_>) = queue
+            .into_iter()
+            .partition(|routed| routed.not_found_is_final);
 
         if waiting.is_empty() {
             self.lookups.open.remove(&key);

@@ -1,10 +1,17 @@
 //! Routes messages from any member to the owner of their call.
 //!
-//! If the owner is unreachable, the successor is asked to take over (rule 9). If this member is the
-//! successor, it starts a claim.
+//! A message for a call that is owned or being claimed here stays here. Any other waits in the
+//! call's lookup, and goes to one of these members:
+//!
+//! 1. The owner, if it is known and reachable.
+//! 2. Otherwise the *successor*, the first reachable replica in the record's list, which is asked
+//!    to take the call over (PROTOCOL.md rule 9). If this member is the successor, it starts a
+//!    claim.
+//!
+//! If neither is known, the other members are queried about the call first.
 //!
 //! A relayed message has no ack of its own. It is sent with a ping, and stays in the lookup until
-//! that is echoed, so that it can be sent again if the link or the receiver fails.
+//! the reply (the *echo*) arrives, so that it can be sent again if the link or the receiver fails.
 
 use std::ops::Range;
 
@@ -87,7 +94,8 @@ impl<H> LookupHandler<'_, H> {
                 if owned.awaits_report(now)
                     && let Some(until) = self.cx.streams.outages.hold_until(&routed, now)
                 {
-                    // Rule 22: the endpoints may have seen another state of the call.
+                    // A link has just recovered. The message waits for the other side to report
+                    // its state of the call, which the endpoints may have seen (rule 22).
                     self.cx.timers.revisit(until, key);
                     self.lookups.entry(key, None, now).queue.push(routed)
                 } else {
@@ -99,10 +107,8 @@ impl<H> LookupHandler<'_, H> {
             role @ (Some(Role::Replica(_) | Role::None) | None) => {
                 let has_replica = matches!(role, Some(Role::Replica(_)));
                 // The negative cache does not apply to a request that originates the call.
-                if !has_replica
-                    && self.lookups.not_found.has(key, now)
-                    && routed.message.order().is_none()
-                {
+                let is_known_missing = !has_replica && self.lookups.not_found.has(key, now);
+                if is_known_missing && !routed.message.is_originate_request() {
                     return self.cx.work.add(Work::NotFound(key, routed));
                 }
                 self.add_to_lookup(key, hint, &routed, now)
@@ -141,7 +147,8 @@ impl<H> LookupHandler<'_, H> {
         }
         lookup.used_at = now;
 
-        // Many calls on other shards can query one named record at the same time.
+        // Many calls can query one named record at the same time. Messages that have been relayed
+        // already then make room in a full queue.
         let is_sent = key.is_name() && matches!(lookup.phase, LookupPhase::Relayed(..));
         let is_queued = if is_sent {
             lookup.queue.push_sent(routed.clone())
@@ -237,24 +244,21 @@ impl<H> LookupHandler<'_, H> {
         };
 
         let shard = self.cx.topology.shard_of(to, key);
+        let has_arrived =
+            self.cx.detector.echoed_since(shard, stamp) || self.cx.paths.echoed_since(shard, stamp);
         if self.cx.is_unreachable(to, key) {
-            // Rule 9 and SIP.md S3.6: resend unanswered messages to the next owner.
+            // The unanswered messages go to the next owner (SIP.md S3.6). If the receiver was not
+            // the owner, it is skipped in the choice of a successor.
             lookup.reset();
-            if lookup
-                .known_owner
-                .as_ref()
-                .is_some_and(|known| known.ballot.owner != to)
-            {
+            let owner = lookup.known_owner.as_ref().map(|known| known.ballot.owner);
+            if owner.is_some_and(|owner| owner != to) {
                 lookup.excluded.push(to);
             }
             self.decide(key, now);
         } else if needs_resending {
             lookup.reset();
             self.decide(key, now);
-        } else if !self.cx.detector.echoed_since(shard, stamp)
-            && !self.cx.paths.echoed_since(shard, stamp)
-        {
-            // The receipt is not confirmed yet.
+        } else if !has_arrived {
             self.cx.watch(to, key);
             self.cx.timers.revisit(now + RELAY_RETENTION, key);
         } else if now.since(stamp) < RELAY_RETENTION {
@@ -282,14 +286,13 @@ impl<H> LookupHandler<'_, H> {
             return;
         };
 
-        // A replica trusts only its own failure detector (rule 11).
         let has_replica = self.records.replica(key).is_some();
         let owner = known_owner.ballot.owner;
         // A replica that names this member as the owner is left from a handover or from fencing.
         if has_replica && owner == self.cx.me() {
             match self.handed_to(key) {
                 Some(successor) if !lookup.excluded.contains(&successor) => {
-                    self.relay_all(key, successor, None, now);
+                    self.relay_all(key, successor, now);
                 }
                 _ => self.reclaim(key, now),
             }
@@ -297,10 +300,12 @@ impl<H> LookupHandler<'_, H> {
         }
 
         let excluded = lookup.excluded.clone();
+        // Another member's report that the owner is silent counts only without a replica. A replica
+        // may have to claim the call, and so trusts only its own failure detector (rule 11).
         let is_reported_silent = !has_replica && lookup.reported_silent == Some(known_owner.ballot);
         let is_reachable = !is_reported_silent && !self.cx.is_unreachable(owner, key);
         if owner != self.cx.me() && !excluded.contains(&owner) && is_reachable {
-            return self.relay_all(key, owner, None, now);
+            return self.relay_all(key, owner, now);
         }
 
         if known_owner.members.is_empty() {
@@ -316,7 +321,12 @@ impl<H> LookupHandler<'_, H> {
             .find(|member| !excluded.contains(member) && !self.cx.is_unreachable(*member, key));
         match successor {
             Some(successor) if successor == self.cx.me() => self.take_over(key, now),
-            Some(successor) => self.relay_all(key, successor, Some(known_owner.ballot), now),
+            Some(successor) => {
+                let ballot = known_owner.ballot;
+                self.cx
+                    .send(successor, key, Frame::TakeOver(TakeOver { key, ballot }));
+                self.relay_all(key, successor, now);
+            }
             None => self.query_members(key, now),
         }
     }
@@ -345,7 +355,7 @@ impl<H> LookupHandler<'_, H> {
     /// member.
     pub(crate) fn relay_via(&mut self, key: CallId, via: MemberId, now: Instant) {
         if self.lookups.has_messages(key) {
-            self.relay_all(key, via, None, now);
+            self.relay_all(key, via, now);
         }
     }
 
@@ -374,20 +384,8 @@ impl<H> LookupHandler<'_, H> {
         self.cx.work.claim_for(key, self.lookups.close(key));
     }
 
-    /// Relays all queued messages. With `takeover`, first asks the receiver to take the call over
-    /// from the owner of that ballot.
-    pub(super) fn relay_all(
-        &mut self,
-        key: CallId,
-        to: MemberId,
-        takeover: Option<Ballot>,
-        now: Instant,
-    ) {
-        if let Some(ballot) = takeover {
-            self.cx
-                .send(to, key, Frame::TakeOver(TakeOver { key, ballot }));
-        }
-
+    /// Relays all queued messages.
+    pub(super) fn relay_all(&mut self, key: CallId, to: MemberId, now: Instant) {
         self.await_receipt(key, to, now);
         let lookup = self.lookups.open.get(&key);
         for routed in lookup.into_iter().flat_map(|lookup| lookup.queue.iter()) {
@@ -450,13 +448,14 @@ impl<H> LookupHandler<'_, H> {
             message: relay.message,
             hops,
             since: now,
-            miss_is_final: true,
+            not_found_is_final: true,
         };
 
         if is_local || may_forward {
             self.route_message(key, None, RateLimit::Shared, routed, now);
         } else if !has_replica && creates_record {
-            // The members disagree on which of them is first.
+            // The message has used up its hops, because the members disagree on which of them is
+            // first at the ring position. This one creates the record.
             self.claim_for(key, vec![routed]);
         } else {
             let ballot = self.records.get(key).map(RecordEntry::ballot);

@@ -1,13 +1,21 @@
 //! The commit condition: which replicas must acknowledge a version before its outputs are released
 //! (PROTOCOL.md rules 5, 6 and 7).
 //!
-//! Time alone never releases an output. It only makes members silent, and those are not waited for.
+//! An *output*, such as a SIP response, waits in the call's *gate* until the version of the record
+//! that caused it is *committed*. A successor then has all the state that an endpoint has seen.
+//! Time alone never releases an output. A timeout only makes a replica *absent*, and absent
+//! replicas are not waited for.
 //!
-//! Each replica's latest ack names a version. The committed version is the highest that one, or
-//! all, of the present replicas have acknowledged, depending on the policy. During a change of
-//! replicas that must hold in both the new and the old list. An ack counts only while it is
-//! *fresh*: contact has been unbroken since, so its sender cannot have promised the call to a
-//! claimant. A stale ack is refreshed with a ping, or by sending the record again.
+//! [`OwnedCall::commit`] takes these steps:
+//!
+//! 1. It finds the highest version that one, or all, of the other replicas have acknowledged,
+//!    depending on the policy. During a change of replicas, that must hold in both the new and the
+//!    old list. An ack counts only while it is *fresh*: contact has been unbroken since, so its
+//!    sender cannot have promised the call to a member that wants to take it over.
+//! 2. It *withholds* the commit if this member may be cut off from both the other members and the
+//!    endpoints (rule 36).
+//! 3. Under `ack = disk`, it limits the commit to what the local store has written.
+//! 4. It requests new acks in place of stale ones, and releases the committed outputs.
 
 use smallvec::SmallVec;
 
@@ -38,21 +46,27 @@ enum CommitCondition {
 }
 
 fn commit_condition<H>(stage: Stage, cx: &ClusterContext<H>) -> CommitCondition {
-    match (stage, cx.policy.ack) {
-        (Stage::Activating, _) if cx.breaks(Break::ActivateWithoutAcks) => {
+    // Every live replica must have the first record of a new owner, whatever the policy (rule 14).
+    if stage == Stage::Activating {
+        return if cx.breaks(Break::ActivateWithoutAcks) {
             CommitCondition::Immediate
-        }
-        (Stage::Activating, _) | (_, AckPolicy::All) => CommitCondition::All, // rule 14
-        (_, AckPolicy::One) => CommitCondition::One,
-        (_, AckPolicy::Site) => CommitCondition::OffSite,
-        (_, AckPolicy::None) => CommitCondition::Immediate,
+        } else {
+            CommitCondition::All
+        };
+    }
+
+    match cx.policy.ack {
+        AckPolicy::All => CommitCondition::All,
+        AckPolicy::One => CommitCondition::One,
+        AckPolicy::Site => CommitCondition::OffSite,
+        AckPolicy::None => CommitCondition::Immediate,
     }
 }
 
 /// Returns whether a member of `list` is present in another site.
 fn has_off_site<H>(cx: &ClusterContext<H>, key: CallId, list: &Members) -> bool {
     list.iter()
-        .any(|member| cx.view().is_abroad(*member) && !cx.is_absent(*member, key))
+        .any(|member| cx.view().is_off_site(*member) && !cx.is_absent(*member, key))
 }
 
 /// The version that meets the commit condition.
@@ -132,7 +146,7 @@ impl Acks {
 
         let mut covered: Option<Version> = None;
         for member in list.iter().copied().filter(|member| *member != cx.me()) {
-            if cx.is_absent(member, key) || (off_site_only && !cx.view().is_abroad(member)) {
+            if cx.is_absent(member, key) || (off_site_only && !cx.view().is_off_site(member)) {
                 continue;
             }
 
@@ -152,10 +166,11 @@ impl Acks {
                 _ => 0,
             };
 
-            covered = Some(match (covered, condition) {
-                (None, _) => version,
-                (Some(other), CommitCondition::All) => other.min(version),
-                (Some(other), _) => other.max(version),
+            // The slowest member decides if all must acknowledge, and otherwise the fastest.
+            covered = Some(match covered {
+                None => version,
+                Some(other) if condition == CommitCondition::All => other.min(version),
+                Some(other) => other.max(version),
             });
         }
 
@@ -254,44 +269,45 @@ impl<H> OwnedCall<H> {
         self.is_withheld
     }
 
-    /// Returns whether this member holds the outputs of a message from before it stepped aside.
-    /// Another member has served that message, unless the call gets a further one here (rule 39).
+    /// Returns whether this member holds the outputs of a message from before it was cut off and
+    /// stopped serving SIP (*stepped aside*). Another member has served that message, unless the
+    /// call gets a further one here (rule 39).
     fn awaits_retransmission(&self, cx: &ClusterContext<H>) -> bool {
-        cx.readiness
-            .returned_at()
-            .is_some_and(|at| self.served_at < at)
-            && self.last_input > self.committed
-            && !self.gate.is_empty()
+        let returned_at = cx.readiness.returned_at();
+        let is_unserved_since_return = returned_at.is_some_and(|at| self.served_at < at);
+        let holds_outputs_of_input = self.last_input > self.committed && !self.gate.is_empty();
+        is_unserved_since_return && holds_outputs_of_input
     }
 
     /// Decides whether commits are withheld. A member that reaches neither members nor endpoints
     /// would commit steps that no endpoint sees (rule 36).
     fn update_withheld(&mut self, cx: &mut ClusterContext<H>, is_alone: bool, now: Instant) {
         let key = self.record.key;
-        let is_unsure = is_alone || cx.readiness.is_aside();
+        let may_be_cut_off = is_alone || cx.readiness.is_aside();
+        let is_disconnected = may_be_cut_off && !key.is_name() && cx.seems_disconnected(now);
 
         // Once withheld, commits stay so until contact returns. An ack is not enough: after the
         // heal, a new replica may acknowledge before the next owner has fenced this one.
-        self.is_withheld = (is_unsure && !key.is_name() && cx.seems_disconnected(now))
+        self.is_withheld = is_disconnected
             || (self.is_withheld && !cx.is_connected(key, now))
             || self.awaits_retransmission(cx);
     }
 
-    /// Returns whether a version that meets the commit condition may be committed, and records the
-    /// decision. `is_alone` means that no replica is present to acknowledge it.
+    /// Approves or refuses the commit of a version that meets the commit condition, and returns
+    /// whether it is approved. `is_alone` means that no replica is present to acknowledge it.
     ///
     /// The commit is refused while commits are withheld, in which case a retry is scheduled, and
     /// while the call's first record may still lose to another call of the same INVITE.
-    fn may_commit(&mut self, cx: &mut ClusterContext<H>, is_alone: bool, now: Instant) -> bool {
+    fn approve_commit(&mut self, cx: &mut ClusterContext<H>, is_alone: bool, now: Instant) -> bool {
         self.update_withheld(cx, is_alone, now);
         if self.is_withheld {
             cx.retry_initiative(self.record.key, now);
             return false;
         }
 
-        let may_commit = !self.is_tentative() || self.settle_first_record(cx, is_alone, now);
-        self.has_committed_alone |= may_commit && is_alone;
-        may_commit
+        let is_approved = !self.is_tentative() || self.settle_first_record(cx, is_alone, now);
+        self.has_committed_alone |= is_approved && is_alone;
+        is_approved
     }
 
     /// Advances the committed version, and releases the outputs that it covers. A claimed call is
@@ -302,13 +318,14 @@ impl<H> OwnedCall<H> {
             version: mut committed,
             is_alone,
         } = self.commit_point(cx, now, &mut stale);
-        if committed > self.committed && !self.may_commit(cx, is_alone, now) {
+        if committed > self.committed && !self.approve_commit(cx, is_alone, now) {
             committed = self.committed;
         }
 
         if self.awaits_write(cx) {
-            // A first record is written only once it needs no new verdict.
             committed = committed.min(self.stored);
+            // A call that may still lose its INVITE to another must not reach the store (SIP.md
+            // S3.9).
             if !self.is_tentative() {
                 cx.writes.request(self.record.key);
             }

@@ -1,8 +1,12 @@
 //! Guards the first record of a new call (SIP.md S3.9).
 //!
-//! Until another member has that record, the others can start the call again or respond to its
-//! caller, and no ballot fences this owner. A commit that comes late therefore needs a new verdict
-//! of the arbiters. The gate stays closed meanwhile, so a call that loses has had no effect.
+//! The member that serves an initial INVITE reserves its transaction with the *arbiters*, the
+//! members at the call's ring position. Their *verdict* ensures that only one call answers it.
+//!
+//! Until another member has the call's first record, the others can start the call again or respond
+//! to its caller, and no ballot fences this owner. The call is *tentative* until that record is
+//! committed. If the commit comes so late that the others may have found this member silent, it
+//! needs a new verdict. All outputs are held meanwhile, so a call that loses has had no effect.
 
 use super::OwnedCall;
 use crate::context::ClusterContext;
@@ -54,7 +58,8 @@ impl<H> OwnedCall<H> {
             .unwrap_or_default()
     }
 
-    /// Returns whether a tentative call may commit now. Otherwise arranges for another attempt.
+    /// Settles a tentative call so that it may commit, and returns whether it did. Otherwise
+    /// schedules a retry or requests a new verdict. `is_alone` means that no replica is present.
     pub(super) fn settle_first_record(
         &mut self,
         cx: &mut ClusterContext<H>,
@@ -62,8 +67,8 @@ impl<H> OwnedCall<H> {
         now: Instant,
     ) -> bool {
         let key = self.record.key;
-        let has_output = !self.gate.is_empty() && !self.gate.has_by_timer();
-        if is_alone && !has_output && !cx.may_act(key, now) {
+        let has_output_of_input = !self.gate.is_empty() && !self.gate.has_by_timer();
+        if is_alone && !has_output_of_input && !cx.may_act(key, now) {
             // The commit would release nothing, so the call can still be given up.
             cx.retry_initiative(key, now);
             return false;

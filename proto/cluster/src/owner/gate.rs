@@ -57,14 +57,14 @@ impl<H> Gate<H> {
     }
 
     /// Releases the oldest output if `committed` covers it, and returns it with the time when it
-    /// was held. If `in_minority`, outputs caused only by a timer stay.
+    /// was held. With `holds_timer_outputs`, an output that only a timer has caused stays.
     pub(crate) fn release(
         &mut self,
         committed: Version,
-        in_minority: bool,
+        holds_timer_outputs: bool,
     ) -> Option<(H, Instant)> {
         let oldest = self.held.front()?;
-        if oldest.version > committed || (in_minority && oldest.by_timer) {
+        if oldest.version > committed || (holds_timer_outputs && oldest.by_timer) {
             return None;
         }
 

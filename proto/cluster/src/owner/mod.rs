@@ -8,6 +8,11 @@
 //! [`Stage::Activating`]. Every change increments the version and queues the record for the listed
 //! replicas. [`OwnedCall::advance`] runs after each change and each ack: it commits what the acks
 //! cover, releases the outputs up to there, and replaces absent replicas.
+//!
+//! Outputs wait in the call's [`Gate`] until their version is committed (`commit`). A *lease* is
+//! the block of local CSeq numbers that the record reserves for this owner. The record of an ended
+//! call is a *tombstone*, which is *purged* once no retransmission can need it. A key for which
+//! `is_name` holds belongs to a named record (NAMES.md), such as a user's registrations.
 
 mod commit;
 mod divergence;
@@ -31,7 +36,9 @@ use crate::effect::Effect;
 use crate::lineage::Lineage;
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::sabotage::{Break, Revert};
-use crate::wire::{Ending, Frame, HandoverRequest, Members, Record, RelayPayload};
+use crate::wire::{
+    Ending, Frame, HandoverRequest, Members, PLACEHOLDER_OWNER, Record, RelayPayload,
+};
 use crate::work_queue::Work;
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::limits::{CSEQ_LEASE, T1_X64};
@@ -85,7 +92,8 @@ pub(super) struct OwnedCall<H> {
     is_withheld: bool,
     /// Some version has been committed without a replica.
     has_committed_alone: bool,
-    /// The last version that followed input, if it was not committed at once.
+    /// The last version that a message from an endpoint or an operator caused. A version that is
+    /// committed at once need not be noted.
     last_input: Version,
     /// When this member got the call, or last served it without the right to act (rule 36).
     pub(super) served_at: Instant,
@@ -445,7 +453,7 @@ impl<H> OwnedCall<H> {
         // A call that was restored from a store does not count as a takeover.
         let taken_from = self.transient.taken_from.take();
         if let Some(owner) = taken_from
-            && owner != MemberId::DARK
+            && owner != PLACEHOLDER_OWNER
         {
             cx.stats.takeovers += 1;
             cx.takeovers.note(owner, &mut cx.timers, now);
@@ -658,7 +666,8 @@ impl<H> OwnedCall<H> {
             return;
         }
 
-        // The claimant has a stray replica, because it missed this member's takeover.
+        // The claimant has a stray replica, because it missed this member's takeover. It is
+        // released only once no change of replicas is in progress (rule 18).
         let is_settled = self.stage == Stage::Active && self.record.old.is_empty();
         if is_settled {
             cx.release_replica(from, key, self.record.rank(), now);
@@ -667,8 +676,8 @@ impl<H> OwnedCall<H> {
         }
     }
 
-    /// Returns the ballot of a rejected claim that should be superseded now, while the call is idle
-    /// (rule 15, applied early).
+    /// Returns the ballot of a rejected claim that should be superseded now. Its claimant would
+    /// fence the next record, so this member claims a higher ballot while the call is idle.
     pub(super) fn ballot_to_supersede(&self, now: Instant) -> Option<Ballot> {
         let RejectedClaim {
             ballot,

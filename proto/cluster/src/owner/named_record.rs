@@ -1,5 +1,9 @@
 //! The owner's side of named records: merges other members' states, follows the ring, and expires
 //! them (NAMES.md N4, N5, N7, N8).
+//!
+//! A *named record*, such as a user's registrations, has a key that any member can compute. Members
+//! look for it only at its position on the hash ring, so its replicas and its owner must move when
+//! the ring changes.
 
 use super::{OwnedCall, Stage};
 use crate::context::ClusterContext;
@@ -65,7 +69,8 @@ impl<H> OwnedCall<H> {
     }
 
     /// Moves the replicas to the first members at the ring position, and then ownership to the very
-    /// first (N8). Returns whether both are in place.
+    /// first (N8). It takes at most one of those steps at a time. Returns whether both were already
+    /// in place.
     pub(crate) fn follow_ring(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
         let key = self.record.key;
         let me = cx.me();
@@ -95,11 +100,10 @@ impl<H> OwnedCall<H> {
 
     /// Returns whether the state has expired on all replicas, and nothing is in progress (N7).
     pub(crate) fn may_expire(&self, cx: &ClusterContext<H>, now: Instant) -> bool {
-        cx.kinds.has_expired(
-            self.record.key,
-            self.as_aged(now),
-            millis(EXPIRED_RETENTION),
-        ) && self.is_settled()
-            && self.gate.is_empty()
+        let key = self.record.key;
+        let has_expired =
+            cx.kinds
+                .has_expired_for(key, self.as_aged(now), millis(EXPIRED_RETENTION));
+        has_expired && self.is_settled() && self.gate.is_empty()
     }
 }

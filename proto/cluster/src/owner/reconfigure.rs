@@ -4,8 +4,9 @@
 //!
 //! A change takes two versions, like joint consensus. The first lists the new replicas as `members`
 //! and the previous ones as `old`, and outputs then need acks from both lists. Once it is
-//! committed, the second empties `old`, and the members that have left are told to drop their
-//! replicas. *Stray* members, which have a replica without being listed, are released with them.
+//! committed, the second empties `old`, and the members that have left are *released*: they may
+//! drop their replicas. *Stray* members, which have a replica without being listed, are released
+//! with them.
 
 use std::collections::BTreeSet;
 

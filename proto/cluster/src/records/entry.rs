@@ -1,5 +1,9 @@
-//! A member's entry for one call. It has one role at a time, so a change of role is a single
-//! assignment that drops all state of the old role (PROTOCOL.md rule 8).
+//! A member's entry for one call: its role, and what it has promised to other members.
+//!
+//! The member has one role at a time, so a change of role is a single assignment that drops all
+//! state of the old role (PROTOCOL.md rule 8). The promise outlasts the roles. It is a *ballot*, an
+//! epoch number and an owner, below which this member accepts no record. A *release mark* is the
+//! ballot and version up to which an owner has allowed this member to drop its replica.
 
 use super::pending_claim::PendingClaim;
 use super::replica::Replica;
@@ -39,7 +43,8 @@ pub(crate) struct RecordEntry<H> {
     pub(crate) role: Role<H>,
     /// The successor to which this member promised its call in a handover (rule 16).
     pub(crate) handed_to: Option<Box<MemberId>>,
-    /// When the role last changed.
+    /// When the role last changed, a record was last stored, or a claim was last promised. The
+    /// waits of rule 15, and the expiry of an entry without a role, run from then.
     pub(crate) since: Instant,
 }
 
@@ -60,7 +65,7 @@ impl<H> RecordEntry<H> {
         match &self.role {
             Role::None => None,
             Role::Replica(replica) => Some(&replica.record),
-            Role::Claiming(claiming) => Some(claiming.best()).filter(|best| !best.is_nothing()),
+            Role::Claiming(claiming) => Some(claiming.best()).filter(|best| !best.is_placeholder()),
             Role::Owned(owned) => Some(owned.record()),
         }
     }
@@ -77,7 +82,7 @@ impl<H> RecordEntry<H> {
             Role::None => None,
             Role::Replica(replica) => Some(replica.aged(now)),
             Role::Claiming(claim) => {
-                Some(claim.replica().aged(now)).filter(|record| !record.is_nothing())
+                Some(claim.replica().aged(now)).filter(|record| !record.is_placeholder())
             }
             Role::Owned(owned) => (!owned.is_early()).then(|| owned.aged(now)),
         }
@@ -116,6 +121,7 @@ impl<H> RecordEntry<H> {
     pub(crate) fn backoff_until(&self, cx: &ClusterContext<H>) -> Option<Instant> {
         let claimant = self.promised.owner;
         let replica_epoch = self.replica()?.record.ballot.epoch;
+        // Each claim since the replica was written has raised the epoch.
         let claims = self.promised.epoch.checked_sub(replica_epoch)?;
 
         // A ballot that has only fenced this member may belong to a claim that failed long ago.
@@ -123,8 +129,12 @@ impl<H> RecordEntry<H> {
             && self.seen_epoch >= self.promised.epoch
             && claimant != cx.me()
             && !cx.view().is_gone(claimant);
-        is_contended
-            .then(|| self.since + cx.fenced_wait() * (1 << claims.min(BACKOFF_DOUBLINGS_MAX)))
+        if !is_contended {
+            return None;
+        }
+
+        let factor = 1 << claims.min(BACKOFF_DOUBLINGS_MAX);
+        Some(self.since + cx.fenced_wait() * factor)
     }
 
     /// Raises the promise to `ballot`.

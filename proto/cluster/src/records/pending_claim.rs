@@ -9,6 +9,10 @@
 //! A *release mark* is the ballot and version up to which an owner has released a member from
 //! holding a replica. The *best* record is the one with the highest rank: ballot first, and then
 //! version.
+//!
+//! The claim for a record that may not exist starts from an empty *placeholder*, and creates the
+//! record if no member has it. That applies to a named record (`is_name`, NAMES.md), whose promised
+//! states are merged, and to a call that an external client originates (rule 30).
 
 use smallvec::SmallVec;
 
@@ -18,7 +22,7 @@ use crate::lineage::{Lineage, Step};
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::owner::WonClaim;
 use crate::sabotage::{Break, Revert};
-use crate::wire::{Claim, Frame, Members, PromiseRecord, Record};
+use crate::wire::{Claim, Frame, Members, PLACEHOLDER_OWNER, PromiseRecord, Record};
 use callring_base::ids::{Ballot, MemberId};
 use callring_base::limits::CSEQ_LEASE;
 use callring_base::time::{Duration, Instant, millis};
@@ -242,7 +246,7 @@ impl PendingClaim {
     /// Returns the last known owner, or `None` if no record is known.
     fn owner(&self) -> Option<MemberId> {
         let best = &self.best.record;
-        (!best.is_nothing()).then_some(best.ballot.owner)
+        (!best.is_placeholder()).then_some(best.ballot.owner)
     }
 
     /// Returns whether a promise has a later state whose age is unknown (rule 24). A promise has no
@@ -253,15 +257,18 @@ impl PendingClaim {
         promised: &PromiseRecord,
         now: Instant,
     ) -> bool {
-        let best = &self.best.record;
-        let is_later = |record: &Record| {
-            record.rank() > best.rank() && record.bare_state() != best.bare_state()
+        let PromiseRecord::Known(record) = promised else {
+            return false;
         };
 
-        now.since(self.since) > PROMISE_WAIT_MAX
-            && cx.detector.must_abstain(now)
-            && !best.key.is_name()
-            && matches!(promised, PromiseRecord::Known(record) if is_later(record))
+        let best = &self.best.record;
+        let may_have_waited =
+            now.since(self.since) > PROMISE_WAIT_MAX && cx.detector.must_abstain(now);
+        if !may_have_waited || best.key.is_name() {
+            return false;
+        }
+
+        record.rank() > best.rank() && record.bare_state() != best.bare_state()
     }
 
     /// Records a promise.
@@ -303,10 +310,10 @@ impl PendingClaim {
         let latency_ms = millis(cx.streams.clocks.latency(shard));
         record.age_ms = record.age_ms.saturating_add(latency_ms);
 
-        // Rule 31: a record from a store has the placeholder owner `DARK`, so within one epoch its
+        // Rule 31: a record from a store has a placeholder as its owner, so within one epoch its
         // version decides.
         let best = &self.best.record;
-        let is_stored = [record.ballot.owner, best.ballot.owner].contains(&MemberId::DARK);
+        let is_stored = [record.ballot.owner, best.ballot.owner].contains(&PLACEHOLDER_OWNER);
         let is_newer = if is_stored && record.ballot.epoch == best.ballot.epoch {
             record.version > best.version
         } else {
@@ -333,14 +340,14 @@ impl PendingClaim {
         }
     }
 
-    /// Returns whether `from` is the owner that requested the handover. If so, the other members
-    /// can now be asked (rule 16).
-    pub(crate) fn accept_owner_promise(&mut self, from: MemberId) -> bool {
-        let is_owner = self.handover_from == Some(from);
-        if is_owner {
-            self.handover_from = None;
-        }
-        is_owner
+    /// Returns the owner that requested this handover, until it has promised.
+    pub(crate) fn awaited_owner(&self) -> Option<MemberId> {
+        self.handover_from
+    }
+
+    /// Notes the promise of that owner, after which the other members can be asked (rule 16).
+    pub(crate) fn on_owner_promised(&mut self) {
+        self.handover_from = None;
     }
 
     /// Checks whether all required members have promised (rule 12), and retransmits the claim when
@@ -362,10 +369,11 @@ impl PendingClaim {
         let missing = self.missing(cx);
         let has_promise = !self.promised_by.is_empty();
         let wins_by_sabotage = cx.breaks(Break::FirstPromiseWins) && has_promise;
-        // Without any promise, this member may be the one that is isolated.
+        // Without any promise, this member may be the one that is isolated. An echo from any other
+        // member rules that out.
         let is_complete =
-            missing.is_empty() && (has_promise || cx.is_answered_since(self.since, key, now));
-        if is_complete && self.best.record.is_nothing() && !key.is_name() {
+            missing.is_empty() && (has_promise || cx.check_any_echo_since(self.since, key, now));
+        if is_complete && self.best.record.is_placeholder() && !key.is_name() {
             return self.evaluate_new_call(cx);
         }
         if wins_by_sabotage || (is_complete && !self.must_postpone_win(cx, now)) {
@@ -426,12 +434,17 @@ impl PendingClaim {
     /// has not.
     fn awaits_retransmission<H>(&self, cx: &mut ClusterContext<H>) -> bool {
         let best = &self.best.record;
-        cx.may_run_unseen(best.ballot.owner, best.key)
-            && self.queue.iter().all(RoutedMessage::is_datagram)
-            && !cx.sabotage.reverts(Revert::ActsWhileCutOff)
-            && self
-                .last_arrival
-                .is_some_and(|at| cx.initiative.may_be_disconnected_since(at))
+        let Some(last_arrival) = self.last_arrival else {
+            return false;
+        };
+
+        let owner_may_run = cx.may_run_unseen(best.ballot.owner, best.key);
+        let has_only_datagrams = self.queue.iter().all(RoutedMessage::is_datagram);
+        if !owner_may_run || !has_only_datagrams || cx.sabotage.reverts(Revert::ActsWhileCutOff) {
+            return false;
+        }
+
+        cx.initiative.may_be_disconnected_since(last_arrival)
     }
 
     /// Decides a claim for an originated call that no responsive member has (rule 30).
@@ -455,24 +468,25 @@ impl PendingClaim {
     /// come from a member that the record names, or be the mark of a purged tombstone.
     fn obsoleting_mark(&self) -> Option<ReleaseMark> {
         let best = &self.best.record;
-        if best.key.is_name() || best.is_nothing() {
-            return None; // NAMES.md N6, rule 30
+        if best.key.is_name() || best.is_placeholder() {
+            // A named record is merged instead (NAMES.md N6), and a new call has no replica.
+            return None;
         }
 
         // Rule 31: if the best record is from a store, the members that had later versions may have
         // lost them. Only the end of the call makes it obsolete then.
-        let is_stored = best.ballot.owner == MemberId::DARK;
-        let obsoletes_best = |released: &&ReleasedReplica| {
-            let ReleasedReplica { member, mark } = **released;
+        let is_stored = best.ballot.owner == PLACEHOLDER_OWNER;
+        for &ReleasedReplica { member, mark } in &self.released {
             let (ballot, version) = mark;
             let is_holder = best.members.contains(&member) || best.ballot.owner == member;
-            let is_purged = version == ENDED && ballot >= best.ballot;
-            (is_holder && !is_stored && mark >= best.rank()) || is_purged
-        };
-        self.released
-            .iter()
-            .find(obsoletes_best)
-            .map(|released| released.mark)
+            let has_moved_on = is_holder && !is_stored && mark >= best.rank();
+            let has_ended = version == ENDED && ballot >= best.ballot;
+            if has_moved_on || has_ended {
+                return Some(mark);
+            }
+        }
+
+        None
     }
 
     /// Returns the members whose promise is missing. These include all that were asked, not only
@@ -480,11 +494,9 @@ impl PendingClaim {
     /// ones.
     fn missing<H>(&self, cx: &ClusterContext<H>) -> Members {
         let best = &self.best.record;
-        let listed = (!cx.breaks(Break::AskTheRing)).then(|| best.listed());
+        let listed = best.listed().filter(|_| !cx.breaks(Break::AskTheRing));
 
         listed
-            .into_iter()
-            .flatten()
             .chain(self.owner())
             .chain(self.asked.iter().copied())
             .filter(|member| *member != cx.me() && !self.promised_by.contains(member))
@@ -500,15 +512,16 @@ impl PendingClaim {
         let owner_has_promised = owner.is_none_or(|owner| self.promised_by.contains(&owner));
 
         let mut best = self.best.aged(now);
-        if best.is_nothing() && best.key.is_name() {
-            // NAMES.md N2: this member never uses a version twice.
+        if best.is_placeholder() && best.key.is_name() {
+            // The record may have existed here before and expired. Starting from the clock avoids
+            // its earlier versions (NAMES.md N2).
             best.version = now.as_nanos();
         } else if best.key.is_name() && !owner_has_promised {
             // NAMES.md N10: the previous owner may have granted refreshes without replicating them.
             best.state = cx.kinds.inherit(best.key, self.best.as_aged(now));
             best.age_ms = 0;
         }
-        let is_existing_call = !best.is_nothing() && !best.key.is_name();
+        let is_existing_call = !best.is_placeholder() && !best.key.is_name();
         let lineage = is_existing_call.then(|| successor_lineage(cx, &best));
 
         let listed: Members = best.listed().filter(|member| *member != me).collect();
@@ -524,7 +537,7 @@ impl PendingClaim {
         if !self.replica.is_placeholder() {
             stray.push(self.replica.record.ballot.owner);
         }
-        stray.retain(|member| *member != MemberId::DARK);
+        stray.retain(|member| *member != PLACEHOLDER_OWNER);
 
         let taken_from = owner.filter(|owner| *owner != me && !owner_has_promised);
         WonClaim {

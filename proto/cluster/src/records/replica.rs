@@ -50,7 +50,7 @@ impl Replica {
 
     /// Returns whether this is the placeholder for a record that does not exist.
     pub(crate) fn is_placeholder(&self) -> bool {
-        self.record.is_nothing()
+        self.record.is_placeholder()
     }
 
     pub(crate) fn as_aged(&self, now: Instant) -> AgedState<'_> {
@@ -72,7 +72,7 @@ impl Replica {
 
     /// Returns whether all of a named record's state has expired.
     pub(crate) fn is_expired(&self, kinds: RecordKinds, now: Instant) -> bool {
-        kinds.has_expired(self.record.key, self.as_aged(now), 0)
+        kinds.has_expired_on_replica(self.record.key, self.as_aged(now))
     }
 
     /// Replaces the state, and resets its age.

@@ -7,6 +7,9 @@
 //! Two members can each be granted the INVITE if they have asked different arbiters. An arbiter
 //! therefore also sends *objections* to owners that expect no verdict from it. After a stall it
 //! *abstains*: it may object, but leaves a grant to the next arbiter (PROTOCOL.md rule 27).
+//!
+//! `ReservationResult::First` is the grant. A reservation's *fallback response* is the failure
+//! response that an arbiter sends if the owner fails before the call has a record (S3.3).
 
 use super::pending::{Arbiters, OwnReservation};
 use super::{AUTHENTICATED, SetupHandler};
@@ -124,41 +127,37 @@ impl<H> SetupHandler<'_, H> {
         batch: ReservationBatch,
         now: Instant,
     ) {
-        // Rule 27: after a stall this member may object to a reservation, but not grant one.
-        let has_authority = !batch.asks || !self.cx.detector.must_abstain(now);
+        let wants_verdict = batch.asks;
+        // After a stall this member may object to a reservation, but not grant one (rule 27).
+        let must_abstain = wants_verdict && self.cx.detector.must_abstain(now);
         // A request that has waited in the link may be from a member that has skipped this one.
-        let is_late = batch.asks
-            && self
-                .cx
-                .detector
-                .is_overdue(from, self.cx.policy.silence, now);
+        let silence = self.cx.policy.silence;
+        let is_late = wants_verdict && self.cx.detector.is_overdue(from, silence, now);
 
         let mut abstained = Vec::new();
         for reservation in batch.notices {
             let key = reservation.key;
             let known = self.setup.table.get(reservation.transaction);
-            let has_open_rival = known.is_some_and(|known| self.setup.is_undecided(known.key));
-            let decides = has_authority && !(is_late && has_open_rival);
-            let result = if decides {
-                self.arbitrate(from.member, reservation, now)
-            } else if let Some(objection) = self.certain_objection(&reservation) {
+            let has_undecided_own_call =
+                known.is_some_and(|known| self.setup.is_undecided(known.key));
+
+            // A sender that has skipped this member would not see a rejection. An undecided call of
+            // this member must therefore not win against it here.
+            let result = if must_abstain || (is_late && has_undecided_own_call) {
+                let Some(objection) = self.certain_objection(&reservation) else {
+                    abstained.push(key);
+                    continue;
+                };
                 objection
             } else {
-                abstained.push(key);
-                continue;
+                let result = self.arbitrate(from.member, reservation, now);
+                if wants_verdict {
+                    self.note_if_lost_to_own_call(key, result);
+                }
+                result
             };
 
-            // If the winner is this member's own call, remember the loser. The next arbiter may
-            // still hold the loser's reservation; see `OwnReservation::resolve_verdict`.
-            if batch.asks
-                && decides
-                && let ReservationResult::Taken { key: winner, .. } = result
-                && let Some(own) = self.setup.own.get_mut(&winner)
-                && !own.rejected.contains(&key)
-            {
-                own.rejected.push(key);
-            }
-            if batch.asks || result != ReservationResult::First {
+            if wants_verdict || result != ReservationResult::First {
                 let verdicts = self.setup.verdicts.entry(from).or_default();
                 verdicts.push(Verdict {
                     key,
@@ -172,6 +171,17 @@ impl<H> SetupHandler<'_, H> {
             self.cx.send_shard(from, Frame::Defer(abstention));
         }
         self.start_ticking(now);
+    }
+
+    /// Remembers `loser` if `result` rejects it in favour of a call of this member. The second
+    /// arbiter may still hold the loser's reservation; see [`OwnReservation::resolve_verdict`].
+    fn note_if_lost_to_own_call(&mut self, loser: CallId, result: ReservationResult) {
+        if let ReservationResult::Taken { key: winner, .. } = result
+            && let Some(own) = self.setup.own.get_mut(&winner)
+            && !own.rejected.contains(&loser)
+        {
+            own.rejected.push(loser);
+        }
     }
 
     /// Grants or rejects a reservation (SIP.md S3.1, S3.2). The first one for a transaction wins.
@@ -268,7 +278,7 @@ impl<H> SetupHandler<'_, H> {
             // would end a live call.
             let has_failed =
                 known.fallback_sent().is_some() || known.outcome == Some(InviteOutcome::Refused);
-            let is_ringing_at_owner = !reservation.end.is_empty();
+            let is_ringing_at_owner = reservation.has_fallback_response();
             return (has_failed && is_ringing_at_owner).then_some(ReservationResult::Ended);
         }
 
@@ -298,12 +308,17 @@ impl<H> SetupHandler<'_, H> {
 
         let rejects_merged =
             reservation.target == AUTHENTICATED || self.cx.policy.merged == MergedPolicy::Reject;
-        rejects_merged
-            && table.rival(reservation).is_some_and(|rival| {
-                rival.outcome != Some(InviteOutcome::Refused)
-                    && rival.fallback_sent().is_none()
-                    && !self.cx.is_unreachable(rival.owner.member, rival.key)
-            })
+        if !rejects_merged {
+            return false;
+        }
+        let Some(rival) = table.rival(reservation) else {
+            return false;
+        };
+
+        // If the earlier attempt has failed, this one is the caller's failover (RFC 3263).
+        let was_rejected =
+            rival.outcome == Some(InviteOutcome::Refused) || rival.fallback_sent().is_some();
+        !was_rejected && !self.cx.is_unreachable(rival.owner.member, rival.key)
     }
 
     /// Stores the outcomes that an owner reports for its INVITE transactions.

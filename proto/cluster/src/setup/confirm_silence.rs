@@ -1,8 +1,9 @@
 //! Confirms with other members that an owner is silent, like SWIM's indirect probe (SIP.md S3.3).
 //!
 //! One bad link makes an owner silent to a single member, which must not end the owner's ringing
-//! calls. Witnesses reply from their own failure detectors, and one that still receives from the
-//! owner prevents the fallback response.
+//! calls. Before it sends their callers a failure response (the *fallback response*), it therefore
+//! asks other members, the *witnesses*. They reply from their own failure detectors, and one that
+//! still receives from the owner prevents the fallback response.
 
 use callring_base::sort::DynSort as _;
 use smallvec::SmallVec;
@@ -88,7 +89,7 @@ impl<H> SetupHandler<'_, H> {
         if !self.cx.may_act_for(owner.member, key) {
             return false;
         }
-        if self.cx.is_gone_for_good(owner) {
+        if self.cx.is_gone_or_forgotten(owner) {
             return true;
         }
 
@@ -149,22 +150,24 @@ impl<H> SetupHandler<'_, H> {
         let SilenceQuery { member, shard } = query;
         let subject = MemberShard { member, shard };
         let is_silent = self.cx.view().is_gone(member) || self.cx.is_cut_off(subject);
-        let responsive = member == self.cx.me() || !is_silent;
+        let is_me = member == self.cx.me();
 
-        if member != self.cx.me() && !is_silent {
+        if !is_me && !is_silent {
             // The last contact may be old, or there may be none. Ping now; the query will be
             // repeated.
             self.cx.links().ping(subject, now);
-            if !self.cx.detector.has_responded(subject) || self.cx.detector.is_unconfirmed(subject)
-            {
-                return; // No evidence yet, as after a start or a stall.
+
+            // After a start or a stall, this member does not know yet, and does not reply.
+            let detector = &self.cx.detector;
+            if !detector.has_responded(subject) || detector.is_unconfirmed(subject) {
+                return;
             }
         }
 
         let reply = SilenceReply {
             member,
             shard,
-            heard: responsive,
+            heard: is_me || !is_silent,
         };
         self.cx.send_shard(from, Frame::Vouched(reply));
     }

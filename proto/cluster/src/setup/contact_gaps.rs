@@ -1,5 +1,10 @@
 //! Remembers when an arbiter may have missed the outcomes of its reservations (SIP.md S3.3).
 //!
+//! An *arbiter* holds the reservations of other members' INVITEs. If their owner fails, it sends a
+//! failure response to the callers that are still waiting, which it must not do for a call that has
+//! been answered. A *gap* is a time in which it was out of contact, and so may not have learnt of
+//! an answer.
+//!
 //! A call that was answered during such a gap has a record or a tombstone for 64*T1. Until then a
 //! lookup finds it. Afterwards, the absence of a record no longer shows that the caller is waiting.
 

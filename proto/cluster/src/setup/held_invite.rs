@@ -4,10 +4,10 @@
 //! Serving the held copy as well would ring the callee twice. A copy that arrives later shows that
 //! the caller is still waiting, and starts a new call.
 //!
-//! Here a call is *held* while its reservation has no verdict. The predicates in this module are
-//! the cases that S3.8 lists. Each compares the time for which the INVITE has been held with T1,
-//! after which the caller has retransmitted, or with [`HOLD_MAX`], after which it may have failed
-//! over.
+//! Here a call is *held* while the *arbiters*, which ensure that only one member serves an INVITE,
+//! have given no verdict on its reservation. The predicates in this module are the cases that S3.8
+//! lists. Each compares the time for which the INVITE has been held with T1, after which the caller
+//! has retransmitted, or with [`HOLD_MAX`], after which it may have failed over.
 //!
 //! The *fallback response* is the failure response that the owner puts in its reservation, for the
 //! arbiters to send if the owner is lost. A reservation is *tentative* if its call's first record
@@ -42,11 +42,13 @@ impl<H> SetupHandler<'_, H> {
 
     /// Returns whether a new INVITE has been held for so long that no verdict can justify it.
     pub(super) fn is_held_too_long(&self, key: CallId, now: Instant) -> bool {
-        self.setup.own.get(&key).is_some_and(|own| {
-            let has_others = own.arbiters.iter().any(|arbiter| *arbiter != self.cx.me());
-            let is_held = has_others && own.in_doubt && !own.was_granted;
-            is_held && now.since(own.open_since) >= HOLD_MAX && !self.is_rule_reverted()
-        })
+        let Some(own) = self.setup.own.get(&key) else {
+            return false;
+        };
+
+        let has_others = own.arbiters.iter().any(|arbiter| *arbiter != self.cx.me());
+        let is_held = has_others && own.in_doubt && !own.was_granted;
+        is_held && now.since(own.open_since) >= HOLD_MAX && !self.is_rule_reverted()
     }
 
     /// Returns whether the arbiters must be asked after a heal, because another call may have
@@ -95,7 +97,7 @@ impl<H> SetupHandler<'_, H> {
                 .filter(|arbiter| *arbiter != cx.me())
         };
         let is_skipped =
-            |arbiter: MemberId| !cx.may_reply(arbiter, key) && cx.may_be_cut_off(arbiter);
+            |arbiter: MemberId| !cx.may_reply(arbiter, key) && cx.may_be_partitioned(arbiter);
         let is_alone = !others()
             .any(|arbiter| cx.is_present(arbiter, key) && !own.abstained.contains(&arbiter));
         let in_minority = !cx.detector.is_in_grace_period() && !cx.holds_majority(key);
@@ -126,13 +128,13 @@ impl<H> SetupHandler<'_, H> {
     /// of the partition, so it must not be submitted again.
     pub(super) fn may_be_served_across_partition(&self, kept: &KeptRequest) -> bool {
         let was_held = self.setup.isolated_at >= Some(kept.since + T1) && !self.is_rule_reverted();
-        was_held && self.cx.may_be_cut_off(kept.to.member) && self.cx.is_in_minority()
+        was_held && self.cx.may_be_partitioned(kept.to.member) && self.cx.is_in_minority()
     }
 
     /// Returns whether a relayed request, whose call was not found, is too old to start another.
     /// The other side of a partition may have that call, and may have responded long ago.
     pub(super) fn is_relayed_too_long_ago(&self, routed: &RoutedMessage, now: Instant) -> bool {
-        let is_old = !routed.miss_is_final && now.since(routed.since) >= HOLD_MAX;
+        let is_old = !routed.not_found_is_final && now.since(routed.since) >= HOLD_MAX;
         is_old && self.cx.is_in_minority() && !self.is_rule_reverted()
     }
 
@@ -161,7 +163,7 @@ impl<H> SetupHandler<'_, H> {
                 && own
                     .arbiters
                     .iter()
-                    .any(|arbiter| *arbiter != self.cx.me() && self.cx.may_be_cut_off(*arbiter))
+                    .any(|arbiter| *arbiter != self.cx.me() && self.cx.may_be_partitioned(*arbiter))
         };
         let forgotten: BTreeSet<CallId> = self
             .setup
@@ -196,8 +198,8 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    /// Arbitrates a call again whose first record has been uncommitted `since` (SIP.md S3.9). Its
-    /// INVITE counts as held from then.
+    /// Arbitrates a call again whose first record is overdue (SIP.md S3.9). Its INVITE counts as
+    /// held from `since`.
     pub(crate) fn arbitrate_again(&mut self, key: CallId, since: Instant, now: Instant) {
         let own = self.setup.own.get_mut(&key);
         let Some(own) = own.filter(|own| own.awaits_final_response()) else {
@@ -237,7 +239,7 @@ impl<H> SetupHandler<'_, H> {
         // response. Otherwise its arbiters send one within 64*T1.
         let is_left_to_arbiters = own.was_granted
             && self.cx.majority.total() > 2
-            && (!self.cx.is_connected(key, now) || self.cx.readiness.may_be_deserted());
+            && (!self.cx.is_connected(key, now) || self.cx.readiness.may_have_lost_endpoints());
         if !is_left_to_arbiters {
             self.give_up(key, now);
         } else if held_for < T1_X64 {

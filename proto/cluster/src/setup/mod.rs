@@ -6,6 +6,17 @@
 //! only the first reservation of a transaction, so two members that reach the same arbiter agree on
 //! one owner. A reservation is not a promise: a call without a record exists only on its owner.
 //! Hashes and payloads are opaque here.
+//!
+//! The frames keep their released names:
+//!
+//! | frame | purpose |
+//! |---|---|
+//! | `Births` | Reservations, from the owner to an arbiter. |
+//! | `Verdicts`, `Defer` | The arbiter's decision, or its abstention. |
+//! | `Settled` | The outcome of the INVITE transaction, for the arbiters. |
+//! | `Seek`, `Sought` | The query for the owner of a transaction, and its reply. |
+//! | `Vouch`, `Vouched` | The query whether a member is silent, and its reply. |
+//! | `Submit` | A request for the member that was chosen to serve it. |
 
 mod arbiter;
 mod confirm_silence;
@@ -81,7 +92,7 @@ pub(super) struct SetupState {
     outcomes: BTreeMap<MemberShard, Vec<(CallId, InviteOutcome)>>,
     /// `outcomes` must be sent at once. It holds a rejection, after which the caller may fail over
     /// immediately, or a used nonce.
-    urgent: bool,
+    has_urgent_outcome: bool,
     /// The queries for the owners of transactions that are unknown here.
     pub(super) queries: TransactionLookups,
     /// The requests that this member has forwarded, and may have to submit again.
@@ -114,7 +125,7 @@ impl SetupState {
             outgoing: BTreeMap::new(),
             verdicts: BTreeMap::new(),
             outcomes: BTreeMap::new(),
-            urgent: false,
+            has_urgent_outcome: false,
             queries: TransactionLookups::new(hasher),
             kept: KeptRequests::new(hasher),
             absent: BTreeMap::new(),
@@ -145,7 +156,8 @@ impl SetupState {
         was_asked
     }
 
-    /// Reopens the granted reservations that have no final response, and returns their keys.
+    /// Makes the reservations of ringing calls without a record undecided again, and returns their
+    /// keys. Those that are undecided already start their arbitration again.
     fn reopen(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) -> Vec<CallId> {
         let mut reopened = Vec::new();
         for (key, own) in self.own.iter_mut() {
@@ -235,7 +247,10 @@ impl<H> SetupHandler<'_, H> {
 
     /// Sends the frames queued since effects were last drained.
     pub(crate) fn flush(&mut self) {
-        if self.setup.outgoing.is_empty() && self.setup.verdicts.is_empty() && !self.setup.urgent {
+        if self.setup.outgoing.is_empty()
+            && self.setup.verdicts.is_empty()
+            && !self.setup.has_urgent_outcome
+        {
             return;
         }
 
@@ -246,7 +261,7 @@ impl<H> SetupHandler<'_, H> {
             self.cx
                 .send_shard(shard, Frame::Verdicts(Verdicts { verdicts }));
         }
-        if std::mem::take(&mut self.setup.urgent) {
+        if std::mem::take(&mut self.setup.has_urgent_outcome) {
             self.flush_outcomes();
         }
     }

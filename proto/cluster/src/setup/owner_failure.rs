@@ -1,9 +1,10 @@
 //! Handles an owner that fails during call setup (SIP.md S3.3).
 //!
-//! Each reservation carries a *fallback response*, a complete 500. If no member has a record of the
-//! call, an arbiter sends that response, so that the caller does not wait for ever. Otherwise the
-//! lookup for the record makes the successor take over. The arbiters act one after another, in the
-//! order of their *rank* at the ring position.
+//! The owner of a new call reserves its INVITE with the *arbiters*, the members at the call's ring
+//! position. Each reservation carries a *fallback response*, a complete 500. If no member has a
+//! record of the call, an arbiter sends that response, so that the caller does not wait for ever.
+//! Otherwise the lookup for the record makes the successor take over. The arbiters act one after
+//! another, in the order of their *rank* at the ring position.
 //!
 //! A caller without any response retransmits, and a retransmission starts the call again on another
 //! member. The fallback response waits for that unless the owner has refreshed the reservation,
@@ -47,8 +48,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(8);
 /// For how long after a call was known to be unanswered a lookup is conclusive: 64*T1, less the
 /// time that a frame can wait in a link.
 const CONFIRMED_FOR: Duration = Duration::from_secs(24);
-/// The highest wire versions of the releases that do not refresh their reservations. A member whose
-/// metadata has not arrived yet shows version 1.
+/// The wire versions that a member advertises if it does not refresh its reservations. A member
+/// whose metadata has not arrived yet shows version 1.
 const WIRE_WITHOUT_REFRESH: [u8; 2] = [2, 3];
 /// When the fallback response is sent. The schedule is fixed because the ACK may reach any member.
 const SEND_SCHEDULE: [Duration; 3] = [
@@ -129,8 +130,8 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    /// Returns whether the owner's release refreshes its reservations.
-    fn is_refreshed(&self, entry: &ReservationEntry) -> bool {
+    /// Returns whether the owner runs a version of callring that refreshes its reservations.
+    fn owner_sends_refreshes(&self, entry: &ReservationEntry) -> bool {
         let owner = self.cx.view().node(entry.owner.member.node);
         owner.is_none_or(|info| !WIRE_WITHOUT_REFRESH.contains(&info.meta.wire))
     }
@@ -145,9 +146,12 @@ impl<H> SetupHandler<'_, H> {
         let unanswered_at =
             not_found_at.map_or(entry.confirmed_at, |at| at.max(entry.confirmed_at));
 
-        (self.is_refreshed(entry) && now.since(unanswered_at) >= CONFIRMED_FOR)
-            || hides(&self.setup.gaps)
-            || self.setup.owner_gaps.get(&entry.owner).is_some_and(hides)
+        // Refreshes have stopped for so long that the outcome may have been lost unnoticed.
+        let is_unconfirmed =
+            self.owner_sends_refreshes(entry) && now.since(unanswered_at) >= CONFIRMED_FOR;
+        let was_cut_off = hides(&self.setup.gaps);
+        let had_lost_owner = self.setup.owner_gaps.get(&entry.owner).is_some_and(hides);
+        is_unconfirmed || was_cut_off || had_lost_owner
     }
 
     /// Checks the owners of the reservations held here for failure.
@@ -166,7 +170,7 @@ impl<H> SetupHandler<'_, H> {
 
     /// Tracks the absence of one owner, and handles its reservations once that is confirmed.
     fn check_owner(&mut self, owner: MemberShard, now: Instant) {
-        let is_gone = self.cx.is_gone_for_good(owner);
+        let is_gone = self.cx.is_gone_or_forgotten(owner);
         if !is_gone && !self.cx.is_cut_off(owner) {
             // The owner responds. If it was absent, outcomes may have been missed meanwhile.
             if let Some(absence) = self.setup.absent.remove(&owner) {
@@ -183,6 +187,7 @@ impl<H> SetupHandler<'_, H> {
             .entry(owner)
             .or_insert_with(|| Absence::new(now))
             .since;
+        // An owner that has rejoined was running throughout, and may have answered calls meanwhile.
         if is_gone && self.has_rejoined(owner.member) {
             self.setup
                 .owner_gaps
@@ -198,6 +203,7 @@ impl<H> SetupHandler<'_, H> {
             return;
         }
 
+        // An owner that is only silent counts as failed from `MIN_ABSENCE` on.
         let absent_for = now.since(since);
         if !is_gone {
             self.handle_failed_owner(owner, absent_for - MIN_ABSENCE, now);
@@ -268,27 +274,11 @@ impl<H> SetupHandler<'_, H> {
                 continue;
             }
 
-            // A recent lookup is repeated early if the response has become due since.
-            let due = self.fallback_due(entry);
-            let looked_up_at = entry
-                .fallback
-                .as_ref()
-                .and_then(|fallback| fallback.looked_up_at);
-            let has_recent_lookup = looked_up_at
-                .is_some_and(|at| now.since(at) < LOOKUP_INTERVAL && (due <= at || now < due));
-            if entry.outcome.is_some() || has_recent_lookup || lookups_started >= LOOKUPS_PER_TICK {
-                continue;
-            }
-            // Each arbiter waits for those before it, so that normally only one responds.
-            if self
-                .rank(key)
-                .is_none_or(|rank| failed_for < RANK_DELAY * rank)
-            {
+            if lookups_started >= LOOKUPS_PER_TICK || !self.is_lookup_due(entry, failed_for, now) {
                 continue;
             }
 
             lookups_started += 1;
-
             if let Some(entry) = self.setup.table.by_key_mut(key) {
                 entry.fallback.get_or_insert_default().looked_up_at = Some(now);
             }
@@ -296,10 +286,34 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
+    /// Returns whether to look up the record of a call whose owner has counted as failed for
+    /// `failed_for`.
+    fn is_lookup_due(&self, entry: &ReservationEntry, failed_for: Duration, now: Instant) -> bool {
+        if entry.outcome.is_some() {
+            return false;
+        }
+
+        if let Some(fallback) = &entry.fallback
+            && let Some(looked_up_at) = fallback.looked_up_at
+            && now.since(looked_up_at) < LOOKUP_INTERVAL
+        {
+            // A recent lookup is repeated early only if the response has become due since.
+            let due = self.fallback_due(entry);
+            let has_become_due = looked_up_at < due && due <= now;
+            if !has_become_due {
+                return false;
+            }
+        }
+
+        // Each arbiter waits for those before it, so that normally only one responds.
+        self.rank(entry.key)
+            .is_some_and(|rank| failed_for >= RANK_DELAY * rank)
+    }
+
     /// Returns from when the fallback response may be sent. Until then the caller may still be
     /// retransmitting.
     fn fallback_due(&self, entry: &ReservationEntry) -> Instant {
-        let has_responded = entry.has_responded || !self.is_refreshed(entry);
+        let has_responded = entry.has_responded || !self.owner_sends_refreshes(entry);
         if has_responded || self.cx.sabotage.reverts(Revert::FallbackAtOnce) {
             return entry.since;
         }
@@ -347,7 +361,7 @@ impl<H> SetupHandler<'_, H> {
         may_return: bool,
         now: Instant,
     ) {
-        if !routed.miss_is_final && now.since(routed.since) >= T1_X64 {
+        if !routed.not_found_is_final && now.since(routed.since) >= T1_X64 {
             // It could start a call that its sender has abandoned.
             self.cx.stats.dropped += 1;
             return;

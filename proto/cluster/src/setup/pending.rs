@@ -1,8 +1,10 @@
 //! The owner's state for one of its reservations, from the INVITE until the transaction ends.
 //!
-//! A reservation is *undecided* until an arbiter's verdict grants it, and the call sends nothing
-//! with its To tag meanwhile. After a stall or a partition, a granted reservation is *reopened* and
-//! arbitrated again (SIP.md S3.1, PROTOCOL.md rule 27).
+//! The owner of a new call *reserves* the INVITE transaction with the *arbiters*, the members at
+//! the call's ring position, so that no other member answers the same INVITE. The reservation is
+//! *undecided* until an arbiter's *verdict* grants it, and the call sends nothing with its To tag
+//! meanwhile. After a stall or a partition, a granted reservation is *reopened* and arbitrated
+//! again (SIP.md S3.1, PROTOCOL.md rule 27).
 
 use smallvec::SmallVec;
 
@@ -11,7 +13,8 @@ use crate::wire::{Reservation, ReservationResult};
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::Instant;
 
-/// How often a witness is asked again while it holds a reservation that this member has rejected.
+/// How often the second arbiter is asked again while it holds a reservation that this member has
+/// rejected.
 const WITHDRAWAL_WAITS_MAX: u8 = 5;
 
 /// The arbiters of a reservation, in order of precedence.
@@ -22,6 +25,13 @@ pub(super) type Arbiters = SmallVec<[MemberId; 4]>;
 pub(super) struct Dispute {
     pub(super) arbiter: MemberId,
     pub(super) rival: CallId,
+}
+
+/// A request to an arbiter for its verdict.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct VerdictRequest {
+    pub(super) arbiter: MemberId,
+    pub(super) sent_at: Instant,
 }
 
 /// A reservation made by this member, kept until its INVITE transaction ends.
@@ -36,20 +46,21 @@ pub(super) struct OwnReservation {
     pub(super) was_granted: bool,
     /// When the reservation was made or reopened.
     pub(super) open_since: Instant,
-    /// It has been undecided during a grace period (rule 26).
+    /// It was made or has been undecided while this member may have been cut off, so another member
+    /// may have served the INVITE.
     pub(super) in_doubt: bool,
     /// The call's first record is overdue, so another call of the INVITE takes precedence.
     pub(super) is_tentative: bool,
     /// Arbiters that abstained (rule 27).
     pub(super) abstained: Vec<MemberId>,
-    /// The arbiter whose verdict is awaited, and when it was asked.
-    pub(super) asked: Option<(MemberId, Instant)>,
+    /// The latest request for a verdict, unless that must be requested again.
+    pub(super) asked: Option<VerdictRequest>,
     /// This member is the first arbiter and has granted the reservation. The member in `asked` is
-    /// only a witness.
+    /// the second arbiter, which must hold it too.
     pub(super) granted_locally: bool,
     /// Competing calls that this member rejected in favour of this one.
     pub(super) rejected: Vec<CallId>,
-    /// How often the witness has objected with one of those calls.
+    /// How often the second arbiter has objected with one of those calls.
     withdrawal_waits: u8,
     /// The reservation is not arbitrated again before this time.
     pub(super) not_before: Instant,
@@ -101,7 +112,7 @@ impl OwnReservation {
     /// Returns whether the caller has yet to get a final response. The reservation keeps its
     /// fallback response until then.
     pub(super) fn awaits_final_response(&self) -> bool {
-        !self.reservation.end.is_empty()
+        self.reservation.has_fallback_response()
     }
 
     /// Returns whether the reservation is granted, and the caller has no final response yet.
@@ -111,7 +122,7 @@ impl OwnReservation {
 
     /// Returns whether `member` is the arbiter that was last asked for a verdict.
     pub(super) fn has_asked(&self, member: MemberId) -> bool {
-        self.asked.is_some_and(|(asked, _)| asked == member)
+        self.asked.is_some_and(|request| request.arbiter == member)
     }
 
     /// Makes a granted reservation undecided again, as of `since`.
@@ -134,11 +145,6 @@ impl OwnReservation {
 
     /// Returns the result that follows from the verdict of the member that was asked, or `None` to
     /// ask it again.
-    ///
-    /// If this member is the first arbiter, the other is only a witness. Its objection counts,
-    /// because it may hold reservations older than this incarnation. It even counts if this member
-    /// has rejected that call, whose owner may have skipped this member. Otherwise that owner
-    /// withdraws its reservation soon.
     pub(super) fn resolve_verdict(
         &mut self,
         verdict: ReservationResult,
@@ -147,16 +153,23 @@ impl OwnReservation {
             return Some(verdict);
         }
 
-        Some(match verdict {
+        // This member has granted the reservation as the first arbiter, and the verdict is the
+        // second one's. An objection still counts, because that arbiter may hold reservations that
+        // are older than this incarnation.
+        match verdict {
+            // This member has rejected the competing call, whose owner should withdraw it soon. If
+            // it does not, it may have skipped this member, and the objection stands.
             ReservationResult::Taken { key, .. }
                 if self.rejected.contains(&key) && self.withdrawal_waits < WITHDRAWAL_WAITS_MAX =>
             {
                 self.withdrawal_waits += 1;
-                return None;
+                None
             }
-            ReservationResult::Taken { .. } | ReservationResult::Ended => verdict,
-            ReservationResult::Merged if self.reservation.target == AUTHENTICATED => verdict,
-            ReservationResult::First | ReservationResult::Merged => ReservationResult::First,
-        })
+            ReservationResult::Taken { .. } | ReservationResult::Ended => Some(verdict),
+            // The digest nonce has been used for another call.
+            ReservationResult::Merged if self.reservation.target == AUTHENTICATED => Some(verdict),
+            // Only the first arbiter decides whether any other request is merged.
+            ReservationResult::First | ReservationResult::Merged => Some(ReservationResult::First),
+        }
     }
 }

@@ -1,6 +1,10 @@
 //! The reservations held by this member, which map an INVITE transaction to its call before a To
 //! tag is known (SIP.md S3.1).
 //!
+//! This member holds them as an *arbiter*, one of the members at the Call-ID's ring position. An
+//! entry rejects a second call for the same transaction, identifies merged requests, and has the
+//! response to send if the call's owner fails.
+//!
 //! The cost of an operation does not depend on the number of reservations for a Call-ID, so a
 //! sender that repeats one Call-ID cannot starve others.
 
@@ -48,7 +52,8 @@ pub(crate) struct ReservationEntry {
     pub(super) key: CallId,
     pub(crate) owner: MemberShard,
     request: RequestId,
-    /// Boxed, because most entries outlive it by 32 s.
+    /// What is needed if the owner fails before its final response. It is boxed, because most
+    /// entries outlive it by 32 s.
     pub(super) fallback: Option<Box<Fallback>>,
     /// The final response that the owner has reported, if any.
     pub(crate) outcome: Option<InviteOutcome>,
@@ -196,7 +201,7 @@ impl ReservationTable {
     /// table is full.
     pub(super) fn insert(&mut self, owner: MemberShard, reservation: Reservation, now: Instant) {
         let transaction = reservation.transaction;
-        let is_refresh = reservation.instead == Some(reservation.key);
+        let is_refresh = reservation.is_refresh();
         let request = RequestId::of(&reservation);
         let fallback_response = reservation.end;
 
@@ -280,20 +285,22 @@ impl ReservationTable {
         }
 
         if outcome != InviteOutcome::Over {
+            // The caller has a final response, and needs no fallback.
             entry.outcome = Some(outcome);
             entry.set_fallback(Bytes::new());
-        } else if entry.outcome.is_none() {
-            self.remove(transaction);
-        } else if !entry.terminated {
+            return;
+        }
+
+        let had_final_response = entry.outcome.is_some();
+        if !had_final_response {
+            return self.remove(transaction);
+        }
+
+        if !entry.terminated {
             entry.terminated = true;
-            let ReservationEntry {
-                request,
-                owner,
-                since,
-                sequence,
-                ..
-            } = *entry;
-            self.expiries.push_back((since + T1_X64, sequence));
+            let (request, owner) = (entry.request, entry.owner);
+            self.expiries
+                .push_back((entry.since + T1_X64, entry.sequence));
             self.unindex(transaction, request, owner);
             self.expire(now);
         }

@@ -3,15 +3,18 @@
 //!
 //! The owner sends the reservation to all *arbiters*, the members at the call's ring position. It
 //! asks the first that is not silent for a *verdict*, and the others reply only to object. If the
-//! owner is itself the first, it asks the second as a *witness*, so that another member holds the
-//! reservation before the caller sees a To tag. An arbiter that objects to a granted reservation is
-//! overruled by a *dispute*, which replaces the competing reservation there.
+//! owner is itself the first, it asks the second too, so that another member holds the reservation
+//! before the caller sees a To tag. An arbiter that objects to a granted reservation is overruled
+//! by a *dispute*, which replaces the competing reservation there.
 //!
 //! On the wire, `ReservationResult::First` is the grant, and `Taken` names the competing call.
+//!
+//! A member that has just stalled may have missed reservations. It *abstains* as an arbiter: it may
+//! object, but leaves a grant to the next one (PROTOCOL.md rule 27).
 
 use bytes::Bytes;
 
-use super::pending::{Arbiters, Dispute, OwnReservation};
+use super::pending::{Arbiters, Dispute, OwnReservation, VerdictRequest};
 use super::{AUTHENTICATED, ExpectedReply, SetupHandler};
 use crate::effect::Effect;
 use crate::wire::{Abstention, InviteOutcome, Reservation, ReservationResult, Verdict, Verdicts};
@@ -32,7 +35,8 @@ impl<H> SetupHandler<'_, H> {
     pub(crate) fn reserve(&mut self, reservation: Reservation, now: Instant) {
         let key = reservation.key;
 
-        // Rule 27: during a stall the others may have skipped this member and dead ones.
+        // If this member has just stalled, the others may have used arbiters further along the ring
+        // meanwhile. It then takes twice as many (rule 27).
         let must_abstain = self.cx.detector.must_abstain(now);
         let count = self.cx.policy.copies * if must_abstain { 2 } else { 1 };
         let arbiters = self.cx.view().holders(key.position, count);
@@ -52,14 +56,12 @@ impl<H> SetupHandler<'_, H> {
         // This call replaces a forwarded copy, which its own final response would not remove.
         self.setup.kept.remove(reservation.transaction);
 
-        // The first arbiter may have joined after the transaction ended.
-        let is_answered_and_over =
-            self.setup
-                .table
-                .get(reservation.transaction)
-                .is_some_and(|known| {
-                    known.terminated && known.outcome == Some(InviteOutcome::Answered)
-                });
+        // A late copy of an answered INVITE must not start another call. The local table is checked
+        // for that, because the first arbiter may have joined since.
+        let known = self.setup.table.get(reservation.transaction);
+        let is_answered_and_over = known.is_some_and(|known| {
+            known.terminated && known.outcome == Some(InviteOutcome::Answered)
+        });
         if is_answered_and_over {
             return self.conclude(key, ReservationResult::Ended, now);
         }
@@ -80,7 +82,7 @@ impl<H> SetupHandler<'_, H> {
             return;
         };
 
-        let asked = own.asked.map(|(member, _)| member);
+        let asked = own.asked.map(|request| request.arbiter);
         let reservation = own.reservation.clone();
         let is_granted = own.is_granted;
         for member in to.unwrap_or(&own.arbiters).clone() {
@@ -158,11 +160,11 @@ impl<H> SetupHandler<'_, H> {
         let result = self.arbitrate(self.cx.me(), reservation, now);
         match others.first() {
             // Before the caller sees a To tag, another member must hold the reservation.
-            Some(witness) if result == ReservationResult::First => {
+            Some(second) if result == ReservationResult::First => {
                 if let Some(own) = self.setup.own.get_mut(&key) {
                     own.granted_locally = true;
                 }
-                self.request_verdict(*witness, key, asked, now);
+                self.request_verdict(*second, key, asked, now);
             }
             _ => self.conclude(key, result, now),
         }
@@ -195,26 +197,30 @@ impl<H> SetupHandler<'_, H> {
     }
 
     /// Sends the reservation to `member` for a verdict, unless that request is outstanding and no
-    /// retransmission is due. `asked` is the previous request.
+    /// retransmission is due.
     fn request_verdict(
         &mut self,
         member: MemberId,
         key: CallId,
-        asked: Option<(MemberId, Instant)>,
+        previous: Option<VerdictRequest>,
         now: Instant,
     ) {
         if self.cx.detector.is_isolated() {
             return;
         }
 
-        let keeps_waiting = match asked {
-            Some((arbiter, since)) if arbiter == member => {
-                now.since(since) < RETRANSMIT_INTERVAL || !self.setup.retransmissions.take(now)
+        let keeps_waiting = match previous {
+            Some(request) if request.arbiter == member => {
+                now.since(request.sent_at) < RETRANSMIT_INTERVAL
+                    || !self.setup.retransmissions.take(now)
             }
             _ => false,
         };
         if !keeps_waiting && let Some(own) = self.setup.own.get_mut(&key) {
-            own.asked = Some((member, now));
+            own.asked = Some(VerdictRequest {
+                arbiter: member,
+                sent_at: now,
+            });
             let reservation = own.reservation.clone();
             self.queue_reservation(member, ExpectedReply::Verdict, reservation);
         }
@@ -241,8 +247,9 @@ impl<H> SetupHandler<'_, H> {
             return;
         };
 
-        // Rule 27: after a stall this member may have asked the wrong arbiters. Wait for
-        // objections.
+        // Two results are postponed once. After a stall this member may have asked the wrong
+        // arbiters, so a grant waits for objections (rule 27). An apparent merged request waits in
+        // case the earlier attempt has just been rejected.
         let after_stall = in_grace && !own.was_granted && result == ReservationResult::First;
         if !own.postponed && (after_stall || result == ReservationResult::Merged) {
             own.postponed = true;
@@ -310,17 +317,19 @@ impl<H> SetupHandler<'_, H> {
         // reservation.
         let shard = self.cx.topology.shard_of(from, key);
         let is_stale = self.cx.detector.is_unconfirmed(shard);
-        let is_overdue =
-            self.cx.detector.is_overdue(shard, T1 / 2, now) && self.cx.witness(from, key).is_none();
+        let is_direct = self.cx.witness(from, key).is_none();
+        let has_waited_in_link = is_direct && self.cx.detector.is_overdue(shard, T1 / 2, now);
         let Some(own) = self.setup.own.get_mut(&key) else {
             return;
         };
 
-        // Some objections count from any arbiter.
+        // Normally only the arbiter that was asked decides. Some objections count from any arbiter,
+        // because the one that was asked may lack the competing reservation.
         let is_binding = match result {
             // Rule 27: after a stall this member may ask the wrong arbiters.
             ReservationResult::Taken { .. } if in_grace || own.is_tentative => true,
-            // An absent owner sends no reservation to an arbiter that has restarted.
+            // An unreachable owner cannot resend its reservation to an arbiter that has restarted.
+            // A call that is meant to replace it ignores the objection (S3.2).
             ReservationResult::Taken { owner, .. } => {
                 own.reservation.instead.is_none() && self.cx.is_unreachable(owner, key)
             }
@@ -332,12 +341,14 @@ impl<H> SetupHandler<'_, H> {
             return self.conclude(key, result, now);
         }
 
+        // Clearing `asked` discards the verdict, and makes the next attempt request a new one.
         if is_stale {
             own.asked = None;
             return;
         }
         // A grant that has waited in the link may predate the replacement of this call (S3.2).
-        let is_late_grant = result == ReservationResult::First && is_overdue && !own.is_granted;
+        let is_late_grant =
+            result == ReservationResult::First && has_waited_in_link && !own.is_granted;
         if is_late_grant && !own.has_asked_again {
             own.has_asked_again = true;
             own.asked = None;
@@ -395,10 +406,12 @@ impl<H> SetupHandler<'_, H> {
 
     /// Reports the outcome of the INVITE transaction of an owned call to its arbiters.
     pub(crate) fn report_outcome(&mut self, key: CallId, outcome: InviteOutcome, now: Instant) {
-        let mut urgent = outcome == InviteOutcome::Refused;
+        // The arbiters must learn at once of a rejection, after which the caller may fail over, and
+        // of a used digest nonce, which must not be replayed.
+        let mut is_urgent = outcome == InviteOutcome::Refused;
         let arbiters = match self.setup.own.get_mut(&key) {
             Some(own) => {
-                urgent |=
+                is_urgent |=
                     outcome == InviteOutcome::Answered && own.reservation.target == AUTHENTICATED;
                 // No fallback response is needed any more.
                 own.reservation.end = Bytes::new();
@@ -419,7 +432,7 @@ impl<H> SetupHandler<'_, H> {
                 let shard = self.cx.topology.shard_of(member, key);
                 let outcomes = self.setup.outcomes.entry(shard).or_default();
                 outcomes.push((key, outcome));
-                self.setup.urgent |= urgent;
+                self.setup.has_urgent_outcome |= is_urgent;
             }
         }
         self.start_ticking(now);
