@@ -95,12 +95,17 @@ impl StreamListener {
             bound_ip.or(advertised_ip)
         };
 
+        // Endpoints of such a listener have no other address to try until this one moves.
+        let advertises_bound_virtual_ip = virtual_ip.is_some() && bound_ip == advertised_ip;
+        let disconnect_after_s = if advertises_bound_virtual_ip {
+            DISCONNECT_SHARED_AFTER_S
+        } else {
+            DISCONNECT_AFTER_S
+        };
+
         let listener = Self {
             virtual_ip,
-            disconnect_after_s: match virtual_ip.is_some() && bound_ip == advertised_ip {
-                true => DISCONNECT_SHARED_AFTER_S,
-                false => DISCONNECT_AFTER_S,
-            },
+            disconnect_after_s,
             index,
             transport: config.transport,
             tls,
@@ -156,15 +161,19 @@ async fn accept_while_ready(
 ) -> io::Result<()> {
     let mut cut_off_s = context.readiness.cut_off_s.subscribe();
     let address = socket.local_addr()?;
+    // Endpoints reconnect as soon as their connections are closed, so the listener starts to refuse
+    // a second before that.
+    let refuse_after_s = listener.disconnect_after_s - 1;
+
     loop {
         let listening = TcpListener::from_std(socket)?;
         tokio::select! {
             () = accept(context, listener, &listening) => return Ok(()),
-            // This precedes the close of the connections, because endpoints reconnect at once.
-            _ = cut_off_s.wait_for(|seconds| *seconds >= listener.disconnect_after_s - 1) => {}
+            _ = cut_off_s.wait_for(|seconds| *seconds >= refuse_after_s) => {}
         }
 
-        // Linux then resets new connections, and keeps the socket's address and options.
+        // After a shutdown of a listening socket, Linux resets new connections, but keeps the
+        // socket's address and options.
         socket = listening.into_std()?;
         if let Err(error) = SockRef::from(&socket).shutdown(Shutdown::Read) {
             log::warn!(%address, %error, "cannot refuse SIP connections, so they wait instead");
@@ -172,7 +181,8 @@ async fn accept_while_ready(
         // The context keeps the sender, so this cannot fail.
         let _ = cut_off_s.wait_for(|seconds| *seconds == 0).await;
 
-        // Only a port that the kernel has chosen was released. Any other is still bound.
+        // The shutdown has released the port only if the kernel had chosen it. Otherwise the socket
+        // is still bound, and this call fails harmlessly.
         let _ = SockRef::from(&socket).bind(&address.into());
         SockRef::from(&socket).listen(BACKLOG)?;
     }
@@ -281,6 +291,7 @@ struct IncomingConnection {
     listener: Arc<StreamListener>,
     permit: Box<ConnectionPermit>,
     endpoints: Endpoints,
+    /// Whether the connection comes through one of the listener's load balancers.
     proxied: bool,
     /// When the handshakes began, after all waiting.
     started: Instant,
@@ -329,7 +340,8 @@ impl IncomingConnection {
         }
     }
 
-    /// Performs any WebSocket upgrade and spawns the connection's task.
+    /// Performs any WebSocket upgrade and spawns the connection's task. `proven` has the names in
+    /// the client's certificate, if it has presented one.
     async fn establish(
         self,
         mut stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -458,7 +470,8 @@ fn reregister(stream: &mut TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Counts and logs a connection that failed before it was established.
+/// Counts and logs a connection that failed before it was established. `outcome` is the label under
+/// which it is counted.
 fn record_failure(
     context: &ConnectionContext,
     outcome: &'static str,

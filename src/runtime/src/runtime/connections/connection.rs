@@ -8,6 +8,9 @@
 //! Reading pauses while the shard has too many of this connection's messages queued. A connection
 //! is *known* once it has carried a registration or a call, and then has higher limits (see
 //! [`super::admission`]).
+//!
+//! The reason for the end is a [`FlowEnd`], in which `Ours` means that this node has closed the
+//! connection for reasons of its own.
 
 use std::future::poll_fn;
 use std::io;
@@ -127,7 +130,7 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
         return FlowEnd::Ours;
     }
 
-    let is_websocket = matches!(framing, Framing::WebSocket { .. });
+    let is_websocket = matches!(framing, Framing::WebSocket(_));
     let mut read_task = pin!(read(context, reading, framing, permit, &flow, &writer));
     let now = context.clock.now();
     let registration = context.registry.insert(&flow, permit, now);
@@ -139,7 +142,7 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
     }));
 
     let reason = tokio::select! {
-        (reason, final_bytes) = &mut read_task => {
+        ReadOutcome { reason, final_bytes } = &mut read_task => {
             // Still write any final response, and everything queued before it.
             if let Some(bytes) = final_bytes {
                 writer.send_raw(bytes);
@@ -167,7 +170,23 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
     reason
 }
 
-/// Reads until the connection must close. Returns the reason and any final bytes to send.
+/// How the read side of a connection ended.
+struct ReadOutcome {
+    reason: FlowEnd,
+    /// What to write before closing: the response to invalid data or to a WebSocket close.
+    final_bytes: Option<Bytes>,
+}
+
+impl ReadOutcome {
+    fn without_response(reason: FlowEnd) -> Self {
+        Self {
+            reason,
+            final_bytes: None,
+        }
+    }
+}
+
+/// Reads messages and delivers them to the shard, until the connection must close.
 async fn read(
     context: &ConnectionContext,
     mut stream: impl AsyncRead + Unpin,
@@ -175,7 +194,7 @@ async fn read(
     permit: &ConnectionPermit,
     flow: &Flow,
     writer: &ConnectionWriter,
-) -> (FlowEnd, Option<Bytes>) {
+) -> ReadOutcome {
     let stalls_at_start = context.stall_detector.stalls();
     let queue_permits = Arc::new(Semaphore::new(QUEUED_MESSAGES_MAX));
     let mut usage = BufferUsage {
@@ -199,15 +218,24 @@ async fn read(
                         why = reason,
                         "closing a SIP connection: invalid data received"
                     );
-                    return (FlowEnd::Misused, response);
+                    return ReadOutcome {
+                        reason: FlowEnd::Misused,
+                        final_bytes: response,
+                    };
                 }
             };
 
+            // After a stall of the process, the buffered data is stale.
             if context.stall_detector.stalls() != stalls_at_start {
-                return (FlowEnd::Ours, None); // buffered data is stale after a stall
+                return ReadOutcome::without_response(FlowEnd::Ours);
             }
             match item {
-                FramedItem::Closed(last) => return (FlowEnd::Closed, last),
+                FramedItem::Closed(response) => {
+                    return ReadOutcome {
+                        reason: FlowEnd::Closed,
+                        final_bytes: response,
+                    };
+                }
                 FramedItem::Ping(pong) => {
                     // A keep-alive counts as activity (RFC 5626 4.4.1).
                     first_message_deadline = None;
@@ -215,24 +243,23 @@ async fn read(
                 }
                 FramedItem::Message(bytes) => {
                     first_message_deadline = None;
-                    if Box::pin(deliver(context, flow, bytes, &queue_permits))
-                        .await
-                        .is_none()
-                    {
-                        return (FlowEnd::Ours, None);
+                    let delivered = Box::pin(deliver(context, flow, bytes, &queue_permits)).await;
+                    if delivered.is_err() {
+                        return ReadOutcome::without_response(FlowEnd::Ours);
                     }
                 }
             }
         }
 
         let unfinished = framing.unfinished();
+        let total_unfinished = usage.set(unfinished);
         // Above the limit, only a connection that itself holds an incomplete message is closed.
-        if usage.set(unfinished) > buffer_limit(permit) && unfinished > 0 {
+        if total_unfinished > buffer_limit(permit) && unfinished > 0 {
             log::warn!(
                 %remote,
                 "closing a SIP connection: too much memory is held by incomplete messages"
             );
-            return (FlowEnd::Ours, None);
+            return ReadOutcome::without_response(FlowEnd::Ours);
         }
 
         let deadline = framing
@@ -248,19 +275,19 @@ async fn read(
             None => Ok(next_read.await),
         };
         match result {
-            Ok(Ok(0)) => return (FlowEnd::Closed, None),
+            Ok(Ok(0)) => return ReadOutcome::without_response(FlowEnd::Closed),
             Ok(Ok(_)) => {}
             // Treat a close without TLS `close_notify` as a normal close.
             Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                return (FlowEnd::Closed, None);
+                return ReadOutcome::without_response(FlowEnd::Closed);
             }
-            Ok(Err(_)) => return (FlowEnd::Broken, None),
+            Ok(Err(_)) => return ReadOutcome::without_response(FlowEnd::Broken),
             Err(_) => {
                 log::debug!(
                     %remote,
                     "closing a SIP connection: timed out waiting for a complete message"
                 );
-                return (FlowEnd::Misused, None);
+                return ReadOutcome::without_response(FlowEnd::Misused);
             }
         }
     }
@@ -275,22 +302,30 @@ fn buffer_limit(permit: &ConnectionPermit) -> usize {
     }
 }
 
-/// Queues a message for the shard, waiting for capacity. Returns `None` if the shard has stopped.
+/// The connection's shard does not take input.
+struct ShardStopped;
+
+/// Queues a message for the shard, waiting for capacity.
 async fn deliver(
     context: &ConnectionContext,
     flow: &Flow,
     bytes: Bytes,
     queue_permits: &Arc<Semaphore>,
-) -> Option<()> {
-    let port = context.port(flow)?;
-    let permit = queue_permits.clone().acquire_owned().await.ok()?;
+) -> Result<(), ShardStopped> {
+    let port = context.port(flow).ok_or(ShardStopped)?;
+    let permit = queue_permits
+        .clone()
+        .acquire_owned()
+        .await
+        .map_err(|_| ShardStopped)?;
+
     let flow = flow.clone();
     let message = StreamInput::Message {
         flow,
         bytes,
         permit,
     };
-    port.streams.send(message).await.ok()
+    port.streams.send(message).await.map_err(|_| ShardStopped)
 }
 
 /// Reads once and passes the bytes to `take`. Holds no buffer while waiting.

@@ -17,18 +17,24 @@ use super::websocket::{SipWebSocket, WebSocketEvent};
 /// byte. Without WebSocket, [`StreamFramer`] enforces the latter.
 pub(super) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The response to a keep-alive on a WebSocket: a text frame with CRLF.
+const WEBSOCKET_KEEP_ALIVE_RESPONSE: &[u8] = b"\x81\x02\r\n";
+
 /// The message framing of a connection.
 pub(super) enum Framing {
     /// By Content-Length (RFC 3261 18.3).
     Plain(StreamFramer),
     /// One SIP message per WebSocket message (RFC 7118).
-    WebSocket {
-        socket: Box<SipWebSocket>,
-        /// When the first byte of the incomplete message arrived.
-        started: Option<Instant>,
-        /// The bytes received since then.
-        unfinished: usize,
-    },
+    WebSocket(WebSocketFraming),
+}
+
+/// A WebSocket, with the age and size of its incomplete message.
+pub(super) struct WebSocketFraming {
+    socket: Box<SipWebSocket>,
+    /// When the first byte of the incomplete message arrived.
+    started: Option<Instant>,
+    /// The bytes received since then.
+    unfinished: usize,
 }
 
 /// One unit of input from a connection.
@@ -51,26 +57,18 @@ pub(super) struct FramingError {
 
 impl Framing {
     pub(super) fn websocket(socket: SipWebSocket) -> Self {
-        Self::WebSocket {
+        Self::WebSocket(WebSocketFraming {
             socket: Box::new(socket),
             started: None,
             unfinished: 0,
-        }
+        })
     }
 
     /// Adds bytes that were received at `now`.
     pub(super) fn push(&mut self, bytes: &[u8], now: Instant) {
         match self {
             Self::Plain(framer) => framer.push(bytes, now),
-            Self::WebSocket {
-                socket,
-                started,
-                unfinished,
-            } => {
-                started.get_or_insert(now);
-                *unfinished += bytes.len();
-                socket.push(bytes);
-            }
+            Self::WebSocket(websocket) => websocket.push(bytes, now),
         }
     }
 
@@ -87,40 +85,7 @@ impl Framing {
                     response: fault.answer(),
                 }),
             },
-            Self::WebSocket {
-                socket,
-                started,
-                unfinished,
-            } => loop {
-                let event = socket.poll().map_err(|reason| FramingError {
-                    reason,
-                    response: None,
-                })?;
-                let Some(event) = event else { return Ok(None) };
-
-                *unfinished = match event {
-                    // A control frame may arrive between fragments of a message, which stays
-                    // incomplete.
-                    WebSocketEvent::Control(length) => unfinished.saturating_sub(length),
-                    WebSocketEvent::Sip(_) | WebSocketEvent::Closed => 0,
-                };
-                if *unfinished == 0 {
-                    *started = None;
-                }
-
-                return Ok(Some(match event {
-                    WebSocketEvent::Control(_) => match socket.take_responses() {
-                        Some(response) => FramedItem::Ping(response),
-                        None => continue,
-                    },
-                    WebSocketEvent::Sip(bytes) if bytes.iter().all(u8::is_ascii_whitespace) => {
-                        // The response to a keep-alive is a text frame with CRLF.
-                        FramedItem::Ping(Bytes::from_static(b"\x81\x02\r\n"))
-                    }
-                    WebSocketEvent::Sip(bytes) => FramedItem::Message(bytes),
-                    WebSocketEvent::Closed => FramedItem::Closed(socket.take_responses()),
-                }));
-            },
+            Self::WebSocket(websocket) => websocket.poll(),
         }
     }
 
@@ -128,7 +93,7 @@ impl Framing {
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self {
             Self::Plain(framer) => framer.next_deadline(),
-            Self::WebSocket { started, .. } => started.map(|started| started + MESSAGE_TIMEOUT),
+            Self::WebSocket(websocket) => Some(websocket.started? + MESSAGE_TIMEOUT),
         }
     }
 
@@ -136,7 +101,52 @@ impl Framing {
     pub(super) fn unfinished(&self) -> usize {
         match self {
             Self::Plain(framer) => framer.unfinished(),
-            Self::WebSocket { unfinished, .. } => *unfinished,
+            Self::WebSocket(websocket) => websocket.unfinished,
+        }
+    }
+}
+
+impl WebSocketFraming {
+    fn push(&mut self, bytes: &[u8], now: Instant) {
+        self.started.get_or_insert(now);
+        self.unfinished += bytes.len();
+        self.socket.push(bytes);
+    }
+
+    fn poll(&mut self) -> Result<Option<FramedItem>, FramingError> {
+        loop {
+            let event = self.socket.poll().map_err(|reason| FramingError {
+                reason,
+                response: None,
+            })?;
+            let Some(event) = event else { return Ok(None) };
+            self.discount(&event);
+
+            let item = match event {
+                WebSocketEvent::Control(_) => match self.socket.take_responses() {
+                    Some(response) => FramedItem::Ping(response),
+                    // A pong needs no response, so the caller does not see it.
+                    None => continue,
+                },
+                WebSocketEvent::Sip(bytes) if bytes.iter().all(u8::is_ascii_whitespace) => {
+                    FramedItem::Ping(Bytes::from_static(WEBSOCKET_KEEP_ALIVE_RESPONSE))
+                }
+                WebSocketEvent::Sip(bytes) => FramedItem::Message(bytes),
+                WebSocketEvent::Closed => FramedItem::Closed(self.socket.take_responses()),
+            };
+            return Ok(Some(item));
+        }
+    }
+
+    /// Stops counting the bytes of a complete event as unfinished.
+    fn discount(&mut self, event: &WebSocketEvent) {
+        self.unfinished = match event {
+            // A control frame may arrive between fragments of a message, which stays incomplete.
+            WebSocketEvent::Control(length) => self.unfinished.saturating_sub(*length),
+            WebSocketEvent::Sip(_) | WebSocketEvent::Closed => 0,
+        };
+        if self.unfinished == 0 {
+            self.started = None;
         }
     }
 }

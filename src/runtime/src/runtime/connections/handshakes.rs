@@ -2,6 +2,9 @@
 //!
 //! A signature can take milliseconds and any client can trigger one, so handshakes must not delay
 //! calls, links or established connections.
+//!
+//! A handshake alternates between computing and waiting for the client. It holds one of a few
+//! permits for each step of computing, and none while it waits.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -65,8 +68,11 @@ impl HandshakePool {
             None => task.spawn(work),
         };
 
-        // The three failures are the overall limit, an empty set, and a task that has panicked.
-        timeout(HANDSHAKE_MAX, task.join_next()).await.ok()??.ok()?
+        match timeout(HANDSHAKE_MAX, task.join_next()).await {
+            Ok(Some(Ok(output))) => output,
+            // The overall limit has passed, or the task has panicked.
+            _ => None,
+        }
     }
 }
 

@@ -5,6 +5,11 @@
 //! [`ConnectionRegistry::watch_addresses`] goes through the entries, and signals those to close
 //! that can no longer work. In the other direction, [`watch_arrival`] notifies the shards when a
 //! listener's virtual IP has moved to this host.
+//!
+//! A connection cannot work if its local address has left this host, or if the node is *cut off*:
+//! most members do not respond to it, so it serves no SIP (PROTOCOL.md rule 39). A node that is cut
+//! off may lose its virtual IP only for a while, so it postpones closing the connections at that
+//! address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -59,6 +64,7 @@ struct Entry {
     flow: Flow,
     /// See [`ConnectionInfo::known`].
     known: AtomicBool,
+    /// When the connection was established.
     since: Instant,
     close_signal: Arc<CloseSignal>,
 }
@@ -76,7 +82,18 @@ pub(super) struct RegistryGuard<'a> {
     entry: Arc<Entry>,
 }
 
+/// What one check needs to know about the node being cut off.
+#[derive(Clone, Copy)]
+struct CutOffStatus {
+    /// For how long the node has been cut off, or 0 if it is not.
+    seconds: u32,
+    /// Whether an address that has left this host may come back, because the node is or just was
+    /// cut off.
+    address_may_return: bool,
+}
+
 impl ConnectionRegistry {
+    /// Registers a connection until the returned guard is dropped.
     pub(super) fn insert(
         &self,
         flow: &Flow,
@@ -115,35 +132,51 @@ impl ConnectionRegistry {
             // addresses briefly.
             TimeGrid::shared().sleep(CHECK_INTERVAL).await;
             let checks_cut_off = readiness.count_second();
-            checks_until_return = match checks_cut_off >= LAST_SURVIVOR_CHECKS {
-                true => ADDRESS_RETURN_CHECKS,
-                false => checks_until_return.saturating_sub(1),
+            if checks_cut_off >= LAST_SURVIVOR_CHECKS {
+                checks_until_return = ADDRESS_RETURN_CHECKS;
+            } else {
+                checks_until_return = checks_until_return.saturating_sub(1);
+            }
+
+            let cut_off = CutOffStatus {
+                seconds: checks_cut_off,
+                address_may_return: checks_cut_off > 0 || checks_until_return > 0,
             };
+            self.close_unusable(cut_off, &delays);
+        }
+    }
 
-            // A node that is or just was cut off may get its address back, so it keeps the
-            // connections. If another node takes the address, that node resets them.
-            let may_return = checks_cut_off > 0 || checks_until_return > 0;
-            // Each address is looked up only once per check.
-            let mut is_unassigned_by_address = BTreeMap::new();
-            for entry in locked(&self.0).values() {
-                let inbound = if entry.flow.is_ours() {
-                    None
-                } else {
-                    entry.flow.connection.as_ref()
-                };
-                let has_moved = inbound.is_some_and(|connection| {
-                    let address = connection.local.ip().to_canonical();
-                    *is_unassigned_by_address
-                        .entry(address)
-                        .or_insert_with(|| is_unassigned(address))
-                });
+    /// Makes one check of [`Self::watch_addresses`].
+    fn close_unusable(&self, cut_off: CutOffStatus, delays: &BTreeMap<u16, u32>) {
+        // Each address is looked up only once per check.
+        let mut is_unassigned_by_address = BTreeMap::new();
 
-                let delay = inbound.and(delays.get(&entry.flow.listener).copied());
-                if has_moved && !may_return {
-                    entry.close_signal.end(FlowEnd::Moved);
-                } else if !has_moved && checks_cut_off >= delay.unwrap_or(DISCONNECT_AFTER_S) {
-                    entry.close_signal.end(FlowEnd::Ours);
+        for entry in locked(&self.0).values() {
+            let flow = &entry.flow;
+            let is_inbound = !flow.is_ours();
+            let mut disconnect_after_s = DISCONNECT_AFTER_S;
+
+            if is_inbound && let Some(connection) = &flow.connection {
+                let address = connection.local.ip().to_canonical();
+                let has_address_left = *is_unassigned_by_address
+                    .entry(address)
+                    .or_insert_with(|| is_unassigned(address));
+                if has_address_left {
+                    // While the address may return, the connection is kept. If another node takes
+                    // the address instead, that node resets the connection.
+                    if !cut_off.address_may_return {
+                        entry.close_signal.end(FlowEnd::Moved);
+                    }
+                    continue;
                 }
+
+                if let Some(delay) = delays.get(&flow.listener) {
+                    disconnect_after_s = *delay;
+                }
+            }
+
+            if cut_off.seconds >= disconnect_after_s {
+                entry.close_signal.end(FlowEnd::Ours);
             }
         }
     }

@@ -68,16 +68,15 @@ impl SessionTickets {
     }
 }
 
-/// Reads the protocol version from a session in rustls's encoding, where it follows the optional
-/// SNI name.
+/// Reads the protocol version from a session in rustls's encoding. That begins with a flag for the
+/// SNI name, then the name's length and bytes if the flag is set, and then the version.
 fn version(session: &[u8]) -> Option<ProtocolVersion> {
-    let rest = match session.split_first()? {
-        (0, rest) => rest,
-        (_, rest) => {
-            let (length, rest) = rest.split_first()?;
-            rest.get(usize::from(*length)..)?
-        }
-    };
+    let (has_name, mut rest) = session.split_first()?;
+    if *has_name != 0 {
+        let (name_length, name_and_rest) = rest.split_first()?;
+        rest = name_and_rest.get(usize::from(*name_length)..)?;
+    }
+
     let (version, _) = rest.split_first_chunk::<2>()?;
     Some(ProtocolVersion::from(u16::from_be_bytes(*version)))
 }
