@@ -336,7 +336,7 @@ impl Fabric {
     /// Starts a port check for every member, at most once per interval. Called periodically while
     /// no packets arrive from any member.
     pub(crate) fn check_all_ports(self: &Arc<Self>) {
-        let due = self.table().due_port_checks(self.clock.now());
+        let due = self.table().begin_port_checks(self.clock.now());
         for (address, member) in due {
             self.check_port(address, member);
         }
@@ -457,8 +457,8 @@ impl Fabric {
         let (end, ended) = oneshot::channel();
         let predecessor = {
             let mut table = self.table();
-            if table.incarnation != Some(incarnation)
-                || table.has_better(node, remote.member.incarnation, session)
+            let has_incarnation_changed = table.incarnation != Some(incarnation);
+            if has_incarnation_changed || table.has_better(node, remote.member.incarnation, session)
             {
                 link::close(&connection, CloseCode::Replaced, "duplicate link");
                 return;
@@ -475,7 +475,8 @@ impl Fabric {
             };
             table.learn(node, remote.member.incarnation);
             table.reset_backoff();
-            for member in table.on_link(&remote, connection.remote_address()) {
+            let displaced = table.on_link(&remote, connection.remote_address());
+            for member in displaced {
                 self.check_port(remote.address, member);
             }
             table.links.insert(node, entry)

@@ -64,7 +64,7 @@ impl HandshakeSlots {
             HandshakeSource::Unvalidated => self.0.len() < RETRY_THRESHOLD,
             HandshakeSource::Member(_) => self.count(source) < SOURCE_MAX,
             HandshakeSource::Other(..) => {
-                self.count(source) < SOURCE_MAX && self.evict_if_full(source, now)
+                self.count(source) < SOURCE_MAX && self.try_make_room(source, now)
             }
         };
         if !available {
@@ -84,8 +84,9 @@ impl HandshakeSlots {
         self.0.iter().filter(|slot| slot.source == source).count()
     }
 
-    /// Returns whether there is room for another non-member, after evicting one if necessary.
-    fn evict_if_full(&mut self, newcomer: HandshakeSource, now: Instant) -> bool {
+    /// Makes room for another non-member, by evicting one if they are at their limit. Returns false
+    /// if none may be evicted for `newcomer`.
+    fn try_make_room(&mut self, newcomer: HandshakeSource, now: Instant) -> bool {
         let others = self
             .0
             .iter()
@@ -101,10 +102,11 @@ impl HandshakeSlots {
         else {
             return false;
         };
-        let is_young = now.since(heaviest.since) < EVICTION_GRACE;
         // The victim's source must have more slots than the newcomer's, and two more while the slot
         // is young.
-        if self.count(heaviest.source) <= self.count(newcomer) + usize::from(is_young) {
+        let is_young = now.since(heaviest.since) < EVICTION_GRACE;
+        let required_lead = if is_young { 2 } else { 1 };
+        if self.count(heaviest.source) < self.count(newcomer) + required_lead {
             return false;
         }
 

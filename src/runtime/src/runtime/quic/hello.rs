@@ -86,16 +86,8 @@ pub(super) async fn read_from(
     stream: &mut quinn::RecvStream,
 ) -> Result<Greeting, HelloError> {
     let greeting = read(stream).await?;
-    let number = match &greeting {
-        Greeting::Hello(hello) | Greeting::Welcome(hello) => {
-            // Sessions increase with every attempt, so they get more headroom.
-            u64::from(hello.incarnation.number.max(hello.known)).max(hello.session >> 16)
-        }
-        Greeting::YouAre { known, .. } => (*known).into(),
-        Greeting::Refused(HelloRefusal::Superseded { by }) => by.number.into(),
-        Greeting::WhoAmI | Greeting::Refused(_) => 0,
-    };
 
+    let number = highest_number(&greeting);
     if number > ceiling().into() {
         log::warn!(
             by = sender,
@@ -106,6 +98,21 @@ pub(super) async fn read_from(
         return Err(HelloError::ImplausibleNumber);
     }
     Ok(greeting)
+}
+
+/// Returns the highest of the incarnation numbers and the scaled session number in a greeting.
+fn highest_number(greeting: &Greeting) -> u64 {
+    match greeting {
+        Greeting::Hello(hello) | Greeting::Welcome(hello) => {
+            let incarnation = hello.incarnation.number.max(hello.known);
+            // Sessions increase with every attempt, so they may be 2^16 times as high.
+            let scaled_session = hello.session >> 16;
+            u64::from(incarnation).max(scaled_session)
+        }
+        Greeting::YouAre { known, .. } => (*known).into(),
+        Greeting::Refused(HelloRefusal::Superseded { by }) => by.number.into(),
+        Greeting::WhoAmI | Greeting::Refused(_) => 0,
+    }
 }
 
 /// Checks whether node `me` may accept `hello`. `name` is the name in the sender's certificate, and

@@ -7,6 +7,9 @@
 //! *wanted* members are the live ones in the current view. Each is dialled until there is a link,
 //! with a back-off per address. The node with the lower ID dials first, so that duplicates are
 //! rare.
+//!
+//! An *incarnation* is one run of a node. A member is *displaced* once another node has linked from
+//! its cluster address, which counts as evidence that the member has stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -147,8 +150,10 @@ impl LinkTable {
     /// Chooses a session number above all that either end knows. Its lowest bit identifies the
     /// choosing end, so that simultaneous choices differ.
     pub(super) fn next_session(&mut self, me: NodeId, node: NodeId, theirs: u64) -> u64 {
-        let above = self.highest_session(node).max(theirs) / 2 + 1;
-        let session = above.saturating_mul(2) + u64::from(me < node);
+        let highest = self.highest_session(node).max(theirs);
+        let next_even = (highest / 2 + 1).saturating_mul(2);
+        let session = next_even + u64::from(me < node);
+
         self.record_session(node, session);
         session
     }
@@ -163,20 +168,25 @@ impl LinkTable {
 
     /// The link to the node at `address`.
     pub(super) fn link_at(&self, address: SocketAddr) -> Option<&LinkEntry> {
-        let known = self
-            .nodes_by_address
-            .get(&address)
-            .and_then(|node| self.links.get(node));
-        known.or_else(|| {
-            // Any node can advertise this address, so prefer one whose packets come from it.
-            self.links
-                .values()
-                .filter(|entry| entry.remote.address == address)
-                .min_by_key(|entry| {
-                    let remote = entry.connection.remote_address();
-                    (remote.ip().to_canonical(), remote.port()) != (address.ip(), address.port())
-                })
-        })
+        if let Some(node) = self.nodes_by_address.get(&address)
+            && let Some(entry) = self.links.get(node)
+        {
+            return Some(entry);
+        }
+
+        // Any node can advertise this address, so prefer one whose packets come from it.
+        let mut first_advertiser = None;
+        for entry in self.links.values() {
+            if entry.remote.address != address {
+                continue;
+            }
+            let source = entry.connection.remote_address();
+            if source.ip().to_canonical() == address.ip() && source.port() == address.port() {
+                return Some(entry);
+            }
+            first_advertiser.get_or_insert(entry);
+        }
+        first_advertiser
     }
 
     pub(super) fn is_member_address(&self, address: SocketAddr) -> bool {
@@ -203,7 +213,8 @@ impl LinkTable {
         self.record_address(source, node);
         self.displaced.remove(&remote.member);
 
-        // Any node can advertise an address, and several can be behind the address of a seed.
+        // The node displaces others only at an address that it both advertises and sends from. Any
+        // node can advertise an address, and several can be behind the address of a seed.
         if source != remote.address {
             return Vec::new();
         }
@@ -251,8 +262,9 @@ impl LinkTable {
             .collect()
     }
 
-    /// Returns all wanted members for a port check, or none if a round started recently.
-    pub(super) fn due_port_checks(&mut self, now: Instant) -> Vec<(SocketAddr, MemberId)> {
+    /// Starts a round of port checks, and returns the wanted members with their addresses. Returns
+    /// none if the previous round was recent.
+    pub(super) fn begin_port_checks(&mut self, now: Instant) -> Vec<(SocketAddr, MemberId)> {
         if self
             .last_port_check
             .is_some_and(|at| now.since(at) < PORT_CHECK_INTERVAL)
@@ -269,11 +281,13 @@ impl LinkTable {
 
     /// Whether it is time to dial an address.
     pub(super) fn may_dial(&self, address: SocketAddr, now: Instant) -> bool {
-        self.incarnation.is_some()
-            && self
-                .dials
-                .get(&address)
-                .is_none_or(|dial| !dial.in_progress && dial.not_before <= Some(now))
+        if self.incarnation.is_none() {
+            return false;
+        }
+        let Some(dial) = self.dials.get(&address) else {
+            return true;
+        };
+        !dial.in_progress && dial.not_before.is_none_or(|earliest| earliest <= now)
     }
 
     /// Marks a dial as in progress.
@@ -388,7 +402,7 @@ mod tests {
         table.set_wanted([(member(2), address)].into(), NodeId(1), Instant::START);
         table.learn(NodeId(2), Incarnation { number: 2, boot: 2 });
         assert_eq!(
-            table.due_port_checks(Instant::START),
+            table.begin_port_checks(Instant::START),
             [(address, member(2))]
         );
     }

@@ -149,19 +149,18 @@ async fn serve(
         return;
     };
 
-    let mut chunks = match (
-        request.strip_prefix(revoke::REQUEST),
-        fabric.admin_service(),
-    ) {
-        (Some(lines), _) => vec![Bytes::from_static(RESPONSE), fabric.on_revoked(lines).await],
-        _ if request == store_report::REQUEST => {
-            vec![Bytes::from_static(RESPONSE), fabric.on_store_report()]
-        }
-        (None, None) => vec![Bytes::from_static(NO_SERVICE)],
-        (None, Some(service)) => vec![
-            Bytes::from_static(RESPONSE),
-            service(from, request.into()).await,
-        ],
+    let payload = if let Some(lines) = request.strip_prefix(revoke::REQUEST) {
+        Some(fabric.on_revoked(lines).await)
+    } else if request == store_report::REQUEST {
+        Some(fabric.on_store_report())
+    } else if let Some(service) = fabric.admin_service() {
+        Some(service(from, request.into()).await)
+    } else {
+        None
+    };
+    let mut chunks = match payload {
+        Some(payload) => vec![Bytes::from_static(RESPONSE), payload],
+        None => vec![Bytes::from_static(NO_SERVICE)],
     };
 
     // The requester may have gone away.
