@@ -71,22 +71,24 @@ impl AdmissionWeight {
             return BACK_OFF_PERCENT;
         }
 
-        // The ramp begins at one step. Without a ramp-up time the division fails, which gives 100.
-        let steps_max = 100 / STEP_PERCENT - 1;
+        let ramp_ms = self.placement.ramp_up.as_millis();
         let elapsed_ms = now.since(self.ramp_start).as_millis();
-        (elapsed_ms * u128::from(steps_max))
-            .checked_div(self.placement.ramp_up.as_millis())
-            .and_then(|steps| u8::try_from(steps).ok())
-            .map_or(100, |steps| {
-                steps.min(steps_max) * STEP_PERCENT + STEP_PERCENT
-            })
+        if elapsed_ms >= ramp_ms {
+            return 100;
+        }
+
+        // The ramp begins at one step, and the other steps are spread evenly over its time.
+        let steps_max = 100 / STEP_PERCENT - 1;
+        let steps = elapsed_ms * u128::from(steps_max) / ramp_ms;
+        (1 + u8::try_from(steps).unwrap_or(steps_max)) * STEP_PERCENT
     }
 
     /// Evaluates the current counters. Returns true if a back-off has just started.
     fn observe(&mut self, offered: u64, failed: u64, now: Instant) -> bool {
         let recent_calls = offered.saturating_sub(self.window.offered);
-        let is_failing = recent_calls >= SAMPLE_MIN
-            && failed.saturating_sub(self.window.failed) * 2 > recent_calls;
+        let recent_failures = failed.saturating_sub(self.window.failed);
+        let is_failing = recent_calls >= SAMPLE_MIN && recent_failures * 2 > recent_calls;
+
         if is_failing || now.since(self.window.start) >= WINDOW {
             self.window = Window {
                 start: now,

@@ -240,6 +240,8 @@ impl ControlTask {
 
     async fn on_event(&mut self, event: FabricEvent) {
         let now = self.clock.now();
+        // The highest plausible incarnation number rises with the wall clock, which the sans-IO
+        // membership cannot read.
         self.membership.set_ceiling(ceiling());
 
         match event {
@@ -319,20 +321,28 @@ impl ControlTask {
             fabric.sample_loss();
         }
 
-        // A closed port proves that a member is dead. One member that is down is tried per turn.
         if self.ticks.is_multiple_of(PORT_CHECK_TICKS) {
-            let down: Vec<_> = self
-                .membership
-                .view()
-                .members()
-                .iter()
-                .filter(|member| member.state == MemberState::Down)
-                .collect();
-            let round = usize::try_from(self.ticks / PORT_CHECK_TICKS).unwrap_or_default();
-            if let Some(index) = round.checked_rem(down.len()) {
-                fabric.check_port(down[index].cluster_addr, down[index].id);
-            }
+            self.check_port_of_down_member(fabric);
         }
+    }
+
+    /// Checks the port of one of the members that are down, taking them in turn. A closed port
+    /// proves that the member is dead, and not only partitioned from this node.
+    fn check_port_of_down_member(&self, fabric: &Arc<Fabric>) {
+        let down: Vec<_> = self
+            .membership
+            .view()
+            .members()
+            .iter()
+            .filter(|member| member.state == MemberState::Down)
+            .collect();
+        if down.is_empty() {
+            return;
+        }
+
+        let round = usize::try_from(self.ticks / PORT_CHECK_TICKS).unwrap_or_default();
+        let member = down[round % down.len()];
+        fabric.check_port(member.cluster_addr, member.id);
     }
 
     /// Passes changed metadata to the membership protocol, and starts the extra gossip rounds.
@@ -390,7 +400,7 @@ impl ControlTask {
         let now = self.clock.now();
         let mut member_reports = Vec::new();
         if let Some(gossip) = &mut self.gossip {
-            if let Some(own) = self.report_tracker.own(&self.peer_reports) {
+            if let Some(own) = self.report_tracker.take_own_change(&self.peer_reports) {
                 gossip.publish_peers(&own).await;
                 gossip.mark_changed(now);
             }
@@ -400,9 +410,12 @@ impl ControlTask {
         let view = self.membership.view();
         let is_live = |member| view.is_live(member);
         let shards = self.ports.len();
-        let changed_reports =
-            self.report_tracker
-                .others(shards, &self.peer_reports, &member_reports, is_live);
+        let changed_reports = self.report_tracker.take_shard_changes(
+            shards,
+            &self.peer_reports,
+            &member_reports,
+            is_live,
+        );
         if !changed_reports.is_empty()
             && let Some(gossip) = &mut self.gossip
         {
@@ -503,20 +516,17 @@ impl ControlTask {
     async fn rejoin(&mut self, superseding: Incarnation) {
         let now = self.clock.now();
         let own = self.membership.identity();
-        if superseding > own.incarnation {
-            let node = own.member().node;
-            self.duplicates
-                .note_superseded(node, &own.name, own.addr, superseding, now);
-        }
-
-        if self
-            .last_rejoin
-            .is_some_and(|at| now.since(at) < REJOIN_INTERVAL)
-        {
+        if superseding <= own.incarnation {
             return;
         }
-        let old = self.membership.identity().clone();
-        if superseding <= old.incarnation {
+        let node = own.member().node;
+        self.duplicates
+            .note_superseded(node, &own.name, own.addr, superseding, now);
+
+        let has_just_rejoined = self
+            .last_rejoin
+            .is_some_and(|at| now.since(at) < REJOIN_INTERVAL);
+        if has_just_rejoined {
             return;
         }
         let Some(number) = superseding.number.checked_add(1) else {
@@ -532,7 +542,10 @@ impl ControlTask {
             return;
         };
 
-        let identity = Identity { incarnation, ..old };
+        let identity = Identity {
+            incarnation,
+            ..own.clone()
+        };
         let me = identity.member();
         let view = self.membership.view().clone();
         // The new membership counts its views from the start, and knows no other member.

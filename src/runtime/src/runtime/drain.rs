@@ -7,7 +7,8 @@
 //! new owners. Registrations and client connections follow. These steps share one deadline.
 //!
 //! A *successor* is another live member that may take this node's calls. What happens without one
-//! is decided by the [`Fallback`].
+//! is decided by the [`Fallback`]. To *adopt* a call is to take it over without a request from an
+//! endpoint, as happens to calls that were restored from the store or whose owner has failed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -309,13 +310,17 @@ impl NodeRuntime {
             sleep(POLL_INTERVAL).await;
         }
 
-        // A minority adopts nothing, so this wait is short.
+        // A node without the majority adopts no calls, so this wait has a short limit of its own.
         let deadline = deadline.min(Instant::now() + ADOPTION_TIMEOUT);
-        while self.live_calls().await.len() as u64 > self.remaining_calls().await.calls
-            && Instant::now() < deadline
-        {
+        while self.has_calls_to_adopt().await && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Whether this node is next in line for calls that it does not own yet.
+    async fn has_calls_to_adopt(&self) -> bool {
+        let owned_or_next = self.live_calls().await.len() as u64;
+        owned_or_next > self.remaining_calls().await.calls
     }
 
     /// Ends the calls that no member takes over.

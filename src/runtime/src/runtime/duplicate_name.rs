@@ -14,7 +14,7 @@ use std::sync::Mutex;
 use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::base::time::{Duration, Instant};
-use callring_proto::cluster::view::View;
+use callring_proto::cluster::view::{MemberInfo, View};
 
 use crate::log;
 use crate::util::locked;
@@ -35,15 +35,29 @@ pub struct DuplicateNodeName {
 #[derive(Debug)]
 struct NameHistory {
     name: String,
+    /// The name's latest cluster address.
     current: SocketAddr,
-    /// The previous address, and when it was last used.
-    previous: Option<(SocketAddr, Instant)>,
+    previous: Option<PreviousAddress>,
     /// When a duplicate was last detected.
     detected_at: Option<Instant>,
     /// For this node's own name, the incarnation that last superseded it.
     superseded_by: Option<Incarnation>,
     /// The incarnation at the current address, if it has stopped. The next one is no duplicate.
     stopped: Option<Incarnation>,
+}
+
+/// The address that a name had before its current one.
+#[derive(Clone, Copy, Debug)]
+struct PreviousAddress {
+    address: SocketAddr,
+    /// When the name left that address. For this node's own name, when it was last superseded.
+    left_at: Instant,
+}
+
+impl PreviousAddress {
+    fn is_recent(self, now: Instant) -> bool {
+        now.since(self.left_at) < WINDOW
+    }
 }
 
 /// Detects duplicate node names. The control task updates it, and the admin interface reads it.
@@ -60,38 +74,7 @@ impl DuplicateDetector {
             let history = histories
                 .entry(info.id.node)
                 .or_insert_with(|| NameHistory::new(&info.name, info.cluster_addr));
-            // A later incarnation has replaced one that stopped. That is a restart, so the history
-            // of addresses begins again.
-            if history
-                .stopped
-                .take_if(|stopped| *stopped < info.id.incarnation)
-                .is_some()
-            {
-                history.current = info.cluster_addr;
-                history.previous = None;
-            }
-            if !info.state.is_live() {
-                history.stopped = Some(info.id.incarnation);
-                continue;
-            }
-
-            // No duplicate runs at an address that another member has now.
-            history.previous.take_if(|(address, _)| {
-                view.live()
-                    .any(|other| other.cluster_addr == *address && other.id != info.id)
-            });
-            if history.current == info.cluster_addr {
-                continue;
-            }
-
-            if let Some((address, last_used)) = history.previous
-                && address == info.cluster_addr
-                && now.since(last_used) < WINDOW
-            {
-                history.report(now);
-            }
-            history.previous = Some((history.current, now));
-            history.current = info.cluster_addr;
+            history.observe(info, view, now);
         }
     }
 
@@ -117,17 +100,22 @@ impl DuplicateDetector {
             .entry(me)
             .or_insert_with(|| NameHistory::new(name, own_address));
 
-        if history.superseded_by.replace(superseding) == Some(superseding) {
-            return; // every member reports the same one, repeatedly
+        // Every member reports the same incarnation, and does so repeatedly.
+        if history.superseded_by == Some(superseding) {
+            return;
         }
+        history.superseded_by = Some(superseding);
 
-        // For this node's own name, the time in `previous` is when it was last superseded.
-        if let Some((_, last_superseded)) = history.previous
-            && now.since(last_superseded) < WINDOW
+        if history
+            .previous
+            .is_some_and(|previous| previous.is_recent(now))
         {
             history.report(now);
         }
-        history.previous = Some((own_address, now));
+        history.previous = Some(PreviousAddress {
+            address: own_address,
+            left_at: now,
+        });
     }
 
     /// Returns the duplicates detected within the window before `now`.
@@ -137,7 +125,7 @@ impl DuplicateDetector {
         let is_recent =
             |history: &&NameHistory| history.detected_at.is_some_and(|at| now.since(at) < WINDOW);
         let duplicate = |history: &NameHistory| {
-            let before = history.previous.map(|(address, _)| address);
+            let before = history.previous.map(|previous| previous.address);
             let mut addresses: Vec<_> = before.into_iter().chain([history.current]).collect();
             addresses.dyn_sort();
             addresses.dedup();
@@ -167,6 +155,48 @@ impl NameHistory {
         }
     }
 
+    /// Records the state and address that `member`, which has this name, has in `view`.
+    fn observe(&mut self, member: &MemberInfo, view: &View, now: Instant) {
+        // If a later incarnation has replaced one that stopped, the node has restarted, and the
+        // history of its addresses begins again.
+        let has_restarted = self
+            .stopped
+            .is_some_and(|stopped| stopped < member.id.incarnation);
+        if has_restarted {
+            self.stopped = None;
+            self.current = member.cluster_addr;
+            self.previous = None;
+        }
+        if !member.state.is_live() {
+            self.stopped = Some(member.id.incarnation);
+            return;
+        }
+
+        // No duplicate runs at an address that another member has now.
+        let is_reassigned = |previous: PreviousAddress| {
+            view.live()
+                .any(|other| other.cluster_addr == previous.address && other.id != member.id)
+        };
+        if self.previous.is_some_and(is_reassigned) {
+            self.previous = None;
+        }
+        if self.current == member.cluster_addr {
+            return;
+        }
+
+        let has_moved_back = self.previous.is_some_and(|previous| {
+            previous.address == member.cluster_addr && previous.is_recent(now)
+        });
+        if has_moved_back {
+            self.report(now);
+        }
+        self.previous = Some(PreviousAddress {
+            address: self.current,
+            left_at: now,
+        });
+        self.current = member.cluster_addr;
+    }
+
     /// Records a detection, and logs it unless there was one within the window.
     fn report(&mut self, now: Instant) {
         let is_reported = self.detected_at.is_some_and(|at| now.since(at) < WINDOW);
@@ -183,7 +213,7 @@ impl NameHistory {
 
 #[cfg(test)]
 mod tests {
-    use callring_proto::cluster::view::{MemberInfo, MemberState, Metadata};
+    use callring_proto::cluster::view::{MemberState, Metadata};
 
     use super::*;
 

@@ -157,16 +157,20 @@ impl MetadataGossip {
         let chitchat = self.handle.chitchat();
         let mut chitchat = chitchat.lock().await;
         let state = chitchat.self_node_state();
-        // A forged version may be the maximum, which cannot be incremented.
-        if state.monotonic_property() == self.versions {
-            // `COMPLETE` goes after the other keys, and the signature after all of them.
-            let other_keys = self.own.iter().filter(|(key, _)| *key != COMPLETE);
-            for (key, value) in other_keys.chain(self.own.get_key_value(COMPLETE)) {
-                state.set(key, value);
-            }
-            state.set(PROOF, proof);
-            self.versions = state.monotonic_property();
+        // A forged state may have the maximum version, which cannot be incremented. It is left
+        // alone, and `refresh` publishes the keys after it has restarted chitchat.
+        let is_forged = state.monotonic_property() != self.versions;
+        if is_forged {
+            return;
         }
+
+        // `COMPLETE` goes after the other keys, and the signature after all of them.
+        let other_keys = self.own.iter().filter(|(key, _)| *key != COMPLETE);
+        for (key, value) in other_keys.chain(self.own.get_key_value(COMPLETE)) {
+            state.set(key, value);
+        }
+        state.set(PROOF, proof);
+        self.versions = state.monotonic_property();
     }
 
     /// Verifies the states received from the members of `view`, and restarts chitchat if necessary.
@@ -175,24 +179,31 @@ impl MetadataGossip {
     /// victim, which then restarts under a fresh chitchat ID. All members do the same after a
     /// revocation.
     pub(crate) async fn refresh(&mut self, view: &View, now: Instant) {
-        let forged = self.handle.with_chitchat(|chitchat| {
-            self.verified.refresh(chitchat.node_states(), view);
-            chitchat.self_node_state().monotonic_property() != self.versions
-        });
-        let is_forged = forged.await;
-        // chitchat panics on inconsistent input.
-        let corrupted = is_forged || self.has_ended();
-        let is_due = corrupted || self.revoked.has_changed().unwrap_or_default();
+        let is_forged = self
+            .handle
+            .with_chitchat(|chitchat| {
+                self.verified.refresh(chitchat.node_states(), view);
+                chitchat.self_node_state().monotonic_property() != self.versions
+            })
+            .await;
+        // chitchat panics on inconsistent input, so a task that has ended also indicates forgery.
+        let is_corrupted = is_forged || self.has_ended();
+        let needs_restart = is_corrupted || self.revoked.has_changed().unwrap_or_default();
         let has_just_restarted = self
             .last_restart
             .is_some_and(|at| now.since(at) < RESTART_INTERVAL);
-        if !is_due || has_just_restarted {
+        if !needs_restart || has_just_restarted {
             return;
         }
 
-        if corrupted {
+        if is_corrupted {
             log::warn!("a member forged this node's metadata; a private key may be stolen");
         }
+        self.restart(now).await;
+    }
+
+    /// Replaces chitchat by an empty instance with a new ID, and publishes this node's keys in it.
+    async fn restart(&mut self, now: Instant) {
         self.revoked.mark_unchanged();
         self.last_restart = Some(now);
         self.handle.abort();
@@ -304,10 +315,11 @@ impl MetadataGossip {
 
     /// Gossips with a few of `members` if there was a recent change.
     pub(crate) fn spread(&mut self, members: &[SocketAddr], now: Instant) {
-        self.last_change = self
-            .last_change
-            .filter(|since| now.since(*since) < SPREAD_TIME);
-        if self.last_change.is_none() {
+        let Some(changed_at) = self.last_change else {
+            return;
+        };
+        if now.since(changed_at) >= SPREAD_TIME {
+            self.last_change = None;
             return;
         }
 

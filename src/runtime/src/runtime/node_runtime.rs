@@ -173,8 +173,14 @@ impl NodeRuntime {
         let joined_by = (has_members || recovery.is_some()).then(|| clock.now() + JOIN_TIMEOUT);
         let dialer = Dialer::new(&context, &listening.streams, node.bound());
         let launcher = node.launcher(listeners, me, joined_by, dialer);
-        let inputs = queues.into_iter().zip(listening.sockets);
-        launcher.start(threads.into_iter().zip(inputs), &config, &build, &failed)?;
+        let shards = threads.into_iter().zip(queues).zip(listening.sockets).map(
+            |((thread, queues), sockets)| ShardResources {
+                thread,
+                queues,
+                sockets,
+            },
+        );
+        launcher.start(shards, &config, &build, &failed)?;
 
         let parts = ControlParts {
             identity,
@@ -237,7 +243,7 @@ impl NodeRuntime {
         ShardLauncher {
             runtime: self,
             tasks: TaskRunner::new(self.tasks.clone(), self.counters.clone()),
-            locals: Arc::new(LocalAddresses::new(listener_count)),
+            local_addresses: Arc::new(LocalAddresses::new(listener_count)),
             dialer,
             peer_reports: self.peer_reports.clone(),
             me,
@@ -260,7 +266,8 @@ impl NodeRuntime {
         self.connection_context.get_or_init(new).clone()
     }
 
-    /// Starts the control task, and with it the membership protocol.
+    /// Starts the control task, and with it the membership protocol. `has_members` is true if a
+    /// seed that is already a member has responded.
     async fn start_control(
         &self,
         parts: ControlParts,
@@ -393,11 +400,18 @@ fn check(config: &NodeConfig) -> Result<(), StartError> {
     Ok(())
 }
 
+/// What each shard has for itself.
+struct ShardResources<M> {
+    thread: ShardThread<M>,
+    queues: ShardQueues,
+    sockets: Sockets,
+}
+
 /// Builds and starts a node's shards.
 struct ShardLauncher<'a> {
     runtime: &'a NodeRuntime,
     tasks: TaskRunner,
-    locals: Arc<LocalAddresses>,
+    local_addresses: Arc<LocalAddresses>,
     dialer: Dialer,
     peer_reports: Arc<PeerReports>,
     me: MemberId,
@@ -410,12 +424,17 @@ impl ShardLauncher<'_> {
     /// Starts one shard on each thread.
     fn start<M: ShardMachine + 'static>(
         &self,
-        threads: impl Iterator<Item = (ShardThread<M>, (ShardQueues, Sockets))>,
+        shards: impl Iterator<Item = ShardResources<M>>,
         config: &NodeConfig,
         build: &(impl Fn(ShardConfig) -> M + Clone + Send + 'static),
         failed: &watch::Sender<Option<String>>,
     ) -> Result<(), StartError> {
-        for (shard, (thread, (queues, sockets))) in (0..).zip(threads) {
+        for (shard, resources) in (0..).zip(shards) {
+            let ShardResources {
+                thread,
+                queues,
+                sockets,
+            } = resources;
             let parts = self.parts(shard, queues, sockets, config);
             let core = self.shard_config(shard, config)?;
             // A single shard shares its thread with the fabric.
@@ -452,7 +471,7 @@ impl ShardLauncher<'_> {
             queues,
             ports: self.runtime.ports.clone(),
             counters: self.runtime.counters.clone(),
-            locals: self.locals.clone(),
+            local_addresses: self.local_addresses.clone(),
             tasks: self.tasks.clone(),
             dns: DnsRunner::new(self.runtime.counters.clone()),
             dialer: self.dialer.clone(),

@@ -6,7 +6,9 @@
 //! and members. The same maps also carry the servers' drain settings and overload state, under
 //! names that no peer can have.
 
+#[cfg(feature = "server")]
 use std::net::SocketAddr;
+use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 
 use callring_proto::base::ids::MemberId;
@@ -104,9 +106,9 @@ pub(crate) struct ReportTracker {
 }
 
 impl ReportTracker {
-    /// Returns this node's aggregate if it has changed since it was last published.
+    /// Returns this node's aggregate if it has changed, and records it as published.
     /// A peer that has become idle has an empty report, which replaces the published one.
-    pub(crate) fn own(&mut self, peer_reports: &PeerReports) -> Option<PeerReportMap> {
+    pub(crate) fn take_own_change(&mut self, peer_reports: &PeerReports) -> Option<PeerReportMap> {
         let mut own = peer_reports.of_node();
         if own == self.published {
             return None;
@@ -124,9 +126,9 @@ impl ReportTracker {
         self.published.clear();
     }
 
-    /// Returns, for each shard, the aggregate of all other shards and live members, if it has
-    /// changed.
-    pub(crate) fn others(
+    /// Computes for each shard the aggregate of all other shards and live members. Returns those
+    /// that have changed, with the shard's index, and records them as sent.
+    pub(crate) fn take_shard_changes(
         &mut self,
         shards: usize,
         peer_reports: &PeerReports,
@@ -158,48 +160,59 @@ impl ReportTracker {
     }
 }
 
-/// Encodes a report as a metadata value: calls, rates and unreachable addresses. In `12 5+7 -` the
-/// peer is not monitored from here; in `12 - =` all of its addresses respond.
+/// Encodes a report as a metadata value of three words, such as `12 5+7 =`:
+///
+/// 1. The number of calls.
+/// 2. The call rates of the shards, joined by `+`, or `-` if there are none.
+/// 3. The unresponsive addresses, joined by commas. It is `=` if all addresses respond, and `-` if
+///    the reporter does not ping the peer.
 pub(super) fn write(report: &PeerReport) -> String {
-    let joined = |items: Vec<String>, if_empty: &str, separator: &str| match items.as_slice() {
-        [] => if_empty.to_owned(),
-        items => items.join(separator),
+    let rates = match report.rates.as_slice() {
+        [] => "-".to_owned(),
+        rates => join(rates, "+"),
     };
-    let rates = report.rates.iter().map(ToString::to_string).collect();
-    let down = report.down.as_ref().map_or_else(
-        || "-".to_owned(),
-        |down| joined(down.iter().map(ToString::to_string).collect(), "=", ","),
-    );
-    format!("{} {} {down}", report.calls, joined(rates, "-", "+"))
+    let down = match report.down.as_deref() {
+        None => "-".to_owned(),
+        Some([]) => "=".to_owned(),
+        Some(addresses) => join(addresses, ","),
+    };
+    format!("{} {rates} {down}", report.calls)
 }
 
-/// Decodes a report, ignoring any part that cannot be parsed.
+fn join(items: &[impl ToString], separator: &str) -> String {
+    let items: Vec<String> = items.iter().map(ToString::to_string).collect();
+    items.join(separator)
+}
+
+/// Decodes the format of [`write()`], ignoring any part that cannot be parsed.
 pub(super) fn read(text: &str) -> PeerReport {
     let mut words = text.split(' ');
-    let calls = words.next().and_then(|word| word.parse().ok());
-    let rates = words
-        .next()
-        .unwrap_or_default()
-        .split('+')
-        .take(ITEMS_MAX)
-        .filter_map(|rate| rate.parse().ok());
-    let down = words.next().filter(|word| !word.is_empty() && *word != "-");
-    let addresses = |word: &str| -> Vec<SocketAddr> {
-        word.split(',')
-            .take(ITEMS_MAX)
-            .filter_map(|address| address.parse().ok())
-            .collect()
-    };
+    let calls = words.next().unwrap_or_default();
+    let rates = words.next().unwrap_or_default();
+    let down = words.next().unwrap_or_default();
 
     PeerReport {
-        calls: calls.unwrap_or_default(),
-        rates: rates.collect(),
-        down: down.map(addresses),
+        calls: calls.parse().unwrap_or_default(),
+        rates: parse_list(rates, '+'),
+        down: match down {
+            "" | "-" => None,
+            addresses => Some(parse_list(addresses, ',')),
+        },
     }
+}
+
+/// Parses the first [`ITEMS_MAX`] items of a list, and skips those that are invalid.
+fn parse_list<T: FromStr>(list: &str, separator: char) -> Vec<T> {
+    list.split(separator)
+        .take(ITEMS_MAX)
+        .filter_map(|item| item.parse().ok())
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
     use callring_proto::base::ids::{Incarnation, NodeId};
 
     use super::*;
@@ -215,7 +228,7 @@ mod tests {
                     .map(|(name, calls)| (name.into(), PeerReport::counter(calls)))
                     .into(),
             );
-            let own = tracker.own(&board).unwrap_or_default();
+            let own = tracker.take_own_change(&board).unwrap_or_default();
             Vec::from_iter(
                 own.iter()
                     .map(|(name, report)| format!("{name} {}", write(report))),
@@ -281,14 +294,15 @@ mod tests {
             incarnation: Incarnation { number: 1, boot: 1 },
         };
         let (board, mut tracker) = (PeerReports::default(), ReportTracker::default());
-        assert!(tracker.own(&board).is_none());
+        assert!(tracker.take_own_change(&board).is_none());
         board.put(1, calls(2));
         board.put(0, calls(1));
-        assert_eq!(tracker.own(&board), Some(calls(3)));
-        assert_eq!(tracker.own(&board), None);
+        assert_eq!(tracker.take_own_change(&board), Some(calls(3)));
+        assert_eq!(tracker.take_own_change(&board), None);
         let members = [(member("b"), calls(10)), (member("c"), calls(100))];
         let mut received = |dead: Option<MemberId>| {
-            let new = tracker.others(2, &board, &members, |member| Some(member) != dead);
+            let new =
+                tracker.take_shard_changes(2, &board, &members, |member| Some(member) != dead);
             let counts = new
                 .iter()
                 .map(|(shard, report)| (*shard, report["trunk"].calls));

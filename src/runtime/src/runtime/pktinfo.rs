@@ -27,13 +27,20 @@ pub(super) fn control() -> Vec<u8> {
     cmsg_space!(in6_pktinfo)
 }
 
-/// Receives one datagram. Returns its length, its source and the local address to respond from,
-/// which is `None` for IPv6 multicast.
+/// The length and the addresses of a received datagram.
+pub(super) struct DatagramInfo {
+    pub(super) length: usize,
+    pub(super) remote: SocketAddr,
+    /// The local address to respond from. It is `None` for IPv6 multicast.
+    pub(super) local: Option<IpAddr>,
+}
+
+/// Receives one datagram into `buffer`. `control` is a buffer from [`control()`].
 pub(super) fn receive(
     socket: &impl AsRawFd,
     buffer: &mut [u8],
     control: &mut [u8],
-) -> io::Result<(usize, SocketAddr, Option<IpAddr>)> {
+) -> io::Result<DatagramInfo> {
     let mut parts = [IoSliceMut::new(buffer)];
     let fd = socket.as_raw_fd();
     let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(control), MsgFlags::empty())?;
@@ -52,7 +59,11 @@ pub(super) fn receive(
         _ => None,
     });
     let local = local.filter(|local| !local.is_multicast() && !local.is_unspecified());
-    Ok((message.bytes, remote, local))
+    Ok(DatagramInfo {
+        length: message.bytes,
+        remote,
+        local,
+    })
 }
 
 /// Sends a datagram from `local`, which must be of the same address family as `remote`.

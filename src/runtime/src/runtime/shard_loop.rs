@@ -7,6 +7,9 @@
 //! One pass of the loop is a *turn*. It takes a limited batch from each source: the node's other
 //! tasks, the links to other members, SIP connections and UDP sockets. The `inputs` and `outputs`
 //! modules have the two halves of a turn.
+//!
+//! Other tasks reach a shard through its [`ShardPort`], which has three queues: `fabric` for the
+//! links to other members, `streams` for SIP connections, and `local` for the rest of the node.
 
 use std::collections::{BTreeSet, HashMap};
 use std::future::poll_fn;
@@ -259,7 +262,7 @@ pub(crate) struct ShardParts {
     pub(crate) clock: Clock,
     /// This shard's UDP sockets, in listener order.
     pub(super) sockets: Sockets,
-    pub(super) locals: Arc<LocalAddresses>,
+    pub(super) local_addresses: Arc<LocalAddresses>,
     pub(crate) queues: ShardQueues,
     /// The ports of all shards, by index.
     pub(crate) ports: Arc<[ShardPort]>,
@@ -288,7 +291,7 @@ pub(super) struct ShardLoop<M> {
     clock: Clock,
     sockets: Vec<SipSocket>,
     /// Maps the listener number of a flow to the local address of a wildcard socket.
-    locals: Arc<LocalAddresses>,
+    local_addresses: Arc<LocalAddresses>,
     queues: ShardQueues,
     /// The input queues of all shards of the node, by index.
     ports: Arc<[ShardPort]>,
@@ -309,8 +312,8 @@ pub(super) struct ShardLoop<M> {
     store: Option<StoreLink>,
     links: HashMap<MemberId, MemberLink>,
     /// Writers of the SIP connections, by connection number.
-    streams: HashMap<u64, ConnectionWriter>,
-    /// The connections that were reported to the shard as congested.
+    writers: HashMap<u64, ConnectionWriter>,
+    /// The numbers of the connections that were reported to the shard as congested.
     congested: BTreeSet<u64>,
     /// The channels for the responses to control requests, by request number.
     pending_requests: HashMap<u64, oneshot::Sender<ControlResponse>>,
@@ -331,6 +334,7 @@ pub(super) struct ShardLoop<M> {
     refreshing_targets: bool,
     /// Whether the shard was last reported as cut off from most members.
     is_cut_off: bool,
+    /// Whether [`LocalInput::Stop`] has arrived, which makes the current turn the last.
     stopping: bool,
     /// Decides from the unread input whether the shard must shed load.
     overload: overload::OverloadDetector,
@@ -346,7 +350,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             machine.report_call_ends();
         }
 
-        let locals = &parts.locals;
+        let local_addresses = &parts.local_addresses;
         let sockets = parts
             .sockets
             .into_iter()
@@ -355,7 +359,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                      listener,
                      socket,
                      advertise,
-                 }| SipSocket::new(socket, listener, advertise, locals),
+                 }| SipSocket::new(socket, listener, advertise, local_addresses),
             )
             .collect::<io::Result<_>>()?;
 
@@ -365,7 +369,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             shard: parts.shard,
             clock: parts.clock,
             sockets,
-            locals: parts.locals,
+            local_addresses: parts.local_addresses,
             queues: parts.queues,
             ports: parts.ports,
             counters: parts.counters,
@@ -380,7 +384,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             memory: parts.memory,
             store: None,
             links: HashMap::new(),
-            streams: HashMap::new(),
+            writers: HashMap::new(),
             congested: BTreeSet::new(),
             pending_requests: HashMap::new(),
             next_request: 0,
@@ -429,7 +433,9 @@ impl<M: ShardMachine> ShardLoop<M> {
 
     /// Waits for an input or a deadline. Returns false if one was already available.
     async fn wait(&mut self, timer: &mut Timer) -> bool {
-        let store_due = self.store().and_then(|(link, shard)| link.due(shard));
+        let store_due = self
+            .store()
+            .and_then(|(link, shard)| link.next_deadline(shard));
         let deadlines = [
             self.machine.next_deadline(),
             store_due,

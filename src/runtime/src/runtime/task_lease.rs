@@ -3,6 +3,16 @@
 //! The shard renews a short lease for each run, and the run is polled only under a valid lease.
 //! That covers every retry and every wait in a queue. After a stall of the process, the lease has
 //! expired before the shard has noticed the stall.
+//!
+//! A lease is a `watch` channel from the shard ([`TaskLeases`]) to the run ([`TaskLease`]). It is
+//! in one of three states:
+//!
+//! - *Valid*: the channel has an expiry time in the future, and the run proceeds.
+//! - *Suspended* or expired: another member may have the call, so the run waits.
+//! - *Revoked*: the shard has closed the channel, and the run ends.
+//!
+//! All of this applies to *fenced* functions. The runner lets any other function finish once it has
+//! started under a valid lease.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -17,7 +27,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::util::Clock;
 
-/// The validity of a lease. By default, a longer stall starts a grace period (rule 26).
+/// The validity of a lease. By default, a longer stall makes the shard start a grace period,
+/// because other members may have taken its calls over (rule 26).
 const LEASE_TIME: Duration = Duration::from_millis(200);
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
 /// A run that has had no lease for this long is dropped, which frees its permits and connections.
@@ -33,7 +44,7 @@ fn is_valid(expiry: Expiry) -> bool {
 /// The leases of one shard's runs. The runner's concurrency limit bounds their number.
 #[derive(Default)]
 pub(super) struct TaskLeases {
-    runs: Vec<(TaskRun, watch::Sender<Expiry>)>,
+    runs: Vec<LeasedRun>,
     /// The leases of the runs from this index on have yet to be updated. They are new, or a renewal
     /// is under way.
     next_index: usize,
@@ -41,11 +52,32 @@ pub(super) struct TaskLeases {
     renew_at: Option<ShardInstant>,
 }
 
+/// The shard's end of one run's lease.
+struct LeasedRun {
+    run: TaskRun,
+    /// Dropping this revokes the lease. It is closed once the run has ended.
+    expiry: watch::Sender<Expiry>,
+}
+
+impl LeasedRun {
+    /// Sets the expiry. The run is woken only if that makes its lease valid or invalid.
+    fn set_expiry(&self, next: Expiry) {
+        self.expiry.send_if_modified(|expiry| {
+            let was_valid = is_valid(*expiry);
+            *expiry = next;
+            was_valid != next.is_some()
+        });
+    }
+}
+
 impl TaskLeases {
     /// Returns the lease of a new run. It is suspended until the next [`Self::renew`].
     pub(super) fn add(&mut self, run: &TaskRun) -> TaskLease {
         let (sender, receiver) = watch::channel(None);
-        self.runs.push((run.clone(), sender));
+        self.runs.push(LeasedRun {
+            run: run.clone(),
+            expiry: sender,
+        });
         TaskLease(receiver)
     }
 
@@ -60,28 +92,32 @@ impl TaskLeases {
         now: ShardInstant,
         mut right_of: impl FnMut(&TaskRun) -> TaskRight,
     ) {
-        if self.renew_at.take_if(|at| *at <= now).is_some() {
+        if self.renew_at.is_some_and(|at| at <= now) {
+            self.renew_at = None;
             self.next_index = 0;
         }
 
-        while let Some((run, sender)) = self.runs.get(self.next_index) {
-            // A closed channel means that the run has ended.
-            let right = if sender.is_closed() {
-                None
+        while let Some(leased) = self.runs.get(self.next_index) {
+            let has_ended = leased.expiry.is_closed();
+            let right = if has_ended {
+                TaskRight::Revoked
             } else {
-                Some(right_of(run))
+                right_of(&leased.run)
             };
-            let next = (right == Some(TaskRight::Granted)).then(|| clock.wake_at(now + LEASE_TIME));
-            // Extending a valid lease does not wake the run.
-            sender.send_if_modified(|expiry| {
-                let was_valid = is_valid(std::mem::replace(expiry, next));
-                was_valid != next.is_some()
-            });
 
             match right {
-                Some(TaskRight::Granted | TaskRight::Suspended) => self.next_index += 1,
-                // Dropping the sender revokes the lease.
-                Some(TaskRight::Revoked) | None => drop(self.runs.swap_remove(self.next_index)),
+                TaskRight::Granted => {
+                    leased.set_expiry(Some(clock.wake_at(now + LEASE_TIME)));
+                    self.next_index += 1;
+                }
+                TaskRight::Suspended => {
+                    leased.set_expiry(None);
+                    self.next_index += 1;
+                }
+                TaskRight::Revoked => {
+                    leased.set_expiry(None);
+                    self.runs.swap_remove(self.next_index);
+                }
             }
         }
 
@@ -106,8 +142,12 @@ impl TaskLease {
     /// Waits until the lease is valid. Returns false if it is revoked.
     pub(super) async fn acquire(&mut self) -> bool {
         let is_granted = self.0.wait_for(|expiry| is_valid(*expiry)).await.is_ok();
-        // A shard that has stopped leaves its last expiry behind.
-        is_granted && self.0.has_changed().is_ok()
+        // A shard that has stopped leaves its last expiry behind, which may still be in the future.
+        is_granted && !self.is_revoked()
+    }
+
+    fn is_revoked(&self) -> bool {
+        self.0.has_changed().is_err()
     }
 
     /// Polls `work` while the lease is valid. Only that time counts towards `limit`.
@@ -121,22 +161,25 @@ impl TaskLease {
         let current = self.0.clone();
 
         loop {
+            // This yields the work's output, or `None` if it finds the lease invalid.
             let leased = poll_fn(|cx| {
                 let expiry = *current.borrow();
-                match is_valid(expiry) {
-                    true => work.as_mut().poll(cx).map(Some),
-                    false => Poll::Ready(None),
+                if !is_valid(expiry) {
+                    return Poll::Ready(None);
                 }
+                work.as_mut().poll(cx).map(Some)
             });
             tokio::select! {
-                result = timeout_at(deadline, leased) => {
-                    if let Some(output) = result.map_err(|_| Interruption::TimedOut)? {
-                        return Ok(output);
-                    }
-                }
+                result = timeout_at(deadline, leased) => match result {
+                    Ok(Some(output)) => return Ok(output),
+                    Ok(None) => {}
+                    Err(_) => return Err(Interruption::TimedOut),
+                },
                 changed = self.0.changed() => changed.map_err(|_| Interruption::LeaseLost)?,
             }
 
+            // The lease has expired or changed. Wait until it is valid, and extend the deadline by
+            // that pause.
             let paused_at = Instant::now();
             if timeout(PAUSE_MAX, self.acquire()).await != Ok(true) {
                 return Err(Interruption::LeaseLost);

@@ -7,7 +7,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use callring_proto::base::ids::CallId;
 use callring_proto::base::peer::{PORT_CHECK_TASK, TCP_PORT_CHECK_TASK};
 use callring_proto::base::task::{TaskError, TaskOutcome, TaskRun};
@@ -35,10 +34,13 @@ async fn check_port(run: TaskRun, port: ShardPort) {
     let mut payload = run.task.payload;
     let address = String::from_utf8_lossy(&payload).parse();
     let is_tcp = run.task.name == TCP_PORT_CHECK_TASK;
-    match address {
-        Ok(address) if is_tcp && is_tcp_port_closed(address).await => {}
-        Ok(address) if !is_tcp && is_port_closed(address, b"\r\n\r\n").await => {}
-        _ => payload.clear(),
+    let is_closed = match address {
+        Ok(address) if is_tcp => is_tcp_port_closed(address).await,
+        Ok(address) => is_port_closed(address, b"\r\n\r\n").await,
+        Err(_) => false,
+    };
+    if !is_closed {
+        payload.clear();
     }
 
     let input = Input::TaskDone {
@@ -74,7 +76,8 @@ impl TaskRunner {
     pub(super) fn begin(&self, run: TaskRun, lease: TaskLease, port: &ShardPort) {
         let is_port_check = [PORT_CHECK_TASK, TCP_PORT_CHECK_TASK].contains(&&*run.task.name);
         // A port check of the core has no call, and bypasses the leases and the concurrency limit.
-        if is_port_check && run.key.nonce == 0 {
+        let has_no_call = run.key.nonce == 0;
+        if is_port_check && has_no_call {
             self.runtime.spawn_boxed(check_port(run, port.clone()));
             return;
         }
@@ -90,7 +93,7 @@ impl TaskRunner {
             let name = run.task.name.clone();
             let service = runner.tasks.service(&run);
             let began = Instant::now();
-            let Some(outcome) = runner.outcome(run, lease, permit).await.transpose() else {
+            let Some(outcome) = runner.execute(run, lease, permit).await else {
                 log::debug!(?key, name, "task stopped: another run has replaced it");
                 return;
             };
@@ -130,6 +133,8 @@ impl TaskRunner {
         match (service, outcome) {
             (Some(service), Ok(body)) => {
                 errors.succeeded(&service, began);
+
+                // The core validates these responses later, and may then report them as invalid.
                 match service.kind {
                     ServiceKind::Routing => {
                         let settings = self.tasks.http_settings().current();
@@ -141,6 +146,7 @@ impl TaskRunner {
                 }
             }
             (Some(service), Err(error)) => errors.report(&service, call_of(key), error),
+            // A function without a service reports its own successes and errors.
             (None, Ok(_) | Err(TaskError::Failed(_))) => {}
             // The function did not run to its end, so it has reported nothing.
             (None, Err(error)) => {
@@ -149,31 +155,38 @@ impl TaskRunner {
         }
     }
 
-    /// Returns the run's result, or `None` if its lease is revoked.
-    async fn outcome(
+    /// Runs the task's function under its lease. Returns `None` if the lease is revoked.
+    async fn execute(
         &self,
         run: TaskRun,
         mut lease: TaskLease,
         permit: Result<OwnedSemaphorePermit, TryAcquireError>,
-    ) -> Result<Option<Bytes>, TaskError> {
-        let _permit = permit.map_err(|_| TaskError::Busy)?;
+    ) -> Option<TaskOutcome> {
+        let Ok(_permit) = permit else {
+            return Some(Err(TaskError::Busy));
+        };
+
         let limit = run.task.timeout;
         while lease.acquire().await {
-            let future = catch_panic(self.tasks.begin(run.clone()).ok_or(TaskError::Unknown)?);
-            let ended = match self.tasks.is_fenced(&run) {
-                true => lease.run(limit, future).await,
-                false => timeout(limit, future).await.or(Err(Interruption::TimedOut)),
+            let Some(work) = self.tasks.begin(run.clone()) else {
+                return Some(Err(TaskError::Unknown));
+            };
+            let work = catch_panic(work);
+            let ended = if self.tasks.is_fenced(&run) {
+                lease.run(limit, work).await
+            } else {
+                timeout(limit, work).await.or(Err(Interruption::TimedOut))
             };
 
-            match ended {
-                Ok(Some(result)) => return result.map(Some).map_err(TaskError::Failed),
-                Ok(None) => return Err(TaskError::Failed("the task's function panicked".into())),
-                Err(Interruption::TimedOut) => return Err(TaskError::TimedOut),
+            return Some(match ended {
+                Ok(Some(result)) => result.map_err(TaskError::Failed),
+                Ok(None) => Err(TaskError::Failed("the task's function panicked".into())),
+                Err(Interruption::TimedOut) => Err(TaskError::TimedOut),
                 // With a new lease, the task starts again as it would at a successor.
-                Err(Interruption::LeaseLost) => {}
-            }
+                Err(Interruption::LeaseLost) => continue,
+            });
         }
-        Ok(None)
+        None
     }
 }
 
@@ -182,6 +195,7 @@ mod tests {
     use std::sync::Mutex;
     use std::time::Duration;
 
+    use bytes::Bytes;
     use callring_proto::app::Task;
     use callring_proto::shard::TaskRight;
     use tokio::time::sleep;

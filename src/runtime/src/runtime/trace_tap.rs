@@ -85,13 +85,13 @@ impl TraceTap {
         direction: Direction,
         flow: &Flow,
         bytes: &Bytes,
-        locals: &LocalAddresses,
+        local_addresses: &LocalAddresses,
     ) {
-        let listener = usize::from(locals.listener(flow.listener));
+        let listener = usize::from(local_addresses.listener(flow.listener));
         let Some(mut local) = self.bound.get(listener).copied() else {
             return;
         };
-        local.set_ip(locals.address(flow.listener).unwrap_or(local.ip()));
+        local.set_ip(local_addresses.address(flow.listener).unwrap_or(local.ip()));
 
         let kind = TraceEventKind::Message {
             sent: direction == Direction::Sent,

@@ -19,7 +19,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 use super::local_addresses::LocalAddresses;
-use super::pktinfo;
+use super::pktinfo::{self, DatagramInfo};
 use super::stats::NodeCounters;
 use crate::log;
 
@@ -158,12 +158,21 @@ pub(crate) struct Received {
     pub(crate) listener: u16,
 }
 
+/// The result of one attempt to send a datagram.
+#[derive(PartialEq, Eq)]
+enum SendAttempt {
+    /// The datagram was sent, or was dropped after an error.
+    Finished,
+    /// The socket buffer is full, so the datagram must be tried again later.
+    Blocked,
+}
+
 /// The extra state of a socket that is bound to a wildcard address.
 struct WildcardState {
-    locals: Arc<LocalAddresses>,
+    local_addresses: Arc<LocalAddresses>,
     /// The buffer for the control message that has a datagram's local address.
     control: Vec<u8>,
-    /// A cache of `locals` that needs no lock.
+    /// A cache of `local_addresses` that needs no lock.
     numbers: HashMap<IpAddr, u16>,
 }
 
@@ -186,7 +195,7 @@ impl SipSocket {
         socket: std::net::UdpSocket,
         listener: u16,
         advertise: Arc<str>,
-        locals: &Arc<LocalAddresses>,
+        local_addresses: &Arc<LocalAddresses>,
     ) -> io::Result<Self> {
         let address = socket.local_addr()?;
         let is_wildcard = address.ip().is_unspecified();
@@ -195,7 +204,7 @@ impl SipSocket {
             listener,
             is_ipv4: address.is_ipv4(),
             wildcard: is_wildcard.then(|| WildcardState {
-                locals: locals.clone(),
+                local_addresses: local_addresses.clone(),
                 control: pktinfo::control(),
                 numbers: HashMap::new(),
             }),
@@ -275,7 +284,11 @@ impl SipSocket {
 
         let socket = &self.socket;
         let control = &mut wildcard.control;
-        let (length, remote, local) = socket.try_io(Interest::READABLE, || {
+        let DatagramInfo {
+            length,
+            remote,
+            local,
+        } = socket.try_io(Interest::READABLE, || {
             pktinfo::receive(socket, scratch, control)
         })?;
 
@@ -292,7 +305,7 @@ impl SipSocket {
 
     /// Sends a datagram, or queues it if the socket buffer is full.
     pub(crate) fn send(&mut self, datagram: Datagram, counters: &NodeCounters) {
-        if self.unsent.is_empty() && self.try_send(&datagram, counters) {
+        if self.unsent.is_empty() && self.try_send(&datagram, counters) == SendAttempt::Finished {
             return;
         }
         if self.unsent.len() >= UNSENT_DATAGRAMS_MAX {
@@ -305,18 +318,17 @@ impl SipSocket {
     /// Sends queued datagrams until the socket buffer is full.
     pub(crate) fn flush(&mut self, counters: &NodeCounters) {
         while let Some(datagram) = self.unsent.pop_front() {
-            if !self.try_send(&datagram, counters) {
+            if self.try_send(&datagram, counters) == SendAttempt::Blocked {
                 self.unsent.push_front(datagram);
                 break;
             }
         }
     }
 
-    /// Returns false if the socket buffer is full.
-    fn try_send(&self, datagram: &Datagram, counters: &NodeCounters) -> bool {
+    fn try_send(&self, datagram: &Datagram, counters: &NodeCounters) -> SendAttempt {
         match self.send_from(datagram) {
             Ok(()) => counters.datagrams_out.increment(),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return SendAttempt::Blocked,
             Err(error) => {
                 // Treat it as packet loss: too large, no route, or port closed.
                 let remote = datagram.remote;
@@ -325,7 +337,7 @@ impl SipSocket {
                 counters.datagrams_unsent.increment();
             }
         }
-        true
+        SendAttempt::Finished
     }
 
     fn send_from(&self, datagram: &Datagram) -> io::Result<()> {
@@ -358,9 +370,9 @@ impl WildcardState {
         if let Some(number) = self.numbers.get(&local) {
             return *number;
         }
-        let number = self.locals.number(listener, local);
+        let number = self.local_addresses.number(listener, local);
         if number != listener {
-            // The cache is bounded by the numbers that `locals` assigns.
+            // The cache is bounded by the numbers that `local_addresses` assigns.
             self.numbers.insert(local, number);
         }
         number
@@ -383,8 +395,8 @@ mod tests {
         let (socket, client) = (bound(), bound());
         socket.set_nonblocking(true).unwrap();
         let address = socket.local_addr().unwrap();
-        let locals = Arc::new(LocalAddresses::new(1));
-        let mut socket = SipSocket::new(socket, 0, "here".into(), &locals).unwrap();
+        let local_addresses = Arc::new(LocalAddresses::new(1));
+        let mut socket = SipSocket::new(socket, 0, "here".into(), &local_addresses).unwrap();
         let counters = NodeCounters::default();
         let mut scratch = [0; 64];
         let readable = async |socket: &SipSocket| socket.socket.readable().await.unwrap();

@@ -52,6 +52,15 @@ struct Log {
     compact_at: u64,
 }
 
+impl Log {
+    /// Whether more than half of the file is obsolete, apart from the slack, and no recent
+    /// compaction has failed.
+    fn needs_compaction(&self) -> bool {
+        let size = self.index.end;
+        size > 2 * self.index.live_bytes + SLACK_BYTES && size > self.compact_at
+    }
+}
+
 #[derive(Debug)]
 struct Index {
     /// The key of the checksums.
@@ -196,10 +205,11 @@ impl Index {
     }
 }
 
-/// Writes a durable file with the live entries of `old`.
+/// Writes a durable file with the live entries of `old`, or an empty one without it.
 fn write_compacted(path: &Path, old: Option<&Log>) -> io::Result<Log> {
     let mut secret = [0; 16];
     getrandom::fill(&mut secret).map_err(|error| io::Error::other(error.to_string()))?;
+    // Entries are copied with their checksums, so an existing file passes on its key.
     let mut index = Index::empty(old.map_or(secret, |old| old.index.secret));
 
     let file = open_truncated(path)?;
@@ -408,8 +418,9 @@ impl Store for Disk {
         }
 
         if let Some(log) = &mut self.log
-            && log.index.end > log.compact_at.max(2 * log.index.live_bytes + SLACK_BYTES)
+            && log.needs_compaction()
         {
+            // This applies only if the compaction fails. Otherwise the log is replaced.
             log.compact_at = log.index.end + SLACK_BYTES;
             if let Err(error) = self.compact(None) {
                 log::warn!(error = %self.with_path(&error), "the store's file cannot be compacted");

@@ -34,7 +34,7 @@ pub(crate) use self::health::WRITE_TIMEOUT;
 pub(crate) use self::recovery::Recovery;
 #[cfg(feature = "redis")]
 pub use self::redis::Redis;
-pub(crate) use self::shard_link::{StoreInput, StoreLink};
+pub(crate) use self::shard_link::{HeldOutputs, StoreInput, StoreLink};
 
 /// The key of a record.
 pub type Key = [u8; 16];

@@ -328,8 +328,10 @@ impl RecoveryContext {
     }
 
     /// Assesses the stored records by the members' reports, and passes those that are not obsolete
-    /// to the shards. Returns changes that rewrite those with their own time and assessment, so
-    /// that a later head does not make them look current.
+    /// to the shards.
+    ///
+    /// Returns changes that write each of those records again, together with its own time and
+    /// assessment. Without them, the time in the next head would make the records look current.
     async fn assess_and_load(&self, loaded: &Loaded, deadline: Instant) -> Vec<Change> {
         if loaded.records.is_empty() {
             return Vec::new();

@@ -35,7 +35,18 @@ const PIPELINE_MAX: usize = 2_000;
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// A user and a password. Either may be empty.
-type Login = (String, String);
+#[derive(Clone, PartialEq, Eq)]
+struct Login {
+    user: String,
+    password: String,
+}
+
+/// The contents of the files that are configured.
+pub(super) struct FileContents {
+    /// The CA certificates, in PEM.
+    ca: Option<Vec<u8>>,
+    password: Option<String>,
+}
 
 /// The address and credentials of a server.
 #[derive(Clone, PartialEq, Eq)]
@@ -43,7 +54,8 @@ struct Server {
     tls: bool,
     host: String,
     port: u16,
-    /// The readings of the URL's credentials: with percent-escapes decoded, and as written.
+    /// The credentials to try, in order. A `%` in the URL may or may not begin an escape, so they
+    /// are listed with escapes decoded, and as written if that differs.
     logins: Vec<Login>,
     /// The credentials have no colon. They are a password, or the user for a password file.
     has_login_without_colon: bool,
@@ -63,9 +75,14 @@ impl Server {
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (user, password) = login.split_once(':').unwrap_or(("", login));
         let decode = |text| Some(percent_decode_str(text).decode_utf8().ok()?.into_owned());
-        let decoded = decode(user).zip(decode(password));
-        let written = (user.to_owned(), password.to_owned());
-        let mut logins: Vec<Login> = decoded.into_iter().chain([written]).collect();
+        let mut logins = Vec::new();
+        if let (Some(user), Some(password)) = (decode(user), decode(password)) {
+            logins.push(Login { user, password });
+        }
+        logins.push(Login {
+            user: user.to_owned(),
+            password: password.to_owned(),
+        });
         logins.dedup();
 
         let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
@@ -92,7 +109,26 @@ impl Server {
         })
     }
 
-    /// Connects with each reading of the credentials in turn, until one is not rejected.
+    /// Makes all logins use `password`, which comes from the password file.
+    fn set_password(&mut self, password: &str) {
+        if self.has_login_without_colon {
+            // The single word in the URL was parsed as a password, but is probably the user. The
+            // default user is still tried last, because the word may be an outdated password.
+            let mut logins = self.logins.clone();
+            for login in &mut logins {
+                login.user = std::mem::take(&mut login.password);
+            }
+            logins.append(&mut self.logins);
+            self.logins = logins;
+        }
+
+        for login in &mut self.logins {
+            password.clone_into(&mut login.password);
+        }
+        self.logins.dedup();
+    }
+
+    /// Connects with each login in turn, until one is not rejected.
     fn connect(&self, ca: Option<&[u8]>) -> Result<Connection, RedisError> {
         let mut result = Err((ErrorKind::AuthenticationFailed, "no credentials").into());
         for login in &self.logins {
@@ -106,7 +142,7 @@ impl Server {
     }
 
     fn connect_as(&self, login: &Login, ca: Option<&[u8]>) -> Result<Connection, RedisError> {
-        let (user, password) = login;
+        let Login { user, password } = login;
         let host = self.host.clone();
         let port = self.port;
         let address = if self.tls {
@@ -264,7 +300,7 @@ impl Redis {
     }
 
     /// Returns the CA certificates and the password, from the files that are configured.
-    pub(super) fn read_files(&self) -> Result<(Option<Vec<u8>>, Option<String>), PkiError> {
+    pub(super) fn read_files(&self) -> Result<FileContents, PkiError> {
         let ca = self.ca_file.as_deref().map(|path| {
             let content = read_bytes(path, PEM_MAX)?;
             let strict = pem::certificates(&content).and_then(|_| pem::strict(&content));
@@ -282,25 +318,18 @@ impl Redis {
                 .map(|line| line.trim_end().to_owned());
             line.ok_or_else(|| PkiError::new(path, "the password is missing"))
         });
-        Ok((ca.transpose()?, password.transpose()?))
+        Ok(FileContents {
+            ca: ca.transpose()?,
+            password: password.transpose()?,
+        })
     }
 
+    /// Connects to the server in the URL, or to the master that the first working Sentinel names.
     fn connect(&self) -> io::Result<(Server, Connection)> {
-        let (ca, password) = self.read_files().map_err(io::Error::other)?;
+        let FileContents { ca, password } = self.read_files().map_err(io::Error::other)?;
         let mut server = self.server.clone();
-
         if let Some(password) = password {
-            if server.has_login_without_colon {
-                // The default user is tried last, because the word may be an outdated password.
-                let as_user = |(_, word): &Login| (word.clone(), String::new());
-                server
-                    .logins
-                    .splice(..0, self.server.logins.iter().map(as_user));
-            }
-            for (_, login_password) in &mut server.logins {
-                login_password.clone_from(&password);
-            }
-            server.logins.dedup();
+            server.set_password(&password);
         }
 
         if self.sentinels.is_empty() {
@@ -345,6 +374,45 @@ impl Redis {
 
         self.may_archive = Some(may_archive);
         Ok(may_archive)
+    }
+
+    /// Writes changes in one pipeline, which also renews the expiry and checks that Redis still has
+    /// the previous write.
+    fn write_pipeline(&mut self, changes: &[(Key, Option<Vec<u8>>)]) -> io::Result<()> {
+        let name = &self.name;
+        let mut commands = redis::pipe();
+        for (key, value) in changes {
+            match value {
+                Some(value) => commands.cmd("HSET").arg(name).arg(&key[..]).arg(value),
+                None => commands.cmd("HDEL").arg(name).arg(&key[..]),
+            }
+            .ignore();
+        }
+
+        let next = self
+            .latest_writes
+            .last()
+            .map_or(0, |last| last.wrapping_add(1));
+        let field = |number: &u64| format!("{LATEST_WRITE}{number}");
+        commands.hset(name, MARKER, "").ignore();
+        commands.hset(name, field(&next), "").ignore();
+        for earlier in &self.latest_writes {
+            commands.hdel(name, field(earlier));
+        }
+        commands
+            .cmd("EXPIRE")
+            .arg(name)
+            .arg(EXPIRY.as_secs())
+            .ignore();
+
+        // The only replies that are not ignored are those to the deletions of the earlier writes'
+        // fields. Each is the number of fields deleted.
+        let deleted: Vec<u8> = self.query(&commands)?;
+        self.latest_writes = BTreeSet::from([next]);
+        if deleted.contains(&0) {
+            return Err(io::Error::other("Redis has lost earlier writes"));
+        }
+        Ok(())
     }
 
     /// Sends the commands. A connection is not used again after an error.
@@ -431,40 +499,12 @@ impl Store for Redis {
 
     fn write(&mut self, changes: &[(Key, Option<Vec<u8>>)]) -> io::Result<()> {
         // Without changes there is still one pipeline, which renews the expiry and detects loss.
-        let mut chunks = changes.chunks(PIPELINE_MAX);
-        for chunk in std::iter::once(chunks.next().unwrap_or_default()).chain(chunks) {
-            let name = &self.name;
-            let mut commands = redis::pipe();
-            for (key, value) in chunk {
-                match value {
-                    Some(value) => commands.cmd("HSET").arg(name).arg(&key[..]).arg(value),
-                    None => commands.cmd("HDEL").arg(name).arg(&key[..]),
-                }
-                .ignore();
-            }
+        if changes.is_empty() {
+            return self.write_pipeline(&[]);
+        }
 
-            let next = self
-                .latest_writes
-                .last()
-                .map_or(0, |last| last.wrapping_add(1));
-            let field = |number: &u64| format!("{LATEST_WRITE}{number}");
-            commands.hset(name, MARKER, "").ignore();
-            commands.hset(name, field(&next), "").ignore();
-            for earlier in &self.latest_writes {
-                commands.hdel(name, field(earlier));
-            }
-            commands
-                .cmd("EXPIRE")
-                .arg(name)
-                .arg(EXPIRY.as_secs())
-                .ignore();
-
-            // The replies that are not ignored are those for the earlier writes' fields.
-            let deleted: Vec<u8> = self.query(&commands)?;
-            self.latest_writes = BTreeSet::from([next]);
-            if deleted.contains(&0) {
-                return Err(io::Error::other("Redis has lost earlier writes"));
-            }
+        for chunk in changes.chunks(PIPELINE_MAX) {
+            self.write_pipeline(chunk)?;
         }
         Ok(())
     }
@@ -524,7 +564,7 @@ mod tests {
                 database,
                 ..
             } = Server::parse(url, 6379).unwrap();
-            let (user, password) = &logins[0];
+            let Login { user, password } = &logins[0];
             assert_eq!(
                 format!("{tls} {host} {port} {user}:{password} {database}"),
                 expected

@@ -5,7 +5,13 @@
 //! the shard also holds outputs until their changes are durable, and requests one such write at a
 //! time. If that takes longer than [`WRITE_TIMEOUT`], outputs stop waiting for the store.
 //!
-//! In a *resynchronisation*, the writer has the shard send all of its records again.
+//! In a *resynchronisation*, the writer has the shard send all of its records again. The store is
+//! *tracking* while the writer takes changes, and *responsive* while outputs may wait for it.
+//!
+//! In each turn, the shard's loop calls [`StoreLink::update`] to learn of a completed write, and
+//! [`StoreLink::send_changes`] after its outputs. A change is *unstored* while only the shard knows
+//! of it, then part of the *unsent* batch until the writer's queue has room, and *durable* once the
+//! store has written it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -53,18 +59,33 @@ pub(crate) struct StoreLink {
     health: Arc<Health>,
     /// Whether `ack` is `"disk"`.
     is_synchronous: bool,
-    /// The write that commits and acks wait for.
+    /// The write that held outputs and acknowledgements of replication wait for.
     awaited: Option<AwaitedWrite>,
-    /// A batch that the writer had no room for, and since when.
-    unsent: Option<(Batch, Instant)>,
+    unsent: Option<UnsentBatch>,
     /// Whether a batch has been queued since the last durable write, so that the store may lack it.
     has_unconfirmed_changes: bool,
-    /// The resynchronisation under way.
+    /// The number of the resynchronisation under way.
     resync: Option<u64>,
     /// The number of pending records that was last reported to `health`.
     pending: usize,
     /// When changes that nothing waits for are sent next.
     next_send_at: Instant,
+}
+
+/// Changes that have not been passed to the writer yet, usually because its queue is full.
+#[derive(Debug)]
+struct UnsentBatch {
+    batch: Batch,
+    /// When the batch was begun.
+    since: Instant,
+}
+
+/// What [`StoreLink::send_changes`] has done to the outputs that wait for the store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HeldOutputs {
+    /// The store already had what they waited for, so the shard must be polled for outputs again.
+    Released,
+    Unchanged,
 }
 
 #[derive(Debug)]
@@ -113,7 +134,7 @@ impl StoreLink {
     }
 
     /// When changes are to be sent next, or the awaited write times out.
-    pub(crate) fn due(&self, shard: &Shard) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self, shard: &Shard) -> Option<Instant> {
         let is_pending = self.unsent.is_some() || self.resync.is_some();
         let next = (is_pending || shard.has_unstored()).then_some(self.next_send_at);
         let timeout = self.awaited.as_ref().map(|write| write.deadline);
@@ -138,33 +159,41 @@ impl StoreLink {
     /// Passes the outcome of the awaited write to the shard, and sets whether it waits for further
     /// writes.
     pub(crate) fn update(&mut self, shard: &mut Shard, now: Instant) {
-        if self
-            .awaited
-            .take_if(|write| write.written.is_none())
-            .is_some()
-        {
-            shard.end_durable_write(now);
-        } else if self
-            .awaited
-            .as_ref()
-            .is_some_and(|write| write.deadline <= now)
-            && self.health.set_responsive(false)
-        {
-            let problem = format!("a write took more than {} s", WRITE_TIMEOUT.as_secs());
-            log::warn!("{problem}; outputs no longer wait for the store");
-            self.health.set_problem(Some(problem));
+        if let Some(write) = &self.awaited {
+            if write.written.is_none() {
+                self.awaited = None;
+                shard.end_durable_write(now);
+            } else if write.deadline <= now {
+                self.on_write_timeout();
+            }
         }
 
         let waits = self.is_synchronous && self.health.is_responsive();
-        if !waits && self.awaited.take().is_some() {
+        if !waits && self.awaited.is_some() {
+            // The write is abandoned, so it is unknown whether the store has its changes.
+            self.awaited = None;
             self.has_unconfirmed_changes = true;
         }
         shard.wait_for_store(waits, now);
     }
 
-    /// Sends the changes that are due, without waiting. Returns whether the shard may have new
-    /// outputs, because the store already had what they waited for.
-    pub(crate) fn write(&mut self, shard_index: u16, shard: &mut Shard, now: Instant) -> bool {
+    /// Marks the store as unresponsive, and reports that unless it already was.
+    fn on_write_timeout(&self) {
+        let was_responsive = self.health.set_responsive(false);
+        if was_responsive {
+            let problem = format!("a write took more than {} s", WRITE_TIMEOUT.as_secs());
+            log::warn!("{problem}; outputs no longer wait for the store");
+            self.health.set_problem(Some(problem));
+        }
+    }
+
+    /// Sends the changes that are due, without waiting. Those that outputs wait for go first.
+    pub(crate) fn send_changes(
+        &mut self,
+        shard_index: u16,
+        shard: &mut Shard,
+        now: Instant,
+    ) -> HeldOutputs {
         let pending = shard.recovery_counts().pending;
         if pending != self.pending {
             self.health.replace_pending(self.pending, pending);
@@ -174,7 +203,7 @@ impl StoreLink {
         if let Some(changes) = shard.begin_durable_write(now) {
             if changes.is_empty() && !self.has_unconfirmed_changes {
                 shard.end_durable_write(now);
-                return true;
+                return HeldOutputs::Released;
             }
             self.awaited = Some(AwaitedWrite {
                 written: Some(self.queue_durable(&changes, now)),
@@ -186,7 +215,7 @@ impl StoreLink {
         if now >= self.next_send_at {
             self.send_some(shard_index, shard, now);
         }
-        false
+        HeldOutputs::Unchanged
     }
 
     /// Writes the last changes before the shard ends.
@@ -197,21 +226,32 @@ impl StoreLink {
         let is_tracking = self.health.is_tracking();
 
         let write = async {
-            while !self.send_unsent(now) {
+            self.send_unsent(now);
+            while self.unsent.is_some() {
                 sleep(PAUSE).await;
+                self.send_unsent(now);
             }
             written.await
         };
 
-        if !is_tracking || (is_needed && !matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(()))))
-        {
+        let is_stored = if !is_tracking {
+            false
+        } else if is_needed {
+            matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(())))
+        } else {
+            true
+        };
+        if !is_stored {
             log::warn!("the node stops, and its latest changes could not be stored");
         }
     }
 
     /// Adds changes to the unsent batch.
     fn queue(&mut self, changes: &[(CallId, Option<Record>)], now: Instant) -> &mut Batch {
-        let (batch, _) = self.unsent.get_or_insert_with(|| (Batch::default(), now));
+        let UnsentBatch { batch, .. } = self.unsent.get_or_insert_with(|| UnsentBatch {
+            batch: Batch::default(),
+            since: now,
+        });
         let wall = wall();
         let encoded = changes.iter().map(|change| encode_change(change, wall));
         batch.changes.extend(encoded);
@@ -252,24 +292,24 @@ impl StoreLink {
         }
     }
 
-    /// Passes the unsent batch to the writer, and returns whether it had room.
-    fn send_unsent(&mut self, now: Instant) -> bool {
-        if let Some((batch, since)) = self.unsent.take()
-            && let Err(TrySendError::Full(Job::Write(batch))) =
-                self.writer.try_send(Job::Write(batch))
-        {
-            let pause = if batch.durable.is_some() {
-                PAUSE
-            } else {
-                BATCH_DELAY
-            };
-            self.unsent = Some((batch, since));
-            self.next_send_at = now + pause;
-            if now.since(since) > BACKLOG_MAX {
-                self.health.set_tracking(false);
-            }
+    /// Passes the unsent batch to the writer. If its queue is full, keeps the batch and schedules
+    /// another attempt.
+    fn send_unsent(&mut self, now: Instant) {
+        let Some(UnsentBatch { batch, since }) = self.unsent.take() else {
+            return;
+        };
+        let Err(TrySendError::Full(Job::Write(batch))) = self.writer.try_send(Job::Write(batch))
+        else {
+            return;
+        };
+
+        let is_awaited = batch.durable.is_some();
+        let pause = if is_awaited { PAUSE } else { BATCH_DELAY };
+        self.unsent = Some(UnsentBatch { batch, since });
+        self.next_send_at = now + pause;
+        if now.since(since) > BACKLOG_MAX {
+            self.health.set_tracking(false);
         }
-        self.unsent.is_none()
     }
 
     /// Sends some of the changes that nothing waits for.
@@ -284,7 +324,8 @@ impl StoreLink {
             self.queue_unstored(shard_index, shard, SCAN_BATCH, now);
         }
 
-        if self.send_unsent(now) {
+        self.send_unsent(now);
+        if self.unsent.is_none() {
             let pause = if shard.has_unstored() {
                 PAUSE
             } else {

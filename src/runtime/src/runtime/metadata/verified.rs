@@ -47,11 +47,26 @@ struct MemberKeys {
     keys: Keys,
 }
 
+impl MemberKeys {
+    /// Whether these keys take precedence over `other` keys of the same node.
+    fn outranks(&self, other: &Self) -> bool {
+        (self.incarnation, self.signed, self.serial)
+            > (other.incarnation, other.signed, other.serial)
+    }
+}
+
+/// The certificate that a node has presented on a link.
+struct LinkCertificate {
+    /// The boot ID of the process that presented it. Another boot may use another certificate.
+    boot: u32,
+    der: CertificateDer<'static>,
+}
+
 /// The latest accepted metadata of each member.
 #[derive(Default)]
 pub(super) struct VerifiedMetadata {
-    /// Each node's latest certificate and its boot ID. Another boot may use another certificate.
-    certificates: BTreeMap<NodeId, (u32, CertificateDer<'static>)>,
+    /// Each node's latest certificate.
+    certificates: BTreeMap<NodeId, LinkCertificate>,
     accepted: BTreeMap<NodeId, MemberKeys>,
     /// The versions at which each chitchat state was last verified.
     checked: BTreeMap<ChitchatId, StateVersions>,
@@ -64,8 +79,11 @@ impl VerifiedMetadata {
         if remote.wire >= FIRST_SIGNING_VERSION
             && let Some(certificate) = &remote.certificate
         {
-            self.certificates
-                .insert(node, (incarnation.boot, certificate.clone()));
+            let certificate = LinkCertificate {
+                boot: incarnation.boot,
+                der: certificate.clone(),
+            };
+            self.certificates.insert(node, certificate);
             self.checked.retain(|id, _| member(id).node != node);
         }
     }
@@ -82,10 +100,12 @@ impl VerifiedMetadata {
             let is_in_view = view
                 .node(owner.node)
                 .is_some_and(|info| info.id.incarnation >= owner.incarnation);
-            if is_in_view
-                && owner.node != view.me.node
-                && self.checked.insert(id.clone(), versions) != Some(versions)
-            {
+            if !is_in_view || owner.node == view.me.node {
+                continue;
+            }
+
+            let last_checked = self.checked.insert(id.clone(), versions);
+            if last_checked != Some(versions) {
                 self.verify(owner, state);
             }
         }
@@ -107,15 +127,15 @@ impl VerifiedMetadata {
         let certificate = self
             .certificates
             .get(&owner.node)
-            .filter(|(boot, _)| *boot == incarnation.boot);
-        // The state is forged, or has only partly arrived.
-        if certificate.is_some_and(|(_, certificate)| {
-            !is_signed(
-                certificate,
+            .filter(|certificate| certificate.boot == incarnation.boot);
+        if let Some(certificate) = certificate
+            && !is_signed(
+                &certificate.der,
                 &statement(incarnation, serial, &keys),
                 signature,
             )
-        }) {
+        {
+            // The state is forged, or has only partly arrived.
             return;
         }
 
@@ -125,16 +145,13 @@ impl VerifiedMetadata {
             serial,
             keys,
         };
-        let rank = |entry: &MemberKeys| (entry.incarnation, entry.signed, entry.serial);
-        if self
-            .accepted
-            .get(&owner.node)
-            .is_none_or(|accepted| rank(accepted) <= rank(&entry))
-        {
+        let accepted = self.accepted.get(&owner.node);
+        if !accepted.is_some_and(|accepted| accepted.outranks(&entry)) {
             self.accepted.insert(owner.node, entry);
         }
     }
 
+    /// Returns each member whose state has been accepted, with its keys.
     pub(super) fn all(&self) -> impl Iterator<Item = (MemberId, &Keys)> {
         self.accepted.iter().map(|(&node, entry)| {
             (

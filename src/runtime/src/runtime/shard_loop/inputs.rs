@@ -4,10 +4,12 @@
 //! admission control, tracing and the capture. A full batch suggests that more input is waiting,
 //! and a shard that stays behind in this way is overloaded.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use callring_proto::base::flow::Flow;
+use callring_proto::base::ids::MemberId;
 use callring_proto::base::time::Instant;
 use callring_proto::io::{Input, has_stalled};
 use callring_proto::wire;
@@ -24,13 +26,20 @@ use crate::runtime::trace_tap::Direction;
 use crate::runtime::udp::Received;
 use crate::util::memory_limit::MemoryMonitor;
 
+/// Whether `session` is that of the present link to `member`, and not of one that has ended.
+fn is_current_link(links: &HashMap<MemberId, MemberLink>, member: MemberId, session: u64) -> bool {
+    links
+        .get(&member)
+        .is_some_and(|link| link.session == session)
+}
+
 impl<M: ShardMachine> ShardLoop<M> {
     /// Discards queued datagrams and closes all connections after a process stall, because their
     /// contents are stale. Senders retransmit whatever still matters.
     pub(super) fn discard_stale_input(&mut self, stall: Duration) {
         let discarded: usize = self.sockets.iter_mut().map(SipSocket::discard).sum();
         // Nothing is retransmitted over a connection, so the UA must see it close.
-        for (_, writer) in self.streams.drain() {
+        for (_, writer) in self.writers.drain() {
             writer.end();
         }
 
@@ -111,11 +120,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     bytes,
                 } => {
                     // A reader that was being shut down may have delivered one more frame.
-                    if self
-                        .links
-                        .get(&from)
-                        .is_none_or(|link| link.session != session)
-                    {
+                    if !is_current_link(&self.links, from, session) {
                         continue;
                     }
                     // In a submit frame, an edge node or another member passes on a SIP message:
@@ -145,11 +150,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                 }
                 FabricInput::PortClosed(member) => Input::Refused(member),
                 FabricInput::Down { member, session } => {
-                    if self
-                        .links
-                        .get(&member)
-                        .is_some_and(|link| link.session == session)
-                    {
+                    if is_current_link(&self.links, member, session) {
                         self.links.remove(&member);
                     }
                     Input::LinkDown { member, session }
@@ -172,7 +173,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             let input = match stream {
                 StreamInput::Opened { flow, writer } => {
                     if let Some(connection) = &flow.connection {
-                        self.streams.insert(connection.number, writer);
+                        self.writers.insert(connection.number, writer);
                     }
                     Input::Opened(flow)
                 }
@@ -182,7 +183,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     permit,
                 } => {
                     let number = flow.connection.as_ref().map(|connection| connection.number);
-                    if !number.is_some_and(|number| self.streams.contains_key(&number)) {
+                    if !number.is_some_and(|number| self.writers.contains_key(&number)) {
                         continue;
                     }
                     // This lets the connection read its next message.
@@ -194,7 +195,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     trace(
                         &mut self.machine,
                         self.tap.as_ref(),
-                        &self.locals,
+                        &self.local_addresses,
                         Direction::Received,
                         &flow,
                         &bytes,
@@ -203,7 +204,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                 }
                 StreamInput::Ended { flow, reason } => {
                     if let Some(connection) = &flow.connection {
-                        self.streams.remove(&connection.number);
+                        self.writers.remove(&connection.number);
                     }
                     Input::Ended { flow, why: reason }
                 }
@@ -263,7 +264,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                 trace(
                     &mut self.machine,
                     self.tap.as_ref(),
-                    &self.locals,
+                    &self.local_addresses,
                     Direction::Received,
                     &flow,
                     &bytes,
@@ -283,7 +284,8 @@ impl<M: ShardMachine> ShardLoop<M> {
         self.update_overload(behind, now);
     }
 
-    /// Notifies the shard when an overload begins or ends.
+    /// Notifies the shard when an overload begins or ends. `behind` is true if this turn has
+    /// probably left input unread.
     fn update_overload(&mut self, behind: bool, now: Instant) {
         let is_throttling = self.machine.is_shedding();
         let before = self.overload.level;
@@ -294,9 +296,11 @@ impl<M: ShardMachine> ShardLoop<M> {
         if let Some(shard) = self.machine.shard() {
             shard.set_behind(level >= OverloadLevel::RejectCalls);
         }
-        // The shard is notified only when the highest level is entered or left.
-        if level.max(before) == OverloadLevel::ThrottleSources {
-            self.machine.handle(now, Input::Overloaded(level > before));
+
+        let had_to_throttle = before == OverloadLevel::ThrottleSources;
+        let must_throttle = level == OverloadLevel::ThrottleSources;
+        if must_throttle != had_to_throttle {
+            self.machine.handle(now, Input::Overloaded(must_throttle));
         }
     }
 }

@@ -18,13 +18,13 @@ use crate::runtime::connections::ConnectionWriter;
 use crate::runtime::local_addresses::LocalAddresses;
 use crate::runtime::trace_tap::{Direction, TraceEventKind, TraceTap};
 use crate::runtime::udp::Datagram;
-use crate::store::StoreLink;
+use crate::store::{HeldOutputs, StoreLink};
 
 /// Traces a message if it matches the shard's trace rules.
 pub(super) fn trace(
     machine: &mut impl ShardMachine,
     tap: Option<&TraceTap>,
-    locals: &LocalAddresses,
+    local_addresses: &LocalAddresses,
     direction: Direction,
     flow: &Flow,
     bytes: &Bytes,
@@ -32,7 +32,7 @@ pub(super) fn trace(
     if let Some(tap) = tap.filter(|tap| tap.messages)
         && let Some(key) = machine.shard().and_then(|shard| shard.traced(flow, bytes))
     {
-        tap.send_message(key, direction, flow, bytes, locals);
+        tap.send_message(key, direction, flow, bytes, local_addresses);
     }
 }
 
@@ -43,7 +43,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                 trace(
                     &mut self.machine,
                     self.tap.as_ref(),
-                    &self.locals,
+                    &self.local_addresses,
                     Direction::Sent,
                     &flow,
                     &bytes,
@@ -57,9 +57,9 @@ impl<M: ShardMachine> ShardLoop<M> {
             // Reset a UA's connection to a failed host, so that the UA reconnects.
             Output::Wake(flow) => self.dialer.tickle(&flow),
             // A call or a REGISTER was accepted on the connection, which protects it from eviction.
-            Output::Known(flow) => self.with_stream(&flow, ConnectionWriter::mark_known),
+            Output::Known(flow) => self.with_writer(&flow, ConnectionWriter::mark_known),
             Output::Close { flow, quietly } => {
-                self.with_stream(&flow, |writer| writer.close(quietly));
+                self.with_writer(&flow, |writer| writer.close(quietly));
             }
             Output::Frame { to, bytes } => self.send_frame(to, bytes),
             Output::Forward {
@@ -138,9 +138,10 @@ impl<M: ShardMachine> ShardLoop<M> {
             }
 
             let shard_index = self.shard;
-            let store = self.store();
-            // If the store already has what outputs were waiting for, the shard has more of them.
-            if !store.is_some_and(|(link, shard)| link.write(shard_index, shard, now)) {
+            let Some((link, shard)) = self.store() else {
+                break;
+            };
+            if link.send_changes(shard_index, shard, now) == HeldOutputs::Unchanged {
                 break;
             }
         }
@@ -165,10 +166,10 @@ impl<M: ShardMachine> ShardLoop<M> {
     /// shard is notified, with [`Input::Choked`], when the queue becomes congested.
     fn send_on_connection(&mut self, flow: &Flow, connection: &Connection, bytes: Bytes) {
         let number = connection.number;
-        let mut writer = self.streams.get(&number);
+        let mut writer = self.writers.get(&number);
         if writer.is_none() && connection.is_ours() {
             let opened = self.dialer.dial(flow.clone());
-            writer = Some(self.streams.entry(number).or_insert(opened));
+            writer = Some(self.writers.entry(number).or_insert(opened));
         }
 
         let Some(writer) = writer else {
@@ -196,7 +197,7 @@ impl<M: ShardMachine> ShardLoop<M> {
     pub(super) fn check_congested(&mut self, now: Instant) {
         self.congested.retain(|&number| {
             let choked = self
-                .streams
+                .writers
                 .get(&number)
                 .is_some_and(ConnectionWriter::is_congested);
             if !choked {
@@ -206,10 +207,10 @@ impl<M: ShardMachine> ShardLoop<M> {
         });
     }
 
-    fn with_stream(&self, flow: &Flow, action: impl FnOnce(&ConnectionWriter)) {
+    fn with_writer(&self, flow: &Flow, action: impl FnOnce(&ConnectionWriter)) {
         let number = flow.connection.as_ref().map(|connection| connection.number);
         // The connection may have closed.
-        if let Some(writer) = number.and_then(|number| self.streams.get(&number)) {
+        if let Some(writer) = number.and_then(|number| self.writers.get(&number)) {
             action(writer);
         }
     }
@@ -217,7 +218,7 @@ impl<M: ShardMachine> ShardLoop<M> {
     /// Sends a datagram from the socket of the flow's listener, or from another socket if only that
     /// has the destination's address family.
     fn send_datagram(&mut self, flow: &Flow, bytes: Bytes) {
-        let listener = self.locals.listener(flow.listener);
+        let listener = self.local_addresses.listener(flow.listener);
         let preferred = self
             .sockets
             .iter()
@@ -228,22 +229,21 @@ impl<M: ShardMachine> ShardLoop<M> {
         );
 
         // If a listener advertises a host name, the shard does not know its address family.
-        let fits = |index: &usize| self.sockets[*index].reaches(flow.remote);
-        let index = preferred
-            .into_iter()
-            .chain(0..self.sockets.len())
-            .find(fits);
-        let Some(socket) = index.or(preferred).map(|index| &mut self.sockets[index]) else {
+        let has_family = |index: &usize| self.sockets[*index].reaches(flow.remote);
+        let mut candidates = preferred.into_iter().chain(0..self.sockets.len());
+        let chosen = candidates.find(has_family);
+        let Some(index) = chosen.or(preferred) else {
             return;
         };
 
-        let local = self.locals.address(flow.listener);
+        // The flow's local address applies only to the socket of its own listener.
+        let local = self.local_addresses.address(flow.listener);
         let datagram = Datagram {
             remote: flow.remote,
             bytes,
-            local: if index == preferred { local } else { None },
+            local: if chosen == preferred { local } else { None },
         };
-        socket.send(datagram, &self.counters);
+        self.sockets[index].send(datagram, &self.counters);
     }
 
     /// Queues a frame on the link to a member: on its replication stream (the *lane*), or else with

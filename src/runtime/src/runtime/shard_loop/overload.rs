@@ -16,6 +16,8 @@ const TARGET_DELAY: Duration = Duration::from_millis(5);
 const RECOVERY_TIME: Duration = Duration::from_millis(500);
 /// The delay at which rejecting calls has proved insufficient.
 const THROTTLE_DELAY: Duration = Duration::from_millis(600);
+/// The same while the shard still limits a source.
+const RETHROTTLE_DELAY: Duration = FIRST_DELAY.checked_div(2).unwrap();
 
 /// What a shard does to catch up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,15 +49,30 @@ impl OverloadDetector {
         is_throttling: bool,
         now: Instant,
     ) -> Option<OverloadLevel> {
-        self.behind_since = is_behind.then(|| self.behind_since.unwrap_or(now));
-        let delay = now.since(self.behind_since.unwrap_or(now));
+        let delay = if is_behind {
+            now.since(*self.behind_since.get_or_insert(now))
+        } else {
+            self.behind_since = None;
+            Duration::ZERO
+        };
 
-        let is_recent = |at| now.since(at) < RECOVERY_TIME;
-        let level = if delay < TARGET_DELAY {
-            OverloadLevel::None
-        } else if delay >= THROTTLE_DELAY || (is_throttling && delay >= FIRST_DELAY / 2) {
+        let was_just_overloaded = self
+            .last_overload
+            .is_some_and(|at| now.since(at) < RECOVERY_TIME);
+        let reject_at = if was_just_overloaded {
+            TARGET_DELAY
+        } else {
+            FIRST_DELAY
+        };
+        let throttle_at = if is_throttling {
+            RETHROTTLE_DELAY
+        } else {
+            THROTTLE_DELAY
+        };
+
+        let level = if delay >= throttle_at {
             OverloadLevel::ThrottleSources
-        } else if delay >= FIRST_DELAY || self.last_overload.is_some_and(is_recent) {
+        } else if delay >= reject_at {
             OverloadLevel::RejectCalls
         } else {
             OverloadLevel::None
