@@ -1,4 +1,7 @@
 //! Suggests a fix for the TOML syntax errors that come from other formats and from word processors.
+//!
+//! The parser's message rarely names such a mistake, so the offending line is matched against the
+//! common ones. The first match gives the hint.
 
 use super::duration;
 
@@ -8,8 +11,11 @@ use super::duration;
 pub(super) fn hint(message: &str, before: &str, rest: &str) -> Option<String> {
     let line = format!("{before}{rest}");
     let line = line.trim_ascii();
+    // The line without its comment.
     let code = line.split('#').next().unwrap_or_default();
 
+    // The error may be in the middle of a value, such as at the unit of `30s`. `value` is the part
+    // from the error on, and `word` is the whole value.
     let value = rest.split(['#', ',', '}', ']']).next().unwrap_or_default();
     let value = value.trim();
     let word = before.rsplit(['=', ',', '[']).next().unwrap_or_default();

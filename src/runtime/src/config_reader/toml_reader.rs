@@ -14,7 +14,7 @@ use std::sync::Arc;
 use callring_proto::base::sort::DynSort as _;
 use serde_json::Value;
 use toml::Spanned;
-use toml::de::{DeArray, DeTable, DeValue};
+use toml::de::{DeTable, DeValue};
 
 use super::duration::TimeUnit;
 use super::origin::{Place, Problem, Problems, Sourced, nearest};
@@ -141,31 +141,38 @@ impl Document<'_> {
         };
 
         for (key, value) in table {
-            let are_tables =
-                |items: &DeArray<'_>| items.iter().all(|item| item.get_ref().is_table());
-            match value.get_ref() {
-                // Only `[app]` has subtables with user-defined names.
-                DeValue::Table(_) if path == "app" => {
-                    self.collect(&format!("{path}.{}", key.get_ref()), None, value, found);
-                }
-                // `certificates` is one setting, whether it lists paths or tables.
-                DeValue::Array(items)
-                    if !path.contains('.')
-                        && key.get_ref() != "certificates"
-                        && !items.is_empty()
-                        && are_tables(items) =>
-                {
-                    self.collect(&format!("{path}.{}", key.get_ref()), None, value, found);
-                }
-                plain => found.push(WrittenKey {
-                    table: path.to_owned(),
-                    item,
-                    key: key.get_ref().to_string(),
-                    value: durations_as_numbers(to_json(plain), TimeUnit::of(key.get_ref())),
-                    line: self.line(&value.span()),
-                }),
+            let key = key.get_ref();
+            if has_keys_of_its_own(path, key, value.get_ref()) {
+                self.collect(&format!("{path}.{key}"), None, value, found);
+                continue;
             }
+
+            found.push(WrittenKey {
+                table: path.to_owned(),
+                item,
+                key: key.to_string(),
+                value: durations_as_numbers(to_json(value.get_ref()), TimeUnit::of(key)),
+                line: self.line(&value.span()),
+            });
         }
+    }
+}
+
+/// Whether the value of `key`, in the table at `path`, is listed key by key instead of as one
+/// setting.
+fn has_keys_of_its_own(path: &str, key: &str, value: &DeValue<'_>) -> bool {
+    match value {
+        // Only `[app]` has subtables with user-defined names.
+        DeValue::Table(_) => path == "app",
+        // `certificates` is one setting, whether it lists paths or tables.
+        DeValue::Array(_) if key == "certificates" => false,
+        DeValue::Array(items) => {
+            let is_in_top_level_table = !path.contains('.');
+            let are_tables =
+                !items.is_empty() && items.iter().all(|item| item.get_ref().is_table());
+            is_in_top_level_table && are_tables
+        }
+        _ => false,
     }
 }
 

@@ -89,11 +89,10 @@ async fn query_servers(servers: &[SocketAddr], query: &Question) -> Option<Reply
     let mut attempts = JoinSet::new();
     let mut rotation = servers.iter().cycle();
     let mut attempts_started = 0;
-    // This rises with each failure and each timeout, and one attempt starts per iteration.
-    let mut attempts_due = 1;
+    let mut start_another = true;
 
     loop {
-        if attempts_started < attempts_due {
+        if start_another {
             attempts.spawn(query_server(*rotation.next()?, query.clone()));
             attempts_started += 1;
         }
@@ -108,11 +107,13 @@ async fn query_servers(servers: &[SocketAddr], query: &Question) -> Option<Reply
                     why = ?error,
                     "query to a DNS server failed"
                 );
-                // Move on to the next untried server. A server that failed is not retried.
-                attempts_due = attempts_due.max(servers.len().min(attempts_due + 1));
+                // A failure starts another attempt only if a server has not been tried yet.
+                start_another = attempts_started < servers.len();
             }
+            // Every attempt has failed.
             Ok(None) => return None,
-            Err(_) => attempts_due = attempts_due.max(MAX_ATTEMPTS.min(attempts_due + 1)),
+            // No response has arrived in time. The next attempt may go to the same server again.
+            Err(_) => start_another = attempts_started < MAX_ATTEMPTS,
         }
     }
 }

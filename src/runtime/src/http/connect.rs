@@ -33,15 +33,17 @@ pub(super) async fn connect(
         .await
         .map_err(|error| HttpError::Unreached(error.to_string()))?;
 
+    let allow_remote = origin.secure || allow_plain;
     let mut last_error = HttpError::Unreached("the host name has no address".into());
     let mut addresses: Vec<SocketAddr> = Vec::new();
     for address in found {
-        match check_address(address.ip(), origin.secure || allow_plain) {
+        match check_address(address.ip(), allow_remote) {
             Ok(()) => addresses.push(address),
             Err(reason) => last_error = HttpError::Unreached(reason.into()),
         }
     }
 
+    // Attempts continue until one succeeds, or as many have failed as there are addresses.
     let count = addresses.len();
     let mut next = addresses.into_iter().cycle().take(count.max(MIN_ATTEMPTS));
     let mut attempts = JoinSet::new();
@@ -65,7 +67,8 @@ pub(super) async fn connect(
                     _ => HttpError::Unreached(error.to_string()),
                 };
             }
-            Ok(_) => break,
+            // No attempt is left, or one has panicked or been cancelled.
+            Ok(None | Some(Err(_))) => break,
             // No attempt has ended in time, so the next iteration starts another.
             Err(_) => {}
         }

@@ -51,6 +51,7 @@ impl ProxyRule {
             return None;
         }
 
+        // hyper-util parses a proxy's URL only as part of a matcher, so one is built and queried.
         let parse = || {
             let any = hyper::Uri::from_static("http://example.com/");
             let parsed = Matcher::builder().all(url.trim()).build().intercept(&any)?;
@@ -69,6 +70,7 @@ impl ProxyRule {
         let expected = "expected http://[USER:PASSWORD@]HOST:PORT";
         Some(Self {
             proxy: parse().ok_or_else(|| format!("{variable} is not usable: {expected}")),
+            // Only this matcher's exemptions are used, so its proxy is a placeholder.
             matcher: Matcher::builder().all("proxy").no(exempt).build(),
         })
     }
@@ -95,20 +97,21 @@ impl ProxyRule {
             return Ok(None);
         }
 
-        let found = timeout(LOOKUP_TIMEOUT, lookup_host((host.as_str(), *port))).await;
-        // A lookup that fails or times out yields no addresses.
-        let addresses: Vec<_> = found
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|address| address.ip().to_canonical())
-            .collect();
+        let addresses: Vec<_> =
+            match timeout(LOOKUP_TIMEOUT, lookup_host((host.as_str(), *port))).await {
+                Ok(Ok(found)) => found.map(|address| address.ip().to_canonical()).collect(),
+                // The lookup has failed or timed out, but the proxy may still resolve the name.
+                Ok(Err(_)) | Err(_) => Vec::new(),
+            };
         if !addresses.is_empty() && addresses.iter().all(IpAddr::is_loopback) {
             return Ok(None);
         }
 
+        // Forbidden plain HTTP has been excluded above.
+        let allow_remote = true;
         for address in addresses {
-            check_address(address, true).map_err(|reason| HttpError::Unreached(reason.into()))?;
+            check_address(address, allow_remote)
+                .map_err(|reason| HttpError::Unreached(reason.into()))?;
         }
         match &self.proxy {
             Ok(proxy) => Ok(Some(proxy)),
@@ -125,7 +128,9 @@ impl Proxy {
         to: &Origin,
         wrap: impl FnOnce(QuickAckStream) -> Box<dyn Stream>,
     ) -> Result<Box<dyn Stream>, HttpError> {
-        let stream = connect(&self.origin, true)
+        // The proxy itself is always reached over plain HTTP, wherever it is.
+        let allow_plain = true;
+        let stream = connect(&self.origin, allow_plain)
             .await
             .map_err(|error| self.error(&error))?;
         let stream = wrap(stream);

@@ -74,8 +74,11 @@ impl HttpSettings {
             .as_ref()
     }
 
-    /// Returns the Authorization header for `url`. With `shared_with`, it must also be the header
-    /// of one of those URLs.
+    /// Returns the Authorization header for `url`.
+    ///
+    /// A caller whose URL may come from outside the configuration passes its configured URLs as
+    /// `shared_with`. The header is then returned only if the same entry applies to one of them, so
+    /// that the request cannot use credentials that are meant for something else.
     pub fn authorization(&self, url: &Url, shared_with: Option<&[Url]>) -> Option<&str> {
         let entry_of = |url| self.longest_prefix(url, |entry| entry.authorization.is_some());
         let entry = entry_of(url)?;

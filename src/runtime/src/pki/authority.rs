@@ -184,6 +184,7 @@ impl Authority {
         let soon = (now + RENEWAL_MARGIN).duration_since(UNIX_EPOCH);
         let soon = i64::try_from(soon.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
 
+        // This returns what the new certificate takes from the old one, if that is due for renewal.
         let renewal_inputs = |old: &X509Certificate<'_>| {
             let expires_soon = old.validity().not_after.timestamp() < soon;
             let has_former_ca = Some(old.issuer().as_raw()) != ca_subject.as_deref();
@@ -194,10 +195,10 @@ impl Authority {
             Some((key, extra_sans(old)))
         };
 
-        let Some((key, sans)) = self
-            .issued(name)
-            .and_then(|pem| with_certificate(&pem, renewal_inputs)?)
-        else {
+        let Some(old_pem) = self.issued(name) else {
+            return Ok(false);
+        };
+        let Some((key, sans)) = with_certificate(&old_pem, renewal_inputs).flatten() else {
             return Ok(false);
         };
 

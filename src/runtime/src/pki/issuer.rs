@@ -7,6 +7,13 @@
 //! runs a maintenance round once a second. Each round starts from the files in its directory, so
 //! that it picks up what the command line has changed there. A *locator key* is the key that
 //! protects the call key in tags and Via branches.
+//!
+//! A round has three steps:
+//!
+//! 1. Renew the certificates that are due, and build each node's *bundle* of PKI files.
+//! 2. Send each live member its bundle, unless it has installed it already. A member that has newer
+//!    keys rejects it, and the issuer then adopts that member's keys and ends the round.
+//! 3. If a rotation is in progress, advance it or record what it is waiting for.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -313,13 +320,7 @@ impl Issuer {
             let sent = match member.filter(|member| member.state.is_live()) {
                 Some(member) => self.send(&authority, &name, member.id, bundle).await,
                 // A node that is down is up to date if it installed this bundle before.
-                None if self
-                    .sent
-                    .get(&name)
-                    .is_some_and(|sent| sent.bundle == bundle) =>
-                {
-                    Ok(())
-                }
+                None if self.has_installed(&name, &bundle) => Ok(()),
                 None => Err("not running: start it, or revoke it".to_owned()),
             };
             if sent.as_ref().is_err_and(|reason| reason.contains(OUTDATED)) {
@@ -330,22 +331,41 @@ impl Issuer {
             }
         }
 
-        let Some(rotation) = rotation else {
-            return Ok(());
-        };
-        let waits = match missing.is_empty() {
-            true => self.old_key_users(&rotation).await,
-            false => Some(missing.join(", ")),
+        match rotation {
+            Some(rotation) => self.continue_rotation(rotation, missing).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Whether some incarnation of node `name` has installed `bundle` as its latest.
+    fn has_installed(&self, name: &str, bundle: &CredentialBundle) -> bool {
+        self.sent
+            .get(name)
+            .is_some_and(|sent| sent.bundle == *bundle)
+    }
+
+    /// Advances the rotation to its next stage, or saves what it is waiting for. `missing`
+    /// describes the nodes that lack their current bundle.
+    async fn continue_rotation(
+        &mut self,
+        rotation: Rotation,
+        missing: Vec<String>,
+    ) -> Result<(), String> {
+        let obstacle = if missing.is_empty() {
+            self.scan_for_old_key(&rotation).await
+        } else {
+            Some(missing.join(", "))
         };
 
         let dir = self.keyring.dir.clone();
-        let Some(waits) = waits else {
-            log::info!(stage = ?rotation.stage, "all members have the keys for this rotation stage");
-            self.new_key_used_since = None;
-            self.was_last_scan_empty = false;
-            return blocking(move || rotation.advance(&dir, SystemTime::now())).await;
-        };
-        blocking(move || Rotation { waits, ..rotation }.write(&dir)).await
+        if let Some(waits) = obstacle {
+            return blocking(move || Rotation { waits, ..rotation }.write(&dir)).await;
+        }
+
+        log::info!(stage = ?rotation.stage, "all members have the keys for this rotation stage");
+        self.new_key_used_since = None;
+        self.was_last_scan_empty = false;
+        blocking(move || rotation.advance(&dir, SystemTime::now())).await
     }
 
     /// Adopts the keys of a member that has newer ones, which means that this directory is an old
@@ -397,9 +417,9 @@ impl Issuer {
         Ok(())
     }
 
-    /// Describes what may still use the old locator key, or returns `None` if the key can be
-    /// retired.
-    async fn old_key_users(&mut self, rotation: &Rotation) -> Option<String> {
+    /// Searches for calls that may still use the old locator key, and describes what the rotation
+    /// must wait for. Returns `None` if the key can be retired, or the next stage retires none.
+    async fn scan_for_old_key(&mut self, rotation: &Rotation) -> Option<String> {
         if rotation.stage != Stage::Used || rotation.locator.is_none() {
             return None;
         }
@@ -414,6 +434,7 @@ impl Issuer {
             return waits;
         }
 
+        // A call that is older than the new key has tags that were sealed with the old one.
         let age = since.saturating_sub(AGE_SLACK);
         let (call, is_complete) = self.cluster.call_older_than(age).await;
         let is_scan_empty = call.is_none() && is_complete;

@@ -35,9 +35,17 @@ pub(crate) enum AddOutcome {
 /// file.
 #[derive(Clone, Debug, Default)]
 pub struct Revocations {
-    /// The latest revocation time and its line, by node name.
-    by_name: BTreeMap<String, (u64, String)>,
+    /// The latest revocation of each node, by node name.
+    by_name: BTreeMap<String, Revocation>,
     file: Option<PathBuf>,
+}
+
+#[derive(Clone, Debug)]
+struct Revocation {
+    /// The certificates whose validity began at or before this Unix time are revoked.
+    until: u64,
+    /// The signed line.
+    line: String,
 }
 
 impl Revocations {
@@ -77,34 +85,39 @@ impl Revocations {
         if !is_trusted {
             return AddOutcome::Invalid;
         }
-        if self.revoked_until(name) >= Some(until) {
+        if self.revoked_until(name).is_some_and(|known| known >= until) {
             return AddOutcome::Redundant;
         }
 
         let line = format!("{name} {until} {signature}");
-        self.by_name.insert(name.to_owned(), (until, line));
+        self.by_name
+            .insert(name.to_owned(), Revocation { until, line });
         AddOutcome::Added
     }
 
     /// Removes revocations that no CA in `ca_pem` signed. Returns true if there were any.
     pub(crate) fn remove_unsigned(&mut self, ca_pem: &[u8]) -> bool {
         let before = std::mem::take(&mut self.by_name);
-        for (_, line) in before.values() {
-            self.add(line, ca_pem);
+        for revocation in before.values() {
+            self.add(&revocation.line, ca_pem);
         }
         self.by_name.len() < before.len()
     }
 
     /// Returns the Unix time up to which the certificates of node `name` are revoked, if any are.
     pub(super) fn revoked_until(&self, name: &str) -> Option<u64> {
-        self.by_name.get(name).map(|(until, _)| *until)
+        self.by_name.get(name).map(|revocation| revocation.until)
     }
 
     /// Returns the line that revokes this certificate, if any.
     pub(crate) fn line_for(&self, certificate: &CertificateDer<'_>) -> Option<&str> {
         let parsed = EndEntityCert::try_from(certificate).ok()?;
-        let (until, line) = self.by_name.get(parsed.valid_dns_names().next()?)?;
-        (valid_from(certificate) <= Some(*until)).then_some(line)
+        let node_name = parsed.valid_dns_names().next()?;
+        let revocation = self.by_name.get(node_name)?;
+
+        // A certificate whose start cannot be read counts as revoked.
+        let is_covered = valid_from(certificate).is_none_or(|start| start <= revocation.until);
+        is_covered.then_some(&revocation.line)
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
@@ -112,7 +125,9 @@ impl Revocations {
     }
 
     pub(crate) fn lines(&self) -> impl Iterator<Item = &str> {
-        self.by_name.values().map(|(_, line)| line.as_str())
+        self.by_name
+            .values()
+            .map(|revocation| revocation.line.as_str())
     }
 
     /// Returns all revocations in the file's format.

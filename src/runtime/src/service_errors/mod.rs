@@ -123,19 +123,20 @@ pub struct FailingService {
 }
 
 impl Outage {
-    /// Returns whether `error` is to be logged, and if so counts it against the limit.
-    fn admits_log_line(&mut self, error: &str, now: Instant) -> bool {
+    /// Counts a log line for `error` against the limit. Returns false if the line must be left out,
+    /// because the limit is reached or the same error was logged in this window.
+    fn try_count_log_line(&mut self, error: &str, now: Instant) -> bool {
         if now - self.log_window_start >= LOG_WINDOW {
             self.log_window_start = now;
             self.logged = Vec::new();
         }
 
-        let admits =
-            self.logged.len() < LOG_LINES_MAX && !self.logged.iter().any(|line| line == error);
-        if admits {
-            self.logged.push(error.to_owned());
+        let is_repeated = self.logged.iter().any(|line| line == error);
+        if is_repeated || self.logged.len() >= LOG_LINES_MAX {
+            return false;
         }
-        admits
+        self.logged.push(error.to_owned());
+        true
     }
 }
 
@@ -206,7 +207,7 @@ impl ServiceErrors {
         outage.last_at = now;
         outage.last_error.clone_from(&error);
         let errors = outage.errors;
-        let is_logged = outage.admits_log_line(&error, now);
+        let is_logged = outage.try_count_log_line(&error, now);
         self.0.is_any_failing.store(true, Ordering::Relaxed);
         drop(state);
 

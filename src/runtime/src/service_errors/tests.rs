@@ -71,7 +71,7 @@ fn memory_is_bounded() {
 fn log_has_a_few_different_errors_per_window() {
     let (mut state, now) = (State::default(), Instant::now());
     let outage = state.outage(&prompt("a.wav"), now);
-    let admitted = ["a", "a", "b", "c", "d"].map(|error| outage.admits_log_line(error, now));
+    let admitted = ["a", "a", "b", "c", "d"].map(|error| outage.try_count_log_line(error, now));
     assert_eq!(admitted, [true, false, true, true, false]);
-    assert!(outage.admits_log_line("a", now + LOG_WINDOW));
+    assert!(outage.try_count_log_line("a", now + LOG_WINDOW));
 }

@@ -1,9 +1,13 @@
 //! Paces a task that takes entries from the shards, because waking it costs more than an entry.
+//!
+//! After each batch, the task sleeps for the pause that [`BatchPacer`] returns. The entries that
+//! arrive meanwhile then share one wake-up.
 
 use std::time::{Duration, Instant};
 
-/// The pause is short, because a kill loses the entries that wait.
+/// The pause is short, because the queued entries are lost if the process is killed.
 const PAUSE: Duration = Duration::from_millis(10);
+/// The longer pause after a batch of medium size.
 const PAUSE_UNDER_LOAD: Duration = Duration::from_millis(40);
 
 /// Detects batches that follow each other closely. Only then is a pause worthwhile, because the end
@@ -33,7 +37,7 @@ impl BatchPacer {
         let is_busy = self.busy.record_batch(now, PAUSE);
         match count {
             1 if !is_busy => None,
-            // With more entries, the queue might fill up during the longer pause.
+            // After a still larger batch, the queue might fill up during the longer pause.
             8..512 => Some(PAUSE_UNDER_LOAD),
             _ => Some(PAUSE),
         }

@@ -26,8 +26,11 @@ pub struct ConnectionSlots(Vec<Weak<ConnectionPermit>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
+    /// A loopback address.
     Local,
+    /// The address of a cluster member.
     Member(IpAddr),
+    /// Any other address, or its /64 for IPv6.
     External(Net),
 }
 
@@ -61,6 +64,7 @@ impl ConnectionPermit {
         self.progress.store(true, Ordering::Relaxed);
     }
 
+    /// Returns whether a download has advanced since the last call.
     pub(crate) fn take_progress(&self) -> bool {
         self.progress.swap(false, Ordering::Relaxed)
     }
@@ -74,12 +78,12 @@ impl ConnectionPermit {
 impl ConnectionSlots {
     /// Returns a permit for a new connection, or `None` if its source has reached a limit.
     pub fn acquire(&mut self, remote: IpAddr, is_member: bool) -> Option<Arc<ConnectionPermit>> {
-        let is_local = remote.to_canonical().is_loopback();
-        let is_external = !is_member && !is_local;
-        let source = match (is_local, is_member) {
-            (true, _) => Source::Local,
-            (false, true) => Source::Member(remote),
-            (false, false) => Source::External(Net::source(remote)),
+        let source = if remote.to_canonical().is_loopback() {
+            Source::Local
+        } else if is_member {
+            Source::Member(remote)
+        } else {
+            Source::External(Net::source(remote))
         };
 
         self.0.retain(|permit| permit.strong_count() > 0);
@@ -96,21 +100,29 @@ impl ConnectionSlots {
             .filter(|permit| permit.source == source)
             .collect();
 
-        if !is_local {
-            let external = counted
-                .filter(|permit| matches!(permit.source, Source::External(_)))
-                .count();
-            if same_source.len() >= SOURCE_MAX || (is_external && external >= EXTERNAL_MAX) {
-                return None;
+        match source {
+            Source::Local => {
+                if same_source.len() >= LOCAL_MAX {
+                    // This is the oldest idle connection, or the oldest if all are busy.
+                    let victim = same_source
+                        .iter()
+                        .min_by_key(|permit| permit.busy.load(Ordering::Relaxed))?;
+                    self.evict(victim);
+                }
             }
-        } else if same_source.len() >= LOCAL_MAX {
-            // This is the oldest idle connection, or the oldest if all are busy.
-            let victim = same_source
-                .iter()
-                .min_by_key(|permit| permit.busy.load(Ordering::Relaxed))?;
-            victim.evicted.notify_one();
-            self.0
-                .retain(|permit| permit.as_ptr() != Arc::as_ptr(victim));
+            Source::Member(_) => {
+                if same_source.len() >= SOURCE_MAX {
+                    return None;
+                }
+            }
+            Source::External(_) => {
+                let external = counted
+                    .filter(|permit| matches!(permit.source, Source::External(_)))
+                    .count();
+                if same_source.len() >= SOURCE_MAX || external >= EXTERNAL_MAX {
+                    return None;
+                }
+            }
         }
 
         let permit = Arc::new(ConnectionPermit {
@@ -122,5 +134,12 @@ impl ConnectionSlots {
         });
         self.0.push(Arc::downgrade(&permit));
         Some(permit)
+    }
+
+    /// Signals a connection to close, and frees its slot at once.
+    fn evict(&mut self, victim: &Arc<ConnectionPermit>) {
+        victim.evicted.notify_one();
+        self.0
+            .retain(|permit| permit.as_ptr() != Arc::as_ptr(victim));
     }
 }

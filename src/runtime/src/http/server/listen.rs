@@ -4,7 +4,7 @@
 //! An idle or slow client occupies one connection slot for a limited time. Loopback clients have
 //! separate slots, so a node under attack can still be administered.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,6 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -26,7 +25,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::connection_slots::{ConnectionPermit, ConnectionSlots};
 use super::guard::ClientAddr;
-use super::listeners::{Listeners, LocalClient, is_plain};
+use super::listeners::{Accepted, Listeners, is_plain};
 use crate::log;
 use crate::util::{JoinSetExt as _, Stream};
 
@@ -48,16 +47,10 @@ pub fn has_member_at(view: &View, ip: IpAddr) -> bool {
     view.live().any(|member| member.cluster_addr.ip() == ip)
 }
 
-/// An accepted connection, before its first byte is read.
-struct Accepted {
-    stream: TcpStream,
-    remote: SocketAddr,
-    /// Set if the client has connected to the loopback address.
-    local: Option<LocalClient>,
-    tls: Option<TlsAcceptor>,
-}
-
 /// Serves `app` on the listener until `stop` completes. `name` identifies the listener in the log.
+///
+/// `is_member` and `tls` are called for each connection, so that changes of the membership and
+/// renewed certificates take effect. If `tls` returns `None`, the connection uses plain HTTP.
 pub async fn accept(
     name: &'static str,
     listener: Listeners,
@@ -79,7 +72,8 @@ pub async fn accept(
         };
 
         match accepted {
-            Ok((stream, remote, local)) => {
+            Ok(accepted) => {
+                let remote = accepted.remote;
                 let ip = remote.ip().to_canonical();
                 let Some(permit) = slots.acquire(ip, is_member(ip)) else {
                     log::warn!(%remote, "{name} connection refused: too many are open");
@@ -92,17 +86,11 @@ pub async fn accept(
                     .layer(from_fn_with_state(permit.clone(), mark_busy));
                 let tls = tls().map(TlsAcceptor::from);
                 let stopped = stopped.clone();
-                let _ = stream.set_nodelay(true); // a failure only adds latency
+                let _ = accepted.stream.set_nodelay(true); // a failure only adds latency
 
-                let accepted = Accepted {
-                    stream,
-                    remote,
-                    local,
-                    tls,
-                };
                 connections.spawn_boxed(async move {
                     tokio::select! {
-                        () = serve_connection(name, accepted, app, stopped, &permit) => {}
+                        () = serve_connection(name, accepted, tls, app, stopped, &permit) => {}
                         () = permit.evicted() => {}
                     }
                 });
@@ -124,6 +112,7 @@ pub async fn accept(
 async fn serve_connection(
     name: &str,
     accepted: Accepted,
+    tls: Option<TlsAcceptor>,
     app: Router,
     stopped: watch::Receiver<()>,
     permit: &ConnectionPermit,
@@ -132,7 +121,6 @@ async fn serve_connection(
         stream,
         remote,
         local,
-        tls,
     } = accepted;
     // A local client may use plain HTTP even if the server has TLS. Its first byte shows which.
     if let Some(client) = local {
@@ -172,17 +160,21 @@ pub async fn serve_http(
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(app))
         .with_upgrades();
 
-    let must_retire = async {
+    // This never completes for a connection that has authenticated by the end of its lifetime.
+    let lifetime_over = async {
         sleep(MAX_LIFETIME).await;
-        !permit.is_some_and(ConnectionPermit::is_authenticated)
+        if permit.is_some_and(ConnectionPermit::is_authenticated) {
+            std::future::pending::<()>().await;
+        }
     };
     tokio::pin!(connection);
     tokio::select! {
         // Any error is the client's: it disconnected, or sent invalid HTTP and got an error
         // response.
         _ = connection.as_mut() => return,
-        true = must_retire => {
+        () = lifetime_over => {
             connection.as_mut().graceful_shutdown();
+            // A download may go on for as long as it advances.
             while permit.is_some_and(ConnectionPermit::take_progress) {
                 tokio::select! {
                     _ = connection.as_mut() => return,

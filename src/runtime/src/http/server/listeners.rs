@@ -57,12 +57,33 @@ pub struct Loopback {
     pub trusted: TrustedUsers,
 }
 
+/// The listening sockets of one HTTP server.
 #[derive(Debug)]
 pub struct Listeners {
     main: TcpListener,
-    /// The address for local clients, and its socket. There is no socket if `main` is bound to a
-    /// wildcard address with the same port, and thus receives those connections.
-    loopback: Option<(Loopback, Option<TcpListener>)>,
+    /// The settings for local clients, if they are served.
+    loopback: Option<Loopback>,
+    /// The socket for local clients. There is none if `main` is bound to a wildcard address with
+    /// the same port, and thus receives those connections.
+    loopback_socket: Option<TcpListener>,
+}
+
+/// An accepted connection, before its first byte is read.
+pub(super) struct Accepted {
+    pub(super) stream: TcpStream,
+    pub(super) remote: SocketAddr,
+    /// Set if the client has connected to the loopback address.
+    pub(super) local: Option<LocalClient>,
+}
+
+impl Loopback {
+    /// Whether a connection from `remote` comes from this host and goes to this address.
+    fn receives(&self, stream: &TcpStream, remote: SocketAddr) -> bool {
+        let is_own_address = |local: SocketAddr| {
+            SocketAddr::new(local.ip().to_canonical(), local.port()) == self.address
+        };
+        remote.ip().to_canonical().is_loopback() && stream.local_addr().is_ok_and(is_own_address)
+    }
 }
 
 impl From<TcpListener> for Listeners {
@@ -70,6 +91,7 @@ impl From<TcpListener> for Listeners {
         Self {
             main,
             loopback: None,
+            loopback_socket: None,
         }
     }
 }
@@ -81,11 +103,11 @@ impl Listeners {
         let main = self.main.local_addr()?;
         let is_covered = main.ip().is_unspecified() && main.port() == address.port();
 
-        let own = match TcpListener::bind(address).await {
+        self.loopback_socket = match TcpListener::bind(address).await {
             Err(error) if is_covered && error.kind() == io::ErrorKind::AddrInUse => None,
             bound => Some(bound?),
         };
-        self.loopback = Some((loopback, own));
+        self.loopback = Some(loopback);
         Ok(())
     }
 
@@ -97,34 +119,34 @@ impl Listeners {
         let duplicate = |listener: &TcpListener| {
             TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())
         };
-        let loopback = match &self.loopback {
-            Some((loopback, own)) => {
-                Some((loopback.clone(), own.as_ref().map(duplicate).transpose()?))
-            }
-            None => None,
-        };
-        let main = duplicate(&self.main)?;
-        Ok(Self { main, loopback })
+        Ok(Self {
+            loopback: self.loopback.clone(),
+            loopback_socket: self.loopback_socket.as_ref().map(duplicate).transpose()?,
+            main: duplicate(&self.main)?,
+        })
     }
 
-    /// Returns the next connection, its source, and its client if that is a local one.
-    pub(super) async fn accept(&self) -> io::Result<(TcpStream, SocketAddr, Option<LocalClient>)> {
-        let (stream, remote) = match &self.loopback {
-            Some((_, Some(own))) => tokio::select! {
-                accepted = own.accept() => accepted?,
+    /// Returns the next connection from either socket.
+    pub(super) async fn accept(&self) -> io::Result<Accepted> {
+        let (stream, remote) = match &self.loopback_socket {
+            Some(loopback_socket) => tokio::select! {
+                accepted = loopback_socket.accept() => accepted?,
                 accepted = self.main.accept() => accepted?,
             },
-            _ => self.main.accept().await?,
+            None => self.main.accept().await?,
         };
 
-        let loopback = self.loopback.as_ref().filter(|(loopback, _)| {
-            let is_target = |own: SocketAddr| {
-                SocketAddr::new(own.ip().to_canonical(), own.port()) == loopback.address
-            };
-            remote.ip().to_canonical().is_loopback() && stream.local_addr().is_ok_and(is_target)
-        });
-        let local = loopback.map(|(loopback, _)| loopback.trusted.classify(&stream));
-        Ok((stream, remote, local))
+        let local = match &self.loopback {
+            Some(loopback) if loopback.receives(&stream, remote) => {
+                Some(loopback.trusted.classify(&stream))
+            }
+            _ => None,
+        };
+        Ok(Accepted {
+            stream,
+            remote,
+            local,
+        })
     }
 }
 
@@ -150,7 +172,7 @@ mod tests {
         listeners.add_loopback(loopback).await.unwrap();
         for (last, is_local) in [(1, true), (2, false)] {
             let _client = TcpStream::connect(at(last)).await.unwrap();
-            assert_eq!(listeners.accept().await.unwrap().2.is_some(), is_local);
+            assert_eq!(listeners.accept().await.unwrap().local.is_some(), is_local);
         }
     }
 }
