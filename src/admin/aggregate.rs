@@ -1,4 +1,8 @@
 //! Sums the summaries of shards or members.
+//!
+//! The same function adds the shards of a node, and then the nodes of a cluster. Counters and
+//! gauges are added, lists of names are united, and histograms are added bucket by bucket. The
+//! fields that are merged in another way have a comment or a function of their own.
 
 use std::collections::HashMap;
 
@@ -15,12 +19,12 @@ pub(crate) fn total<'a>(parts: impl IntoIterator<Item = &'a Summary>) -> Summary
     sum
 }
 
-/// Adds numeric fields.
+/// Adds each named local variable to the field of `$sum` that has the same name.
 macro_rules! add_numbers {
     ($sum:ident; $($field:ident)+) => { $($sum.$field += $field;)+ };
 }
 
-/// Adds fields with the given function.
+/// Like `add_numbers`, but merges each field with the function `$add`.
 macro_rules! add_with {
     ($add:ident, $sum:ident; $($field:ident)+) => { $($add(&mut $sum.$field, $field);)+ };
 }
@@ -129,6 +133,7 @@ fn add(sum: &mut Summary, part: &Summary) {
 
     add_with! { add_labelled, sum; sip_in sip_out sip_rejected auth registers duty_runs }
     add_flows(&mut sum.flows, flows);
+    // Any part that has the hash of the users file provides it.
     sum.users_hash = sum.users_hash.or(*users_hash);
     add_with! { add_outcomes, sum; outcomes }
     add_with! { add_histogram, sum; gate_hold takeover batch_records }
@@ -138,6 +143,7 @@ fn add(sum: &mut Summary, part: &Summary) {
     add_round_trips(&mut sum.rtt_us, rtt_us);
 }
 
+/// Adds the items of `part` to `sum`, which stays sorted and has no duplicates.
 fn add_to_set<T: Clone + Ord>(sum: &mut Vec<T>, part: &[T]) {
     sum.extend_from_slice(part);
     sum.dyn_sort();
@@ -173,11 +179,13 @@ fn add_peers(sum: &mut Vec<PeerSummary>, part: &[PeerSummary]) {
 /// Adds a peer's counts. The address status comes from the shard that sends the OPTIONS pings.
 fn add_peer(sum: &mut PeerSummary, part: &PeerSummary) {
     sum.calls += part.calls;
+    // `asks` is set for the shard that sends the pings.
     if part.asks && !sum.asks {
         sum.asks = true;
         sum.addresses.clone_from(&part.addresses);
     }
 
+    // `answered_ms` is the time since the peer's last response, so the smallest is the latest.
     let answered = [sum.answered_ms, part.answered_ms].into_iter().flatten();
     sum.answered_ms = answered.min();
 }

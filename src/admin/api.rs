@@ -1,5 +1,9 @@
 //! The JSON types of the admin interface. Scripts rely on the field names, which tests pin and
 //! which may change only with a `/v2`.
+//!
+//! Most responses cover the whole cluster. The *responding member* is the one that received the
+//! request. It queries the others, and lists those whose data is missing as `unreachable`. A call's
+//! *record* is its replicated state. One member owns it, and others hold replicas.
 
 use std::collections::BTreeMap;
 

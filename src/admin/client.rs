@@ -76,8 +76,11 @@ impl fmt::Debug for Credentials {
 /// A client of one node.
 #[derive(Clone)]
 pub struct Client {
+    /// The node's `host:port`.
     authority: String,
+    /// The connector, and the name that the node's certificate must have; `None` for `http://`.
     tls: Option<(TlsConnector, ServerName<'static>)>,
+    /// The Authorization header with the bearer token, if there is one.
     authorization: Option<HeaderValue>,
 }
 
@@ -220,6 +223,7 @@ impl Client {
         }
     }
 
+    /// Sends a request, and turns any status other than 2xx into an error.
     async fn exchange(
         &self,
         method: Method,
@@ -236,6 +240,7 @@ impl Client {
         Err(status_error(status, &body))
     }
 
+    /// Opens a connection, sends one request on it, and returns the status and the body.
     async fn send(
         &self,
         method: Method,

@@ -1,4 +1,6 @@
 //! Converts the shards' and the view's summaries of calls, peers and members to `api` types.
+//!
+//! A *duty* is a job that one member runs for the whole cluster, such as registering with a trunk.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +12,19 @@ use super::api::{Call, DetailedPeer, Peer, PeerState, State, StreamRow};
 pub(super) fn peer_row(peer: PeerSummary) -> Peer {
     let (up, down): (Vec<_>, Vec<_>) = peer.addresses.into_iter().partition(|(_, up)| *up);
 
+    let state = if up.is_empty() && down.is_empty() {
+        PeerState::Unasked // No address is monitored with OPTIONS.
+    } else if down.is_empty() {
+        PeerState::Up
+    } else if up.is_empty() {
+        PeerState::Down
+    } else {
+        PeerState::Partly
+    };
+
     Peer {
         name: peer.name,
-        state: match (up.is_empty(), down.is_empty()) {
-            (true, true) => PeerState::Unasked,
-            (false, true) => PeerState::Up,
-            (false, false) => PeerState::Partly,
-            (true, false) => PeerState::Down,
-        },
+        state,
         calls: peer.calls,
         max_calls: peer.max_calls,
         max_cps: peer.max_cps,

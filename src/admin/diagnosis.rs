@@ -64,7 +64,7 @@ pub(super) struct Observations<'a> {
     pub(crate) streams: &'a [(String, usize)],
     /// The configured peers.
     pub(crate) peers: &'a [Peer],
-    /// The duties of all members.
+    /// The cluster-wide jobs that each member runs, such as trunk registrations and OPTIONS pings.
     pub(crate) duties: &'a [DutySummary],
     /// Shards of this node that did not respond.
     pub(crate) unresponsive_shards: usize,
@@ -173,15 +173,17 @@ fn check_media_engines(observed: &Observations<'_>, report: &mut Report) {
     }
 
     let live = || engines.iter().filter(|engine| engine.up);
-    let has_capacity = live().any(|engine| engine.capacity == Capacity::Available);
+    let is_any_available = live().any(|engine| engine.capacity == Capacity::Available);
     for EngineReport {
         engine, capacity, ..
     } in live()
     {
-        let (verdict, effect) = match (has_capacity, capacity) {
-            (false, _) => (Verdict::Critical, "new calls with media get 503"),
-            (true, Capacity::Full) => (Verdict::Degraded, "new calls go to other engines"),
-            (true, _) => continue,
+        let (verdict, effect) = if !is_any_available {
+            (Verdict::Critical, "new calls with media get 503")
+        } else if *capacity == Capacity::Full {
+            (Verdict::Degraded, "new calls go to other engines")
+        } else {
+            continue;
         };
         let text = format!("media engine {engine} is full: {effect}");
         report.add(verdict, "engine_full", engine, text);
@@ -283,7 +285,8 @@ fn check_members(observed: &Observations<'_>, report: &mut Report) {
 /// Reports that this node cannot reach a majority of the members.
 fn check_minority(observed: &Observations<'_>, report: &mut Report) {
     let me = observed.me;
-    if observed.is_cut_off && observed.members.len() == 1 {
+    let has_met_no_member = observed.members.len() == 1;
+    if observed.is_cut_off && has_met_no_member {
         report.critical(
             "minority",
             me,
@@ -486,6 +489,7 @@ fn check_admission_weights(observed: &Observations<'_>, report: &mut Report) {
     }
 }
 
+/// Reports too few members for `copies`, and the calls and messages that lack replicas.
 fn check_replication(observed: &Observations<'_>, report: &mut Report) {
     // Draining members count too: they hold replicas if the others are too few.
     let may_hold =
@@ -555,7 +559,7 @@ fn check_consistency(observed: &Observations<'_>, report: &mut Report) {
 
     // A member whose metadata has not arrived yet has an empty version.
     let with_metadata = || live.iter().filter(|member| !member.version.is_empty());
-    let names = |differs: &dyn Fn(&Member) -> bool| -> String {
+    let names_where = |differs: &dyn Fn(&Member) -> bool| -> String {
         let names: Vec<&str> = with_metadata()
             .filter(|member| differs(member))
             .map(|member| member.name.as_str())
@@ -563,7 +567,7 @@ fn check_consistency(observed: &Observations<'_>, report: &mut Report) {
         names.join(", ")
     };
 
-    let other_config = names(&|member| {
+    let other_config = names_where(&|member| {
         member.config_hash != me.config_hash && !observed.equal_settings.contains(&member.name)
     });
     if !other_config.is_empty() {
@@ -592,7 +596,7 @@ fn check_consistency(observed: &Observations<'_>, report: &mut Report) {
         );
     }
 
-    let other_version = names(&|member| member.version != me.version);
+    let other_version = names_where(&|member| member.version != me.version);
     if !other_version.is_empty() {
         report.ok(
             "version_differs",

@@ -1,5 +1,9 @@
-//! Fans an admin query out to this node's shards and to all live members concurrently. A member
-//! that misses the timeout is reported as unreachable.
+//! Sends an admin query to this node's shards and to all live members concurrently, and serves the
+//! queries of other members.
+//!
+//! [`FanOut::query_all`] sends a [`MemberQuery`] over the cluster links. Each member, including
+//! this one, executes it in [`FanOut::query_local`] and returns a [`MemberReply`]. Another member
+//! that misses the time limit or replies with an error is reported as unreachable.
 //!
 //! Queries and replies between members are JSON, so that mixed versions interoperate: an unknown
 //! query gets an error reply and does not break the link.
@@ -56,9 +60,11 @@ const SHARD_TIMED_OUT: &str = "a shard did not respond";
 pub(super) enum MemberQuery {
     /// The member's counters and problems.
     Summary,
+    /// The calls that match the filter.
     Calls(CallFilter),
     /// The details of one call, if the member owns it or holds a replica.
     Call(CallId),
+    /// The effective settings, without secrets.
     Settings,
     /// The TCP, TLS and WebSocket connections.
     Flows(FlowFilter),
@@ -71,6 +77,7 @@ pub(super) enum MemberQuery {
     /// The ring positions of the traced calls that match.
     #[serde(rename = "find")]
     FindTraces(TraceFilter),
+    /// The member's trace entries for the selected calls.
     #[serde(rename = "entries")]
     TraceEntries(EntryQuery),
     /// The latest failed calls and rejected requests, up to this many of each.
@@ -88,11 +95,13 @@ pub(super) enum MemberQuery {
     Capture(Poll),
     /// Removes the dead member with this name from the majority.
     Forget(String),
+    /// The member's file `cluster.key`, which the issuer requests.
     ClusterKey,
     /// The service errors of the calls at these ring positions.
     CallErrors(Vec<u64>),
     /// The audio streams that the member hosts.
     Streams,
+    /// Reloads the member's configuration and the files that it names.
     Reload,
     /// Registers with this peer now, if the member is responsible for that.
     Register(String),
@@ -180,12 +189,14 @@ pub(super) struct FanOut {
     /// The node's audio streams, and the remote applications that they belong to.
     pub(super) streams: Option<Arc<Streams>>,
     pub(super) tracer: Arc<OnceLock<Arc<Tracer>>>,
+    /// The node's certificate and keys, which the issuer replaces during a rotation.
     pub(super) keyring: Arc<OnceLock<Arc<Keyring>>>,
     pub(super) capture: Arc<CaptureSlot>,
     /// The number of shards, and so of the responses that a local request should get.
     shards: usize,
     /// The effective settings, without secrets. A reload replaces them.
     pub(super) settings: Arc<Mutex<Vec<Setting>>>,
+    /// The reload callback, and the results of the last reloads.
     pub(super) reloads: SharedReloadState,
     /// The addresses of the SIP listeners that have the cluster's scope.
     virtual_ips: Arc<[IpAddr]>,
@@ -193,6 +204,7 @@ pub(super) struct FanOut {
 
 /// Returns the addresses of the SIP listeners that have the cluster's scope.
 fn virtual_ips(settings: &[Setting]) -> impl Iterator<Item = IpAddr> {
+    // Each chunk has the keys of one table. Only that of a listener has `scope`.
     let listeners =
         settings.chunk_by(|setting, next| setting.table == next.table && setting.item == next.item);
     listeners.filter_map(|listener| {
@@ -266,11 +278,11 @@ impl FanOut {
         request: ControlRequest,
         pick: fn(ControlResponse) -> Option<T>,
     ) -> impl Iterator<Item = T> + use<T> {
-        let responses = self.node_api.ask(request).await;
+        let responses = self.node_api.query_shards(request).await;
         responses.into_iter().filter_map(pick)
     }
 
-    /// Returns the sum over this node's shards.
+    /// Returns the sum over this node's shards, together with the state of the node itself.
     pub(super) async fn local_summary(&self) -> NodeSummary {
         let summaries: Vec<_> = self
             .query_shards(
@@ -280,23 +292,21 @@ impl FanOut {
             .await
             .collect();
 
+        let node = self.node_api.node();
         let links = self.node_api.fabric_stats().links.into_iter();
-        let store = self.node_api.node().and_then(Node::store_health);
+        let store = node.and_then(Node::store_health);
         let view = self.node_api.view();
         let down = view
             .members()
             .iter()
             .filter(|member| member.state == MemberState::Down);
-        let stream_stats = self.node_api.node().map(Node::stream_stats);
+        let stream_stats = node.map(Node::stream_stats);
+        let keyring = self.keyring.get();
         let reloads = locked(&self.reloads);
 
         NodeSummary {
             sent_bytes: links.map(|link| (link.name, link.sent_bytes)).collect(),
-            link_losses: self
-                .node_api
-                .node()
-                .map(Node::link_losses)
-                .unwrap_or_default(),
+            link_losses: node.map(Node::link_losses).unwrap_or_default(),
             has_equal_settings: false,
             has_moved_record: false,
             down: down.map(|member| member.name.to_string()).collect(),
@@ -309,23 +319,18 @@ impl FanOut {
                 .streams
                 .as_ref()
                 .map_or(0, |streams| streams.host.count()),
-            keys_problem: self.keyring.get().and_then(|keyring| keyring.problem()),
-            rotation_waits_for: self
-                .keyring
-                .get()
-                .and_then(|keyring| keyring.rotation_waits_for()),
+            keys_problem: keyring.and_then(|keyring| keyring.problem()),
+            rotation_waits_for: keyring.and_then(|keyring| keyring.rotation_waits_for()),
             failing_services: self.service_errors().failing(),
             failed_reload: reloads.failed.map(|scope| scope.description().to_owned()),
             restart_pending: reloads.restart_pending.clone(),
             passwords: reloads.passwords.clone(),
             virtual_ips: self.virtual_ips.to_vec(),
             sip_certificates: stream_stats.unwrap_or_default().certificates,
-            cluster_certificates: self
-                .keyring
-                .get()
+            cluster_certificates: keyring
                 .map(|keyring| keyring.expiries())
                 .unwrap_or_default(),
-            sip_addresses: self.node_api.node().map(sip_addresses),
+            sip_addresses: node.map(sip_addresses),
         }
     }
 
@@ -538,18 +543,18 @@ impl FanOut {
             return;
         };
 
-        let mut others = Vec::from_iter(view.live());
-        others.retain(|member| {
+        let mut other_builds = Vec::from_iter(view.live());
+        other_builds.retain(|member| {
             member.meta.version != own.version && member.meta.config_hash != own.config_hash
         });
 
-        if others.is_empty() {
+        if other_builds.is_empty() {
             return;
         }
 
         let replies = self.query_all(MemberQuery::Settings).await;
         let settings = replies.select(content_of!(MemberReply::Settings));
-        for node in others.iter().map(|member| member.id.node) {
+        for node in other_builds.iter().map(|member| member.id.node) {
             if let Some(ours) = settings.own()
                 && let Some(theirs) = settings.by_node.get(&node)
                 && let Some(summary) = summaries.by_node.get_mut(&node)
@@ -589,6 +594,7 @@ impl FanOut {
 
         let request = serde_json::to_vec(&query).map_or_else(|_| Bytes::new(), Bytes::from);
 
+        // The remote queries start first, so that they run during the local one.
         let mut unreachable = Vec::new();
         let mut pending = JoinSet::new();
         for member in view.live().filter(|member| member.id.node != me) {
@@ -608,6 +614,7 @@ impl FanOut {
         }
 
         let own = self.query_local(query).await;
+        // A list is also incomplete if this node cannot provide its own part.
         if is_listing && matches!(own, MemberReply::Error(_)) {
             unreachable.push(view.name(me).to_string());
         }
@@ -643,13 +650,14 @@ impl FanOut {
     }
 }
 
+/// Sends a serialised query to another member. An error reply becomes an error.
 async fn query_member(
     node_api: &dyn NodeApi,
     node: NodeId,
     request: Bytes,
     time_limit: Duration,
 ) -> Result<MemberReply, String> {
-    let result = tokio::time::timeout(time_limit, node_api.ask_member(node, request)).await;
+    let result = tokio::time::timeout(time_limit, node_api.query_member(node, request)).await;
     let bytes = result.map_err(|_| "the query timed out".to_owned())??;
 
     match serde_json::from_slice(&bytes) {

@@ -1,5 +1,10 @@
 //! Renders this node's `/metrics` in the Prometheus exposition format 0.0.4. Values use base units,
 //! and counter names end in `_total`.
+//!
+//! The released metric names use some terms of callring's own, which docs/glossary.md lists. The
+//! *gate* is the queue in which outgoing messages wait for replication, the *fabric* is the set of
+//! links between nodes, a *flow* is a TCP, TLS or WebSocket connection, and a *duty* is a job that
+//! one member runs for the whole cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -107,7 +112,7 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
     render_peers(&mut text, &metrics.summary);
     render_members(&mut text, metrics);
     render_runtime(&mut text, metrics);
-    render_streams(&mut text, &metrics.streams, &metrics.summary.flows);
+    render_connections(&mut text, &metrics.streams, &metrics.summary.flows);
 
     let help = "Failed webhook requests, prompts, uploads, exports and tasks, by service.";
     text.labelled(
@@ -164,6 +169,7 @@ fn render_health(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
     text.labelled("cluster_certificate_expiry_seconds", help, "name", expiries);
 }
 
+/// Renders the gauges of calls, and the counters of replication and ownership changes.
 fn render_calls(text: &mut MetricsWriter, summary: &Summary) {
     text.single("calls_owned", "Calls this node owns.", summary.calls_owned);
     let help = "Replicas held for other owners.";
@@ -212,6 +218,7 @@ fn render_calls(text: &mut MetricsWriter, summary: &Summary) {
     text.single("gate_released_total", help, summary.gate_released_total);
 }
 
+/// Renders the histograms, and the counters of SIP messages, CDRs, registrations and duties.
 fn render_summary(text: &mut MetricsWriter, summary: &Summary) {
     let help = "Time that outgoing messages and tasks waited for replication.";
     text.histogram("gate_hold_seconds", help, &summary.gate_hold, micros);
@@ -330,6 +337,7 @@ fn render_members(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
     }
 }
 
+/// Renders the counters of the sockets, shard queues, cluster links, tasks and DNS.
 fn render_runtime(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
     let MetricsSnapshot { node, fabric, .. } = metrics;
 
@@ -399,14 +407,15 @@ fn render_duties(text: &mut MetricsWriter, summary: &Summary) {
 
     text.metric("duty_runs_total", "Finished runs of cluster-wide tasks.");
     for (labels, count) in &summary.duty_runs {
+        // The shards join both labels with a space.
         let (kind, outcome) = labels.split_once(' ').unwrap_or_default();
         text.sample(&[("kind", kind), ("outcome", outcome)], count);
     }
 }
 
 /// Renders the metrics of TCP, TLS and WebSocket connections, and of their certificates.
-fn render_streams(text: &mut MetricsWriter, streams: &StreamStats, flows: &FlowSummary) {
-    render_legs(text, flows);
+fn render_connections(text: &mut MetricsWriter, streams: &StreamStats, flows: &FlowSummary) {
+    render_disconnected_legs(text, flows);
 
     let help = "Open TCP, TLS and WebSocket connections; proven: has registered or had a call.";
     text.metric("connections", help);
@@ -432,7 +441,7 @@ fn render_streams(text: &mut MetricsWriter, streams: &StreamStats, flows: &FlowS
 }
 
 /// Renders the metrics of legs whose connection was lost.
-fn render_legs(text: &mut MetricsWriter, flows: &FlowSummary) {
+fn render_disconnected_legs(text: &mut MetricsWriter, flows: &FlowSummary) {
     let help = "Call legs that are waiting for their endpoint to reconnect.";
     text.single("legs_unreachable", help, flows.legs_unreachable);
     let help = "Call legs resumed on a new connection, by trigger.";

@@ -18,15 +18,15 @@ pub(crate) trait NodeApi: Send + Sync + 'static {
     /// Returns the current membership view.
     fn view(&self) -> Arc<View>;
     /// Sends a control request to this node's shards.
-    async fn ask(&self, request: ControlRequest) -> Vec<ControlResponse>;
+    async fn query_shards(&self, request: ControlRequest) -> Vec<ControlResponse>;
     /// Removes a user's binding for `uri`, or all of the user's bindings.
     async fn unregister(&self, user: &str, uri: Option<&str>) -> Result<(), SignalError>;
     /// Sends a query to another member's admin handler. The error is meant for the log.
-    async fn ask_member(&self, node: NodeId, request: Bytes) -> Result<Bytes, String>;
+    async fn query_member(&self, node: NodeId, request: Bytes) -> Result<Bytes, String>;
     /// Starts or cancels a drain.
     async fn set_draining(&self, draining: bool);
     /// Requests that the process stop the node.
-    fn ask_to_stop(&self);
+    fn request_stop(&self);
     /// Returns the counters of the cluster links.
     fn fabric_stats(&self) -> FabricStats;
     /// Returns the real node, for operations that tests do not fake.
@@ -41,7 +41,7 @@ impl NodeApi for Node {
         Self::view(self)
     }
 
-    async fn ask(&self, request: ControlRequest) -> Vec<ControlResponse> {
+    async fn query_shards(&self, request: ControlRequest) -> Vec<ControlResponse> {
         Self::query_shards(self, request).await
     }
 
@@ -49,7 +49,7 @@ impl NodeApi for Node {
         Self::unregister(self, user, uri).await
     }
 
-    async fn ask_member(&self, node: NodeId, request: Bytes) -> Result<Bytes, String> {
+    async fn query_member(&self, node: NodeId, request: Bytes) -> Result<Bytes, String> {
         Self::query_member(self, node, request)
             .await
             .map_err(|error| error.to_string())
@@ -59,7 +59,7 @@ impl NodeApi for Node {
         Self::set_draining(self, draining).await;
     }
 
-    fn ask_to_stop(&self) {
+    fn request_stop(&self) {
         Self::request_stop(self);
     }
 

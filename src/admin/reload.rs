@@ -1,4 +1,8 @@
 //! Reloads this node or all members, and records the results that `callring status` reports.
+//!
+//! The process supplies the callback that reads the files. This module calls it on a blocking
+//! thread. Each member reloads from its own files, so a reload of the cluster may succeed on only
+//! some of them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,8 @@
 //! The server of the admin interface, and the routes that belong to no feature.
+//!
+//! [`router`] lists all routes, and merges in those of capture, media, the registrar and tracing.
+//! Every request first passes the authentication in `auth`. A handler here parses the parameters,
+//! and leaves most of the work to [`AdminHandler`]. docs/admin-api.md describes the routes.
 
 use std::io;
 use std::sync::Arc;
@@ -74,6 +78,7 @@ pub(crate) async fn serve_on(
     let tls_source = access.clone();
     let node_api = handler.fan_out.node_api.clone();
     let app = router(handler.clone(), Arc::new(access));
+    // The snapshots for `GET /v1/watch` are produced for as long as the server runs.
     let stop = async {
         tokio::select! {
             () = stop => {}
@@ -111,11 +116,11 @@ pub(super) fn router(handler: AdminHandler, access: Arc<Access>) -> Router {
         .route("/v1/members/forget", post(forget))
         .route("/v1/peers", get(peers))
         .route("/v1/peers/servers", get(servers::list))
-        .route("/v1/peers/drain", post(servers::drain::<true>))
-        .route("/v1/peers/undrain", post(servers::drain::<false>))
+        .route("/v1/peers/drain", post(servers::drain))
+        .route("/v1/peers/undrain", post(servers::undrain))
         .route("/v1/config", get(settings))
-        .route("/v1/drain", get(drain_state).post(set_draining::<true>))
-        .route("/v1/undrain", post(set_draining::<false>))
+        .route("/v1/drain", get(drain_state).post(drain))
+        .route("/v1/undrain", post(undrain))
         .route("/v1/leave", post(leave))
         .route("/v1/reload", post(reload::this_node))
         .route("/v1/members/reload", post(reload::all_members))
@@ -241,16 +246,24 @@ async fn drain_state(handler: Handler) -> Json<Draining> {
     Json(handler.drain_state().await)
 }
 
-async fn set_draining<const DRAINS: bool>(
-    handler: Handler,
-    params: Params,
-) -> JsonResult<Draining> {
+async fn drain(handler: Handler, params: Params) -> JsonResult<Draining> {
+    forbid_other_drain_params(&params)?;
+    Ok(Json(handler.set_draining(true).await))
+}
+
+async fn undrain(handler: Handler, params: Params) -> JsonResult<Draining> {
+    forbid_other_drain_params(&params)?;
+    Ok(Json(handler.set_draining(false).await))
+}
+
+/// Rejects the parameters of similar routes. A request that was meant for a peer's server or a
+/// media engine would otherwise drain this node.
+fn forbid_other_drain_params(params: &Params) -> Result<(), HttpError> {
     params.forbid("address", "it belongs to the routes below /v1/peers")?;
     params.forbid("move", "it belongs to /v1/peers/drain")?;
     params.forbid("engine", "it belongs to the routes below /v1/media")?;
     params.forbid("hang_up", "it belongs to /v1/leave")?;
-
-    Ok(Json(handler.set_draining(DRAINS).await))
+    Ok(())
 }
 
 async fn leave(handler: Handler, mut params: Params) -> JsonResult<Draining> {
@@ -280,6 +293,7 @@ async fn forget(handler: Handler, mut params: Params) -> JsonResult<MembersRespo
     let view = handler.fan_out.node_api.view();
     let shown = Escaped(&name);
     let member = view.node(NodeId::of(&name));
+    // A node that has started since the failure knows of the member only from the others.
     let is_known = member.is_some()
         || view.is_absentee(NodeId::of(&name))
         || handler
@@ -371,6 +385,7 @@ async fn call(handler: Handler, key: PathParam) -> JsonResult<CallResponse> {
     match handler.find_call(key, &[]).await {
         Ok(call) => Ok(Json(call)),
         Err(unreachable) => {
+            // The response is 404 only if no unreachable member can be the only one with the call.
             handler.check_coverage(&unreachable).await?;
             Err(not_found(no_such_call(key, &unreachable)))
         }

@@ -1,5 +1,8 @@
 //! Lists and drains the individual servers of peers, and retries a registration with a peer. The
 //! drain settings spread by gossip.
+//!
+//! A *server* is one address of a `[[peer]]`. A drained server gets no new calls. With `move`, its
+//! calls are also redialled at other servers, if their route allows that.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,10 +17,14 @@ use super::fan_out::{MemberQuery, MemberReply, content_of};
 use super::service::AdminHandler;
 use crate::http::server::{JsonResult, Params, bad_request, not_found};
 
+const ADDRESS_EXPECTED: &str = "a server's IP address, with an optional port";
+const INVALID_MOVE: &str = "move must be true or false, and applies only to drain";
+
 /// `GET /v1/peers/servers`
 pub(super) async fn list(State(handler): State<AdminHandler>) -> Json<PeerServersResponse> {
     let summaries = handler.fan_out.summaries().await;
     let total = summaries.total();
+    // The members' gossip has the number of calls at each server, and the drain settings.
     let reports = handler
         .fan_out
         .node_api
@@ -70,24 +77,43 @@ fn server_state(pinged: &[(String, bool)], address: SocketAddr) -> &'static str 
     }
 }
 
-/// `POST /v1/peers/drain` and `POST /v1/peers/undrain`
-pub(super) async fn drain<const DRAINS: bool>(
+/// `POST /v1/peers/drain`
+pub(super) async fn drain(
     handler: State<AdminHandler>,
     mut params: Params,
 ) -> JsonResult<PeerServersResponse> {
-    let text = params.require("address", "a server's IP address, with an optional port")?;
-    let mode = match (DRAINS, params.take("move").as_deref()) {
-        (false, None) => DrainMode::Off,
-        (true, None | Some("false")) => DrainMode::Drain,
-        (true, Some("true")) => DrainMode::Move,
-        _ => {
-            return Err(bad_request(
-                "move must be true or false, and applies only to drain",
-            ));
-        }
+    let address = params.require("address", ADDRESS_EXPECTED)?;
+    let mode = match params.take("move").as_deref() {
+        None | Some("false") => DrainMode::Drain,
+        Some("true") => DrainMode::Move,
+        Some(_) => return Err(bad_request(INVALID_MOVE)),
     };
     params.finish()?;
 
+    set_drain_mode(handler, &address, mode).await
+}
+
+/// `POST /v1/peers/undrain`
+pub(super) async fn undrain(
+    handler: State<AdminHandler>,
+    mut params: Params,
+) -> JsonResult<PeerServersResponse> {
+    let address = params.require("address", ADDRESS_EXPECTED)?;
+    if params.take("move").is_some() {
+        return Err(bad_request(INVALID_MOVE));
+    }
+    params.finish()?;
+
+    set_drain_mode(handler, &address, DrainMode::Off).await
+}
+
+/// Sets the mode of the servers at the address `text`, and returns the updated list. An IP address
+/// without a port selects all servers that have it.
+async fn set_drain_mode(
+    handler: State<AdminHandler>,
+    text: &str,
+    mode: DrainMode,
+) -> JsonResult<PeerServersResponse> {
     let is_selected = |address: &SocketAddr| {
         text.parse() == Ok(*address) || text.parse::<IpAddr>() == Ok(address.ip())
     };

@@ -429,7 +429,8 @@ impl AdminHandler {
         found.map_err(|unreachable| no_such_call(key, &unreachable))
     }
 
-    /// Fails with 503 if a list may lack the records of the `unreachable` members.
+    /// Fails with 503 if a list may lack the records of the `unreachable` members. One member
+    /// that has failed is tolerated, because the others list their replicas of its records.
     pub(crate) async fn check_coverage(&self, unreachable: &[String]) -> Result<(), HttpError> {
         let Some(node) = self.fan_out.node_api.node() else {
             return Ok(());
@@ -593,7 +594,7 @@ impl AdminHandler {
     /// Requests that the process hand this node's calls over and stop it.
     pub async fn leave(&self) -> Draining {
         let state = self.drain_state().await;
-        self.fan_out.node_api.ask_to_stop();
+        self.fan_out.node_api.request_stop();
         state
     }
 
@@ -601,6 +602,7 @@ impl AdminHandler {
     pub async fn safe_to_stop(&self) -> SafeToStop {
         let view = self.fan_out.node_api.view();
         let own = self.fan_out.local_summary().await;
+        // Whether another member could take over this node's records.
         let has_successor = own.summary.has_heirs;
 
         let Assessment {
@@ -712,6 +714,7 @@ impl AdminHandler {
             .is_some_and(|member| member.meta.draining)
     }
 
+    /// Returns a row for each member in the view of `replies`, sorted by name.
     pub(super) fn members_of(&self, replies: &Summaries) -> Vec<Member> {
         let links = self.fan_out.node_api.fabric_stats().links;
         let clustered = !self.info.cluster.is_empty();

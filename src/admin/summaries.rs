@@ -1,4 +1,8 @@
 //! Each member's counters and problems, and their totals for the cluster.
+//!
+//! A [`NodeSummary`] is a member's reply to the summary query. Members of different releases
+//! exchange it as JSON, so every field that was added later has a default. [`Summaries`] holds all
+//! replies, and derives from them what the status, the diagnosis and the metrics need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -84,6 +88,12 @@ pub(super) struct NodeSummary {
 }
 
 impl NodeSummary {
+    /// Returns false if a shard is missing from its counts, or if a record is between two owners.
+    /// Such a record may be counted by both or by neither.
+    fn counts_each_record_once(&self) -> bool {
+        self.unresponsive_shards == 0 && self.summary.ownerless == 0 && !self.has_moved_record
+    }
+
     /// Returns each of its virtual IPs, and whether its host has it.
     pub(super) fn virtual_ips(&self) -> BTreeMap<IpAddr, bool> {
         self.sip_addresses
@@ -120,11 +130,10 @@ impl Summaries {
     /// Returns whether the totals count every record, and none twice.
     pub(super) fn is_complete(&self) -> bool {
         self.unreachable.is_empty()
-            && self.by_node.values().all(|node| {
-                node.unresponsive_shards == 0
-                    && node.summary.ownerless == 0
-                    && !node.has_moved_record
-            })
+            && self
+                .by_node
+                .values()
+                .all(|node| node.counts_each_record_once())
     }
 
     /// Returns the names of the unreachable members that are not down.

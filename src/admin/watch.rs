@@ -17,10 +17,13 @@ use crate::util::wall;
 const INTERVAL: Duration = Duration::from_secs(1);
 const CHANGES_MAX: usize = 100;
 
+/// An entry of the timeline.
 #[derive(Serialize)]
 struct Change {
+    /// The Unix time at which this node noticed the change.
     at_ms: u64,
     member: String,
+    /// The member's new state, `draining`, or `back` after a restart.
     state: &'static str,
 }
 
@@ -41,6 +44,7 @@ struct Timeline {
 }
 
 impl Timeline {
+    /// Adds a change for each member whose status differs from that in the last recorded view.
     fn record(&mut self, view: &View) {
         let before = std::mem::take(&mut self.last_seen);
         for member in view.members() {
@@ -93,6 +97,7 @@ pub(super) async fn run(handler: &AdminHandler) {
     }
 }
 
+/// Queries the members, and returns one server-sent event with everything that the web UI shows.
 async fn snapshot(handler: &AdminHandler, timeline: &Timeline) -> Bytes {
     let at_ms = unix_ms();
     let (replies, media) = tokio::join!(handler.fan_out.summaries(), media::admin::list(handler));

@@ -7,22 +7,40 @@ use axum::{Json, Router};
 use callring_proto::app::Reason;
 use serde_json::{Value, json};
 
-/// The path, media subtype and content of each file.
-const FILES: [[&str; 3]; 10] = [
-    ["/", "html", include_str!("page/index.html")],
-    ["/page.css", "css", include_str!("page/page.css")],
-    ["/page.js", "javascript", include_str!("page/page.js")],
-    ["/api.js", "javascript", include_str!("page/api.js")],
-    ["/call.js", "javascript", include_str!("page/call.js")],
-    ["/dom.js", "javascript", include_str!("page/dom.js")],
-    ["/ladder.js", "javascript", include_str!("page/ladder.js")],
-    [
+/// A text file that is compiled into the program.
+pub(crate) struct StaticFile {
+    /// The path of its URL.
+    path: &'static str,
+    /// The part of its media type that follows `text/`.
+    subtype: &'static str,
+    text: &'static str,
+}
+
+impl StaticFile {
+    pub(crate) const fn new(path: &'static str, subtype: &'static str, text: &'static str) -> Self {
+        Self {
+            path,
+            subtype,
+            text,
+        }
+    }
+}
+
+const FILES: [StaticFile; 10] = [
+    StaticFile::new("/", "html", include_str!("page/index.html")),
+    StaticFile::new("/page.css", "css", include_str!("page/page.css")),
+    StaticFile::new("/page.js", "javascript", include_str!("page/page.js")),
+    StaticFile::new("/api.js", "javascript", include_str!("page/api.js")),
+    StaticFile::new("/call.js", "javascript", include_str!("page/call.js")),
+    StaticFile::new("/dom.js", "javascript", include_str!("page/dom.js")),
+    StaticFile::new("/ladder.js", "javascript", include_str!("page/ladder.js")),
+    StaticFile::new(
         "/outcomes.js",
         "javascript",
         include_str!("page/outcomes.js"),
-    ],
-    ["/rooms.js", "javascript", include_str!("page/rooms.js")],
-    ["/trunks.js", "javascript", include_str!("page/trunks.js")],
+    ),
+    StaticFile::new("/rooms.js", "javascript", include_str!("page/rooms.js")),
+    StaticFile::new("/trunks.js", "javascript", include_str!("page/trunks.js")),
 ];
 
 /// The path of the reason codes, which the page would otherwise have to repeat.
@@ -35,7 +53,7 @@ pub(crate) const POLICY: &str = "default-src 'none'; script-src 'self'; style-sr
     frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 pub(super) fn is_asset(path: &str) -> bool {
-    path == REASONS || FILES.iter().any(|[file_path, ..]| *file_path == path)
+    path == REASONS || FILES.iter().any(|file| file.path == path)
 }
 
 /// Returns the meaning of each reason code.
@@ -51,13 +69,18 @@ pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
     serve_files(&FILES, POLICY).route(REASONS, get(reasons))
 }
 
-/// Serves files, each with its path, media subtype and content, under a Content-Security-Policy.
+/// Serves `files` with the Content-Security-Policy `policy`.
 pub(crate) fn serve_files<S: Clone + Send + Sync + 'static>(
-    files: &[[&'static str; 3]],
+    files: &[StaticFile],
     policy: &str,
 ) -> Router<S> {
     let mut router = Router::new();
-    for &[path, subtype, text] in files {
+    for &StaticFile {
+        path,
+        subtype,
+        text,
+    } in files
+    {
         let content_type = [(CONTENT_TYPE, format!("text/{subtype}; charset=utf-8"))];
         let policies = [
             (CONTENT_SECURITY_POLICY, policy.to_owned()),

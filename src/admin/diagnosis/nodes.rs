@@ -10,11 +10,12 @@ use super::{Observations, Report, Verdict, pluralize};
 use crate::admin::summaries::NodeSummary;
 
 const DAY_S: i64 = 24 * 60 * 60;
-/// From when the expiry of a SIP certificate is reported. It degrades the verdict only once it has
-/// happened, because some issuers renew a certificate days before.
+/// A SIP certificate is reported once it expires within this time. The verdict is degraded only
+/// after the expiry, because some CAs renew a certificate just days before it.
 const SIP_NOTICE_S: i64 = 14 * DAY_S;
-/// From when the expiry of a node's or the CA's certificate is reported, and degrades the verdict.
+/// A node's or the CA's certificate is reported once it expires within this time.
 const CLUSTER_NOTICE_S: i64 = 30 * DAY_S;
+/// Within this time, it also degrades the verdict.
 const CLUSTER_DEGRADED_S: i64 = 14 * DAY_S;
 
 pub(super) fn check_nodes(observed: &Observations<'_>, report: &mut Report) {
@@ -54,10 +55,10 @@ fn check_addresses(nodes: &[(String, &NodeSummary)], report: &mut Report) {
         }
     }
 
-    let is_reachable = assigned_by_address
+    let has_reachable_address = assigned_by_address
         .iter()
         .any(|(address, is_assigned)| *is_assigned && !address.is_loopback());
-    let (verdict, effect) = match is_reachable {
+    let (verdict, effect) = match has_reachable_address {
         true => (Verdict::Degraded, "nothing arrives there"),
         false => (Verdict::Critical, "no call can arrive"),
     };

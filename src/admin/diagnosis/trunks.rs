@@ -1,5 +1,8 @@
 //! The findings about trunks. They are never critical, because the cluster itself is intact and
 //! scripts for rolling restarts wait for a verdict that is not critical.
+//!
+//! Two *duties* provide the data: the OPTIONS pings of a peer, and the registration with it. A duty
+//! is a job that one member runs for the whole cluster.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +64,8 @@ fn check_registrations(observed: &Observations<'_>, report: &mut Report) {
     }
 }
 
-/// Describes why a monitored peer cannot be called at some or all of its addresses.
+/// Describes why a monitored peer cannot be called at some or all of its addresses. Returns the
+/// kind of problem and its text. `error` is that of the peer's failed OPTIONS duty.
 fn reachability(peer: &Peer, error: Option<&String>) -> Option<(&'static str, String)> {
     let down = peer.down.join(", ");
     match peer.state {
@@ -88,6 +92,7 @@ fn reachability(peer: &Peer, error: Option<&String>) -> Option<(&'static str, St
     }
 }
 
+/// Returns why callring is not registered with a trunk, if that needs to be reported.
 fn registration_failure(duty: &DutySummary) -> Option<String> {
     match (duty.state, &duty.error) {
         // The error contains the trunk's reason phrase.

@@ -185,7 +185,7 @@ impl NodeApi for FakeNode {
     fn view(&self) -> Arc<View> {
         view(self.draining.load(Ordering::Relaxed))
     }
-    async fn ask(&self, request: ControlRequest) -> Vec<ControlResponse> {
+    async fn query_shards(&self, request: ControlRequest) -> Vec<ControlResponse> {
         self.shard_requests.fetch_add(1, Ordering::Relaxed);
         vec![shard(if self.is_b { "b" } else { "a" }, &request)]
     }
@@ -197,10 +197,10 @@ impl NodeApi for FakeNode {
     async fn set_draining(&self, draining: bool) {
         self.draining.store(draining, Ordering::Relaxed);
     }
-    fn ask_to_stop(&self) {
+    fn request_stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
-    async fn ask_member(&self, node: NodeId, request: Bytes) -> Result<Bytes, String> {
+    async fn query_member(&self, node: NodeId, request: Bytes) -> Result<Bytes, String> {
         match &*view(false).name(node) {
             "b" => {
                 let b = Self {

@@ -1,4 +1,7 @@
 //! The page of `callring dev`: its files, and the routes that its script uses.
+//!
+//! The page is a WebRTC phone, which registers and calls over the first node's WebSocket listener.
+//! It also polls the journal and the cluster's state, and can have the owner of a call killed.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,36 +19,37 @@ use super::journal::Journal;
 use super::nodes::Nodes;
 use super::services::{DOMAIN, ha1};
 use super::{relay, takeover};
-use crate::admin::web_ui::{POLICY, serve_files};
+use crate::admin::web_ui::{POLICY, StaticFile, serve_files};
 use crate::admin::{Client, ClientError};
 use crate::http::server::{HttpError, bad_request, conflict};
 use crate::util::{spawn, wall};
 
-const FILES: [[&str; 3]; 9] = [
-    ["/", "html", include_str!("page/index.html")],
-    ["/dev.css", "css", include_str!("page/dev.css")],
-    ["/dev.js", "javascript", include_str!("page/dev.js")],
-    ["/audio.js", "javascript", include_str!("page/audio.js")],
-    ["/http.js", "javascript", include_str!("page/http.js")],
-    ["/phone.js", "javascript", include_str!("page/phone.js")],
-    ["/sip.js", "javascript", include_str!("page/sip.js")],
-    [
+const FILES: [StaticFile; 9] = [
+    StaticFile::new("/", "html", include_str!("page/index.html")),
+    StaticFile::new("/dev.css", "css", include_str!("page/dev.css")),
+    StaticFile::new("/dev.js", "javascript", include_str!("page/dev.js")),
+    StaticFile::new("/audio.js", "javascript", include_str!("page/audio.js")),
+    StaticFile::new("/http.js", "javascript", include_str!("page/http.js")),
+    StaticFile::new("/phone.js", "javascript", include_str!("page/phone.js")),
+    StaticFile::new("/sip.js", "javascript", include_str!("page/sip.js")),
+    StaticFile::new(
         "/admin/page/page.css",
         "css",
         include_str!("../../admin/page/page.css"),
-    ],
-    [
+    ),
+    StaticFile::new(
         "/admin/page/dom.js",
         "javascript",
         include_str!("../../admin/page/dom.js"),
-    ],
+    ),
 ];
 
+/// The state that the routes share.
 struct Page {
     nodes: Arc<Nodes>,
     journal: Arc<Journal>,
     admin: Client,
-    /// One node is killed at a time.
+    /// Has one permit, which is held from a kill until that node runs again.
     failover: Arc<Semaphore>,
 }
 
@@ -71,6 +75,7 @@ async fn digest(Json(challenge): Json<Challenge>) -> Json<String> {
     Json(Hash::Md5.of(&parts.map(str::as_bytes)))
 }
 
+/// Returns the calls, registrations and nodes that the page shows.
 async fn cluster(State(page): State<Arc<Page>>) -> Result<Json<Value>, HttpError> {
     let query = |path| page.admin.get_async::<Value>(path);
     let (calls, phones) =
@@ -85,6 +90,7 @@ async fn cluster(State(page): State<Arc<Page>>) -> Result<Json<Value>, HttpError
     })))
 }
 
+/// Opens a relay to this RTP port of the engine, and returns the address to which to send.
 async fn open_relay(Path(port): Path<u16>) -> Result<Json<IpAddr>, HttpError> {
     let advice = |error| format!("connect to any network, which the browser needs ({error})");
     relay::open(port)
@@ -93,6 +99,7 @@ async fn open_relay(Path(port): Path<u16>) -> Result<Json<IpAddr>, HttpError> {
         .map_err(|error| HttpError(StatusCode::SERVICE_UNAVAILABLE, advice(error)))
 }
 
+/// Starts a failover of a call in the background. The journal reports its progress.
 async fn kill_owner(
     State(page): State<Arc<Page>>,
     Path(key): Path<String>,
@@ -116,7 +123,7 @@ async fn kill_owner(
     Ok(Json(()))
 }
 
-/// `served` names the application.
+/// Returns the routes of the page. `served` is the text with which it names the application.
 pub(super) fn routes(
     nodes: &Arc<Nodes>,
     journal: &Arc<Journal>,
