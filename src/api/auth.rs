@@ -1,5 +1,10 @@
 //! Authentication and authorisation for the API. An unauthenticated request costs one comparison
 //! per token and always gets the same response: its body is not read, and nothing is looked up.
+//!
+//! A token belongs to one application, and grants some [`Right`]s for it. The middleware only
+//! checks that the token exists. Each handler then requests the application and the right that it
+//! needs from the [`ApiClient`]. If no tokens are configured, which is allowed only on loopback, a
+//! client has every right for every application.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,6 +34,7 @@ pub(super) struct ApiClient {
     token: Option<Token>,
     /// The `app` query parameter.
     app: Option<String>,
+    /// The current tokens, from which a long-lived request detects the revocation of its own.
     access: watch::Receiver<Access>,
 }
 

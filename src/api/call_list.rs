@@ -16,7 +16,7 @@ use crate::http::server::HttpError;
 use crate::http::server::tokens::Right;
 use crate::node::coverage;
 
-/// Returns the calls of an application, newest first, or why the list would be incomplete.
+/// Returns the calls of an application, newest first. Fails if unreachable members may have others.
 pub(super) async fn calls_of(api: &Api, app: &str) -> Result<CallsResponse, String> {
     let filter = CallFilter {
         limit: usize::MAX,

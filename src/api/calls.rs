@@ -56,6 +56,7 @@ pub(super) async fn originate(
         app: Option<String>,
     }
 
+    // Only `app` is read here. The application itself interprets the whole body.
     let (OriginateBody { app }, payload) = parse_body(body)?;
     let app = client.app(&api.apps, app.as_deref(), Right::Call)?;
     check_dial_to(&api, &app)?;
@@ -155,11 +156,13 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<String, HttpError> 
     }
 }
 
+/// Returns a 202 with the call's key.
 fn accepted(key: CallId) -> Response {
     let body = Json(json!({ "call": key.to_string() }));
     (StatusCode::ACCEPTED, body).into_response()
 }
 
+/// Returns an error response with `Retry-After: 1`.
 pub(super) fn retry_later(status: StatusCode, reason: impl ToString) -> Response {
     ([(RETRY_AFTER, "1")], HttpError(status, reason.to_string())).into_response()
 }

@@ -25,14 +25,22 @@ struct MemberProgress {
     at_us: u64,
     /// Whether the last poll got no batch from it.
     is_silent: bool,
-    /// A lower bound on how far its clock is behind the collector's.
+    /// How far its clock is estimated to be behind the collector's. It is negative if it is ahead.
     behind_us: i64,
+}
+
+/// Whether an event passes the filter by number.
+#[derive(PartialEq, Eq)]
+enum Selection {
+    Included,
+    Excluded,
 }
 
 /// Builds a `Capture` from polls. Send `poll` to the cluster and pass the batches to `take`,
 /// repeatedly; then call `finish`.
 #[derive(Debug, Default)]
 pub struct Collector {
+    /// The capture's id, by which the members recognise its polls.
     id: u64,
     /// The remaining size budget in bytes.
     bytes_left: usize,
@@ -41,6 +49,7 @@ pub struct Collector {
     /// The ring positions of the calls in which one of `numbers` has occurred.
     selected_calls: HashSet<u64>,
     members: BTreeMap<String, MemberProgress>,
+    /// The events so far, not masked yet, with times by the collector's clock.
     events: Vec<CaptureEvent>,
     /// The time at which the first poll was sent.
     began_us: Option<u64>,
@@ -112,7 +121,8 @@ impl Collector {
 
         for batch in batches {
             let progress = self.members.entry(batch.member.clone()).or_default();
-            // The member read its clock between those two times.
+            // The member read its clock between `sent_us` and `received_us`. If its corrected time
+            // lies outside that interval, the correction is adjusted.
             let reported_us = batch.now_us.saturating_add_signed(progress.behind_us);
             progress.at_us = reported_us.clamp(sent_us, received_us);
             progress.behind_us = progress.at_us.wrapping_sub(batch.now_us).cast_signed();
@@ -131,7 +141,7 @@ impl Collector {
 
     /// Adds an event to the capture, unless the filter or the size limit excludes it.
     fn keep(&mut self, event: CaptureEvent) {
-        if !self.is_wanted(&event.what) || self.is_full() {
+        if self.apply_filter(&event.what) == Selection::Excluded || self.is_full() {
             return;
         }
 
@@ -146,19 +156,24 @@ impl Collector {
     /// Applies the filter by `numbers`. An event that contains one selects its call, whose later
     /// events are then kept too. Events that concern no call, other than SIP messages, are always
     /// kept.
-    fn is_wanted(&mut self, kind: &CaptureEventKind) -> bool {
+    fn apply_filter(&mut self, kind: &CaptureEventKind) -> Selection {
         let position = kind.position();
         let is_sip = matches!(kind, CaptureEventKind::Sip { .. });
-        if self.numbers.is_empty() || (position.is_none() && !is_sip) {
-            return true;
+        let concerns_no_call = position.is_none() && !is_sip;
+        if self.numbers.is_empty() || concerns_no_call {
+            return Selection::Included;
         }
 
         let is_mentioned = |number: &String| kind.text().contains(number.as_str());
         if self.numbers.iter().any(is_mentioned) {
             self.selected_calls.extend(position);
-            return true;
+            return Selection::Included;
         }
-        position.is_some_and(|position| self.selected_calls.contains(&position))
+
+        match position {
+            Some(position) if self.selected_calls.contains(&position) => Selection::Included,
+            _ => Selection::Excluded,
+        }
     }
 
     /// Masks and returns the capture. `key` must be random, and discarded afterwards.

@@ -1,5 +1,8 @@
 //! The events of a capture, as members send them to the collector and as they are written, masked,
 //! to the file.
+//!
+//! A call is identified by its *ring position*, the part of its call key that all messages of all
+//! its legs share. The variant names are part of the file format.
 
 use bytes::Bytes;
 use callring_proto::app::{Message, TaskError};
@@ -141,6 +144,7 @@ impl CaptureEventKind {
                 .map(|message| position_of(sealer, &message)),
         };
 
+        // `function` is the name of a completed task's function, and empty for any other input.
         let (input, function) = match recorded {
             RecordedEvent::Sent(flow, bytes) => return Some(sip(true, flow, bytes)),
             RecordedEvent::Ends => return Some(Self::Ends),
@@ -166,6 +170,7 @@ impl CaptureEventKind {
                 outcome: outcome.map(|bytes| Text::of(&bytes)),
             },
             Input::Ask { request, .. } => match request {
+                // Signals to named records, such as registrations, are left out.
                 ControlRequest::Signal { key, body } if !key.is_name() => Self::Signal {
                     call: key.to_string(),
                     body: Text::of(&body),

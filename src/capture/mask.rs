@@ -59,6 +59,7 @@ pub(super) fn blank(text: &mut [u8]) {
 #[derive(Debug, Default)]
 pub(super) struct Patterns {
     pub(super) addresses: Vec<Regex>,
+    /// The name of each header field, and the text of its pattern.
     pub(super) fields: Vec<(String, String)>,
 }
 
@@ -89,8 +90,11 @@ enum Pass {
 /// A keyed, format-preserving pseudonymiser for SIP text.
 #[derive(Debug)]
 pub(super) struct Mask {
+    /// The secret that selects the permutations.
     key: [u8; 16],
+    /// The patterns on URIs, whose results masking must preserve.
     addresses: Vec<Regex>,
+    /// The patterns on header fields, whose results masking must preserve.
     fields: Vec<FieldPattern>,
     /// For each user, the URIs in which the learning pass has seen it.
     contexts: HashMap<Vec<u8>, BTreeSet<UriContext>>,
@@ -143,6 +147,7 @@ impl Mask {
         }
     }
 
+    /// Returns whether there are patterns on URIs. Otherwise the learning pass can be skipped.
     pub(super) fn has_patterns(&self) -> bool {
         !self.addresses.is_empty()
     }
@@ -175,6 +180,8 @@ impl Mask {
     /// 19.1.4).
     fn shuffle_escaped(&self, user: &[u8]) -> Vec<u8> {
         let mut masked = user.to_vec();
+
+        // Decode the user, and note the offset at which each byte was written.
         let mut plain = Vec::new();
         let mut offsets = Vec::new();
         let mut at = 0;
@@ -188,6 +195,8 @@ impl Mask {
         if !is_among(SAFE_WORDS, &plain) {
             self.shuffle(0, &mut plain);
         }
+
+        // Write each byte back in the form that it had, so that the length stays the same.
         for (byte, at) in plain.into_iter().zip(offsets) {
             match unescape(&user[at..]) {
                 Some(_) => {
@@ -211,6 +220,8 @@ impl Mask {
         }
 
         let mut masked = self.shuffle_escaped(user);
+
+        // The result of each pattern for each URI of this user, with `user` in the user's place.
         let contexts = self.contexts.get(&*user);
         let match_results = |user: &[u8]| {
             let user = String::from_utf8_lossy(user);
@@ -257,6 +268,7 @@ impl Mask {
     pub(super) fn words(&mut self, text: &mut [u8]) {
         let mut at = 0;
         let mut quoted = false;
+        // Whether the last token, apart from white space, can be followed by a parameter.
         let mut after_separator = false;
 
         while let Some(&byte) = text.get(at) {
@@ -311,11 +323,13 @@ impl Mask {
         // The name is followed by `=`, or by its escaped form.
         let is_escaped =
             masked_escape(rest).is_some_and(|escaped| escaped.eq_ignore_ascii_case(b"%3D"));
-        if name.is_empty() || name.len() > NAME_BYTES_MAX || !(is_escaped || rest.starts_with(b"="))
-        {
+        let is_name = (1..=NAME_BYTES_MAX).contains(&name.len());
+        let has_value = is_escaped || rest.starts_with(b"=");
+        if !is_name || !has_value {
             return None;
         }
         if is_escaped {
+            // The name is kept, and the caller masks the rest as ordinary text.
             return Some(name.len());
         }
 
@@ -345,27 +359,20 @@ impl Mask {
         Some(name.len() + consumed)
     }
 
-    /// Masks a URI whose scheme is `scheme` bytes long. Returns the number of bytes consumed, which
-    /// excludes the parameters.
+    /// Masks the URI at the start of `text`, whose scheme and colon are `scheme` bytes long.
+    /// Returns the number of bytes consumed, which excludes the parameters.
     fn address(&mut self, text: &mut [u8], scheme: usize) -> usize {
         let length = span(text, |byte| byte > b' ' && !b"<>\"".contains(&byte));
         let uri = &mut text[..length];
-        let before_at = span(&uri[scheme..], |byte| byte != b'@' && byte != b'?');
-        let has_user = uri.get(scheme + before_at) == Some(&b'@');
-        let host_at = scheme + if has_user { before_at + 1 } else { 0 };
-        let host_length = span(&uri[host_at..], |byte| !b";?,".contains(&byte));
-        let is_sip = uri[..3].eq_ignore_ascii_case(b"sip");
-        let has_host = (has_user || is_sip) && is_host(&uri[host_at..host_at + host_length]);
-
-        // A host is consumed without being masked. Without a host, as in `tel:`, the text is the
-        // user.
-        let (userinfo_length, consumed) = match (has_user, has_host) {
-            (true, true) => (before_at, host_at + host_length),
-            (true, false) => (before_at, host_at),
-            (false, true) => return host_at + host_length,
-            (false, false) => (host_length, host_at + host_length),
+        let UriLayout {
+            userinfo_length,
+            consumed,
+        } = UriLayout::of(uri, scheme);
+        let Some(userinfo_length) = userinfo_length else {
+            return consumed;
         };
 
+        // A colon in the user information starts the password.
         let (before, rest) = uri.split_at_mut(scheme);
         let (user, after) = rest.split_at_mut(span(&rest[..userinfo_length], |byte| byte != b':'));
         if let Some(password) = after.get_mut(1..userinfo_length - user.len()) {
@@ -385,6 +392,46 @@ impl Mask {
 
         self.user(user);
         consumed
+    }
+}
+
+/// The parts of a URI, found without parsing it, because it may be malformed.
+struct UriLayout {
+    /// The length of the user and password that follow the scheme; `None` if there is only a host.
+    userinfo_length: Option<usize>,
+    /// The length of the prefix that needs no masking other than that of the user and password.
+    consumed: usize,
+}
+
+impl UriLayout {
+    /// Splits a URI whose scheme and colon are `scheme` bytes long.
+    fn of(uri: &[u8], scheme: usize) -> Self {
+        let before_at = span(&uri[scheme..], |byte| byte != b'@' && byte != b'?');
+        let has_at_sign = uri.get(scheme + before_at) == Some(&b'@');
+
+        let host_start = scheme + if has_at_sign { before_at + 1 } else { 0 };
+        let host_length = span(&uri[host_start..], |byte| !b";?,".contains(&byte));
+        let host_end = host_start + host_length;
+        let looks_like_host = is_host(&uri[host_start..host_end]);
+
+        if has_at_sign {
+            // A host is kept. Anything else after the `@` is left to be masked as ordinary text.
+            return Self {
+                userinfo_length: Some(before_at),
+                consumed: if looks_like_host {
+                    host_end
+                } else {
+                    host_start
+                },
+            };
+        }
+
+        // Only a SIP URI can consist of a host. In any other, such as `tel:`, the text is the user.
+        let is_only_host = uri[..3].eq_ignore_ascii_case(b"sip") && looks_like_host;
+        Self {
+            userinfo_length: (!is_only_host).then_some(host_length),
+            consumed: host_end,
+        }
     }
 }
 
@@ -409,8 +456,9 @@ fn unescape(text: &[u8]) -> Option<u8> {
 /// Returns the masked form of a percent-escape at the start of `text`. Letters, digits and
 /// non-ASCII bytes become `%78`.
 fn masked_escape(text: &[u8]) -> Option<[u8; 3]> {
-    let is_sign = unescape(text).map(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric())?;
-    Some(if is_sign {
+    let is_punctuation =
+        unescape(text).map(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric())?;
+    Some(if is_punctuation {
         *text.first_chunk()?
     } else {
         *b"%78"
@@ -434,7 +482,7 @@ fn permute(mut item: u8, count: u8, mut random: u128) -> u8 {
 }
 
 /// Unmasks as few bytes as possible so that the patterns give the `wanted` results. Unmasks nothing
-/// if even the plain text would not give them.
+/// if even the plain text would not give them. `match_results` applies all patterns to a text.
 fn preserve_matches(
     plain: &[u8],
     wanted: &[bool],

@@ -1,5 +1,9 @@
 //! Turns a member's settings into a configuration for replay. Settings that affect calls are kept,
 //! users are masked as they are in messages, and all paths and URLs are replaced.
+//!
+//! A *replay* runs a capture in the simulator. It reads none of the member's files and contacts no
+//! server, because the recorded responses stand in for them. In the lists below, spaces separate
+//! the names.
 
 use callring_proto::base::sort::DynSort as _;
 use regex_lite::Regex;
@@ -64,7 +68,8 @@ pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
     let has_users = settings
         .iter()
         .any(|setting| setting.table == "registrar" && setting.key == "users");
-    let tables_with_fallback: Vec<String> = settings
+    // An application with `url` is no agent, and so gets no default fallback below.
+    let tables_with_fallback_or_url: Vec<String> = settings
         .iter()
         .filter(|setting| is_among("fallback url", setting.key.as_bytes()))
         .map(|setting| setting.table.clone())
@@ -81,18 +86,20 @@ pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
             }
             setting.key = "users".to_owned();
         }
-        if setting.key == "stream" && !tables_with_fallback.contains(&setting.table) {
+        if setting.key == "stream" && !tables_with_fallback_or_url.contains(&setting.table) {
             // A replay runs an agent as a webhook application, which has no default fallback.
             setting.key = "fallback".to_owned();
             setting.value = json!([{"hangup": {}}]);
         }
 
+        // Defaults are left out, except for the node's name and its number of shards.
         let keeps_default =
             setting.table == "node" && is_among("name shards", setting.key.as_bytes());
         let is_given = !setting.value.is_null() && (setting.from != "default" || keeps_default);
         let is_dropped = is_among(DROPPED_TABLES, setting.table.as_bytes())
             || is_among(DROPPED_KEYS, setting.key.as_bytes());
         let is_remote = setting.table.starts_with("app.");
+        // A remote application needs its table even if none of its keys is written.
         if is_dropped || !(is_given || is_remote) {
             continue;
         }
@@ -107,7 +114,8 @@ pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
             }
         }
 
-        if is_given && !(is_remote && setting.key == "url") {
+        let is_replaced_url = is_remote && setting.key == "url";
+        if is_given && !is_replaced_url {
             mask_setting(mask, &setting.key, &mut setting.value);
             text += &format!("{} = {}\n", setting.key, toml(&setting.value));
         }
@@ -125,10 +133,12 @@ fn table_header(table: &str) -> String {
 }
 
 /// Masks the value of a setting according to its key, and recursively within arrays and tables.
+/// The first arm that matches applies.
 fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
     let key_is = |list: &str| is_among(list, key.as_bytes());
     match value {
         _ if key_is("fallback") => mask_json::mask_value(mask, key, value),
+        // The patterns on URIs are kept. That of a header may contain a token.
         _ if key_is("match") => {
             if let Some(Value::String(text)) = value.get_mut("header") {
                 edit(text, |text| {
@@ -137,6 +147,7 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
                 });
             }
         }
+        // The keys of the store are dropped, so a replay cannot wait for the disk.
         _ if key_is("ack") && value == "disk" => *value = json!("one"),
         Value::Array(items) => items
             .iter_mut()
@@ -157,7 +168,7 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
         Value::String(text)
             if key_is("to register address add from to_header") && text.contains(':') =>
         {
-            edit(text, |text| template(mask, text, key));
+            edit(text, |text| mask_template(mask, text, key));
         }
         // A new setting with a path or URL is hidden even if the lists above lack it.
         Value::String(text) if text.starts_with('/') => *value = json!("masked"),
@@ -170,10 +181,11 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
 
 /// Masks a target URI, an address or a `Name: value` header, keeping placeholders such as `$1` and
 /// `${source}`.
-fn template(mask: &mut Mask, text: &mut [u8], key: &str) {
+fn mask_template(mask: &mut Mask, text: &mut [u8], key: &str) {
     let plain = text.to_vec();
     let name = span(text, |byte| byte != b':');
     if key == "add" {
+        // An added header keeps its name.
         mask.words(&mut text[name..]);
     } else if matches!(key, "from" | "to_header")
         || is_among("sip sips tel registered", &text[..name])

@@ -1,6 +1,10 @@
 //! Masks signals and the responses of webhooks, applications and media servers. Verbs, times and
 //! statuses are kept, because the core acts on them. Application state is removed, because a replay
 //! contacts no application.
+//!
+//! A value is masked according to its JSON key. The lists of keys are strings in which spaces
+//! separate the names. The results of the built-in tasks are postcard values, which are decoded,
+//! masked and encoded again.
 
 use callring_apps::b2bua::media_relay;
 use callring_apps::media_commands::{self, MediaResponse, StepResult, StreamPhase, StreamReport};
@@ -10,7 +14,7 @@ use callring_proto::app::TaskError;
 use callring_proto::base::ids::CallId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::event::Text;
 use super::mask::{Mask, blank, is_among, span};
@@ -102,7 +106,8 @@ fn mask_media_response(response: &mut MediaResponse) {
         StepResult::Nothing | StepResult::Plays(_) | StepResult::Silent(_) | StepResult::Lost => {}
     }
 
-    // Only the media server's driver reads the memo.
+    // The memo is opaque session state, which only the media server's driver reads. All that is
+    // kept is whether it was empty.
     response.memo = vec![0; response.memo.len().min(1)];
 }
 
@@ -145,10 +150,10 @@ pub(super) fn mask_value(mask: &mut Mask, key: &str, json: &mut Value) {
         Value::String(text) if key_is("body error from_name hints say text") => edit(text, blank),
         _ if key_is("parameters") => *json = serde_json::json!({}),
         Value::String(text) if key_is("url") => "wss://masked.invalid/".clone_into(text),
+        // `w` is a pause between digits.
         Value::String(text) if key_is("dtmf") => *text = text.replace(|key| key != 'w', "0"),
         _ if key_is("state body") => *json = 0.into(),
-        Value::Number(_)
-            if key_is(NUMBER_KEYS) || (key_is(PROTOCOL_KEYS) && key.ends_with("_s")) => {}
+        Value::Number(_) if key_is(NUMBER_KEYS) || is_duration_key(key) => {}
         Value::Number(_) => *json = 0.into(),
         Value::String(text) if key_is("call") && text.parse::<CallId>().is_ok() => {}
         Value::String(_) if key_is(KEYWORD_KEYS) => {}
@@ -160,6 +165,7 @@ pub(super) fn mask_value(mask: &mut Mask, key: &str, json: &mut Value) {
         Value::String(text) if key_is("media_key") => {
             *text = text.replace(|key| key != '#' && key != '*', "0");
         }
+        // Without a colon, the text is a user or a number instead of a URI.
         Value::String(text) if key_is("to from") && !text.contains(':') => {
             edit(text, |text| mask.user(text));
         }
@@ -167,23 +173,32 @@ pub(super) fn mask_value(mask: &mut Mask, key: &str, json: &mut Value) {
         Value::Array(items) => items
             .iter_mut()
             .for_each(|item| mask_value(mask, key, item)),
-        Value::Object(fields) => {
-            for (mut field_key, mut field) in std::mem::take(fields) {
-                // In these objects the keys are names, and do not indicate the kind of value.
-                let kind_key = if key_is("timer headers") {
-                    key
-                } else {
-                    &field_key
-                };
-                mask_value(mask, kind_key, &mut field);
+        Value::Object(fields) => mask_object(mask, key, fields),
+    }
+}
 
-                let keeps_key = !key_is("timer")
-                    && (key_is("headers") || is_among(PROTOCOL_KEYS, field_key.as_bytes()));
-                if !keeps_key {
-                    edit(&mut field_key, |bytes| mask.user(bytes));
-                }
-                fields.insert(field_key, field);
-            }
+fn is_duration_key(key: &str) -> bool {
+    is_among(PROTOCOL_KEYS, key.as_bytes()) && key.ends_with("_s")
+}
+
+/// Masks the keys and values of the object that is the value of `key`.
+fn mask_object(mask: &mut Mask, key: &str, fields: &mut Map<String, Value>) {
+    // The keys of these objects are names, and do not indicate the kind of value.
+    let has_timer_names = is_among("timer", key.as_bytes());
+    let has_header_names = is_among("headers", key.as_bytes());
+
+    for (mut field_key, mut field) in std::mem::take(fields) {
+        let kind_key = if has_timer_names || has_header_names {
+            key
+        } else {
+            &field_key
+        };
+        mask_value(mask, kind_key, &mut field);
+
+        let is_protocol_key = !has_timer_names && is_among(PROTOCOL_KEYS, field_key.as_bytes());
+        if !has_header_names && !is_protocol_key {
+            edit(&mut field_key, |bytes| mask.user(bytes));
         }
+        fields.insert(field_key, field);
     }
 }

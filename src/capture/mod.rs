@@ -2,6 +2,11 @@
 //!
 //! The simulator replays the file with its own keys, so it contains no cluster frames and no
 //! secrets. Capturing never delays a call.
+//!
+//! 1. `callring capture` polls one member, which passes each poll on to all others (`admin`).
+//! 2. Each member records its events, and returns them in batches (`session`, `event`).
+//! 3. The command merges the batches (`collect`), and replaces personal data with pseudonyms, which
+//!    is called *masking* (`mask`, `sip`, `mask_json`, `mask_config`).
 
 pub(crate) mod admin;
 mod collect;

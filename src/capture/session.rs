@@ -64,11 +64,13 @@ pub struct Batch {
 
 #[derive(Debug)]
 struct CaptureSession {
+    /// The id of the capture that the session belongs to.
     id: u64,
+    /// The queue of the events that the shards have recorded.
     recording: Recording,
     /// Events that the session generated itself, with their times.
     own_events: Vec<(u64, CaptureEventKind)>,
-    /// The node's metadata, as last seen.
+    /// The node's metadata, as last recorded.
     meta: Metadata,
     /// The latest batch, which is resent until it is acknowledged.
     batch: Batch,
@@ -102,6 +104,7 @@ impl CaptureSlot {
         poll: &Poll,
     ) -> Option<Batch> {
         let mut slot = self.session.lock().await;
+        // The session of a collector that has stopped polling gives way to a new capture.
         slot.take_if(|session| {
             session.id != poll.id && session.idle_ticks >= REPLACEABLE_AFTER_TICKS
         });
@@ -161,16 +164,16 @@ impl CaptureSlot {
 }
 
 impl CaptureSession {
-    /// Returns false for metadata in which neither the drain flag nor the admission weight
-    /// (`intake`) has changed. Every shard receives every view, and most views concern other
-    /// members.
-    fn should_record(&mut self, kind: &CaptureEventKind) -> bool {
-        let CaptureEventKind::Says(meta) = kind else {
-            return true;
-        };
-
-        let before = std::mem::replace(&mut self.meta, (**meta).clone());
-        (before.draining, before.intake) != (meta.draining, meta.intake)
+    /// Returns whether an event is recorded. New metadata is not, unless the drain flag or the
+    /// admission weight (`intake`) has changed. Every shard receives every view, and most views
+    /// concern other members.
+    fn should_record(&self, kind: &CaptureEventKind) -> bool {
+        match kind {
+            CaptureEventKind::Says(meta) => {
+                meta.draining != self.meta.draining || meta.intake != self.meta.intake
+            }
+            _ => true,
+        }
     }
 
     /// Builds the next batch.
@@ -187,9 +190,14 @@ impl CaptureSession {
             && let Some((at, recorded)) = self.recording.take()
         {
             let at_us = micros(at.duration_since(UNIX_EPOCH).unwrap_or_default());
-            if let Some(kind) = CaptureEventKind::from_recorded(recorded, &sealer)
-                && self.should_record(&kind)
-            {
+            let Some(kind) = CaptureEventKind::from_recorded(recorded, &sealer) else {
+                continue;
+            };
+
+            if self.should_record(&kind) {
+                if let CaptureEventKind::Says(meta) = &kind {
+                    self.meta.clone_from(meta);
+                }
                 bytes += kind.approx_size();
                 events.push((at_us, kind));
             }

@@ -1,5 +1,8 @@
 //! Masks a SIP message in place, line by line, without parsing it: a malformed message may be the
 //! bug. In SDP the media, codecs and addresses are kept; of other bodies only the length.
+//!
+//! Masking never changes a length, so Content-Length stays correct. The functions receive a line
+//! with its final CR. `blank` overwrites text, whereas [`Mask`] replaces it with a pseudonym.
 
 use super::event::Text;
 use super::mask::{Mask, blank, is_among, span};
@@ -33,8 +36,9 @@ pub(super) fn mask_message(mask: &mut Mask, text: &mut Text) {
             expects_start_line = false;
             mask_start_line(mask, line);
         } else {
+            let is_continuation = line[0].is_ascii_whitespace();
             let mut value_at = 0;
-            if !line[0].is_ascii_whitespace() {
+            if !is_continuation {
                 value_at = colon_offset(line).map_or(0, |length| length + 1);
                 name = line[..value_at.saturating_sub(1)].trim_ascii().to_vec();
             }
@@ -89,6 +93,7 @@ fn mask_start_line(mask: &mut Mask, line: &mut [u8]) {
     mask.words(&mut line[method..end]);
 }
 
+/// Masks the value of the header field `name`.
 fn mask_field(mask: &mut Mask, name: &[u8], value: &mut [u8]) {
     if is_among("user-agent server", name) {
         mask_user_agent(value);
@@ -122,10 +127,12 @@ fn mask_user_agent(value: &mut [u8]) {
     let words = value[..head].split_mut(u8::is_ascii_whitespace);
     for (index, word) in words.filter(|word| !word.is_empty()).enumerate() {
         let is_version = word.contains(&b'.') && !word[1..].iter().any(u8::is_ascii_alphabetic);
+        // A run of more than six hexadecimal digits may be a MAC address or a serial number.
         let has_serial = word
             .split(|byte| !byte.is_ascii_hexdigit() && !b":-".contains(byte))
             .any(|run| run.len() > 6);
-        if has_serial || (index > 1 && !is_version) {
+        let is_make_or_model = index < 2;
+        if has_serial || !(is_make_or_model || is_version) {
             blank(word);
         }
     }
@@ -135,15 +142,18 @@ fn mask_user_agent(value: &mut [u8]) {
 /// current part follows after a newline.
 fn mask_body_line(line: &mut [u8], content_type: &mut Vec<u8>) {
     let types = String::from_utf8_lossy(content_type).into_owned();
+    // A body that is not multipart is its own only part.
     let (whole, part) = types.split_once('\n').unwrap_or((&types, &types));
     let lower = String::from_utf8_lossy(line).trim().to_ascii_lowercase();
 
     if whole.contains("multipart/") {
         let boundary = lower.strip_prefix("--").map(|rest| rest.trim_matches('-'));
         if boundary.is_some_and(|boundary| whole.contains(boundary)) {
+            // A new part begins, and its type is not known yet.
             *content_type = format!("{whole}\n").into_bytes();
             return;
         } else if lower.starts_with("content-type:") && part.is_empty() {
+            // This header gives the part's type. Only its parameters are overwritten.
             content_type.extend(lower.bytes());
             let head = span(line, |byte| !b";(".contains(&byte));
             blank(line.get_mut(head + 1..).unwrap_or_default());
@@ -154,20 +164,7 @@ fn mask_body_line(line: &mut [u8], content_type: &mut Vec<u8>) {
     if part.contains("/sdp") {
         mask_sdp_line(line);
     } else if part.contains("/dtmf") {
-        // DTMF digits may be a PIN. The terminators `*` and `#` reveal nothing.
-        if !lower.starts_with("duration") {
-            let name = if lower.starts_with("signal") {
-                "signal".len()
-            } else {
-                0
-            };
-            for key in line[name..]
-                .iter_mut()
-                .filter(|byte| !b"*#= \r".contains(byte))
-            {
-                *key = b'0';
-            }
-        }
+        mask_dtmf_line(line, &lower);
     } else if part.contains("/sipfrag") && line.starts_with(b"SIP/2.0 ") {
         let status = line.len().min("SIP/2.0 200".len());
         blank(&mut line[status..]);
@@ -176,31 +173,52 @@ fn mask_body_line(line: &mut [u8], content_type: &mut Vec<u8>) {
     }
 }
 
+/// Replaces the digits in a line of a DTMF body with 0, because they may be a PIN. The terminators
+/// `*` and `#` reveal nothing, and are kept. `lower` is the line, trimmed and in lower case.
+fn mask_dtmf_line(line: &mut [u8], lower: &str) {
+    if lower.starts_with("duration") {
+        return;
+    }
+
+    let value_at = if lower.starts_with("signal") {
+        "signal".len()
+    } else {
+        0
+    };
+    for byte in &mut line[value_at..] {
+        if !b"*#= \r".contains(byte) {
+            *byte = b'0';
+        }
+    }
+}
+
 /// Masks an SDP line (RFC 8866).
 pub(super) fn mask_sdp_line(line: &mut [u8]) {
-    let name = span(line, |byte| byte != b':');
-    // Each arm selects the range to overwrite. The value of a line starts at offset 2, after `x=`.
-    let (from, to) = match &*line {
+    const VALUE_START: usize = "a=".len();
+    const KEY_METHOD: &[u8] = b"inline:";
+
+    let end = line.len();
+    // The name of an attribute ends at the colon.
+    let colon = span(line, |byte| byte != b':');
+    let overwritten = match &*line {
         [b'v' | b'c' | b'b' | b't' | b'm', b'=', ..] => return,
         // The origin's first word is a user name.
-        [b'o', b'=', ..] => (2, span(line, |byte| byte != b' ')),
-        [b'a', b'=', ..] if is_among(SAFE_SDP_ATTRIBUTES, &line[2..name]) => return,
+        [b'o', b'=', ..] => VALUE_START..span(line, |byte| byte != b' '),
+        [b'a', b'=', ..] if is_among(SAFE_SDP_ATTRIBUTES, &line[VALUE_START..colon]) => return,
         // Keep the crypto suite, and mask the key.
         [b'a', b'=', ..] if line.starts_with(b"a=crypto:") => {
-            const KEY_METHOD: &[u8] = b"inline:";
             let method_at = line
                 .windows(KEY_METHOD.len())
                 .position(|word| word == KEY_METHOD);
-            (
-                method_at.map_or(name + 1, |at| at + KEY_METHOD.len()),
-                line.len(),
-            )
+            method_at.map_or(colon + 1, |at| at + KEY_METHOD.len())..end
         }
-        [b'a', b'=', ..] if name < line.len() => (name + 1, line.len()),
+        // Any other attribute with a value keeps only its name.
+        [b'a', b'=', ..] if colon < end => colon + 1..end,
         // A flag, such as `a=sendrecv`.
         [b'a', b'=', rest @ ..] if !rest.iter().any(u8::is_ascii_digit) => return,
-        [b'a'..=b'z', b'=', ..] => (2, line.len()),
-        _ => (0, line.len()),
+        [b'a'..=b'z', b'=', ..] => VALUE_START..end,
+        // This is not an SDP line.
+        _ => 0..end,
     };
-    blank(&mut line[from..to]);
+    blank(&mut line[overwritten]);
 }

@@ -33,6 +33,38 @@ fn parse_range(header: &str, length: u64) -> Option<Range<u64>> {
     })
 }
 
+/// The part of a file that a response has.
+struct ResponseRange {
+    status: StatusCode,
+    /// The bytes to send.
+    range: Range<u64>,
+    /// The value of Content-Range, if the response needs that header.
+    content_range: Option<String>,
+}
+
+impl ResponseRange {
+    /// Selects the `requested` bytes of a file of `length` bytes, or all of them for `None`.
+    fn new(requested: Option<Range<u64>>, length: u64) -> Self {
+        match requested {
+            None => Self {
+                status: StatusCode::OK,
+                range: 0..length,
+                content_range: None,
+            },
+            Some(range) if range.is_empty() => Self {
+                status: StatusCode::RANGE_NOT_SATISFIABLE,
+                range: 0..0,
+                content_range: Some(format!("bytes */{length}")),
+            },
+            Some(range) => Self {
+                status: StatusCode::PARTIAL_CONTENT,
+                content_range: Some(format!("bytes {}-{}/{length}", range.start, range.end - 1)),
+                range,
+            },
+        }
+    }
+}
+
 /// Serves `SID`, `SID.wav` or `SID.mp3`.
 pub(super) async fn serve(
     twiml: &Twiml,
@@ -49,7 +81,8 @@ pub(super) async fn serve(
     let archive = twiml.storage.as_ref().ok_or_else(missing)?;
     let audio = archive.audio(sid, format).await?.ok_or_else(missing)?;
 
-    // A stored file never changes, but another member may have served the other format.
+    // A stored file never changes, but another member may have served the other format for the
+    // same URL. The length distinguishes the two, and so suffices as the ETag.
     let length = audio.length;
     let etag = format!("\"{length:x}\"");
     let header = |name| request.headers.get(name)?.to_str().ok();
@@ -58,16 +91,11 @@ pub(super) async fn serve(
         Some(range) if is_same_file && request.method == Method::GET => parse_range(range, length),
         _ => None,
     };
-    let (status, range, served_range) = match requested {
-        None => (StatusCode::OK, 0..length, None),
-        Some(range) if range.is_empty() => {
-            (StatusCode::RANGE_NOT_SATISFIABLE, 0..0, Some("*".into()))
-        }
-        Some(range) => {
-            let bounds = format!("{}-{}", range.start, range.end - 1);
-            (StatusCode::PARTIAL_CONTENT, range, Some(bounds))
-        }
-    };
+    let ResponseRange {
+        status,
+        range,
+        content_range,
+    } = ResponseRange::new(requested, length);
 
     let content_type = match audio.format {
         Format::Wav => "audio/x-wav",
@@ -79,13 +107,13 @@ pub(super) async fn serve(
         (ACCEPT_RANGES, "bytes".to_owned()),
         (ETAG, etag),
     ];
-    let content_range =
-        served_range.map(|bounds: String| [(CONTENT_RANGE, format!("bytes {bounds}/{length}"))]);
+    let content_range = content_range.map(|value| [(CONTENT_RANGE, value)]);
 
     let body = match request.method {
         Method::HEAD => Body::empty(),
         _ => {
             let chunks = archive.download(&audio, range).await?;
+            // A download that makes progress may outlast the connection's lifetime limit.
             let chunks = chunks.inspect_ok(move |_| permit.on_progress());
             Body::from_stream(chunks.inspect_err(|error| {
                 tracing::warn!(%error, "the download of a recording has failed");

@@ -76,6 +76,7 @@ impl AccountRequest<'_> {
         Ok(room.name.clone())
     }
 
+    /// Returns the resource of a running conference.
     async fn describe(&self, room: &Conference) -> Result<Value, TwilioError> {
         let fields = json!({
             "sid": conference_sid(&room.name, &room.id),
@@ -171,7 +172,8 @@ impl AccountRequest<'_> {
             }
         }
 
-        // A program that asks only for a name expects the conference that is running.
+        // Ended conferences are listed only for `Status=completed`, or for a filter by date without
+        // a status. A program that gives only a name expects the conference that is running.
         let has_date = self.form.0.iter().any(|(name, _)| name.starts_with("Date"));
         let includes_ended = self
             .form
@@ -194,30 +196,29 @@ impl AccountRequest<'_> {
 
     /// Fetches a conference, ends it, or plays an announcement in it.
     pub(super) async fn conference(&self, method: &str, sid_or_name: &str) -> RestResult {
-        let ends = self.form.choice("Status", &["completed"])?.is_some();
+        let requests_end = self.form.choice("Status", &["completed"])?.is_some();
         let announcement = self.form.target("AnnounceUrl", "AnnounceMethod")?;
         let Some(room) = none_if_not_found(self.find_room(sid_or_name).await)? else {
             // A conference that has ended can still be fetched, and ending it again succeeds.
-            return match method == "GET" || ends {
+            return match method == "GET" || requests_end {
                 true => Ok(self.respond(self.find_ended(sid_or_name).await?)),
                 false => Err(self.not_found()),
             };
         };
 
         let mut resource = self.describe(&room).await?;
-        match announcement {
-            _ if method == "GET" => {}
-            _ if ends => {
-                control::end(&self.api.streams, &room).await;
-                resource["status"] = json!("completed");
-            }
-            Some(target) => self.announce(room, target).await?,
-            None => {
-                return Err(TwilioError::invalid(
-                    INVALID_PARAMETER,
-                    "expected Status=completed or AnnounceUrl",
-                ));
-            }
+        if method == "GET" {
+            return Ok(self.respond(resource));
+        }
+
+        if requests_end {
+            control::end(&self.api.streams, &room).await;
+            resource["status"] = json!("completed");
+        } else if let Some(target) = announcement {
+            self.announce(room, target).await?;
+        } else {
+            let reason = "expected Status=completed or AnnounceUrl";
+            return Err(TwilioError::invalid(INVALID_PARAMETER, reason));
         }
         Ok(self.respond(resource))
     }

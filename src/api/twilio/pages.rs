@@ -22,6 +22,7 @@ const TOKEN_PREFIX: &str = "PA";
 
 /// The requested page.
 pub(super) struct Page {
+    /// The page's number, from 0.
     number: usize,
     size: usize,
     /// The position of the last resource on the previous page.
@@ -145,6 +146,8 @@ impl AccountRequest<'_> {
         all.dyn_sort_by(|(left, _), (right, _)| left.cmp(right));
         all.dedup_by(|(left, _), (right, _)| left == right);
 
+        // The next page starts after this one's last resource or, if the resources that were read
+        // do not exceed this page, where the reading of the storage has stopped.
         let end = page.skipped() + page.size;
         let next_after = match all.len() > end {
             true => Some(all[end - 1].0.clone()),

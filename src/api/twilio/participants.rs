@@ -178,44 +178,64 @@ impl AccountRequest<'_> {
         let found = participants(&room, &calls).find(|Participant { resource, .. }| {
             resource["call_sid"] == wanted || resource["label"] == wanted
         });
+        let participant = found.ok_or_else(|| self.not_found())?;
+
+        match method {
+            "DELETE" => self.remove_participant(&room, &participant).await,
+            "POST" => self.update_participant(&room, participant).await,
+            _ => Ok(self.respond(participant.resource)),
+        }
+    }
+
+    async fn remove_participant(
+        &self,
+        room: &Conference,
+        participant: &Participant<'_>,
+    ) -> RestResult {
+        let key = participant.state.key();
+        let control = Control {
+            action: "remove".to_owned(),
+            call: Some(key.to_owned()),
+            leg: Some(participant.leg.to_owned()),
+            prompts: None,
+        };
+        control
+            .apply(&self.api.streams, Some(room.app.clone()), room.name.clone())
+            .await?;
+
+        self.await_settled(key).await;
+        Ok(StatusCode::NO_CONTENT.into_response())
+    }
+
+    /// Sends the request's form to the participant's leg, and responds with the new resource.
+    async fn update_participant(
+        &self,
+        room: &Conference,
+        participant: Participant<'_>,
+    ) -> RestResult {
         let Participant {
             state,
             leg,
             mut resource,
-        } = found.ok_or_else(|| self.not_found())?;
+        } = participant;
 
-        if method == "DELETE" {
-            let control = Control {
-                action: "remove".to_owned(),
-                call: Some(state.key().to_owned()),
-                leg: Some(leg.to_owned()),
-                prompts: None,
-            };
-            control
-                .apply(&self.api.streams, Some(room.app.clone()), room.name.clone())
-                .await?;
-            self.await_settled(state.key()).await;
-            return Ok(StatusCode::NO_CONTENT.into_response());
+        let is_answered = resource["status"] == "connected";
+        let leg_exists = self.update_leg(state, leg, is_answered).await?;
+        if !leg_exists {
+            return Err(self.not_found());
         }
 
-        if method == "POST" {
-            let is_answered = resource["status"] == "connected";
-            if !self.update_leg(state, leg, is_answered).await? {
-                return Err(self.not_found());
-            }
-
-            // The response shows the requested flags even if the call does not apply them in time.
-            for (name, field) in FLAGS {
-                resource[field] = self
-                    .form
-                    .flag(name)
-                    .map_or(resource[field].take(), Value::from);
-            }
-
-            let settled = self.await_settled(state.key()).await;
-            let applied = settled.and_then(|state| state.participant(leg, &room.name, &room.id));
-            resource = applied.unwrap_or(resource);
+        // The response shows the requested flags even if the call does not apply them in time.
+        for (name, field) in FLAGS {
+            resource[field] = self
+                .form
+                .flag(name)
+                .map_or(resource[field].take(), Value::from);
         }
+
+        let settled = self.await_settled(state.key()).await;
+        let applied = settled.and_then(|state| state.participant(leg, &room.name, &room.id));
+        resource = applied.unwrap_or(resource);
         Ok(self.respond(resource))
     }
 }

@@ -41,6 +41,14 @@ struct Recordings {
     is_complete: bool,
 }
 
+/// What the cluster's state implies about the stored recordings of an owner.
+enum ExpectedUploads {
+    /// The list is complete once the storage has this many.
+    AtLeast(usize),
+    /// An upload is in progress, so the list is incomplete.
+    InProgress,
+}
+
 fn not_eligible() -> TwilioError {
     TwilioError::invalid(
         INVALID_CALL_STATE,
@@ -118,27 +126,34 @@ impl AccountRequest<'_> {
         };
 
         let mut resources = Vec::new();
-        // The list is complete once the storage has this many. No count suffices during a known
-        // upload.
-        let mut stored_min = 0;
+        let mut expected = ExpectedUploads::AtLeast(0);
         if is_sid(owner, "CA") {
             if let Some((call, leg)) = self.call_with_leg(owner).await? {
                 resources = call.state.recordings(&leg_name(leg));
-                stored_min = if call.is_uploading { usize::MAX } else { 0 };
+                if call.is_uploading {
+                    expected = ExpectedUploads::InProgress;
+                }
             }
         } else if let Some(room) = none_if_not_found(self.find_room(owner).await)? {
             resources.extend(self.room_recording(&room).await);
-            stored_min = room.recordings_stopped as usize;
+            expected = ExpectedUploads::AtLeast(room.recordings_stopped as usize);
         } else if let Some(ended) = none_if_not_found(self.find_ended(owner).await)? {
             // The recording of a conference that has just ended may still be on its way to the
             // storage.
             let ended_at = ended["date_updated"].as_str().and_then(parse_date);
             let has_just_ended = ended_at.is_some_and(|at| now_ms() / 1_000 <= at + ROOM_UPLOAD_S);
-            stored_min = usize::from(has_just_ended);
+            if has_just_ended {
+                expected = ExpectedUploads::AtLeast(1);
+            }
         }
 
         let stored = archive.recordings_of(owner).await?;
-        let is_complete = stored.len() >= stored_min;
+        let is_complete = match expected {
+            ExpectedUploads::InProgress => false,
+            ExpectedUploads::AtLeast(count) => stored.len() >= count,
+        };
+
+        // A recording that has been stored during the query is listed only as stored.
         resources.retain(|running| stored.iter().all(|other| other["sid"] != running["sid"]));
         resources.extend(stored);
         Ok(Recordings {
@@ -194,15 +209,17 @@ impl AccountRequest<'_> {
         }
         let archive = self.archive().ok_or_else(|| self.not_found())?;
 
-        // A stored recording needs no query of the cluster, and a running one no storage.
+        // Without an owner, a search of the cluster has to list all calls, so the storage is tried
+        // first. Its error is returned only later, because a running recording does not need it.
         let stored = match owner {
             None => archive.resource(sid).await,
             Some(_) => Ok(None),
         };
-        let owner_to_query = match (owner, &stored) {
-            (_, Ok(Some(_))) => None,
-            (Some(owner), _) => Some(owner.to_owned()),
-            (None, _) => self.owner_of(sid).await?,
+        let is_stored = matches!(stored, Ok(Some(_)));
+        let owner_to_query = match owner {
+            Some(owner) => Some(owner.to_owned()),
+            None if is_stored => None,
+            None => self.owner_of(sid).await?,
         };
 
         if let Some(owner) = owner_to_query
@@ -215,21 +232,27 @@ impl AccountRequest<'_> {
             };
         }
 
-        let response = match (method, stored?) {
-            _ if sid == CURRENT => None,
-            ("GET", Some(resource)) => Some(self.respond(resource)),
-            ("GET", None) => archive
-                .await_recording(sid)
-                .await?
-                .map(|resource| self.respond(resource)),
-            _ => {
-                let is_deleted = archive.delete_recording(sid).await?;
-                is_deleted.then(|| StatusCode::NO_CONTENT.into_response())
-            }
-        };
-        response.ok_or_else(|| self.not_found())
+        // The recording is not running, so only the storage can have it.
+        let stored = stored?;
+        if sid == CURRENT {
+            return Err(self.not_found());
+        }
+
+        if method == "GET" {
+            let resource = match stored {
+                Some(resource) => Some(resource),
+                None => archive.await_recording(sid).await?,
+            };
+            return Ok(self.respond(resource.ok_or_else(|| self.not_found())?));
+        }
+
+        match archive.delete_recording(sid).await? {
+            true => Ok(StatusCode::NO_CONTENT.into_response()),
+            false => Err(self.not_found()),
+        }
     }
 
+    /// Returns an update that applies this request's form to the recording `sid` of a leg.
     fn recording_update(&self, leg: &str, sid: &str) -> Update {
         Update {
             leg: leg.to_owned(),
