@@ -1,5 +1,9 @@
 //! `callring capture`: records the input of all members for a limited time and writes it to a
 //! masked file.
+//!
+//! The command polls one node, which collects a batch of events from every member. Polling
+//! continues after the end for as long as members have buffered events, up to a limit. The events
+//! are then masked, which replaces personal data with pseudonyms, and written.
 
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
@@ -115,6 +119,7 @@ async fn collect(client: &Client, args: &CaptureArgs, collector: &mut Collector)
     output::remark(&format!("capturing for {seconds} s; press Ctrl-C to stop"));
 
     let until = Instant::now() + Duration::from_secs(seconds.into());
+    // Whether a member had more events than fitted in its last batch.
     let mut has_more = false;
     let mut stopping = false;
     let mut final_polls_left = FINAL_POLLS_MAX;

@@ -79,10 +79,11 @@ pub(super) fn run(args: &ConferencesArgs, env: &Env) -> Outcome {
 fn control(args: &ConferencesArgs, action: Action, env: &Env) -> Outcome {
     let value = action.to_possible_value().unwrap_or_default();
     let name = value.get_name();
-    match (action.concerns_participant(), &args.call) {
-        (true, None) => return Err(format!("{name} needs the key of a call").into()),
-        (false, Some(_)) => return Err(format!("{name} takes no call key").into()),
-        _ => {}
+    if action.concerns_participant() && args.call.is_none() {
+        return Err(format!("{name} needs the key of a call").into());
+    }
+    if !action.concerns_participant() && args.call.is_some() {
+        return Err(format!("{name} takes no call key").into());
     }
 
     let api_name = name.replace('-', "_");
@@ -127,22 +128,28 @@ fn render_rooms(rooms: &[Conference]) -> String {
     let mut table = Table::new(["ROOM", "APP", "STATE", "PARTICIPANTS", "AGE", "MEMBER"])
         .right_aligned(&["PARTICIPANTS", "AGE"]);
     for room in rooms {
-        let state = match (room.started, room.recorded) {
-            (false, _) => "waiting",
-            (true, false) => "started",
-            (true, true) if room.recording_paused => "recording paused",
-            (true, true) => "recording",
-        };
         table.row([
             room.name.clone(),
             room.app.clone(),
-            state.into(),
+            room_state(room).into(),
             room.size.to_string(),
             age(room.age_s),
             room.member.clone(),
         ]);
     }
     table.render()
+}
+
+const fn room_state(room: &Conference) -> &'static str {
+    if !room.started {
+        "waiting"
+    } else if !room.recorded {
+        "started"
+    } else if room.recording_paused {
+        "recording paused"
+    } else {
+        "recording"
+    }
 }
 
 fn render_participants(rooms: &[Conference]) -> String {

@@ -1,5 +1,8 @@
 //! `callring drain`, `undrain` and `leave`: hand a node's calls over, cancel that, or make the node
 //! exit. They affect only the queried node.
+//!
+//! The request only starts the operation. `drain` then polls the node until it has nothing left to
+//! hand over, and `leave` until it stops responding.
 
 use std::time::{Duration, Instant};
 
@@ -112,7 +115,8 @@ pub(super) fn leave(LeaveArgs { hang_up, query }: &LeaveArgs, env: &Env) -> Outc
         std::thread::sleep(POLL_INTERVAL);
     }
 
-    if state.calls_owned > 0 && !before.safe && !hang_up {
+    let may_have_lost_calls = state.calls_owned > 0 && !before.safe && !hang_up;
+    if may_have_lost_calls {
         output::remark(&format!("{}: {}", state.name, before.reason));
     }
 
@@ -131,6 +135,7 @@ fn poll(client: &Client) -> Result<Option<Draining>, ClientError> {
     }
 }
 
+/// Returns whether the node has no records, audio streams or connections left.
 fn is_done(state: &Draining) -> bool {
     let owned = state.calls_owned + state.registrations_left;
     // An unresponsive shard may own calls that are not counted.

@@ -1,5 +1,8 @@
 //! `callring init`, `token` and `pki rotate`. These commands only write to the CA directory; the
 //! node that runs with that directory does the rest.
+//!
+//! That node is the *issuer*: it has the CA's private key, signs the certificates of nodes that
+//! join with a token, and runs the stages of a key rotation.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -128,16 +131,13 @@ fn await_issuer(dir: &Path) -> Result<(String, String), Failure> {
 pub(super) fn token(args: &TokenArgs) -> Outcome {
     let dir = &args.dir;
     let now = SystemTime::now();
-    match (args.action, &args.id) {
-        (Some(Action::Revoke), Some(id)) => {
-            let id = id
-                .parse()
-                .map_or_else(|_| id.clone(), |token: Token| token.id());
-            tokens::revoke(dir, &id)?;
-            return output::result(&format!("token {id} is revoked"));
-        }
-        (Some(_), _) => return list(dir, now),
-        (None, _) => {}
+    if let Some(Action::Revoke) = args.action
+        && let Some(id) = &args.id
+    {
+        return revoke(dir, id);
+    }
+    if args.action.is_some() {
+        return list(dir, now);
     }
 
     let (name, address) = await_issuer(dir)?;
@@ -153,6 +153,17 @@ pub(super) fn token(args: &TokenArgs) -> Outcome {
         age(lifetime.as_secs())
     ));
     output::result(&token.to_string())
+}
+
+/// Revokes a token, which is given as its ID or as the token itself.
+fn revoke(dir: &Path, given: &str) -> Outcome {
+    let id = match given.parse::<Token>() {
+        Ok(token) => token.id(),
+        Err(_) => given.to_owned(),
+    };
+
+    tokens::revoke(dir, &id)?;
+    output::result(&format!("token {id} is revoked"))
 }
 
 fn list(dir: &Path, now: SystemTime) -> Outcome {
@@ -177,24 +188,24 @@ fn list(dir: &Path, now: SystemTime) -> Outcome {
 }
 
 pub(super) fn rotate(RotateArgs { keys, dir }: &RotateArgs) -> Outcome {
-    let has = |key| keys.contains(&key);
-    match (Rotation::read(dir), keys.is_empty()) {
-        (Some(_), true) => {}
-        (Some(_), false) => {
-            let text = "a rotation is in progress; `callring pki rotate` without keys shows it";
-            return Err(Failure(text.into()));
-        }
-        (None, true) => {
-            let text = "no rotation is in progress; name the keys to rotate: ca, locator, cluster";
-            return Err(Failure(text.into()));
-        }
-        (None, false) => {
-            await_issuer(dir)?;
-            // The locator key is part of the cluster key.
-            let rotates_cluster = has(Key::Cluster);
-            let rotates_locator = has(Key::Locator) || rotates_cluster;
-            Rotation::ask(dir, [has(Key::Ca), rotates_locator, rotates_cluster])?;
-        }
+    let is_in_progress = Rotation::read(dir).is_some();
+    let requests_new = !keys.is_empty();
+    if requests_new && is_in_progress {
+        let text = "a rotation is in progress; `callring pki rotate` without keys shows it";
+        return Err(Failure(text.into()));
+    }
+    if !requests_new && !is_in_progress {
+        let text = "no rotation is in progress; name the keys to rotate: ca, locator, cluster";
+        return Err(Failure(text.into()));
+    }
+
+    if requests_new {
+        await_issuer(dir)?;
+        let rotates_ca = keys.contains(&Key::Ca);
+        let rotates_cluster = keys.contains(&Key::Cluster);
+        // The locator key is part of the cluster key.
+        let rotates_locator = keys.contains(&Key::Locator) || rotates_cluster;
+        Rotation::ask(dir, [rotates_ca, rotates_locator, rotates_cluster])?;
     }
 
     output::remark("the node with the CA runs the rotation; it continues if you stop this command");

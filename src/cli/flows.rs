@@ -37,10 +37,12 @@ fn render(flows: &[Flow]) -> String {
         .truncatable(&["TLS-NAMES"]);
     for flow in flows {
         // An inbound connection is "known" once it has carried a registration or a call.
-        let kind = match (flow.ours, flow.known) {
-            (true, _) => "outbound",
-            (false, true) => "known",
-            (false, false) => "unknown",
+        let kind = if flow.ours {
+            "outbound"
+        } else if flow.known {
+            "known"
+        } else {
+            "unknown"
         };
         table.row([
             flow.member.clone(),

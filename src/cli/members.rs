@@ -1,4 +1,7 @@
 //! `callring members`: lists the cluster's members as the queried node sees them.
+//!
+//! Each member advertises a hash of the settings that all should share. If the hashes differ, the
+//! command also fetches the settings themselves, and lists the differences below the table.
 
 use std::collections::BTreeMap;
 
@@ -50,13 +53,14 @@ fn fetch(query: &Query, env: &Env) -> Result<Page, Failure> {
 
     let outliers = config_outliers(&response.members);
     if !query.json && !outliers.is_empty() {
-        // After an error, the page still reports that the configurations differ.
+        // If this query fails, the page still reports that the configurations differ.
         let settings = query.get::<SettingsResponse>(env, "/v1/config").ok();
         let lines = settings.as_ref().map(differences);
         // During an upgrade the hashes can differ although the settings do not, which needs no
         // report.
         let are_settings_equal = lines.as_deref() == Some("");
-        if !(are_settings_equal && is_upgrading(&response.members)) {
+        let is_only_hash_different = are_settings_equal && is_upgrading(&response.members);
+        if !is_only_hash_different {
             page.text += &outliers;
             page.text += &lines.unwrap_or_default();
         }
@@ -138,11 +142,17 @@ fn render(members: &[Member]) -> String {
 /// Returns the STATE cell: the membership state, plus any drain or reduced admission weight.
 pub(super) fn state(member: &Member) -> String {
     let state = member.state.as_str();
-    match (member.state, member.intake) {
-        (State::Down | State::Left, _) => state.to_owned(),
-        _ if member.draining => format!("{state},draining"),
-        (_, Some(0)) => format!("{state},standby"),
-        (_, Some(percent @ ..100)) => format!("{state},{percent}%"),
+    if matches!(member.state, State::Down | State::Left) {
+        return state.to_owned();
+    }
+    if member.draining {
+        return format!("{state},draining");
+    }
+
+    // `intake` is the percentage of its normal share of new calls that the member accepts.
+    match member.intake {
+        Some(0) => format!("{state},standby"),
+        Some(percent @ ..100) => format!("{state},{percent}%"),
         _ => state.to_owned(),
     }
 }

@@ -1,6 +1,10 @@
 //! The command line: argument parsing, dispatch to the commands, and admin API queries.
 //!
-//! All printing goes through `output`.
+//! Each command has a module with its arguments and the function that runs it. Most are clients of
+//! a running node's admin API, which the flags in [`Query`] select. Those that list something use
+//! `watch` for `--watch` and `table` for the layout. All printing goes through `output`.
+//!
+//! The doc comments of commands and arguments are the text of `--help`.
 
 mod call;
 mod calls;

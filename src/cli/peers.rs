@@ -63,7 +63,7 @@ fn register(args: &PeersArgs, env: &Env) -> Outcome {
 }
 
 pub(super) fn run(args: &PeersArgs, env: &Env) -> Outcome {
-    let path = match args.action {
+    let drain_path = match args.action {
         Some(Action::Register) => return register(args, env),
         Some(Action::Drain) => Some("/v1/peers/drain"),
         Some(Action::Undrain) => Some("/v1/peers/undrain"),
@@ -72,7 +72,7 @@ pub(super) fn run(args: &PeersArgs, env: &Env) -> Outcome {
         }
         Some(Action::Servers) | None => None,
     };
-    if let Some(path) = path {
+    if let Some(path) = drain_path {
         let params = [
             ("address", args.address.as_deref()),
             ("move", args.moves.then_some("true")),
@@ -82,6 +82,7 @@ pub(super) fn run(args: &PeersArgs, env: &Env) -> Outcome {
     }
 
     args.watched.show(env, |query| {
+        // `servers`, `drain` and `undrain` all end with the list of servers.
         if args.action.is_some() {
             let response: PeerServersResponse = query.get(env, "/v1/peers/servers")?;
             let servers = &response.servers[..];
@@ -124,11 +125,14 @@ fn render_servers(servers: &[PeerServer]) -> String {
     let mut table =
         Table::new(["PEER", "ADDRESS", "STATE", "CALLS", "DRAIN"]).right_aligned(&["CALLS"]);
     for server in servers {
-        let drain = match (server.draining, server.calls, server.moving) {
-            (false, ..) => "",
-            (true, 0, _) => "drained",
-            (true, _, true) => "moving",
-            (true, _, false) => "draining",
+        let drain = if !server.draining {
+            ""
+        } else if server.calls == 0 {
+            "drained"
+        } else if server.moving {
+            "moving"
+        } else {
+            "draining"
         };
         table.row([
             server.peer.clone(),

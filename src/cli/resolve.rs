@@ -72,6 +72,7 @@ pub(super) fn run(args: &ResolveArgs) -> Outcome {
         .view()
         .map_err(|error| Failure(error.to_string()))?;
 
+    // The outer error is that of the random numbers for SRV weights, and the inner one that of DNS.
     let targets = super::on_runtime(dns::resolve_uri(&dns, &uri, &supported))?
         .map_err(|error| Failure(format!("cannot get random numbers: {error}")))?
         .map_err(|error| Failure(explain(&error, &dns)))?;

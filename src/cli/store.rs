@@ -1,4 +1,8 @@
 //! `callring store inspect`: shows what a store's file holds, without changing it.
+//!
+//! A member's disk store is a file with the records that it owns or replicates. Besides calls,
+//! these are registrations, subscriptions, shared records and periodic tasks. The kind of a record
+//! is part of its key.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
@@ -27,6 +31,7 @@ pub(super) enum StoreCommand {
     },
 }
 
+/// The contents of a file, as `--json` prints them.
 #[derive(Serialize)]
 struct Report {
     file: String,
@@ -35,6 +40,7 @@ struct Report {
     undecodable_entries: usize,
     /// Seconds since 1970. It is null if the file has no header or has never been complete.
     current_at: Option<u64>,
+    /// The number of members that the file's header lists.
     members: usize,
     records: Vec<Record>,
 }
@@ -48,6 +54,7 @@ struct Record {
     bytes: usize,
 }
 
+/// The kinds of record, in the order of the summary.
 const KINDS: [&str; 6] = [
     "call",
     "ended call",

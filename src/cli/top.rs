@@ -38,6 +38,15 @@ struct Top {
     /// The rates since the previous frame.
     rates: Vec<Rates>,
     unreachable: Vec<String>,
+    /// Whether the totals may be wrong.
+    #[serde(skip)]
+    is_incomplete: bool,
+}
+
+/// The members' message counters in one frame, from which the next frame computes its rates.
+struct Counters {
+    at: Instant,
+    members: Vec<Member>,
 }
 
 /// A member's message rates per second.
@@ -51,24 +60,26 @@ struct Rates {
 
 pub(super) fn run(args: &TopArgs, env: &Env) -> Outcome {
     let client = args.query.client(env)?;
-    let mut previous: Option<(Instant, Vec<Member>)> = None;
+    let mut previous: Option<Counters> = None;
 
     repeat(args.every, args.count.unwrap_or(u64::MAX), || {
         let now = Instant::now();
-        let (mut top, incomplete) = fetch(&client)?;
-        if let Some((at, members)) = &previous {
+        let mut top = fetch(&client)?;
+        if let Some(Counters { at, members }) = &previous {
             top.rates = rates(members, &top.members, now - *at);
         }
-        previous = Some((now, top.members.clone()));
+        previous = Some(Counters {
+            at: now,
+            members: top.members.clone(),
+        });
 
         let page = Page::of(&args.query, &top, render, &top.unreachable)?;
-        Ok(page.note_incomplete(incomplete))
+        Ok(page.note_incomplete(top.is_incomplete))
     })
 }
 
-/// Sends the three queries concurrently, so that a hung member delays the frame only once. Also
-/// returns whether the totals are incomplete.
-fn fetch(client: &Client) -> Result<(Top, bool), Failure> {
+/// Sends the three queries concurrently, so that a hung member delays the frame only once.
+fn fetch(client: &Client) -> Result<Top, Failure> {
     let responses = super::wait(super::QUERY_TIMEOUT, async {
         tokio::try_join!(
             client.get_async::<status::Response>("/v1/status"),
@@ -81,14 +92,15 @@ fn fetch(client: &Client) -> Result<(Top, bool), Failure> {
     let mut unreachable = [status.unreachable, calls.unreachable].concat();
     unreachable.sort_unstable();
     unreachable.dedup();
-    let top = Top {
+
+    Ok(Top {
         status: status.status.status,
         members: members.members,
         calls: calls.calls,
         rates: Vec::new(),
         unreachable,
-    };
-    Ok((top, status.status.incomplete))
+        is_incomplete: status.status.incomplete,
+    })
 }
 
 /// Computes per-second rates since `before`. Omits members that have restarted in between or did

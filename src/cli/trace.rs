@@ -1,5 +1,10 @@
 //! `callring trace`: a ladder diagram of a call across all members. `callring why`: an explanation
 //! of how a call ended.
+//!
+//! Both print the *trace entries* that the members have buffered: SIP messages, processing steps
+//! and the end of a call. `why` omits the messages, and adds the errors of the call's webhooks and
+//! other services. Messages are recorded only for traced calls, so `trace --follow` requests a
+//! *lease*, a temporary rule that traces the selected calls, and then polls for new entries.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
@@ -178,6 +183,7 @@ fn is_routine(entry: &Entry) -> bool {
         Step::Released {
             held_us, copies, ..
         } => *held_us < ROUTINE_WAIT_US && !copies.is_empty(),
+        // The wait for the duplicate INVITE check.
         Step::Stood { after_us } => *after_us < ROUTINE_WAIT_US,
         _ => false,
     }
@@ -246,15 +252,17 @@ fn clock(at_us: u64) -> String {
 /// Renders trace entries as a ladder diagram and writes them to the optional pcap file.
 struct Ladder<'a> {
     args: &'a TraceArgs,
+    /// The pcap file and its path.
     file: Option<(File, &'a Path)>,
     /// The Call-ID of each call's first leg, by ring position. That leg is drawn on the left.
     callers: HashMap<u64, String>,
     /// The ring position of the call that was printed last.
-    last: Option<u64>,
+    last_position: Option<u64>,
 }
 
 impl Ladder<'_> {
-    fn write(&mut self, bytes: &[u8]) -> Outcome {
+    /// Appends to the pcap file, if there is one.
+    fn write_pcap(&mut self, bytes: &[u8]) -> Outcome {
         let Some((file, path)) = &mut self.file else {
             return Ok(());
         };
@@ -266,14 +274,14 @@ impl Ladder<'_> {
     fn show(&mut self, call: &TracedCall) -> Result<bool, Failure> {
         let mut text = String::new();
         for entry in &call.entries {
-            self.write(&pcap::record(entry))?;
+            self.write_pcap(&pcap::record(entry))?;
             if self.args.calls.query.json {
                 text += &(serde_json::json!(entry).to_string() + "\n");
                 continue;
             }
 
-            if self.last != Some(entry.key.position) {
-                self.last = Some(entry.key.position);
+            if self.last_position != Some(entry.key.position) {
+                self.last_position = Some(entry.key.position);
                 text += &heading(call, None);
             }
             text += &self.line(entry);
@@ -355,10 +363,10 @@ pub(super) fn trace(args: &TraceArgs, env: &Env) -> Outcome {
         args,
         file,
         callers: HashMap::new(),
-        last: None,
+        last_position: None,
     };
 
-    ladder.write(&pcap::head())?;
+    ladder.write_pcap(&pcap::head())?;
     for call in &calls {
         ladder.show(call)?;
     }
@@ -377,8 +385,9 @@ fn follow(
 ) -> Outcome {
     let args = &ladder.args.calls;
     let client = args.query.client(env)?;
-    let lease = || client.post::<Vec<String>>(&args.path("/v1/trace/follow", None), "{}".into());
-    output::unreachable(&lease()?);
+    let renew_lease =
+        || client.post::<Vec<String>>(&args.path("/v1/trace/follow", None), "{}".into());
+    output::unreachable(&renew_lease()?);
     output::remark("tracing matching calls; press Ctrl-C to stop");
 
     let mut leased = Instant::now();
@@ -389,7 +398,7 @@ fn follow(
         // end.
         if leased.elapsed() > LEASE / 3 {
             leased = Instant::now();
-            lease()?;
+            renew_lease()?;
         }
 
         let previous_poll = std::mem::replace(&mut polled, Instant::now());

@@ -133,6 +133,7 @@ fn parse_line(line: &str) -> Option<(User, Algorithm)> {
     Some((User::new(name, realm), algorithm))
 }
 
+/// Returns the distinct realms in the text of a users file, sorted.
 fn realms(text: &str) -> Vec<String> {
     let realms = text
         .lines()
@@ -212,19 +213,27 @@ impl UsersFile {
 
     /// Parses `NAME[@DOMAIN]`. `text` is the content of the file.
     fn user(&self, given: &str, text: &str) -> Result<User, Failure> {
-        let (name, realm) = match (given.rsplit_once('@'), &self.domains) {
-            (Some((name, realm)), _) => (name, Some(realm.to_owned())),
-            (None, Some(domains)) => (given, domains.first().cloned()),
-            (None, None) => match &realms(text)[..] {
-                [only] => (given, Some(only.clone())),
-                _ => (given, None),
-            },
+        let (name, realm) = match given.rsplit_once('@') {
+            Some((name, realm)) => (name, Some(realm.to_owned())),
+            None => (given, self.default_realm(text)),
         };
 
         let shown = name.escape_debug();
         let realm =
             realm.ok_or_else(|| format!("the domain is not known; write {shown}@DOMAIN"))?;
         Ok(User::new(name, &realm))
+    }
+
+    /// Returns the registrar's first domain or, without a configuration, the only realm in `text`.
+    fn default_realm(&self, text: &str) -> Option<String> {
+        if let Some(domains) = &self.domains {
+            return domains.first().cloned();
+        }
+
+        match &realms(text)[..] {
+            [only] => Some(only.clone()),
+            _ => None,
+        }
     }
 
     /// Checks that a node would accept a line for `user`, and would read it as that user.

@@ -68,12 +68,14 @@ impl Admin {
     }
 }
 
-/// `[admin]` as written.
+/// `[admin]` or `[api]` as written.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RawAdmin {
     pub(super) listen: Option<Sourced<String>>,
     tls: Option<RawTlsFiles>,
     token_file: Option<Sourced<String>>,
+    /// Whether all local users, or none, are served on the default loopback address. Only `[admin]`
+    /// has this key.
     loopback: Option<Sourced<bool>>,
 }
 

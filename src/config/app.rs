@@ -1,7 +1,9 @@
 //! The applications' validated settings, from which the `Apps` of a node are built.
 //!
-//! Every node runs all applications, because it may take over calls from a member with different
-//! routes.
+//! An application is the built-in `answer`, the built-in `b2bua` with or without media relaying, or
+//! a *remote* one, whose logic runs in another program. The *dial plan* is the indexed form of the
+//! peers and routes, and selects the application for each new call. Every node runs all
+//! applications, because it may take over calls from a member with different routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -199,7 +201,8 @@ impl AppConfig {
         text
     }
 
-    /// Returns the purpose of each URL that calls and registrations post to.
+    /// Returns the purpose of each URL that calls and registrations post to, by which its errors
+    /// are reported.
     pub(crate) fn webhook_kinds(&self) -> BTreeMap<String, ServiceKind> {
         let mut kinds = BTreeMap::new();
         let mut add = |url: Option<&String>, kind| {
@@ -259,6 +262,7 @@ impl AppConfig {
         let mut options = self.answer.clone();
         options.media_address = media_address.unwrap_or(options.media_address);
 
+        // Unless new calls can reach `b2bua`, it gets no routes and `answer` gets no peers.
         let (peers, routes) = if self.serves(AppKind::B2bua) {
             (self.routes.clone(), dial_plan.clone())
         } else {
@@ -282,14 +286,17 @@ impl AppConfig {
         };
 
         let is_default = |config: &&RemoteConfig| config.settings.name == self.kind.name();
-        let apps = match self.remotes.iter().find(is_default) {
+        let mut apps = match self.remotes.iter().find(is_default) {
             Some(default) => Apps::from(remote(default)).with(answer).with(b2bua),
             None if self.kind == AppKind::Answer => Apps::from(answer).with(b2bua),
             None => Apps::from(b2bua).with(answer),
         };
-        let others = self.remotes.iter().filter(|config| !is_default(config));
-        let apps = others.map(remote).fold(apps, Apps::with);
-        let apps = self.tasks.iter().fold(apps, TaskConfig::add);
+        for config in self.remotes.iter().filter(|config| !is_default(config)) {
+            apps = apps.with(remote(config));
+        }
+        for task in &self.tasks {
+            apps = TaskConfig::add(apps, task);
+        }
         apps.with(relay)
     }
 

@@ -163,6 +163,7 @@ fn validate_peer_listeners(check: &mut Validator, raw: &RawConfig, sip: &[SipLis
 /// Decides whether unknown callers are served, and checks that `b2bua` is usable and not an open
 /// relay.
 fn admit_callers(check: &mut Validator, raw: &RawConfig, sip: &[SipListener], app: &mut AppConfig) {
+    // A listener beyond loopback can be reached by any host.
     let exposed = sip
         .iter()
         .find(|listener| !listener.listen.ip().is_loopback())

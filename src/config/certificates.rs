@@ -1,4 +1,7 @@
 //! The settings that name a TLS certificate and its key, and the reading of those files.
+//!
+//! `{ cert = FILE, key = FILE }` names both files. In `[sip] certificates`, an entry may also be a
+//! *stem*: a path without an extension, which stands for `PATH.pem` and `PATH.key`.
 
 use std::path::{Path, PathBuf};
 

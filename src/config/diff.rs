@@ -42,6 +42,7 @@ fn rules_depend_on(setting: &Setting) -> bool {
     table.starts_with("app.") || matches!(table, "sip.listener" | "registrar" | "media")
 }
 
+/// Whether a reload applies the setting, whatever else has changed.
 fn is_independently_reloadable(setting: &Setting) -> bool {
     matches!(
         (&*setting.table, &*setting.key),
@@ -106,6 +107,7 @@ impl ConfigDiff {
             _ => is_independently_reloadable(setting) || (applies_rules && is_rule(setting)),
         };
 
+        // The new configuration is the running one, with the settings that apply replaced.
         let mut config = Config {
             log_level: reloaded.log_level,
             trace: reloaded.trace,
@@ -127,6 +129,7 @@ impl ConfigDiff {
             config.app.tasks = tasks;
         }
 
+        // The list of settings is merged in the same way.
         let kept = current
             .settings
             .iter()

@@ -39,13 +39,13 @@ pub(super) fn validate(
         let balance = raw.balance.as_ref();
         let on_lost = raw.on_lost.as_ref();
         let hold = raw.hold.as_ref();
-        let Some(first) = balance.or(on_lost).or(hold) else {
+        let Some(first_key) = balance.or(on_lost).or(hold) else {
             continue;
         };
         if !is_bridged(route, kind) {
             let text = "only b2bua routes have this key; a webhook application sets `on_lost` in \
                         its `dial` command";
-            check.error(first, text);
+            check.error(first_key, text);
         }
 
         let mut farm = FarmOptions::default();
@@ -87,10 +87,12 @@ fn check_target(
     farm: &FarmOptions,
     routes: &Routes,
 ) {
+    // Placeholders such as `$1` are replaced, so that the target can be parsed.
     let sample = with_sample_values(&target.value);
     let address = next_hop_of(&sample, &[]).address();
 
-    // Only a peer with this very address, or with a host name, can account for the target.
+    // Calls are counted, and OPTIONS are sent, per address of a peer. The target's peer must
+    // therefore list this very address, or have a host name that may resolve to it.
     let peer = accounts::peer_for_target(&routes.peers, &sample)
         .map(|peer| &peer.rules)
         .filter(|rules| {

@@ -1,4 +1,8 @@
 //! Validates the keys of a `b2bua` route that passes the requests of phones to their PBX.
+//!
+//! Such a route makes callring a proxy in front of the PBX's servers. Phones register and subscribe
+//! at the PBX through callring, and with `auth = "server"` the PBX authenticates them. `balance =
+//! "hash"` sends the requests with the same key to the same server.
 
 use std::collections::BTreeSet;
 

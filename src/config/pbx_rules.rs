@@ -1,5 +1,8 @@
 //! Validates the settings that callring applies in place of a PBX, which cannot see a
 //! phone's address or transport.
+//!
+//! These are `local_networks`, `external_media_address`, `keep_transport` and `tls_server` of a
+//! `[[peer]]`, and `permit` of a route. docs/pbx-phones.md describes their effects.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -124,16 +127,19 @@ fn network(check: &mut Validator, given: &Sourced<String>, text: &str) -> Vec<Ip
 fn external_media(check: &mut Validator, raw: &RawPbx, peer: &Peer) -> BTreeMap<IpAddr, IpAddr> {
     let servers = &peer.rules.addresses;
     let entries = &raw.external_media_address;
-    let is_paired = !servers.is_empty() && [1, servers.len()].contains(&entries.len());
-    match (entries.first(), raw.local_networks.first()) {
-        (None, Some(given)) => check.error(given, "this setting needs `external_media_address`"),
-        (Some(given), None) => check.error(given, "this setting needs `local_networks`"),
-        (Some(given), _) if !is_paired => {
+    let has_address_per_server =
+        !servers.is_empty() && (entries.len() == 1 || entries.len() == servers.len());
+
+    if let Some(given) = entries.first() {
+        if raw.local_networks.is_empty() {
+            check.error(given, "this setting needs `local_networks`");
+        } else if !has_address_per_server {
             let text = "list the servers' IP addresses in `address`, and give one external \
                         address for all, or one for each";
             check.error(given, text);
         }
-        _ => {}
+    } else if let Some(given) = raw.local_networks.first() {
+        check.error(given, "this setting needs `external_media_address`");
     }
 
     let mut pairs = BTreeMap::new();

@@ -193,7 +193,8 @@ fn validate_peer(raw: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
         }
     }
 
-    if addresses.is_empty() && !names.iter().any(|name| name.called) {
+    let has_destination = !addresses.is_empty() || names.iter().any(|name| name.called);
+    if !has_destination {
         // Without an `address`, a peer that callring registers with is called at its registrar.
         let destination = raw
             .register
@@ -290,6 +291,7 @@ fn parse_target(text: &str) -> Result<PeerTarget, String> {
     })?;
     check_reachable(&uri).map_err(|reason| format!("\"{shown}\" cannot be reached: {reason}"))?;
 
+    // The destination is the URI without its scheme and its user.
     let destination = text.split_once(':').map_or(text, |(_, rest)| rest);
     let destination = destination
         .rsplit_once('@')
@@ -303,7 +305,7 @@ fn parse_target(text: &str) -> Result<PeerTarget, String> {
     Ok(match udp_destination(text, &[]) {
         Some(address) => PeerTarget::Address(address),
         None => PeerTarget::Name(PeerName {
-            // Only the outbound proxy may end in `;lr`.
+            // In a peer's list of names, a final `;lr` marks the outbound proxy.
             uri: format!("{scheme}:{}", destination.trim_end_matches(";lr")),
             called: true,
         }),
@@ -327,6 +329,7 @@ pub(super) fn find_addresses(
     routes: &[Route],
     problems: &mut Vec<Problem>,
 ) {
+    // The distinct targets of all routes, with sample values in place of their placeholders.
     let mut seen = HashSet::new();
     let targets: Vec<PeerTarget> = routes
         .iter()

@@ -1,4 +1,8 @@
 //! The raw, unvalidated settings. The environment overrides the file, and flags override both.
+//!
+//! Each value is a [`Sourced`], which records the line, variable or flag that gave it, so that an
+//! error can name its origin. A `Section` notes each key that is read from it, and its `finish`
+//! reports the remaining ones as unknown.
 
 use std::str::FromStr;
 

@@ -1,5 +1,12 @@
 //! Validates the `[[route]]` tables, and builds the routing table from them and the
 //! peers.
+//!
+//! A route has a `match`, with regular expressions on the request, and an application. For `b2bua`
+//! it also has targets in `to`. These are *templates*: URIs with placeholders, such as `$1` for a
+//! group of a pattern. A route is *bridged* if `b2bua` handles it.
+//!
+//! [`validate`] checks each route on its own. The other public functions check the routes against
+//! the users and listeners, and `app_validation` calls them once those are known.
 
 mod methods;
 mod pattern_lint;
@@ -109,7 +116,8 @@ fn validate_route(
     let overrides_app = kind != defaults.app;
     let replicates_early = match choice(raw.when.as_ref(), &keywords::WHEN, problems) {
         Some(when) => Some(when == ReplicateFrom::Early),
-        // An application that bridges two legs has more to lose while one of them rings.
+        // The route's own application selects the default. Only `answer` waits with replication
+        // until a call is confirmed, because it has no second leg to lose during ringing.
         None if overrides_app && !defaults.has_when => Some(kind != AppKind::Answer),
         None => None,
     };
@@ -170,7 +178,7 @@ fn validate_match(
 
 fn invalid_name(name: &Sourced<String>) -> Option<Problem> {
     let text = &name.value;
-    // A route without a name is reported by its number.
+    // A route without a name is reported by its number, so a name must not look like one.
     let is_valid = text.chars().count() <= NAME_CHARS_MAX
         && !text.contains(char::is_control)
         && !text.trim().bytes().all(|byte| byte.is_ascii_digit());
@@ -188,7 +196,8 @@ fn invalid_templates(raw: &RawRoute, matches: &Matches) -> Vec<Problem> {
     let compiled = [&matches.uri, &matches.to, &matches.from]
         .into_iter()
         .flatten();
-    if written.count() != compiled.count() + matches.header.iter().count() {
+    let are_all_compiled = written.count() == compiled.count() + matches.header.iter().count();
+    if !are_all_compiled {
         return Vec::new();
     }
 

@@ -1,4 +1,8 @@
 //! Compares the settings that all members should share, also between releases.
+//!
+//! Members first compare a hash of those settings. Another release may compute that hash
+//! differently, and it does not show what differs, so this module compares the listed settings key
+//! by key.
 
 use std::collections::BTreeMap;
 

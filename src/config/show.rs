@@ -120,6 +120,8 @@ impl SettingList {
         self.item = item;
     }
 
+    /// Adds a setting with its effective `value`. `given` provides its origin, unless it is a
+    /// default.
     fn add<T>(&mut self, key: &str, value: impl Serialize, given: &Option<Sourced<T>>) {
         self.add_from(key, json!(value), given.as_ref().map(|given| &given.place));
     }
@@ -157,6 +159,7 @@ impl SettingList {
             "peer" | "route" | "task" | "media" | "http"
         );
 
+        // `list_listeners` has listed every key of the listeners.
         let is_listed = || written.table == "sip.listener" || self.settings.iter().any(is_same_key);
         if is_table_array || !is_listed() {
             self.settings.push(Setting {
@@ -351,6 +354,7 @@ fn redact_url(scheme: &str, rest: &str) -> String {
     };
 
     let (login, location) = login_end.map_or(("", rest), |at| ("(secret)", &rest[at..]));
+    // A URL in a header may be in angle brackets.
     let end = if location.ends_with('>') { ">" } else { "" };
     match location.find(['?', '#']) {
         Some(at) => format!("{scheme}://{login}{}(secret){end}", &location[..=at]),
@@ -390,10 +394,19 @@ fn redact_text(key: &str, text: String) -> String {
     let is_header = key == "add";
     let is_scheme = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphabetic());
 
-    match (text.split_once(':'), text.split_once("://")) {
-        (Some((name, _)), _) if is_header && is_secret_header(name) => format!("{name}: (secret)"),
-        (Some((scheme @ ("sip" | "sips"), rest)), _) => redact_sip_uri(scheme, rest),
-        (_, Some((scheme, rest))) if is_header || is_scheme(scheme) => redact_url(scheme, rest),
+    let Some((prefix, rest)) = text.split_once(':') else {
+        return text;
+    };
+    if is_header && is_secret_header(prefix) {
+        return format!("{prefix}: (secret)");
+    }
+    if matches!(prefix, "sip" | "sips") {
+        return redact_sip_uri(prefix, rest);
+    }
+
+    // In a header, the text before `://` also contains the header's name.
+    match text.split_once("://") {
+        Some((scheme, rest)) if is_header || is_scheme(scheme) => redact_url(scheme, rest),
         _ => text,
     }
 }

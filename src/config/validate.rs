@@ -1,5 +1,9 @@
-//! Validates the raw settings (ranges, keywords and conflicts) and applies the defaults. Collects
-//! all errors before it fails.
+//! Validates the raw settings (ranges, keywords and conflicts), and applies the defaults.
+//!
+//! [`validate`] calls the validation of every table. This file has those of `[node]`, the SIP
+//! listeners, `[cluster]` and `[replication]`. Each records its errors and warnings in a shared
+//! [`Validator`], named `check`, and continues with a default, so that one run finds them all. A
+//! variable named `given` holds a value as the user wrote it, together with its origin.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
@@ -150,6 +154,7 @@ fn without_follow_up_errors(mut problems: Vec<Problem>) -> Vec<Problem> {
         .filter_map(key)
         .collect();
 
+    // The error for a missing key is reported at its table, and begins with the key's name.
     problems.retain(|problem| {
         let missing_key = problem
             .text
@@ -226,10 +231,11 @@ fn validate_listeners(check: &mut Validator, raw_listeners: &[RawListener]) -> V
 
         let transport = listener.transport;
         let bound = listener.listen;
-        let taken = |other: &SipListener| {
+        // A UDP listener and a TCP-based one can have the same address.
+        let conflicts = |other: &SipListener| {
             other.listen == bound && other.transport.is_stream() == transport.is_stream()
         };
-        if bound.port() != 0 && listeners.iter().any(taken) {
+        if bound.port() != 0 && listeners.iter().any(conflicts) {
             let text = format!("{}://{bound} is configured twice", transport.uri_name());
             check.error(&raw.listen, text);
         }
@@ -290,24 +296,11 @@ fn sip_listener(check: &mut Validator, raw: &RawListener) -> Option<SipListener>
 
     let scopes = [("node", Scope::Node), ("cluster", Scope::Cluster)];
     let scope = check.choice(raw.scope.as_ref(), &scopes, Scope::Node);
-    let advertise = match (&raw.advertise, parsed.advertise) {
-        (Some(key), Some(_)) => {
-            let text = "the advertised address is set twice; remove either `advertise` or \
-                        ?advertise= in `listen`";
-            check.error(key, text);
-            None
-        }
-        (Some(key), None) => match advertised(&key.value) {
-            Ok(advertise) => Some(advertise),
-            Err(text) => {
-                check.error(key, text);
-                None
-            }
-        },
-        (None, inline) => inline,
-    };
+    let advertise = advertised_address(check, raw.advertise.as_ref(), parsed.advertise);
 
-    if parsed.listen.ip().is_unspecified() && advertise.is_none() && raw.advertise.is_none() {
+    // An invalid `advertise` already has its own error.
+    let lacks_advertise = advertise.is_none() && raw.advertise.is_none();
+    if parsed.listen.ip().is_unspecified() && lacks_advertise {
         let text = format!(
             "{} is a wildcard address, so the listener needs an address to advertise in \
              Contact and Via, e.g. {}://{}?advertise=sip.example.com:{}",
@@ -352,6 +345,28 @@ fn sip_listener(check: &mut Validator, raw: &RawListener) -> Option<SipListener>
     listener.origins = origins;
     listener.proxies = proxies;
     Some(listener)
+}
+
+/// Returns the address that a listener advertises. It is given either by the key `advertise`, or by
+/// `?advertise=` in the listener's URL.
+fn advertised_address(
+    check: &mut Validator,
+    key: Option<&Sourced<String>>,
+    in_url: Option<String>,
+) -> Option<String> {
+    let Some(key) = key else {
+        return in_url;
+    };
+    if in_url.is_some() {
+        let text = "the advertised address is set twice; remove either `advertise` or \
+                    ?advertise= in `listen`";
+        check.error(key, text);
+        return None;
+    }
+
+    advertised(&key.value)
+        .map_err(|text| check.error(key, text))
+        .ok()
 }
 
 /// Validates a web origin (RFC 6454 6.1).
@@ -517,7 +532,8 @@ fn validate_replication(check: &mut Validator, raw: &RawConfig, clustered: bool)
         check.error(app_data, format!("app_data = false is {NOT_YET}"));
     }
 
-    // An application that bridges two legs has more to lose while one of them rings.
+    // Calls of `answer` are replicated once they are confirmed. Those of any other application are
+    // replicated earlier, because bridging two legs has more state to lose while one of them rings.
     let bridges = raw.app.as_ref().is_some_and(|app| app.value != "answer");
     let default_when = if bridges {
         ReplicateFrom::Early

@@ -26,7 +26,7 @@ pub(super) fn validate(
         return match kind {
             AppKind::Remote(_) => vec![Method::Invite],
             AppKind::B2bua => vec![Method::Invite, Method::Message],
-            _ => vec![Method::Invite, Method::Subscribe],
+            AppKind::Answer => vec![Method::Invite, Method::Subscribe],
         };
     }
 
@@ -42,15 +42,24 @@ pub(super) fn validate(
 
 /// Parses a method, and checks that the application `kind` handles it.
 fn parse(name: &str, kind: AppKind) -> Result<Method, String> {
-    let found = ROUTED.into_iter().find(|(other, _)| *other == name);
-    match (found.map(|(_, method)| method), kind) {
-        (Some(method @ Method::Invite), _) | (Some(method), AppKind::B2bua) => Ok(method),
-        (_, AppKind::Remote(app)) => Err(format!("the application {app} handles only INVITE")),
-        (Some(method @ Method::Subscribe), _) => Ok(method),
-        (Some(_), _) => Err(format!(
+    let method = ROUTED
+        .into_iter()
+        .find(|(routed_name, _)| *routed_name == name)
+        .map(|(_, method)| method);
+
+    if let AppKind::Remote(app) = kind
+        && method != Some(Method::Invite)
+    {
+        return Err(format!("the application {app} handles only INVITE"));
+    }
+
+    match method {
+        Some(method @ (Method::Invite | Method::Subscribe)) => Ok(method),
+        Some(method) if kind == AppKind::B2bua => Ok(method),
+        Some(_) => Err(format!(
             "answer does not handle {name}; set app = \"b2bua\" on this route"
         )),
-        (None, _) => Err(format!(
+        None => Err(format!(
             "\"{}\" cannot be routed; expected one of {}, or a list of them",
             name.escape_debug(),
             ROUTED.map(|(name, _)| name).join(", ")

@@ -1,12 +1,16 @@
 //! Recognises URI patterns that are valid regular expressions but cannot match what was meant.
+//!
+//! A route's pattern is applied to the whole URI, whereas other dial plans match only the number.
+//! The mistakes are therefore an Asterisk pattern, an unescaped `+`, a pattern that ends after the
+//! number, and one that starts with the number.
 
 /// The schemes with which a pattern for a whole URI may start.
 const SCHEMES: [&str; 3] = ["sip", "tel", "urn"];
 
+const WHOLE: &str = "the pattern is applied to the whole URI, such as sip:0301234@example.com";
+
 /// Returns a warning with a remedy if `pattern` is a common mistake.
 pub(super) fn check(pattern: &str) -> Option<String> {
-    const WHOLE: &str = "the pattern is applied to the whole URI, such as sip:0301234@example.com";
-
     if let Some(translated) = from_asterisk(pattern) {
         return Some(format!(
             "this is an Asterisk pattern, but a regular expression for the whole URI is expected; \
@@ -17,16 +21,24 @@ pub(super) fn check(pattern: &str) -> Option<String> {
         return Some("`+` repeats the colon before it; write `\\+` for a plus sign".to_owned());
     }
 
+    // A pattern that is not anchored at the start can match anywhere in the URI.
     let body = pattern.strip_prefix('^')?;
-    if let Some(number) = body.strip_prefix("sip:") {
-        let number = number
-            .strip_suffix('$')
-            .filter(|number| is_number(number))?;
-        return Some(format!(
-            "{WHOLE}, so a host follows the number; write '^sip:{number}@'"
-        ));
+    match body.strip_prefix("sip:") {
+        Some(after_scheme) => check_missing_host(after_scheme),
+        None => check_missing_scheme(body),
     }
+}
 
+/// Recognises a pattern such as `^sip:123$`, given its text after `^sip:`.
+fn check_missing_host(after_scheme: &str) -> Option<String> {
+    let number = after_scheme.strip_suffix('$')?;
+    is_number(number)
+        .then(|| format!("{WHOLE}, so a host follows the number; write '^sip:{number}@'"))
+}
+
+/// Recognises a pattern such as `^123`, given its text after `^`.
+fn check_missing_scheme(body: &str) -> Option<String> {
+    // Opening brackets are skipped, to find what the first character of a match must be.
     let start = body
         .trim_start_matches("(?:")
         .trim_start_matches(['(', '[']);
@@ -35,7 +47,8 @@ pub(super) fn check(pattern: &str) -> Option<String> {
             .iter()
             .any(|prefix| start.starts_with(prefix))
         || body.starts_with(|first: char| first.is_ascii_alphabetic());
-    if !starts_with_user || body.replace("(?:", "").contains(':') {
+    let matches_colon = body.replace("(?:", "").contains(':');
+    if !starts_with_user || matches_colon {
         return None;
     }
 
