@@ -1,4 +1,9 @@
 //! `callring dev`: runs nodes, a media engine, a speech server and a web phone for one application.
+//!
+//! The nodes and rtpengine are child processes, whose files are in a temporary directory. This
+//! process runs an HTTP server for the page with the phone (`page`), for the services that the
+//! nodes use (`services`) and for the built-in application (`menu`). Its main thread follows the
+//! nodes' logs, and prints each event and response (`transcript`).
 
 mod journal;
 mod menu;
@@ -85,6 +90,7 @@ fn is_installed(program: &str) -> bool {
 }
 
 impl DevArgs {
+    /// Returns whether the URL is that of a voice agent's bot. Fails for an unknown scheme.
     fn is_agent(&self) -> Result<bool, DemoError> {
         let Some(url) = &self.url else {
             return Ok(false);
@@ -107,10 +113,12 @@ impl DevArgs {
 
     /// Returns the lines of `[app.dev]`. Those of `--set` replace the others.
     fn settings(&self, addresses: &Addresses) -> Result<Vec<String>, DemoError> {
-        let mut keys = Vec::new();
+        let mut overridden_keys = Vec::new();
         for line in &self.settings {
             match line.split_once('=') {
-                Some((key, _)) if toml::de::DeTable::parse(line).is_ok() => keys.push(key.trim()),
+                Some((key, _)) if toml::de::DeTable::parse(line).is_ok() => {
+                    overridden_keys.push(key.trim())
+                }
                 _ => {
                     return Err(DemoError(format!(
                         "--set {line}: expected KEY=VALUE in TOML, with quotes around a text, \
@@ -152,7 +160,7 @@ impl DevArgs {
 
         let defaults = defaults
             .iter()
-            .filter(|(key, value)| !keys.contains(key) && !value.is_null())
+            .filter(|(key, value)| !overridden_keys.contains(key) && !value.is_null())
             .map(|(key, value)| format!("{key} = {value}"));
         Ok(defaults.chain(self.settings.iter().cloned()).collect())
     }
@@ -209,6 +217,7 @@ pub(super) fn run(args: &DevArgs) -> Result<bool, DemoError> {
 
     let must_stop = Arc::new(AtomicBool::new(false));
     let flag = must_stop.clone();
+    // A signal requests a graceful stop. If that takes too long, all processes are killed.
     watch_signals(move || {
         flag.store(true, Ordering::Relaxed);
         std::thread::sleep(STOP_TIMEOUT);
@@ -249,6 +258,8 @@ fn serve(
         engine.table(),
         json!(spool.to_string_lossy())
     );
+
+    // An invalid `--set` is reported here, before a node fails to start with it.
     let env = crate::config::Env::default();
     crate::config::Config::load(Some(("[app.dev]", &tables)), &env, &Default::default())
         .map_err(|problems| DemoError(problems.0[0].text.clone()))?;
@@ -267,6 +278,7 @@ fn serve(
             is_stopping = nodes.stop().is_ok();
         }
 
+        // This is checked before the logs are read, so that a node's last lines are shown too.
         let is_running = nodes.is_running();
         transcript::show(&nodes.read_logs()?, &journal);
         if is_running {

@@ -23,6 +23,13 @@ use crate::proto::sip::Method;
 /// One in this many calls is ended by the cluster instead of the user agent.
 const HANG_UP_EVERY: usize = 5;
 
+/// An answered call, and the INVITE that has set it up.
+#[derive(Clone, Copy)]
+struct AnsweredCall {
+    call: CallNo,
+    invite: TransactionNo,
+}
+
 /// A call of the demo and its placement in the cluster.
 struct DemoCall {
     call: CallNo,
@@ -33,6 +40,7 @@ struct DemoCall {
     outsider: usize,
     /// True if the cluster is to end the call.
     is_ended_by_cluster: bool,
+    /// True once the call has continued after the kill, and ended normally.
     survived: bool,
 }
 
@@ -44,7 +52,7 @@ pub(super) fn run(
 ) -> Result<bool, DemoError> {
     steps::start_cluster(args, &mut cluster, "one replica per call", printer)?;
     let phone = Phone::bind(([127, 0, 0, 1], 0).into())?;
-    let (answered, called) = set_up(args, &cluster, &phone, printer)?;
+    let (answered, invites) = set_up(args, &cluster, &phone, printer)?;
     let (victim, mut demo_calls) = locate_calls(&cluster, &phone, &answered, printer)?;
 
     let name = cluster.node(victim).name().to_owned();
@@ -58,7 +66,7 @@ pub(super) fn run(
     steps::pause(args, &cluster, victim, &commands, printer);
 
     let (mut batches, history) = continue_calls(&cluster, &phone, &mut demo_calls, killed, printer);
-    batches.insert(0, called);
+    batches.insert(0, invites);
     batches.extend(hang_up(&cluster, &phone, &mut demo_calls, printer));
 
     steps::table(&batches, printer);
@@ -70,13 +78,13 @@ pub(super) fn run(
     Ok(print_result(args, &demo_calls, printer))
 }
 
-/// Sets up all calls through the first node. Returns the answered calls with their INVITEs.
+/// Sets up all calls through the first node. Returns the answered ones, and the INVITEs' results.
 fn set_up(
     args: &DemoArgs,
     cluster: &Cluster,
     phone: &Phone,
     printer: &Printer,
-) -> Result<(Vec<(CallNo, TransactionNo)>, BatchResult), DemoError> {
+) -> Result<(Vec<AnsweredCall>, BatchResult), DemoError> {
     let first = cluster.node(0);
     let start = Instant::now();
     let mut invites = Vec::new();
@@ -91,8 +99,11 @@ fn set_up(
     let calls = phone.look(|agent| {
         invites
             .iter()
-            .map(|invite| (agent.exchange(*invite).call, *invite))
-            .filter(|(call, _)| agent.call(*call).was_answered())
+            .map(|invite| AnsweredCall {
+                call: agent.exchange(*invite).call,
+                invite: *invite,
+            })
+            .filter(|placed| agent.call(placed.call).was_answered())
             .collect::<Vec<_>>()
     });
 
@@ -116,7 +127,7 @@ fn set_up(
 fn locate_calls(
     cluster: &Cluster,
     phone: &Phone,
-    answered: &[(CallNo, TransactionNo)],
+    answered: &[AnsweredCall],
     printer: &Printer,
 ) -> Result<(usize, Vec<DemoCall>), DemoError> {
     // An ACK may still be in flight when its 200 has arrived.
@@ -145,7 +156,7 @@ fn locate_calls(
     let victim_name = cluster.node(victim).name().to_owned();
 
     let mut demo_calls = Vec::new();
-    for (index, &(call, invite)) in answered.iter().enumerate() {
+    for (index, &AnsweredCall { call, invite }) in answered.iter().enumerate() {
         let listed = &listed_calls[&call];
         let outsiders: Vec<usize> = (0..cluster.nodes().len())
             .filter(|node| {
@@ -155,6 +166,7 @@ fn locate_calls(
                     && !listed.replicas.iter().any(|replica| replica == name)
             })
             .collect();
+        // The calls are spread over their possible outsiders.
         let outsider = *outsiders
             .get(index % outsiders.len().max(1))
             .ok_or_else(|| DemoError("every node is the owner or a replica of this call".into()))?;
@@ -175,11 +187,11 @@ fn locate_calls(
 fn await_listed_calls(
     cluster: &Cluster,
     phone: &Phone,
-    answered: &[(CallNo, TransactionNo)],
+    answered: &[AnsweredCall],
 ) -> Result<BTreeMap<CallNo, ListedCall>, DemoError> {
     let by_id: BTreeMap<String, CallNo> = answered
         .iter()
-        .map(|(call, _)| (phone.call(*call).call_id, *call))
+        .map(|AnsweredCall { call, .. }| (phone.call(*call).call_id, *call))
         .collect();
 
     let until = Instant::now() + Duration::from_secs(5);

@@ -1,6 +1,11 @@
 //! `callring demo` and `callring rehearse`: start a cluster of processes on loopback, place calls,
 //! kill a node and report what happened to the calls.
 //!
+//! Each scenario has a module: `failover` is the default, and `registration`, `balancer`, `server`,
+//! `agent` and `rehearsal` are selected by flags. A scenario returns `Ok(false)` if it ran to its
+//! end but lost a call, and an error if it could not run. `callring dev` and `callring test-call`
+//! are here too, because they use the same processes and user agents.
+//!
 //! The process tests reuse the cluster and the user agents of this module.
 
 mod agent;
@@ -147,7 +152,7 @@ fn rehearse_locally<'a>(
     script: impl FnOnce(String, Vec<SocketAddr>) -> rehearsal::Script<'a>,
 ) -> Result<bool, DemoError> {
     let mut plan = Plan::new(std::env::current_exe()?);
-    // As in `run_scenario`, one replica may have been skipped until the kill.
+    // On a busy machine, one replica may be skipped as silent just before the kill.
     plan.copies = 3;
     let cluster = Cluster::new(plan)?;
     let printer = Printer::new();
@@ -201,8 +206,8 @@ fn run_scenario(args: &DemoArgs) -> Result<bool, DemoError> {
 
     let mut plan = Plan::new(std::env::current_exe()?);
     if args.phones || args.agent {
-        // The kill comes at once, and on a busy machine one replica may have been skipped until
-        // then.
+        // The kill follows the setup at once. On a busy machine, one replica may have been skipped
+        // as silent by then, so a second one is needed.
         plan.copies = 3;
     }
 

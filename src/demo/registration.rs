@@ -1,6 +1,12 @@
 //! `demo --phones`: user agents register with one node, that node is killed, and each user is
 //! called via the other nodes. TCP clients lose their connection, so their calls wait until they
 //! register again.
+//!
+//! 1. [`register`]: all phones register with the first node. Those over UDP share one socket.
+//! 2. [`kill`]: that node is killed.
+//! 3. [`call`]: one caller dials every phone. Those over UDP answer, and the other calls wait.
+//! 4. [`reconnect`]: the phones over TCP register with other nodes, and their calls ring.
+//! 5. [`hang_up`]: the caller ends all calls. A phone is *reached* if it receives the BYE.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -186,7 +192,7 @@ fn call(
 
     let mut requests: Vec<TransactionNo> = Vec::new();
     for (count, ua) in uas.iter_mut().enumerate() {
-        // Waiting calls do not count towards the window.
+        // The calls to phones over TCP stay pending, so they do not count as outstanding requests.
         wait_for_window(caller, requests.get(tcp..).unwrap_or_default());
         printer.progress(&format!("call {} of {total}", count + 1));
         let node = live_nodes[count % live_nodes.len()];

@@ -1,6 +1,10 @@
 //! The scenario of `rehearse` and `demo --app`: callers record audio while an application, a node
 //! and a media server are killed in turn. The received audio is reported and checked after each
 //! kill.
+//!
+//! The scenario is the same for every [`RehearsalTarget`], which determines how a component is
+//! killed and what the callers should then receive. A *span* is a period in which a caller received
+//! one class of audio, such as a tone, silence or no packets.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
@@ -109,6 +113,22 @@ enum KillsOutcome {
     Survived(Vec<&'static str>),
     /// A call failed at the described stage.
     Failed(String),
+}
+
+/// The state of the wait for one caller's audio.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AudioWait {
+    Pending,
+    Received,
+    CallEnded,
+}
+
+/// The event that ends the wait for a BYE at one node.
+#[derive(PartialEq, Eq)]
+enum ByeProgress {
+    /// It has a final response, or has timed out.
+    Completed,
+    Retransmitted,
 }
 
 /// Runs the rehearsal. Returns true if every caller received the expected audio and could hang up.
@@ -221,22 +241,24 @@ impl Rehearsal<'_> {
             AUDIO_PACKETS_MIN
         };
 
-        // A caller's entry is `None` until its audio has arrived or its call has ended.
-        let mut found = vec![None; self.callers.len()];
-        while found.contains(&None) && since.elapsed() < self.script.timeout {
+        let mut states = vec![AudioWait::Pending; self.callers.len()];
+        while states.contains(&AudioWait::Pending) && since.elapsed() < self.script.timeout {
             std::thread::sleep(Duration::from_millis(10));
-            for (caller, found) in self.callers.iter().zip(&mut found) {
+            for (caller, wait) in self.callers.iter().zip(&mut states) {
                 match state(caller) {
-                    CallState::Ended(_) => *found = Some(false),
+                    CallState::Ended(_) => *wait = AudioWait::CallEnded,
                     CallState::Answered if caller.hears(since, wanted) >= packets => {
-                        *found = Some(true);
+                        *wait = AudioWait::Received;
                     }
                     _ => {}
                 }
             }
         }
 
-        found.into_iter().map(|found| found == Some(true)).collect()
+        states
+            .into_iter()
+            .map(|wait| wait == AudioWait::Received)
+            .collect()
     }
 
     /// Prints the audio that each caller has received since `since`. Returns true if all of it is
@@ -315,13 +337,17 @@ impl Rehearsal<'_> {
 
             // Wait until the BYE has completed, or has been retransmitted to this node.
             let remaining = self.script.timeout.saturating_sub(start.elapsed());
-            let is_complete = phone.wait(remaining, |agent| {
+            let progress = phone.wait(remaining, |agent| {
                 let bye = agent.exchange(bye);
-                let is_complete = bye.outcome.is_some();
-                (is_complete || bye.transmissions > sent).then_some(is_complete)
+                if bye.outcome.is_some() {
+                    Some(ByeProgress::Completed)
+                } else if bye.transmissions > sent {
+                    Some(ByeProgress::Retransmitted)
+                } else {
+                    None
+                }
             });
-            let is_still_pending = is_complete == Some(false);
-            if !is_still_pending {
+            if progress != Some(ByeProgress::Retransmitted) {
                 break;
             }
         }
@@ -343,6 +369,7 @@ fn longest_gap(spans: &[(AudioClass, Duration)]) -> Duration {
         .unwrap_or_default()
 }
 
+/// Lists the spans in order or, if there are many, the total duration of each class.
 fn describe_spans(spans: &[(AudioClass, Duration)]) -> String {
     let list = |spans: &[(AudioClass, Duration)]| {
         let texts = spans

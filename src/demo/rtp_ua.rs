@@ -1,5 +1,9 @@
 //! A user agent with one call and G.711 audio over plain RTP. It sends a tone, silence or given
 //! samples, and DTMF (RFC 4733), and records all audio that it receives.
+//!
+//! A [`Phone`] does the signalling. One further thread sends a packet every 20 ms, and receives in
+//! between. Each received packet is classified as a tone, other audio or silence, so that a test
+//! can check what the caller would have heard.
 
 use std::collections::VecDeque;
 use std::io;
@@ -220,7 +224,9 @@ impl Shared {
         };
 
         let dtmf = locked(&self.dtmf_queue).pop_front();
-        let (marker_and_type, start, payload) = match dtmf.zip(remote.dtmf_payload_type) {
+        // `timestamp_packet` is the number of the packet whose time is the RTP timestamp.
+        let (marker_and_type, timestamp_packet, payload) = match dtmf.zip(remote.dtmf_payload_type)
+        {
             // The first packet of an event has the marker bit, and all have its timestamp.
             Some((dtmf, payload_type)) => (
                 payload_type | u8::from(dtmf.index == 0) << 7,
@@ -237,7 +243,7 @@ impl Shared {
         let packet: [&[u8]; 5] = [
             &[RTP_VERSION_2, marker_and_type],
             &(count as u16).to_be_bytes(),
-            &start.wrapping_mul(PACKET_SAMPLES).to_be_bytes(),
+            &timestamp_packet.wrapping_mul(PACKET_SAMPLES).to_be_bytes(),
             &ssrc.to_be_bytes(),
             &payload,
         ];

@@ -1,4 +1,4 @@
-//! Audio processing for the demo: tone detection, µ-law encoding and summaries of received packets.
+//! Audio processing for the demo: tone detection and summaries of received packets.
 
 use std::f64::consts::TAU;
 use std::fmt;

@@ -42,7 +42,7 @@ pub(super) async fn check(config: &Config, cluster: &Cluster, pki: &Pki) -> Vec<
     results.dyn_sort_by_key(|(index, _)| *index);
     let mut findings: Vec<Finding> = results.into_iter().filter_map(|(_, found)| found).collect();
 
-    // One responding seed is enough to join.
+    // One responding seed is enough to join, so the failures of the others become warnings.
     if findings.iter().any(|finding| finding.level == Level::Ok) {
         for finding in &mut findings {
             finding.level = finding.level.min(Level::Warn);
@@ -66,6 +66,7 @@ async fn check_seed(
         }
     };
 
+    // The addresses are tried in turn, until one gives a result other than no response.
     let mut last_failure = None;
     for address in addresses {
         if own_addresses.contains(&Some(address)) {

@@ -1,5 +1,8 @@
 //! Checks whether each listening address is free, used by this node itself, or used by another
 //! process.
+//!
+//! An address is tested by binding it. If that fails because it is in use, the result depends on
+//! whether the node itself is already running.
 
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
@@ -21,20 +24,20 @@ const NAME_TIMEOUT: Duration = Duration::from_secs(2);
 const SIP_PORT: &str = "SIP port";
 
 pub(super) async fn check(config: &Config) -> Vec<Finding> {
-    let running = is_running(config).await;
+    let running_node = is_running(config).await.then_some(&*config.name);
     let mut findings = Vec::new();
 
     for listener in &config.sip {
         if listener.transport.is_stream() {
             let bound = open_tcp(listener.listen, false).map(drop);
             let address = format!("tcp {}", listener.listen);
-            findings.push(assess(SIP_PORT, &address, bound, running, config));
+            findings.push(assess(SIP_PORT, &address, bound, running_node));
         } else {
-            findings.push(udp_port(SIP_PORT, listener.listen, running, config));
+            findings.push(udp_port(SIP_PORT, listener.listen, running_node));
         }
     }
     if let Some(cluster) = &config.cluster {
-        findings.push(udp_port("cluster port", cluster.listen, running, config));
+        findings.push(udp_port("cluster port", cluster.listen, running_node));
     }
 
     let api = config.api.iter().map(|api| ("api port", api.listen));
@@ -44,12 +47,11 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
             subject,
             &format!("tcp {listen}"),
             bound,
-            running,
-            config,
+            running_node,
         ));
     }
 
-    if !running
+    if running_node.is_none()
         && let Some(Loopback { address, .. }) = &config.admin_loopback
         && let Err(error) = TcpListener::bind(address)
     {
@@ -80,18 +82,18 @@ async fn is_running(config: &Config) -> bool {
     matches!(response, Ok(Ok(state)) if state.name == config.name)
 }
 
-fn udp_port(subject: &str, listen: SocketAddr, running: bool, config: &Config) -> Finding {
+fn udp_port(subject: &str, listen: SocketAddr, running_node: Option<&str>) -> Finding {
     let bound = open(listen, BindOptions::default()).map(drop);
-    assess(subject, &format!("udp {listen}"), bound, running, config)
+    assess(subject, &format!("udp {listen}"), bound, running_node)
 }
 
-/// Describes the result of an attempt to bind `address`. `running` is true if this node runs.
+/// Describes the result of an attempt to bind `address`. `running_node` is the name of this node,
+/// if it is running.
 fn assess(
     subject: &str,
     address: &str,
     bound: io::Result<()>,
-    running: bool,
-    config: &Config,
+    running_node: Option<&str>,
 ) -> Finding {
     let Err(error) = bound else {
         return Finding::ok(subject, format!("{address} is free"));
@@ -99,13 +101,10 @@ fn assess(
 
     let port = address.rsplit(':').next().unwrap_or_default();
     match error.kind() {
-        ErrorKind::AddrInUse if running => {
-            let name = &config.name;
-            Finding::ok(
-                subject,
-                format!("{address} is in use by {name}, which is running"),
-            )
-        }
+        ErrorKind::AddrInUse if let Some(name) = running_node => Finding::ok(
+            subject,
+            format!("{address} is in use by {name}, which is running"),
+        ),
         ErrorKind::AddrInUse => Finding::fail(
             subject,
             format!(
@@ -113,6 +112,7 @@ fn assess(
                  it, or choose another port"
             ),
         ),
+        // A SIP listener may have a virtual IP, which another machine holds at present.
         ErrorKind::AddrNotAvailable if subject == SIP_PORT => Finding::warn(
             subject,
             format!(

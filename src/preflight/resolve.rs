@@ -24,7 +24,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
     };
 
     let mut findings = Vec::new();
-    for uri in names(config) {
+    for uri in uris_to_resolve(config) {
         let Ok(parsed) = Uri::parse(&uri) else {
             continue; // The configuration is already validated.
         };
@@ -70,7 +70,7 @@ fn usable_transports(config: &Config) -> Vec<Transport> {
 
 /// Returns the URIs of peers and routes that have a host name or a transport. Hosts that contain a
 /// placeholder are skipped.
-fn names(config: &Config) -> BTreeSet<String> {
+fn uris_to_resolve(config: &Config) -> BTreeSet<String> {
     let routes = &config.app.routes;
     let peers = routes
         .peers
@@ -82,13 +82,7 @@ fn names(config: &Config) -> BTreeSet<String> {
         .iter()
         .flat_map(|route| &route.to)
         .filter(|target| !target.starts_with(REGISTERED))
-        .map(|target| {
-            let (scheme, rest) = target.split_once(':').unwrap_or(("sip", target));
-            let host_port = rest
-                .rsplit_once('@')
-                .map_or(rest, |(_, host_port)| host_port);
-            next_hop_uri(&format!("{scheme}:{host_port}"), &[])
-        });
+        .map(|target| without_user(target));
 
     let is_name = |uri: &String| {
         let parsed = Uri::parse(uri);
@@ -97,4 +91,13 @@ fn names(config: &Config) -> BTreeSet<String> {
         !uri.contains('$') && parsed.is_ok_and(needs_lookup)
     };
     peers.chain(targets).filter(is_name).collect()
+}
+
+/// Returns the URI of a target's next hop. The user is removed, because it may be a placeholder.
+fn without_user(target: &str) -> String {
+    let (scheme, rest) = target.split_once(':').unwrap_or(("sip", target));
+    let host_port = rest
+        .rsplit_once('@')
+        .map_or(rest, |(_, host_port)| host_port);
+    next_hop_uri(&format!("{scheme}:{host_port}"), &[])
 }

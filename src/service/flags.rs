@@ -69,11 +69,15 @@ impl Settings {
     /// Rejects the flags and variables that select an application, for a program that embeds its
     /// own.
     pub(super) fn reject_app_flags(&self, env: &Env) -> Result<(), String> {
-        let open = self.open.then_some("--open");
-        let given = [self.app.as_ref().map(|_| "--app"), open];
-        let set = ["CALLRING_APP", "CALLRING_OPEN"].map(|name| env.get(name).map(|_| name));
+        let flags = [
+            self.app.is_some().then_some("--app"),
+            self.open.then_some("--open"),
+        ];
+        let variables = ["CALLRING_APP", "CALLRING_OPEN"]
+            .into_iter()
+            .filter(|name| env.get(name).is_some());
 
-        match given.into_iter().chain(set).flatten().next() {
+        match flags.into_iter().flatten().chain(variables).next() {
             None => Ok(()),
             Some(name) => Err(format!(
                 "{name} does not apply: this program has its own application; remove it"

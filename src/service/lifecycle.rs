@@ -58,7 +58,10 @@ pub struct NodeArgs {
 /// Runs a node, and flushes the log queue afterwards, even after a panic.
 pub(super) fn run(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -> Outcome {
     let outcome = catch_unwind(AssertUnwindSafe(|| start_and_serve(args, embedded, env)));
-    if !log_queue::flush(LOG_FLUSH_TIMEOUT) && !matches!(outcome, Ok(Ok(()))) {
+
+    let is_stderr_blocked = !log_queue::flush(LOG_FLUSH_TIMEOUT);
+    let has_failed = !matches!(outcome, Ok(Ok(())));
+    if is_stderr_blocked && has_failed {
         // The caller would block on stderr when it prints the error.
         std::process::exit(1);
     }
@@ -66,6 +69,8 @@ pub(super) fn run(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) ->
     outcome.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
+/// Loads the configuration and the credentials, starts logging and the runtime, and runs the node.
+/// `embedded` has the applications of a program that brings its own.
 fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -> Outcome {
     if embedded.is_some() {
         args.settings.reject_app_flags(env)?;
@@ -204,6 +209,8 @@ async fn run_node(
         settings: without_secrets(listed.settings.clone()),
     };
 
+    // With a store, the start can take minutes. Until it ends, a temporary admin server responds,
+    // and systemd is asked for more time.
     let store = node_config.store.as_ref().map(|store| store.health.clone());
     let starting = Starting::serve(&admin, &access, store.clone())
         .map_err(|error| format!("cannot start the admin interface: {error}"))?;
@@ -324,6 +331,8 @@ fn node_config(
     let has_configured_apps = embedded.is_none();
     if let Some(embedded) = embedded {
         node.config_hash ^= embedded.fingerprint();
+
+        // The program's own quotas take precedence over those in `[limits]`.
         let quotas = embedded
             .apps
             .granted()
@@ -346,6 +355,7 @@ fn node_config(
     if has_cdr_sinks {
         node.apps = node.apps.cdrs(config.cdr.sinks());
     }
+    // A reload can add sinks to configured applications, so those always get the CDR tasks.
     if has_configured_apps || has_cdr_sinks {
         node.tasks = cdrs.add_tasks(node.tasks);
     }
@@ -387,8 +397,9 @@ async fn sender_dropped(mut stopped: watch::Receiver<()>) {
 struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
-    /// SIGHUP without a terminal, which requests a reload instead.
+    /// SIGHUP if stdin is no terminal. It requests a reload instead, so the reloader takes it.
     hangup: Option<Signal>,
+    /// SIGHUP if stdin is a terminal.
     terminal_closed: Option<Signal>,
 }
 

@@ -123,6 +123,7 @@ impl Reloader {
         let apply_cdrs = source.cdrs.prepare(&config.cdr)?;
         let reloaded = self.reload_files(config)?;
 
+        // The files have been accepted and applied, so the settings follow.
         apply_cdrs();
         let kinds = config.app.webhook_kinds();
         self.node.tasks().errors().set_webhook_kinds(kinds);
@@ -171,8 +172,8 @@ impl Reloader {
             .iter()
             .filter_map(|login| {
                 let password = crate::pki::secret(&login.password_file).ok()?;
-                // Tags are derived from the keyed hash of a Call-ID. No Call-ID has a line break,
-                // so no caller can obtain the hash of this text from a tag.
+                // The same keyed hash is applied to Call-IDs, and tags are derived from the result.
+                // No Call-ID has a line break, so a caller cannot obtain the hash of this text.
                 let text = format!("password\n{}", password.trim());
                 Some((login.peer.clone(), self.node.keyed_hash(text.as_bytes())))
             })
@@ -264,22 +265,34 @@ impl Reloader {
     }
 }
 
+/// What has woken the watcher.
+#[derive(Clone, Copy)]
+enum Trigger {
+    /// It is time to check the files for changes.
+    Timer,
+    /// SIGHUP has requested a full reload.
+    Hangup,
+}
+
 /// Reloads on SIGHUP, and checks the files for changes periodically.
 async fn watch(reloader: Arc<Reloader>, admin_handler: AdminHandler, mut hangup: Option<Signal>) {
     let mut last_seen = None;
-    let mut is_requested = false;
+    let mut trigger = Trigger::Timer;
 
     loop {
         let reloader = reloader.clone();
         let admin_handler = admin_handler.clone();
         let checked = spawn_blocking(move || {
-            if !is_requested {
-                reloader.reload_if_changed(&admin_handler, &mut last_seen);
-            } else if let Err(reason) = admin_handler.reload() {
-                warn!(
-                    why = reason,
-                    "reload failed; keeping the previous configuration"
-                );
+            match trigger {
+                Trigger::Timer => reloader.reload_if_changed(&admin_handler, &mut last_seen),
+                Trigger::Hangup => {
+                    if let Err(reason) = admin_handler.reload() {
+                        warn!(
+                            why = reason,
+                            "reload failed; keeping the previous configuration"
+                        );
+                    }
+                }
             }
             last_seen
         });
@@ -291,9 +304,9 @@ async fn watch(reloader: Arc<Reloader>, admin_handler: AdminHandler, mut hangup:
                 None => std::future::pending().await,
             }
         };
-        is_requested = tokio::select! {
-            _ = requested => true,
-            () = tokio::time::sleep(POLL_INTERVAL) => false,
+        trigger = tokio::select! {
+            _ = requested => Trigger::Hangup,
+            () = tokio::time::sleep(POLL_INTERVAL) => Trigger::Timer,
         };
     }
 }

@@ -53,6 +53,7 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
                     config.name
                 ));
             }
+            // A listener's certificate in that directory is skipped in the checks below.
             for listener in api.iter_mut().chain([&mut admin]) {
                 listener
                     .tls
@@ -100,14 +101,20 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
     report
 }
 
-/// Whether the node has yet to obtain its certificate. Without a join token, a directory that has
-/// the CA's certificate lacks the node's by mistake. A file that cannot be read is not missing.
+/// Whether the node has yet to obtain its certificate.
 fn has_yet_to_join(config: &Config, env: &Env) -> bool {
-    config.cluster.as_ref().is_some_and(|cluster| {
-        let lacks = |file: &str| matches!(cluster.pki.join(file).try_exists(), Ok(false));
-        lacks(&format!("{}.pem", config.name))
-            && (env.get("CALLRING_TOKEN").is_some() || lacks("ca.pem"))
-    })
+    let Some(cluster) = &config.cluster else {
+        return false;
+    };
+
+    // A file that exists but cannot be read does not count as missing.
+    let lacks = |file: &str| matches!(cluster.pki.join(file).try_exists(), Ok(false));
+    if !lacks(&format!("{}.pem", config.name)) {
+        return false;
+    }
+
+    // Without a join token, a directory that has the CA's certificate lacks the node's by mistake.
+    env.get("CALLRING_TOKEN").is_some() || lacks("ca.pem")
 }
 
 /// Returns the warnings about files that are usable.

@@ -98,8 +98,8 @@ pub(crate) trait TraceCluster: Clone + Send + Sync + 'static {
 
 pub(crate) fn routes<C: TraceCluster>() -> Router<C> {
     Router::new()
-        .route(MESSAGES, get(show::<C, true>))
-        .route("/v1/why", get(show::<C, false>))
+        .route(MESSAGES, get(trace::<C>))
+        .route("/v1/why", get(why::<C>))
         .route("/v1/failures", get(list_failures::<C>))
         .route("/v1/trace/follow", post(follow::<C>))
 }
@@ -114,8 +114,24 @@ pub(crate) fn spawn(cluster: impl TraceCluster, node: Node, tracer: Arc<Tracer>)
     tasks
 }
 
+/// The calls that a request selects, either by `key` or by `filter`.
+struct Selection {
+    key: Option<CallId>,
+    /// If there is a key, only the limit is set.
+    filter: TraceFilter,
+}
+
+/// Where the calls that match a filter are searched for.
+#[derive(Clone, Copy)]
+enum Search {
+    /// In the members' trace buffers and leases.
+    TracesOnly,
+    /// Also among the calls that have a record, which is much more expensive.
+    TracesAndActiveCalls,
+}
+
 /// Parses the parameters that select calls: a key or a filter.
-fn parse_selection(params: &mut Params) -> Result<(Option<CallId>, TraceFilter), HttpError> {
+fn parse_selection(params: &mut Params) -> Result<Selection, HttpError> {
     let key = params.key()?;
     let mut text = |name| params.take(name).filter(|text: &String| !text.is_empty());
     let filter = TraceFilter {
@@ -125,49 +141,27 @@ fn parse_selection(params: &mut Params) -> Result<(Option<CallId>, TraceFilter),
         limit: params.limit(CALLS_MAX)?,
     };
 
-    if key.is_some() == filter.names_any() {
+    let has_exactly_one = key.is_some() != filter.names_any();
+    if !has_exactly_one {
         let text = "select a call with either key, or any of from, to and call_id";
         return Err(bad_request(text));
     }
-    Ok((key, filter))
+    Ok(Selection { key, filter })
 }
 
-/// Serves `GET /v1/trace` if `WITH_MESSAGES` is true, and otherwise `GET /v1/why`.
-async fn show<C: TraceCluster, const WITH_MESSAGES: bool>(
+/// `GET /v1/trace`: the entries of the selected calls, as JSON or as a pcap file.
+async fn trace<C: TraceCluster>(
     State(cluster): State<C>,
     mut params: Params,
 ) -> Result<Response, HttpError> {
-    let (key, filter) = parse_selection(&mut params)?;
-    let format = if WITH_MESSAGES {
-        params.take("format")
-    } else {
-        None
-    };
-    let is_pcap = match format.as_deref() {
+    let selection = parse_selection(&mut params)?;
+    let is_pcap = match params.take("format").as_deref() {
         Some("pcap") => true,
         Some("json") | None => false,
         Some(_) => return Err(bad_request("format must be json or pcap")),
     };
-    let last_s = params
-        .take("last_s")
-        .map(|text| text.parse::<u32>())
-        .transpose()
-        .map_err(|_| bad_request("last_s must be a number"))?;
-    params.finish()?;
 
-    let keys = match key {
-        Some(key) => vec![key],
-        None => find_keys(&cluster, filter, last_s.is_none()).await,
-    };
-    let last_us = last_s.map(|seconds| u64::from(seconds) * 1_000_000);
-    let mut response = fetch_calls(&cluster, keys, last_us).await;
-    if !WITH_MESSAGES {
-        for call in &mut response.calls {
-            call.entries
-                .retain(|entry| !matches!(entry.what, EntryKind::Message(_)));
-        }
-    }
-
+    let response = fetch_selected(&cluster, selection, params).await?;
     if !is_pcap {
         return Ok(Json(response).into_response());
     }
@@ -176,6 +170,49 @@ async fn show<C: TraceCluster, const WITH_MESSAGES: bool>(
     let mut file = pcap::head();
     file.extend(entries.flat_map(pcap::record));
     Ok(([(CONTENT_TYPE, "application/vnd.tcpdump.pcap")], file).into_response())
+}
+
+/// `GET /v1/why`: the same entries without the SIP messages.
+async fn why<C: TraceCluster>(
+    State(cluster): State<C>,
+    mut params: Params,
+) -> JsonResult<TraceResponse> {
+    let selection = parse_selection(&mut params)?;
+
+    let mut response = fetch_selected(&cluster, selection, params).await?;
+    for call in &mut response.calls {
+        call.entries
+            .retain(|entry| !matches!(entry.what, EntryKind::Message(_)));
+    }
+    Ok(Json(response))
+}
+
+/// Fetches the selected calls. The only parameter that may be left in `params` is `last_s`, which
+/// limits the response to the entries of that many past seconds.
+async fn fetch_selected(
+    cluster: &impl TraceCluster,
+    selection: Selection,
+    mut params: Params,
+) -> Result<TraceResponse, HttpError> {
+    let last_s = params
+        .take("last_s")
+        .map(|text| text.parse::<u32>())
+        .transpose()
+        .map_err(|_| bad_request("last_s must be a number"))?;
+    params.finish()?;
+
+    // A client that follows a trace polls with `last_s`, so that request must be cheap.
+    let search = match last_s {
+        Some(_) => Search::TracesOnly,
+        None => Search::TracesAndActiveCalls,
+    };
+    let keys = match selection.key {
+        Some(key) => vec![key],
+        None => find_keys(cluster, selection.filter, search).await,
+    };
+
+    let last_us = last_s.map(|seconds| u64::from(seconds) * 1_000_000);
+    Ok(fetch_calls(cluster, keys, last_us).await)
 }
 
 async fn list_failures<C: TraceCluster>(
@@ -198,13 +235,14 @@ async fn follow<C: TraceCluster>(
     State(cluster): State<C>,
     mut params: Params,
 ) -> JsonResult<Vec<String>> {
-    let (key, filter) = parse_selection(&mut params)?;
+    let Selection { key, filter } = parse_selection(&mut params)?;
     params.finish()?;
 
     let keys = match key {
         Some(key) => vec![key],
         None => Vec::from_iter(cluster.active_calls(call_filter(&filter)).await.into_keys()),
     };
+    // Active calls are traced by their keys, and new ones by the text of `from`, or else of `to`.
     let numbers = filter.from.iter().chain(&filter.to);
     let rules = TraceRules {
         keys,
@@ -230,17 +268,16 @@ fn call_filter(filter: &TraceFilter) -> CallFilter {
     }
 }
 
-/// Returns the keys of the matching calls; for a call that is not active, only the position is
-/// set. Searching the active calls (`search_active`) is much more expensive.
+/// Returns the keys of the matching calls. A call that is found only in the traces has just its
+/// ring position, with a nonce of 0.
 async fn find_keys(
     cluster: &impl TraceCluster,
     filter: TraceFilter,
-    search_active: bool,
+    search: Search,
 ) -> Vec<CallId> {
-    let active = if search_active {
-        cluster.active_calls(call_filter(&filter)).await
-    } else {
-        BTreeMap::new()
+    let active = match search {
+        Search::TracesAndActiveCalls => cluster.active_calls(call_filter(&filter)).await,
+        Search::TracesOnly => BTreeMap::new(),
     };
     let limit = filter.limit;
     let replies = cluster.find(filter).await;

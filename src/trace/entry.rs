@@ -1,4 +1,8 @@
 //! Trace entries. Their JSON is what `callring trace --json` prints, and what members exchange.
+//!
+//! An entry is a SIP message, a processing step, or the end of a call. The entries of a traced call
+//! are also copied to a second member. The name of the recording member, its `boot` and the
+//! `serial` identify an entry, so that the copies can be recognised.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

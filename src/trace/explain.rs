@@ -1,4 +1,7 @@
 //! Explains trace entries in English sentences, for `callring why` and OTLP spans.
+//!
+//! A sentence has no subject, because the name of the member that recorded the entry is printed
+//! before it.
 
 use callring_proto::app::{Reason, RedialStage};
 use callring_proto::base::sort::DynSort as _;

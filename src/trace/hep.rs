@@ -129,10 +129,16 @@ impl HepExporter {
         }
     }
 
+    /// Sends an entry to the collector, if it is a SIP message.
     pub(super) fn send(&mut self, entry: &Entry) {
-        let (EntryKind::Message(packet), Some((socket, service)), Some((_, agent_id))) =
-            (&entry.what, &self.socket, &self.collector)
-        else {
+        let EntryKind::Message(packet) = &entry.what else {
+            return;
+        };
+        let Some((_, agent_id)) = &self.collector else {
+            return;
+        };
+        // There is no socket until the collector's name has been resolved.
+        let Some((socket, service)) = &self.socket else {
             return;
         };
 

@@ -250,6 +250,7 @@ impl Tracer {
         self.started.notify_one();
 
         loop {
+            // The rules change with the configuration, and when a lease starts or expires.
             let rules_changed = tokio::select! {
                 _ = events.recv_many(&mut batch, QUEUE_MAX) => false,
                 () = self.changed.notified() => true,
@@ -272,7 +273,8 @@ impl Tracer {
                 if let TraceEventKind::Step(step) = &event.seen
                     && let Step::Dialled { call_ids } = &**step
                 {
-                    // It is not stored, because members of earlier versions cannot read it.
+                    // This step only links the legs for HEP. It is not stored, because members of
+                    // earlier versions cannot read it.
                     hep.add_legs(event.key.position, call_ids);
                     continue;
                 }
@@ -285,7 +287,8 @@ impl Tracer {
                         serial,
                     },
                 );
-                // The shards report messages only for traced calls.
+                // The shards report messages only for traced calls. Any other entry is traced if
+                // its call key has the trace marker, or if a lease names that key.
                 let is_traced = matches!(entry.what, EntryKind::Message(_))
                     || (entry.key.is_traced() && !rules.is_empty())
                     || rules.keys.contains(&entry.key);

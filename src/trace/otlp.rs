@@ -38,6 +38,7 @@ pub(super) fn span(entry: &Entry) -> Option<Value> {
     ];
     let root_id = format!("{:016x}", entry.key.nonce);
 
+    // A span ends at the time of its entry, and began `took_us` earlier.
     let (name, took_us) = match &entry.what {
         EntryKind::Message(_) => return None,
         EntryKind::End(end) => {
@@ -54,10 +55,12 @@ pub(super) fn span(entry: &Entry) -> Option<Value> {
             Step::Released { held_us: us, .. } | Step::Stood { after_us: us } => {
                 (json!("held"), us)
             }
+            // Any other step takes no time, and is named after its tag in JSON.
             _ => (json!(step)["step"].take(), 0),
         },
     };
 
+    // Every member can derive the root span's id from the call key, and so name it as the parent.
     let mut hasher = DefaultHasher::new();
     entry.identity().hash(&mut hasher);
     let (kind, id, parent) = match entry.what {

@@ -12,7 +12,7 @@ const ENTRIES_MAX: usize = 1_000;
 
 #[derive(Clone, Serialize)]
 pub(super) struct Entry {
-    /// It counts from 1.
+    /// The sequence number, from 1. The page requests the entries after the last one that it has.
     number: u64,
     at_ms: u128,
     /// The start of a call's key, or a word such as `warning`.

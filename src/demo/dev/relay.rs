@@ -1,4 +1,7 @@
 //! Relays the page's audio to an engine on loopback, because Firefox sends none to that address.
+//!
+//! The page sends its packets to this machine's network address instead, at the engine's port. A
+//! relay listens there, and forwards them to the same port on loopback.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,7 +15,8 @@ use crate::util::spawn;
 
 /// An address for documentation (RFC 5737). It selects the default route, and gets no packet.
 const OUTSIDE: ([u8; 4], u16) = ([192, 0, 2, 1], 9);
-/// A browser sends a consent check every five seconds (RFC 7675).
+/// A relay ends after this long without a packet. While the call lasts, the browser sends a consent
+/// check every five seconds (RFC 7675).
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// Relays packets between the browser and the engine, and drops those of other machines.

@@ -30,7 +30,7 @@ pub(super) const DOMAIN: &str = "dev.test";
 pub(super) const PASSWORD: &str = "dev";
 pub(super) const ESPEAK_MISSING: &str =
     "`say` needs espeak-ng, which is not in PATH; on Debian and Ubuntu: apt install espeak-ng";
-/// Four hours in two channels.
+/// The largest recording that is accepted, which is enough for four hours in two channels.
 const RECORDING_BYTES_MAX: usize = 512 << 20;
 
 #[derive(Deserialize)]
@@ -46,7 +46,7 @@ fn is_plain(name: &str, others: &str) -> bool {
         .all(|character| character.is_ascii_alphanumeric() || others.contains(character))
 }
 
-/// Returns a WAV file.
+/// Runs espeak-ng on the text, and returns a WAV file.
 fn synthesise(speech: &Speech) -> io::Result<Vec<u8>> {
     let voice = speech
         .voice
@@ -73,7 +73,8 @@ fn synthesise(speech: &Speech) -> io::Result<Vec<u8>> {
         })?;
 
     if let Some(mut input) = child.stdin.take() {
-        // It would read [[...]] as phonemes. If it has exited, its status has the cause.
+        // espeak-ng would read [[...]] as phonemes, so the brackets are separated. If the write
+        // fails because it has exited, its exit status reports the cause below.
         let _ = input.write_all(speech.text.replace('[', "[ ").as_bytes());
     }
 
@@ -120,6 +121,7 @@ fn music() -> Vec<u8> {
         [349, 440, 523, 440],
         [392, 494, 587, 494],
     ];
+    /// The number of samples in a note, which lasts 0.4 s.
     const NOTE: u32 = RATE * 2 / 5;
 
     let note = |hz: &u32| {
@@ -157,6 +159,7 @@ pub(super) fn routes(recordings: PathBuf, journal: Arc<Journal>) -> Router {
         .route("/recordings", store)
 }
 
+/// Rejects the requests that a browser sends for the pages of other sites.
 async fn refuse_other_origins(mut request: Request) -> Result<Request, HttpError> {
     // Another site may link to the page, which holds no data.
     if request.uri().path() == "/" {

@@ -1,4 +1,7 @@
 //! Kills a call's owner, measures the takeover, and starts that node again.
+//!
+//! The takeover is measured by querying the call's owner at fixed intervals from the kill. The
+//! first query that finds an owner gives the time.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +21,8 @@ use crate::util::spawn_blocking;
 const STEP: Duration = Duration::from_millis(50);
 /// The number of steps after which the measurement gives up.
 const STEPS_MAX: u32 = 300;
-/// A query shows the state at its start, but waits a second for the dead member.
+/// The number of concurrent queries. A query reports the state at its start, but may wait a second
+/// for the dead member, so the queries must overlap to keep the resolution.
 const QUERIES_MAX: usize = 24;
 
 /// Returns the live member that owns the call.

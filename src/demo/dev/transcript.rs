@@ -1,4 +1,7 @@
 //! Prints the events, responses and warnings in the lines of a node's JSON log.
+//!
+//! The nodes log each *exchange*, which is an event that they send to the application together with
+//! its response. Any other line that they log is shown as a warning.
 
 use callring_proto::base::escape::Escaped;
 use serde_json::{Map, Value};
@@ -11,6 +14,7 @@ const KEY_SHOWN: usize = 8;
 
 type Fields = Map<String, Value>;
 
+/// Removes a field, and returns its value if that is a string.
 fn take(fields: &mut Fields, name: &str) -> Option<String> {
     fields.remove(name)?.as_str().map(str::to_owned)
 }
@@ -24,10 +28,13 @@ fn print_exchange(mut fields: Fields, journal: &Journal) {
         return journal.add(&key, &format!("→ {kind} (hidden after a secret collect)"));
     };
 
-    let text = take(&mut fields, "response");
-    let response = text.as_deref().map(|text| (text, text.parse::<Value>()));
-    // The events and commands of a TwiML application are the node's own.
-    if let Some((_, Ok(json))) = &response
+    let response_text = take(&mut fields, "response");
+    let response_json = response_text
+        .as_deref()
+        .and_then(|text| text.parse::<Value>().ok());
+
+    // For a TwiML application, the node itself produces the response. Only its notes are shown.
+    if let Some(json) = &response_json
         && let Some(notes) = json["twiml"]["notes"].as_array()
     {
         for note in notes.iter().filter_map(Value::as_str) {
@@ -40,10 +47,12 @@ fn print_exchange(mut fields: Fields, journal: &Journal) {
     event.retain(|name, _| !matches!(&**name, "call" | "id" | "event"));
     journal.add(&key, &format!("→ {kind} {}", Value::from(event)));
 
-    let response = match response {
-        Some((_, Ok(json))) => json.to_string(),
-        Some((text, Err(_))) => Escaped(text).to_string(),
-        None => "failed".to_owned(),
+    let response = if let Some(json) = response_json {
+        json.to_string()
+    } else if let Some(text) = &response_text {
+        Escaped(text).to_string()
+    } else {
+        "failed".to_owned()
     };
     journal.add(&key, &format!("← {response}"));
 }

@@ -1,4 +1,8 @@
 //! A test call to one target, from the INVITE to the BYE or CANCEL.
+//!
+//! The steps are [`CallAttempt::dial`], [`CallAttempt::wait_for_answer`],
+//! [`CallAttempt::run_script`], [`CallAttempt::check_audio`] and [`CallAttempt::hang_up`]. The user
+//! agent runs on its own threads, so each step that waits polls its state.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,6 +24,8 @@ use crate::proto::base::flow::Transport;
 use crate::proto::sip::resolve::Target;
 use crate::proto::sip::{Method, NameAddr};
 
+/// The caller sends silence, apart from the files that it plays.
+const NO_TONE_HZ: u32 = 0;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a target has for its first response, if there is another target.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(4);
@@ -27,8 +33,10 @@ const TARGET_TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) struct CallAttempt<'a> {
     test: &'a TestCall<'a>,
     target: Target,
+    /// The user agent, which has only this call.
     caller: Caller,
     invite: TransactionNo,
+    /// What has been logged so far.
     progress: CallProgress,
 }
 
@@ -40,7 +48,7 @@ impl<'a> CallAttempt<'a> {
             Transport::Udp => Phone::bind((host_towards(address)?, 0).into())?,
             _ => Phone::connect(address)?,
         };
-        let caller = Caller::with_phone(phone, 0, &test.args.codecs)?;
+        let caller = Caller::with_phone(phone, NO_TONE_HZ, &test.args.codecs)?;
 
         let invitation = Invitation {
             media: caller.media().clone(),
@@ -98,10 +106,13 @@ impl<'a> CallAttempt<'a> {
 
     fn rejection(&self, response: &FinalResponse) -> CallFailure {
         let text = format!("rejected with {}", summary(&response.message));
-        match (response.status, &self.test.args.user) {
-            (503, _) => Unavailable(text),
-            (401 | 407, None) => Failed(text + "; give --user and a password"),
-            (401 | 407, Some(_)) => Failed(text + "; check --user, --from and the password"),
+        let has_credentials = self.test.args.user.is_some();
+        match response.status {
+            503 => Unavailable(text),
+            401 | 407 if has_credentials => {
+                Failed(text + "; check --user, --from and the password")
+            }
+            401 | 407 => Failed(text + "; give --user and a password"),
             _ => Failed(text),
         }
     }
@@ -226,6 +237,7 @@ impl<'a> CallAttempt<'a> {
     /// Ends the call with CANCEL or BYE, or with both if the answer crosses the CANCEL.
     pub(super) fn hang_up(&mut self) -> Result<(), CallFailure> {
         let began = Instant::now();
+        // The index of the INVITE that has been cancelled. A challenge causes a second INVITE.
         let mut cancelled = None;
         while !self.is_disconnected() {
             let call = self.poll();
@@ -258,6 +270,7 @@ impl<'a> CallAttempt<'a> {
         Ok(())
     }
 
+    /// Sends the BYE, and waits until the call has ended.
     fn bye(&mut self, mut call: Call) -> Result<(), CallFailure> {
         let to = self.next_hop(&call);
         let bye = self.phone().request(CALL, Method::Bye, to);
@@ -284,7 +297,8 @@ impl<'a> CallAttempt<'a> {
                 None if self.is_disconnected() && self.phone().exchange(bye).outcome.is_none() => {
                     return Err(Failed(self.transport_failure()));
                 }
-                // The successor of a failed node has sent its Contact.
+                // The remote target has changed, as when another node has taken the call over.
+                // Retransmissions of the BYE follow it.
                 None if call.target != before.target => {
                     self.phone().reroute(request.to, self.next_hop(&call));
                 }

@@ -1,5 +1,9 @@
 //! `callring test-call`: places one call, sends digits and audio files at given times, and saves
 //! the received audio.
+//!
+//! The URI is resolved as in RFC 3263, and each target gets an `attempt` until one is available.
+//! The exit code is 0 if the call went as its `script` requires, 1 if it did not, 2 for invalid
+//! arguments, and 130 after a signal.
 
 mod addressing;
 mod args;

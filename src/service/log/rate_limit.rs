@@ -29,8 +29,8 @@ const LINES_MAX: u32 = 20;
 const SOURCE_LINES: u32 = 5;
 /// The number of sources that get that guarantee.
 const SOURCES_MAX: usize = 200;
-/// Event counts at each of which another `SOURCES_MAX` sources get a quota. Decoys must therefore
-/// send as much as the source that they hide.
+/// Event counts at each of which another `SOURCES_MAX` sources get a quota. To use up the quotas
+/// of a tier, each spoofed source must cause as many events as that tier requires.
 const SOURCE_TIERS: [u8; 3] = [0, 8, 64];
 /// The number of hashed event counters. Sources may share one.
 const COUNTERS: u64 = 8_192;
@@ -64,30 +64,44 @@ struct CallSite {
     text: String,
 }
 
+/// Whether an event can be written within the quota of its source.
+#[derive(PartialEq, Eq)]
+enum SourceQuota {
+    Available,
+    /// The event names no source, or that has no quota or has used it up.
+    Unavailable,
+}
+
 impl CallSite {
-    /// Counts the event against the source address that it names. Returns true if that source is
-    /// within its quota.
-    fn charge_source(&mut self, event: &Event<'_>) -> bool {
+    /// Counts the event against the source address that it names, if it names one.
+    fn charge_source(&mut self, event: &Event<'_>) -> SourceQuota {
         let mut source = SourceVisitor::default();
         event.record(&mut source);
-        let Some(net) = source.0 else { return false };
+        let Some(net) = source.0 else {
+            return SourceQuota::Unavailable;
+        };
 
         let counter = self.lines_by_source.hasher().hash_one(net) % COUNTERS;
         let events = self.events_by_hash.entry(counter).or_default();
         *events = events.saturating_add(1);
 
+        // The more events a source has caused, the fuller the table may be when it gets a quota.
         let tiers = SOURCE_TIERS
             .iter()
             .filter(|threshold| *events >= **threshold)
             .count();
         let max_sources = SOURCES_MAX * tiers;
         if self.lines_by_source.len() >= max_sources && !self.lines_by_source.contains_key(&net) {
-            return false;
+            return SourceQuota::Unavailable;
         }
 
         let lines = self.lines_by_source.entry(net).or_default();
         *lines = lines.saturating_add(1);
-        *lines <= SOURCE_LINES
+        if *lines <= SOURCE_LINES {
+            SourceQuota::Available
+        } else {
+            SourceQuota::Unavailable
+        }
     }
 }
 
@@ -108,7 +122,8 @@ impl LogRateLimiter {
         }
     }
 
-    fn admits(&self, event: &Event<'_>) -> bool {
+    /// Counts an event, and returns whether it is to be written.
+    fn charge(&self, event: &Event<'_>) -> bool {
         let metadata = event.metadata();
         if *metadata.level() > Level::INFO || EXEMPT_TARGETS.contains(&metadata.target()) {
             return true;
@@ -127,7 +142,7 @@ impl LogRateLimiter {
             }
         });
 
-        if site.charge_source(event) || site.lines < LINES_MAX {
+        if site.charge_source(event) == SourceQuota::Available || site.lines < LINES_MAX {
             site.lines += 1;
             return true;
         }
@@ -141,7 +156,7 @@ impl LogRateLimiter {
 /// event, which a call site that is always enabled skips.
 impl<S: Subscriber> Layer<S> for LogRateLimiter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        self.admits(event)
+        self.charge(event)
     }
 }
 
