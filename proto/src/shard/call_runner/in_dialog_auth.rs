@@ -211,13 +211,13 @@ fn address_change(cx: &ShardContext, known: &Flow, flow: &Flow) -> AddressChange
     }
 }
 
-/// Responds with 403 to a sender that lacks the UA's certificate or peer address.
+/// Responds with 403 to a sender that cannot prove that it is the leg's UA.
 fn reject_unproven(cx: &mut ShardContext, request: &Message, flow: &Flow) -> SenderCheck {
     cx.reject(request, flow, 403, "not_proven");
     SenderCheck::Rejected
 }
 
-/// Accepts `request` if it is authenticated as `user`, and otherwise challenges it.
+/// Accepts `request` if it is authenticated as `user`, and otherwise challenges or rejects it.
 fn require_user(cx: &mut ShardContext, user: &str, request: &Message, flow: &Flow) -> SenderCheck {
     match cx.authenticator().fetch_credentials(request, flow) {
         LookupStatus::Ready => {}
@@ -238,8 +238,9 @@ fn require_user(cx: &mut ShardContext, user: &str, request: &Message, flow: &Flo
     if cx.authenticator().challenge(request, flow, &auth) {
         SenderCheck::Challenged
     } else {
-        // This member has no digest configuration with which to challenge the request.
-        SenderCheck::Accepted
+        // This member has no realm in which to challenge the request, as when it has taken the call
+        // over from a member with another configuration. The sender cannot prove its identity here.
+        reject_unproven(cx, request, flow)
     }
 }
 
@@ -261,4 +262,49 @@ pub(super) fn has_same_tls_identity(known: &Flow, flow: &Flow) -> bool {
             .any(|known| known.eq_ignore_ascii_case(name))
     };
     names(flow).iter().any(is_known)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::sync::Arc;
+
+    use callring_testkit::{CALLER, MS, SECOND, USERS, World, authorization, request};
+
+    const NEEDS_AUTH: &str = "X-Turned-Away: 401\nX-App: porter\n";
+    /// An address in another network.
+    const ELSEWHERE: &str = "198.51.100.7:5070";
+
+    #[test]
+    fn successor_that_cannot_challenge_rejects_a_new_address() {
+        // Only the first member has a realm.
+        let is_first = Cell::new(true);
+        let mut world = World::with_apps(3, |apps| {
+            if is_first.replace(false) {
+                apps
+            } else {
+                apps.users(Arc::default())
+            }
+        });
+
+        world.send(0, "INVITE", "a", 1, "i1", NEEDS_AUTH);
+        assert_eq!(world.advance(20 * MS), "401 INVITE");
+        let field = authorization(world.last(), "INVITE", USERS[0]);
+        world.send(0, "INVITE", "a", 2, "i2", &format!("{NEEDS_AUTH}{field}"));
+        assert_eq!(world.advance(100 * MS), "200 INVITE");
+        let tag = world.tag_line();
+        world.send(0, "ACK", "a", 2, "k", &tag);
+        world.advance(SECOND);
+        world.kill(0);
+        world.advance(5 * SECOND);
+
+        let mut info = |remote: &str, branch: &str, cseq| {
+            let info = request("INFO", "a", cseq, branch, &tag);
+            world.packet_from(remote, 1, info.sent_by(remote).bytes());
+            world.advance(3 * SECOND)
+        };
+        assert_eq!(info(CALLER, "n1", 3), "200 INFO");
+        assert_eq!(info(ELSEWHERE, "n2", 4), "403 INFO");
+        assert_eq!(info(CALLER, "n3", 4), "200 INFO");
+    }
 }
