@@ -27,7 +27,8 @@ use callring_sip::transaction::Action;
 use callring_sip::transaction::client_non_invite::ClientNonInvite;
 use callring_sip::transaction::key::TransactionKey;
 
-/// A repeated BYE is above the first one, and above the requests of any other owner of the call.
+/// The CSeq numbers that a repeated BYE skips, so that it is above the first BYE and above the
+/// requests of any other owner of the call.
 const CSEQ_SKIPPED: u32 = 4_096;
 /// The 491 to a discarded re-INVITE is sent this many times, because no transaction gets its ACK.
 const REJECTION_COPIES: u8 = 4;

@@ -134,7 +134,8 @@ impl Shard {
             }
             Effect::Egress(egress) => self.cx.send_for_owner(egress),
             Effect::SignalAnswer(answer) => {
-                if !self.discarded.on_reply(&mut self.cx, answer.ask, now) {
+                let is_for_discarded = self.discarded.on_reply(&mut self.cx, answer.ask, now);
+                if !is_for_discarded {
                     self.requests.on_signal_answer(&mut self.cx, answer);
                 }
             }
@@ -162,6 +163,7 @@ impl Shard {
     /// Reports a record that this member has given up to the call's next owner (PROTOCOL.md rule
     /// 22).
     pub(super) fn on_discarded(&mut self, record: Record, winner: Ballot, now: Instant) {
+        // No endpoint has ended the call here, so it may still be running at the next owner.
         if record.end == Ending::ByTime {
             self.calls.ended.remove(record.key);
         }
@@ -173,6 +175,7 @@ impl Shard {
         self.discarded.add(&mut self.cx, discarded, winner, now);
     }
 
+    /// Borrows the components that reconciling a call needs at the same time.
     fn partition_parts(&mut self) -> (CallsHandler<'_>, &mut OrphanDialogs, &CdrQueue) {
         let calls = CallsHandler {
             cx: &mut self.cx,
@@ -192,6 +195,7 @@ impl Shard {
         }
     }
 
+    /// Confirms a discarded record to its sender, which then stops repeating it.
     fn confirm_discarded(&mut self, requester: Requester, now: Instant) {
         if requester.member.node == self.cx.node.me().node {
             self.discarded
@@ -245,6 +249,7 @@ impl Shard {
         if key == CDR_TASKS {
             self.cdrs.on_task_done(&mut self.cx, run, outcome, now);
         } else if key == PORT_CHECKS {
+            // The outcome is the server's address if its port is closed.
             if let Ok(address) = String::from_utf8_lossy(&outcome.unwrap_or_default()).parse() {
                 self.calls.servers.on_port_closed(address, now);
                 self.cx.peers.set_closed(address, now);
@@ -318,6 +323,7 @@ impl Shard {
         }
     }
 
+    /// Handles a SIP message or signal that the cluster layer has routed to a record of this shard.
     fn on_deliver(&mut self, key: CallId, message: RelayPayload, now: Instant) {
         // Several inputs may be handled before their effects. If a later one fenced the call, its
         // new owner must respond.
@@ -503,11 +509,16 @@ impl Shard {
     ) -> bool {
         let cluster = &self.cx.cluster;
         let hint = self.owner_hint(message);
-        // The ingress has reported its state ahead of the message.
+        if hint.is_some_and(|hint| cluster.may_run_unseen(hint, key)) {
+            return true;
+        }
+
+        // The hint of a response names the member that has sent the request. No report is missing
+        // if that is this member, or the one that has relayed the response behind its report.
         let reported = [self.cx.node.me().node, flow.ingress];
-        let is_reported = reported.iter().any(|node| hint == Some(owner_hint(*node)));
-        hint.is_some_and(|hint| cluster.may_run_unseen(hint, key))
-            || (cluster.awaits_report(key, now) && (message.is_request() || !is_reported))
+        let is_reported =
+            !message.is_request() && reported.iter().any(|node| hint == Some(owner_hint(*node)));
+        cluster.awaits_report(key, now) && !is_reported
     }
 
     /// Returns the owner hint in the message's locator.

@@ -3,7 +3,7 @@
 //! A message that matches no leg normally gets a 481, or an ACK and a BYE. During and after a
 //! partition, however, another owner may have run the same call and created that leg (PROTOCOL.md
 //! rule 22). The predicates here recognise such messages, so that this owner does not end a dialog
-//! which the reconciled call will need.
+//! which the reconciled call will need. That other owner is called the *rival*.
 
 use super::Shard;
 use crate::shard::call_runner::note_overload;
@@ -19,87 +19,155 @@ use callring_sip::leg::{Leg, server_key};
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 
+/// The result of offering a message to a call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    /// The request was rejected, deferred or dropped, so the call need not run.
+    Withheld,
+    /// The call must run, but a reconciliation need not preserve the effect of the message.
+    Unserved,
+    /// The call must run, and the message counts as a *served step*: an input from an endpoint,
+    /// which gives this state of the call weight if it must be reconciled with another (PROTOCOL.md
+    /// rule 22).
+    Served,
+}
+
+impl Delivery {
+    fn served_if(is_served: bool) -> Self {
+        if is_served {
+            Self::Served
+        } else {
+            Self::Unserved
+        }
+    }
+}
+
+/// Returns whether a request belongs to a leg that this state of the call has, or has had. A leg
+/// whose INVITE has failed here does not count, because a rival may have received its answer.
+fn knows_leg_of(sip: &SipCall, request: &Message) -> bool {
+    let has_call_id = |leg: &Leg| leg.dialog().call_id == request.call_id();
+    if sip.find(has_call_id).is_some() {
+        let mut legs = sip.legs().map(|(_, leg)| leg);
+        return legs.any(|leg| has_call_id(leg) && !leg.has_dial_failed());
+    }
+
+    // The leg may have ended and been removed.
+    let dialog = dialog_hash(request.call_id(), request.from_tag().unwrap_or_default());
+    sip.dialog_hashes().any(|hash| hash == dialog)
+}
+
+/// Returns whether either side has sent a BYE in the dialog of `response`.
+fn has_bye_in_dialog(sip: &SipCall, response: &Message) -> bool {
+    sip.legs().any(|(_, leg)| {
+        let dialog = leg.dialog();
+        matches!(leg.ended(), Some(EndCause::OwnBye | EndCause::PeerBye))
+            && dialog.call_id == response.call_id()
+            && response.to_tag() == Some(&dialog.remote_tag)
+    })
+}
+
 impl Shard {
     /// Returns whether a request belongs to a leg that the other side of a partition may have
     /// dialled. A 481 would end it.
     fn is_foreign_leg(&self, key: CallId, request: &Message, flow: &Flow, now: Instant) -> bool {
+        // The initial INVITE of an internal dialog adds its leg to the call (SIP.md S7.2).
         if request.to_tag().is_none() && is_internal(flow) {
             return false;
         }
-
-        let is_known = |sip: &SipCall| {
-            let mut legs = sip.legs().map(|(_, leg)| leg);
-            let has_call_id = |leg: &Leg| leg.dialog().call_id == request.call_id();
-            if sip.find(has_call_id).is_some() {
-                return legs.any(|leg| has_call_id(leg) && !leg.has_dial_failed());
-            }
-            // The leg may have ended and been removed.
-            let dialog = dialog_hash(request.call_id(), request.from_tag().unwrap_or_default());
-            sip.dialog_hashes().any(|hash| hash == dialog)
+        let Some(call) = self.calls.get(key) else {
+            return false;
         };
 
-        let call = self.calls.get(key);
-        call.is_some_and(|call| !is_known(&call.sip) && !call.sip.has_transaction(request))
-            && self.may_have_rival_leg(key, request, flow, now)
+        let is_known = knows_leg_of(&call.sip, request) || call.sip.has_transaction(request);
+        !is_known && self.may_have_rival_leg(key, request, flow, now)
     }
 
-    /// Returns whether an ACK may belong to the fallback response of an arbiter on the other side
-    /// of a partition, although this member has answered the call (SIP.md S3.3).
+    /// Returns whether an ACK may belong to a *fallback response*, although this member has
+    /// answered the call. That is the 500 which the other side of a partition sends the caller if
+    /// it takes this member for failed during the call's setup (SIP.md S3.3).
     fn may_ack_fallback(&self, key: CallId, request: &Message, now: Instant) -> bool {
-        *request.method() == Method::Ack
-            && self.cx.cluster.awaits_report(key, now)
-            && self.calls.get(key).is_some_and(|call| {
-                call.accounting.answered_ms.is_some()
-                    && call.sip.invite_key() == Some(&server_key(request))
-            })
+        if *request.method() != Method::Ack || !self.cx.cluster.awaits_report(key, now) {
+            return false;
+        }
+        let Some(call) = self.calls.get(key) else {
+            return false;
+        };
+
+        // Only the ACK for a failure response is part of the INVITE's transaction.
+        call.accounting.answered_ms.is_some() && call.sip.invite_key() == Some(&server_key(request))
     }
 
     /// Returns whether a new request has reached a call that a timer has ended while this member
     /// was unplugged (PROTOCOL.md rule 36). The others may have answered the call meanwhile.
     fn has_ended_unseen(&self, key: CallId, request: &Message) -> bool {
-        self.cx.cluster.is_withheld(key)
-            && self.calls.get(key).is_some_and(|call| {
-                let is_timed_out = |leg: &Leg| {
-                    leg.ended() == Some(EndCause::Refused) || leg.missed_message().is_some()
-                };
-                call.sip.find(is_timed_out).is_some() && !call.sip.has_transaction(request)
-            })
+        if !self.cx.cluster.is_withheld(key) {
+            return false;
+        }
+        let Some(call) = self.calls.get(key) else {
+            return false;
+        };
+
+        let is_timed_out =
+            |leg: &Leg| leg.ended() == Some(EndCause::Refused) || leg.missed_message().is_some();
+        call.sip.find(is_timed_out).is_some() && !call.sip.has_transaction(request)
     }
 
     /// Returns whether a 487 may be the result of a CANCEL from the other side of a partition,
     /// which dials the callee again from its own address (PROTOCOL.md rule 36).
     fn may_be_cancelled_elsewhere(&self, key: CallId, response: &Message, now: Instant) -> bool {
-        let is_replaced = |leg: &Leg| {
+        if response.status() != Some(487) {
+            return false;
+        }
+        let Some(call) = self.calls.get(key) else {
+            return false;
+        };
+
+        // A successor cancels only the legs that ring from this member's own address.
+        let may_be_redialled = |leg: &Leg| {
             leg.dial_flow_of(response).is_some()
                 && !leg.is_cancelled()
                 && self.cx.flows(key).node_scoped_flow(leg.dialog()).is_some()
         };
+        if call.sip.find(may_be_redialled).is_none() {
+            return false;
+        }
 
-        response.status() == Some(487)
-            && self.calls.get(key).is_some_and(|call| {
-                call.sip.find(is_replaced).is_some()
-                    && match self.cx.cluster.split_since() {
-                        Some(since) => since >= call.started,
-                        None => self.cx.cluster.has_overdue_member(key, now),
-                    }
-            })
+        match self.cx.cluster.split_since() {
+            // The other side can know the call only if it began before the partition.
+            Some(since) => since >= call.started,
+            // This member may not have noticed the partition yet.
+            None => self.cx.cluster.has_overdue_member(key, now),
+        }
     }
 
-    /// Delivers a response to an active call. Returns whether it counts as a *served step*: an
-    /// input from an endpoint, which gives this state of the call weight if it must be reconciled
-    /// with another (PROTOCOL.md rule 22).
+    /// Returns whether a rival may have dialled the leg of a response that no leg here matches,
+    /// during a partition or a stall of this member.
+    fn may_be_dialled_by_rival(
+        &self,
+        key: CallId,
+        response: &Message,
+        flow: &Flow,
+        now: Instant,
+    ) -> bool {
+        self.cx.cluster.is_in_minority()
+            || self.cx.cluster.is_in_grace_period()
+            || self.may_have_rival_leg(key, response, flow, now)
+    }
+
+    /// Delivers a response to an active call. One that the call does not want is acknowledged, or
+    /// its dialog is ended.
     fn deliver_response(
         &mut self,
         key: CallId,
         response: &Message,
         flow: &Flow,
         now: Instant,
-    ) -> bool {
+    ) -> Delivery {
         let Some(call) = self.calls.get(key) else {
-            return false;
+            return Delivery::Unserved;
         };
         if self.may_be_cancelled_elsewhere(key, response, now) {
-            return false;
+            return Delivery::Unserved;
         }
 
         if response.status() == Some(503) {
@@ -115,11 +183,12 @@ impl Shard {
         let is_served = leg.is_some_and(|leg| !leg.is_refreshing());
         let is_stray = leg.is_none();
 
+        // The UA rejects our BYE if a rival has used a higher CSeq, and the BYE is then repeated. A
+        // member in a minority leaves the dialog to that rival instead.
         let cluster = &self.cx.cluster;
-        // A member in a minority leaves the dialog to the owner that has overtaken it. The CSeq
-        // floor is above 0 if the call has had another owner.
+        let has_had_other_owner = call.cseq_floor > 0;
         let may_have_rival =
-            !cluster.may_be_split() && (call.cseq_floor > 0 || cluster.awaits_report(key, now));
+            !cluster.may_be_split() && (has_had_other_owner || cluster.awaits_report(key, now));
         if let Some(dialog) = leg.map(Leg::dialog)
             && (may_have_rival || dialog.local_seq > response.cseq_number())
         {
@@ -127,12 +196,7 @@ impl Shard {
                 .repeat_rejected_bye(&mut self.cx, key, dialog, response, now);
         }
 
-        let has_bye = call.sip.legs().any(|(_, leg)| {
-            let dialog = leg.dialog();
-            matches!(leg.ended(), Some(EndCause::OwnBye | EndCause::PeerBye))
-                && dialog.call_id == response.call_id()
-                && response.to_tag() == Some(&dialog.remote_tag)
-        });
+        let has_bye = has_bye_in_dialog(&call.sip, response);
         // Once the caller has hung up, no state of the call keeps a leg.
         let has_caller_left =
             call.lingering.is_none() && call.sip.first().ended() == Some(EndCause::PeerBye);
@@ -141,55 +205,85 @@ impl Shard {
             // It answers the re-INVITE of a discarded state (PROTOCOL.md rule 22).
             ResponseDisposition::Taken if is_stray => {
                 OrphanDialogs::ack(&mut self.cx, key, flow, response);
-                return self.calls().on_foreign_response(key, response);
+                let has_ended_leg = self.calls().on_foreign_response(key, response);
+                return Delivery::served_if(has_ended_leg);
             }
             ResponseDisposition::Taken => {}
             // It answers a re-INVITE that a BYE has crossed.
             ResponseDisposition::Unwanted if has_bye => {
                 OrphanDialogs::ack(&mut self.cx, key, flow, response);
             }
-            // A successor may have dialled the leg, during a partition or a stall of this member.
+            // The response is ignored, because the reconciled call may need its dialog.
             ResponseDisposition::Unwanted
                 if is_stray
                     && !has_caller_left
-                    && (self.cx.cluster.is_in_minority()
-                        || self.cx.cluster.is_in_grace_period()
-                        || self.may_have_rival_leg(key, response, flow, now)) => {}
+                    && self.may_be_dialled_by_rival(key, response, flow, now) => {}
             ResponseDisposition::Unwanted => {
                 self.orphans
                     .ack_and_bye(&mut self.cx, key, flow, response, now);
             }
             ResponseDisposition::Late => self.cx.sender().on_late_response(key, flow, response),
         }
-        is_served
+        Delivery::served_if(is_served)
+    }
+
+    /// Delivers a request to an active call, unless a partition has made this state of the call
+    /// unfit to respond to it.
+    fn deliver_request(
+        &mut self,
+        key: CallId,
+        request: Message,
+        flow: &Flow,
+        now: Instant,
+    ) -> Delivery {
+        if !flow.is_stream() && self.has_ended_unseen(key, &request) {
+            // The UA retransmits, and the call's next owner will respond.
+            return Delivery::Withheld;
+        }
+        if self.orphans.has_rejected(&request, now) {
+            self.cx.sender().respond(&request, flow, 491);
+            return Delivery::Withheld;
+        }
+        if self.is_foreign_leg(key, &request, flow, now) {
+            self.cx.sender().respond_unavailable(&request, flow);
+            return Delivery::Withheld;
+        }
+
+        let is_accepted = self.calls().on_request(key, request, flow, now);
+        if is_accepted {
+            Delivery::Served
+        } else {
+            Delivery::Withheld
+        }
     }
 
     /// Delivers a message to a call that runs here.
     pub(super) fn deliver(&mut self, key: CallId, message: Message, flow: &Flow, now: Instant) {
-        if self.pins.on_message(key, &message, flow) || !self.calls().resume(key, now) {
+        let is_probe_response = self.pins.on_message(key, &message, flow);
+        if is_probe_response {
+            return;
+        }
+        let is_active = self.calls().resume(key, now);
+        if !is_active {
             return;
         }
 
+        // A caller that has received the fallback response has no dialog, and rejects a new offer.
         let needs_offers = self.may_ack_fallback(key, &message, now);
-        let is_served = if !message.is_request() {
-            self.deliver_response(key, &message, flow, now)
-        } else if !flow.is_stream() && self.has_ended_unseen(key, &message) {
-            return; // The UA retransmits, and the call's next owner will respond.
-        } else if self.orphans.has_rejected(&message, now) {
-            return self.cx.sender().respond(&message, flow, 491);
-        } else if self.is_foreign_leg(key, &message, flow, now) {
-            return self.cx.sender().respond_unavailable(&message, flow);
-        } else if self.calls().on_request(key, message, flow, now) {
-            true
+        let delivery = if message.is_request() {
+            self.deliver_request(key, message, flow, now)
         } else {
-            return;
+            self.deliver_response(key, &message, flow, now)
         };
+        if delivery == Delivery::Withheld {
+            return;
+        }
 
         self.calls().drive(key, Trigger::Input, now);
         if needs_offers {
             self.calls().renegotiate(key, now);
         }
-        if is_served {
+        if delivery == Delivery::Served {
             self.cx.cluster.note_input(key, now);
         }
     }

@@ -42,7 +42,7 @@ use super::subscriptions::Subscriptions;
 use super::transport::{DnsRequester, DnsResult, UNSPECIFIED};
 use crate::io::{FlowEnd, Input, Output};
 use callring_app::internal_dialog::is_internal;
-use callring_app::{Apps, Source, shared_record};
+use callring_app::{Apps, PeerRules, Source, shared_record};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::map::KeyedState;
@@ -52,6 +52,7 @@ use callring_base::time::{Duration, Instant};
 use callring_cluster::Sabotage;
 use callring_cluster::recovery::{AssessedRecord, RecoveryCounts};
 use callring_cluster::wire::{self, Record};
+use callring_sip::digest::Login;
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 
@@ -89,6 +90,37 @@ pub struct Shard {
     proxy_state: ProxyState,
     subscriptions: Subscriptions,
     scans: Scans,
+}
+
+/// The settings on which the outbound registration with a peer depends.
+struct TrunkAccount {
+    rules: PeerRules,
+    login: Option<Arc<Login>>,
+}
+
+impl TrunkAccount {
+    /// Returns the account of each peer, in the order of the peer table.
+    fn all(apps: &Apps) -> Vec<Self> {
+        let account = |rules: PeerRules| {
+            let login = apps.login(Source {
+                peer: Some(&rules.name),
+                ..Source::from(UNSPECIFIED.ip())
+            });
+            Self { rules, login }
+        };
+        apps.peers().into_iter().map(account).collect()
+    }
+
+    /// Returns whether both accounts send the same REGISTER over the same connection.
+    fn registers_like(&self, other: &Self) -> bool {
+        let (ours, theirs) = (&self.rules, &other.rules);
+        ours.register == theirs.register
+            && self.login == other.login
+            && ours.addresses == theirs.addresses
+            && ours.names == theirs.names
+            && ours.identity == theirs.identity
+            && ours.single == theirs.single
+    }
 }
 
 impl fmt::Debug for Shard {
@@ -204,37 +236,19 @@ impl Shard {
     /// periodic tasks and registrar. Existing calls are unaffected, because they refer to their
     /// application and peers only by name.
     pub fn renew(&mut self, apps: Apps, now: Instant) {
-        // A trunk keeps its registration if nothing that it depends on has changed.
-        let accounts = |apps: &Apps| -> Vec<_> {
-            apps.peers()
-                .into_iter()
-                .map(|rules| {
-                    let source = Source {
-                        peer: Some(&rules.name),
-                        ..Source::from(UNSPECIFIED.ip())
-                    };
-                    let login = apps.login(source);
-                    let connection = (rules.addresses, rules.names, rules.identity, rules.single);
-                    (rules.name, (rules.register, login, connection))
-                })
-                .collect()
-        };
-        let before = accounts(&self.cx.apps);
-        let after = accounts(&apps);
+        let before = TrunkAccount::all(&self.cx.apps);
+        let after = TrunkAccount::all(&apps);
 
         // Of several peers with one name, the first counts.
-        let index_by_name: BTreeMap<_, _> = after
-            .iter()
-            .enumerate()
-            .rev()
-            .map(|(index, (name, _))| (name, index))
-            .collect();
+        let mut index_by_name = BTreeMap::new();
+        for (index, account) in after.iter().enumerate() {
+            index_by_name.entry(&account.rules.name).or_insert(index);
+        }
+        // A trunk keeps its registration if nothing that it depends on has changed.
         let new_index = |old_index: usize| {
-            let account @ (name, _) = before.get(old_index)?;
-            index_by_name
-                .get(name)
-                .copied()
-                .filter(|index| after[*index] == *account)
+            let old = before.get(old_index)?;
+            let index = *index_by_name.get(&old.rules.name)?;
+            after[index].registers_like(old).then_some(index)
         };
 
         let node_counts = NodeCounts::new(&apps, self.cx.node.shard, self.cx.node.shards);
@@ -468,7 +482,8 @@ impl Shard {
             self.duties.on_timeout(&mut self.cx, now);
         }
         self.connections.close_reassigned(&mut self.cx, now);
-        if self.peer_resolver.on_timeout(&mut self.cx, now) {
+        let has_new_addresses = self.peer_resolver.on_timeout(&mut self.cx, now);
+        if has_new_addresses {
             self.apply_peer_addresses(now);
         }
 
@@ -491,7 +506,8 @@ impl Shard {
 
         let mut messages = self.connections.take_due(now);
         if self.is_cut_off() || self.cx.cluster.has_returned_alone() {
-            // PROTOCOL.md rule 39: their senders may have repeated them at another member.
+            // This member has been cut off, so a UA may have repeated its request at another member
+            // (PROTOCOL.md rule 39). It is redelivered only if the UA still seems to be here.
             let cluster = &self.cx.cluster;
             messages
                 .retain(|(flow, _)| self.connections.is_open(flow) && !cluster.may_be_deserted());
@@ -625,11 +641,13 @@ impl Shard {
         // A message from another shard's connection has already been sequenced there.
         if self.cx.node.holds_connection(&flow)
             && let Ok(message) = &parsed
-            && !self
-                .connections
-                .on_received(&mut self.cx, &flow, message, now)
         {
-            return;
+            let may_deliver = self
+                .connections
+                .on_received(&mut self.cx, &flow, message, now);
+            if !may_deliver {
+                return; // it waits behind an earlier request of its dialog
+            }
         }
 
         let route = self.ingress().on_sip(flow, bytes, parsed, now);
@@ -655,7 +673,8 @@ impl Shard {
         }
 
         if self.cx.cluster.may_be_deserted() {
-            // A report would make this member claim the call. Owners find out when they next send.
+            // This member has been cut off, and its endpoints may have moved to others. A report
+            // would make it claim their calls, so the owners find out only when they next send.
             self.connections.on_closed(&mut self.cx, flow, cause);
             return;
         }
@@ -755,7 +774,8 @@ impl Shard {
             }
             DnsRequester::Peers(index) => {
                 let resolver = &mut self.peer_resolver;
-                if resolver.on_resolved(&mut self.cx.peers, index, found, now) {
+                let must_apply = resolver.on_resolved(&mut self.cx.peers, index, found, now);
+                if must_apply {
                     self.apply_peer_addresses(now);
                 }
             }

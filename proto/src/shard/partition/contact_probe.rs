@@ -1,8 +1,10 @@
 //! Probes whether a member that has lost the other members still reaches endpoints (PROTOCOL.md
 //! rule 36).
 //!
-//! The probe is an out-of-dialog OPTIONS request to the next hop of a call, so it changes no
-//! dialog. Any response is proof.
+//! Such a member cannot tell their failure from the loss of its own network. It acts on its own
+//! initiative only with *contact*, which is evidence that endpoints can still reach it. The probe
+//! is an out-of-dialog OPTIONS request to the next hop of a call, so it changes no dialog. Any
+//! response counts as contact.
 
 use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
@@ -35,16 +37,37 @@ fn next_hops(cx: &ShardContext, record: &Record, now: Instant) -> Vec<Flow> {
     };
 
     let call = SipCall::restore(state.base.sip, state.more, state.legs, now);
-    let hops = call
-        .legs()
-        .map(|(_, leg)| leg.dialog())
-        .filter(|dialog| !dialog.call_id.is_empty() && !is_internal(&dialog.flow))
-        .filter_map(|dialog| {
-            let flow = cx.flows(record.key).dialog_flow(dialog)?;
-            let routed = request_in(dialog, Method::Options, &flow, "z9hG4bK");
-            Some(routed.map_or(flow, |(flow, _)| flow))
-        });
-    hops.collect()
+    let mut hops = Vec::new();
+    for (_, leg) in call.legs() {
+        let dialog = leg.dialog();
+        if dialog.call_id.is_empty() || is_internal(&dialog.flow) {
+            continue;
+        }
+        let Some(flow) = cx.flows(record.key).dialog_flow(dialog) else {
+            continue;
+        };
+
+        // The request is built only to apply the dialog's route set to the flow, and is not sent.
+        match request_in(dialog, Method::Options, &flow, "z9hG4bK") {
+            Some((routed_flow, _)) => hops.push(routed_flow),
+            None => hops.push(flow),
+        }
+    }
+    hops
+}
+
+/// Returns whether this member may send a probe on `flow`.
+fn may_probe(cx: &ShardContext, flow: &Flow) -> bool {
+    // A flow of another member would need that member.
+    if flow.ingress != cx.node.me().node {
+        return false;
+    }
+
+    // A trunk could send calls on a connection that this member opens after it has stepped aside,
+    // which means that it has stopped serving SIP because it is cut off (rule 39).
+    let must_not_connect = cx.cluster.is_aside()
+        || (cx.cluster.has_returned_alone() && cx.transport.bypasses_shared_address(flow));
+    !(flow.is_ours() && must_not_connect)
 }
 
 impl ContactProbes {
@@ -63,15 +86,7 @@ impl ContactProbes {
             .flat_map(|record| next_hops(cx, record, now))
         {
             knows_endpoint = true;
-            // A flow of another member would need that member.
-            let is_own = flow.ingress == cx.node.me().node;
-            // A trunk could send calls on a connection that a member opens after stepping aside.
-            let is_barred = flow.is_ours()
-                && (cx.cluster.is_aside()
-                    || (cx.cluster.has_returned_alone()
-                        && cx.transport.bypasses_shared_address(&flow)));
-
-            if is_own && !is_barred && flows.iter().all(|other| other.remote != flow.remote) {
+            if may_probe(cx, &flow) && flows.iter().all(|other| other.remote != flow.remote) {
                 flows.push(flow);
             }
             if flows.len() == ADDRESSES_MAX {

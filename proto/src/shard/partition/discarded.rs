@@ -16,7 +16,8 @@ use callring_base::ids::{Ballot, CallId, Version};
 use callring_base::time::{Duration, Instant, millis};
 use callring_cluster::wire::{Record, RelayPayload};
 
-/// The prefix of the signal. A member of an earlier release reads it as an empty report of rule 29.
+/// The prefix of the signal. A member of an earlier release reads it as an empty `SupersededLegs`,
+/// which has no effect.
 const PREFIX: &[u8] = b"\0outbid\0\0\0\0\0\0\0record";
 /// The request IDs of the signals count down from here. Those of control requests count up.
 const FIRST_REQUEST: u64 = u64::MAX;
@@ -72,9 +73,11 @@ impl Unconfirmed {
 /// that this shard has held.
 #[derive(Default)]
 pub(crate) struct DiscardedRecords {
+    /// The records, by the request ID of the signal that carries each.
     by_request: BTreeMap<u64, Unconfirmed>,
-    /// The request that carries each record, by call and rank.
+    /// For each call, the versions of its records and their request IDs.
     by_call: BTreeMap<CallId, Vec<(RecordVersion, u64)>>,
+    /// The number of request IDs used so far, counting down from `FIRST_REQUEST`.
     requests_created: u64,
     /// The requests that wait for room among those in flight.
     waiting: VecDeque<u64>,
@@ -83,6 +86,7 @@ pub(crate) struct DiscardedRecords {
 }
 
 impl DiscardedRecords {
+    /// Starts to report a record that the ballot `winner` has superseded.
     pub(crate) fn add(
         &mut self,
         cx: &mut ShardContext,
@@ -133,7 +137,7 @@ impl DiscardedRecords {
             .get(&record.key)
             .into_iter()
             .flatten()
-            .any(|(rank, _)| *rank == (record.ballot, record.version))
+            .any(|(version, _)| *version == (record.ballot, record.version))
     }
 
     /// Sends the unconfirmed records of a call at once, on the route of a message with this `hint`.
@@ -155,6 +159,7 @@ impl DiscardedRecords {
         Some(key)
     }
 
+    /// Sends the waiting records, as far as the limit on signals in flight allows.
     fn send(&mut self, cx: &mut ShardContext, now: Instant) {
         while self.in_flight.len() < IN_FLIGHT_MAX
             && let Some(request) = self.waiting.pop_front()

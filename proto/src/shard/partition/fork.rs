@@ -9,12 +9,17 @@
 //! [`Branch::prevails_over`] selects the state that fits what the endpoints have seen: mainly by
 //! its [`Progress`], and then by which has served. The `merge_` methods carry the other state's
 //! SDP, targets and billing times over to it.
+//!
+//! Both branches send requests in the same dialogs, and an endpoint rejects one whose CSeq is out
+//! of order (RFC 3261 12.2.2). A branch has *overtaken* a request of the other if it has used the
+//! same or a higher CSeq. A *lingering* call is one that its application may keep after its legs
+//! have ended (rule 28).
 
 use std::cmp::{Ordering, Reverse};
 
 use crate::shard::call_state::{ActiveCall, MainLegEnd, dialog_hash, remote_party};
 use callring_base::ids::Version;
-use callring_base::reason::{EndedBy, Reason};
+use callring_base::reason::{EndedBy, Outcome, Reason};
 use callring_cluster::wire::Ending;
 use callring_sip::dialog::{Dialog, DialogState, Session, origin};
 use callring_sip::effect::{EndCause, LegId};
@@ -39,11 +44,87 @@ pub(super) struct Branch {
 enum Progress {
     /// It was answered, and no endpoint has requested or confirmed its end.
     TimedOut,
+    /// It has no final response yet.
     Ringing,
     /// It has ended without an answer.
     Rejected,
+    /// It is established.
     Answered,
+    /// It was hung up or cancelled.
     HungUp,
+}
+
+/// Decides between two branches that have both served. The fields are compared in order, and the
+/// greater rank prevails.
+#[derive(PartialEq, PartialOrd)]
+struct Rank {
+    progress: Progress,
+    /// See [`Branch::has_answered_leg_of`].
+    has_answered_leg: bool,
+    /// Of two answers, the caller uses the one that it has acknowledged, or else the first.
+    is_acked: bool,
+    answered_ms: Option<Reverse<u32>>,
+    served: Option<Version>,
+}
+
+/// Decides between two branches that have both been hung up, or have both timed out. The fields are
+/// compared in order, and the greater rank prevails.
+#[derive(PartialEq, PartialOrd)]
+struct EndRank {
+    /// Whether the branch has served the call or sent its CDR.
+    has_effect: bool,
+    /// Whether the main leg has ended, for another reason than a lost dialog or a missing ACK.
+    /// `None` if it has not ended yet.
+    is_regular_end: Option<bool>,
+    /// The first hang-up is the one that has really ended the call.
+    ended_ms: Option<Reverse<u32>>,
+}
+
+/// A dialog that is confirmed and live in both branches.
+struct CommonDialog<'a> {
+    id: LegId,
+    ours: Dialog,
+    theirs: &'a Dialog,
+}
+
+impl CommonDialog<'_> {
+    /// Compares the versions of the SDP that the endpoint has sent. `Greater` means that theirs is
+    /// newer.
+    fn remote_order(&self) -> Ordering {
+        let theirs = origin::version(&self.theirs.session.remote);
+        theirs.cmp(&origin::version(&self.ours.session.remote))
+    }
+
+    /// Like [`CommonDialog::remote_order`], for the SDP that the endpoint was sent.
+    fn local_order(&self) -> Ordering {
+        let theirs = origin::version(&self.theirs.session.local);
+        theirs.cmp(&origin::version(&self.ours.session.local))
+    }
+
+    /// Returns their session if `order` is `Greater`, and otherwise ours.
+    fn session(&self, order: Ordering) -> &Session {
+        if order.is_gt() {
+            &self.theirs.session
+        } else {
+            &self.ours.session
+        }
+    }
+
+    /// Merges the two sessions. `content` selects the one whose local SDP is kept.
+    fn merged_session(&self, content: Ordering) -> Session {
+        // The local SDP continues from the higher version. If the versions are equal, the endpoint
+        // may have seen either content under it. The SDP then continues from the content that is
+        // not kept, so that any difference raises the version.
+        let previous = self
+            .local_order()
+            .then(content.reverse())
+            .then(Ordering::Greater);
+        let local =
+            origin::with_next_version(&self.session(previous).local, &self.session(content).local);
+
+        let remote = self.session(self.remote_order()).remote.clone();
+        Session { local, remote }
+    }
 }
 
 /// Returns whether a leg is confirmed and has not ended.
@@ -57,20 +138,24 @@ impl Branch {
     fn progress(&self, other: &Self) -> Progress {
         let accounting = &self.call.accounting;
         let is_unanswered = accounting.answered_ms.is_none();
-        // The other branch may have dialled another leg, which this callee cannot end.
-        let is_given_up = self.has_lost_caller()
-            || accounting.end.is_some_and(|end| {
-                !matches!(end.outcome.ended_by, EndedBy::Caller | EndedBy::Operator)
-            });
-        let reason = accounting.end.map(|end| end.outcome.reason);
-        let is_by_party = accounting
-            .end
-            .is_some_and(|end| matches!(end.outcome.ended_by, EndedBy::Caller | EndedBy::Operator));
-        let is_hung_up =
-            reason == Some(Reason::Hangup) && (is_by_party || !self.has_bye_rejected(other));
+        let outcome = accounting.end.map(|end| end.outcome);
+        let is_ended_by_caller_or_operator = outcome
+            .is_some_and(|outcome| matches!(outcome.ended_by, EndedBy::Caller | EndedBy::Operator));
+
+        // A callee or a timeout cannot hang up an unanswered call, because the other branch may
+        // have dialled another leg.
+        let is_given_up =
+            self.has_lost_caller() || (outcome.is_some() && !is_ended_by_caller_or_operator);
+        if is_unanswered && is_given_up {
+            return Progress::Rejected;
+        }
+
+        // The hang-up of a callee or of the application does not count if the caller has rejected
+        // our BYE.
+        let is_hung_up = outcome.is_some_and(|outcome| outcome.reason == Reason::Hangup)
+            && (is_ended_by_caller_or_operator || !self.has_bye_rejected(other));
 
         match self.end {
-            _ if is_unanswered && is_given_up => Progress::Rejected,
             Ending::ByPhone => Progress::HungUp,
             // A lingering call ends when its application lets it, some time after the hang-up.
             Ending::ByTime if is_hung_up && self.has_sent_cdr => Progress::HungUp,
@@ -94,14 +179,23 @@ impl Branch {
     /// stayed with `other`.
     fn has_bye_rejected(&self, other: &Self) -> bool {
         let own = self.call.sip.first();
-        let theirs = other
-            .leg(own.dialog())
-            .filter(|leg| !matches!(leg.ended(), Some(EndCause::Lost)));
-        own.ended() == Some(EndCause::OwnBye)
-            && theirs.is_some_and(|leg| {
-                leg.dialog().local_seq
-                    >= own.dialog().local_seq + u32::from(!is_confirmed_and_live(leg))
-            })
+        if own.ended() != Some(EndCause::OwnBye) {
+            return false;
+        }
+        let Some(theirs) = other.leg(own.dialog()) else {
+            return false;
+        };
+        if theirs.ended() == Some(EndCause::Lost) {
+            return false;
+        }
+
+        let bye_cseq = own.dialog().local_seq;
+        let their_cseq = theirs.dialog().local_seq;
+        if is_confirmed_and_live(theirs) {
+            their_cseq >= bye_cseq
+        } else {
+            their_cseq > bye_cseq
+        }
     }
 
     /// Describes for the log what decides between this branch and `other`.
@@ -142,16 +236,19 @@ impl Branch {
 
     /// Returns whether the caller got this branch's rejection before the answer of `other`.
     fn has_rejected_before(&self, other: &Self) -> bool {
-        let times = self
-            .call
-            .accounting
-            .end
-            .zip(other.call.accounting.answered_ms);
-        // Only a member that reaches endpoints sends its CDR.
+        let (Some(end), Some(answered_ms)) =
+            (self.call.accounting.end, other.call.accounting.answered_ms)
+        else {
+            return false;
+        };
+
+        // Only a member that reaches endpoints sends its CDR, so the rejection has then been sent
+        // too.
+        let has_reached_caller = self.has_sent_cdr && !self.has_lost_caller();
+        // A caller that has accepted the other answer must have missed the rejection.
         self.progress(other) == Progress::Rejected
-            && self.has_sent_cdr
-            && !self.has_lost_caller()
-            && times.is_some_and(|(end, answered_ms)| end.at_ms < answered_ms)
+            && has_reached_caller
+            && end.at_ms < answered_ms
             && !other.is_accepted(self)
     }
 
@@ -204,36 +301,50 @@ impl Branch {
     /// Returns the end of the call by a hang-up that `kept` does not know of.
     fn hangup(&self, kept: &Self) -> Option<MainLegEnd> {
         let end = self.call.accounting.end;
-        let own = &kept.call.accounting;
         if kept.call.lingering.is_none()
             && let Some(leg) = self.legs().find(|leg| self.was_hung_up(leg, kept))
         {
-            // This branch may have taken the BYE for the end of an early dialog, and continued.
-            return own.answered_ms.map(|_| MainLegEnd {
+            // This branch may have taken the BYE for the end of an early dialog, and continued. Its
+            // own end may then be missing, or be an earlier ring timeout.
+            let at_ms = match end {
+                Some(end) if end.outcome.reason == Reason::Hangup => end.at_ms,
+                _ => self.written_ms,
+            };
+            let is_answered = kept.call.accounting.answered_ms.is_some();
+            return is_answered.then(|| MainLegEnd {
                 outcome: Reason::Hangup.by(remote_party(leg)),
                 status: 200,
-                // Its own end may be an earlier ring timeout.
-                at_ms: end
-                    .filter(|end| end.outcome.reason == Reason::Hangup)
-                    .map_or(self.written_ms, |end| end.at_ms),
+                at_ms,
             });
+        }
+
+        end.filter(|end| self.is_hangup_of(kept, end.outcome))
+    }
+
+    /// Returns whether the `outcome` of this branch is a hang-up that also applies to `kept`.
+    fn is_hangup_of(&self, kept: &Self, outcome: Outcome) -> bool {
+        // A caller that this branch could not reach may be connected to the other side.
+        if outcome.reason == Reason::ConnectionLost {
+            return false;
         }
 
         // A lingering call may continue without its callee, but not without its caller.
         let first = kept.call.sip.first();
         let has_caller_left = !first.is_outgoing() && self.has_endpoint_ended(first.dialog());
-        end.filter(|end| match (end.outcome.reason, end.outcome.ended_by) {
-            (Reason::ConnectionLost, _) => false,
-            _ if has_caller_left => true,
-            (_, EndedBy::Caller) if own.end.is_none() => kept.call.lingering.is_some(),
-            (_, EndedBy::Callee)
-                if kept.call.lingering.is_some() && self.has_bye_rejected(kept) =>
-            {
-                false
-            }
-            (Reason::Hangup, EndedBy::Caller | EndedBy::Callee) => own.end.is_some(),
+        if has_caller_left {
+            return true;
+        }
+
+        let is_kept_lingering = kept.call.lingering.is_some();
+        let has_kept_ended = kept.call.accounting.end.is_some();
+        match outcome.ended_by {
+            EndedBy::Caller if !has_kept_ended => is_kept_lingering,
+            // The caller has stayed with `kept`, although this branch's callee has left.
+            EndedBy::Callee if is_kept_lingering && self.has_bye_rejected(kept) => false,
+            // Both branches have ended, and this one's hang-up may be the earlier.
+            EndedBy::Caller | EndedBy::Callee => outcome.reason == Reason::Hangup && has_kept_ended,
             _ => false,
-        })
+        }
     }
 
     /// Returns whether this branch has the answer of a callee that `other` still rings or has
@@ -254,13 +365,25 @@ impl Branch {
             .any(|call_id| other.is_ringing(call_id) || is_redialled(call_id))
     }
 
-    /// Ranks the ends of two branches. The first hang-up is the true one.
-    fn end_rank(&self) -> impl Ord {
-        let end = self.call.accounting.end.map(|end| {
-            let is_lost = matches!(end.outcome.reason, Reason::DialogLost | Reason::NoAck);
-            (!is_lost, Reverse(end.at_ms))
-        });
-        (self.served.is_some() || self.has_sent_cdr, end)
+    fn end_rank(&self) -> EndRank {
+        let end = self.call.accounting.end;
+        let is_regular =
+            |end: MainLegEnd| !matches!(end.outcome.reason, Reason::DialogLost | Reason::NoAck);
+        EndRank {
+            has_effect: self.served.is_some() || self.has_sent_cdr,
+            is_regular_end: end.map(is_regular),
+            ended_ms: end.map(|end| Reverse(end.at_ms)),
+        }
+    }
+
+    fn rank(&self, other: &Self) -> Rank {
+        Rank {
+            progress: self.progress(other),
+            has_answered_leg: self.has_answered_leg_of(other),
+            is_acked: !self.call.sip.first().is_unacked(),
+            answered_ms: self.call.accounting.answered_ms.map(Reverse),
+            served: self.served,
+        }
     }
 
     /// Returns whether this branch has ended without serving anything, while `other` has served.
@@ -290,11 +413,18 @@ impl Branch {
         })
     }
 
-    /// Returns whether the call continues from this branch instead of the owner's.
+    /// Returns whether the call continues from this branch instead of the owner's. The first case
+    /// that applies decides, as under "Decision" in PROTOCOL.md rule 22.
     pub(super) fn prevails_over(&self, own: &Self) -> bool {
+        // A caller that has received a rejection ignores a later answer.
+        if self.has_rejected_before(own) {
+            return true;
+        }
+        if own.has_rejected_before(self) {
+            return false;
+        }
+
         match (self.progress(own), own.progress(self)) {
-            _ if self.has_rejected_before(own) => true,
-            _ if own.has_rejected_before(self) => false,
             (Progress::HungUp, Progress::HungUp) | (Progress::TimedOut, Progress::TimedOut) => {
                 self.end_rank() > own.end_rank()
             }
@@ -307,26 +437,21 @@ impl Branch {
             // The caller has a final response, and the other branch has never sent its 487.
             (Progress::HungUp, Progress::Rejected) if self.is_cancelled_too_late(own) => false,
             (Progress::Rejected, Progress::HungUp) if own.is_cancelled_too_late(self) => true,
+            // Any other hang-up is final.
             (Progress::HungUp, _) => true,
             (_, Progress::HungUp) => false,
             // The BYE has had no response. A lingering call's end is never confirmed (rule 29).
             (Progress::TimedOut, Progress::Answered) if self.call.lingering.is_none() => false,
+            // An answer prevails over an owner that has only kept ringing.
             (Progress::Answered, Progress::Ringing) if own.served.is_none() => true,
             // Otherwise a branch that has served prevails over one that has not.
             _ if self.served.is_none() || own.served.is_none() => self.served.is_some(),
-            (theirs, ours) => {
-                // Of two answers, the caller uses the one that it has acknowledged, or the first.
-                let rank = |branch: &Self, other| {
-                    let answered = branch.call.accounting.answered_ms.map(Reverse);
-                    let answered = (!branch.call.sip.first().is_unacked(), answered);
-                    (branch.has_answered_leg_of(other), answered, branch.served)
-                };
-                (theirs, rank(self, own)) > (ours, rank(own, self))
-            }
+            _ => self.rank(own) > own.rank(self),
         }
     }
 
-    /// Returns what distinguishes the CDRs of two branches.
+    /// Returns the fields in which the CDRs of two branches can differ, for comparison. Returns
+    /// `None` if the branch has no finished CDR.
     pub(super) fn cdr(&self) -> Option<impl PartialEq + use<>> {
         let accounting = &self.call.accounting;
         let delivery = accounting.cdr.as_ref()?.delivery.as_ref()?;
@@ -370,12 +495,17 @@ impl Branch {
         } else {
             None
         };
-        if let Some(end) = hangup
-            && (other.served.is_some() || own.end.is_none())
-            && own.end.is_none_or(|own| end.at_ms < own.at_ms)
-            && (own.answered_ms <= Some(end.at_ms) || their_answer.is_some())
-        {
-            own.end = Some(end);
+        if let Some(end) = hangup {
+            // Only a branch that has served may replace an end that this one already has.
+            let replaces_own_end = match own.end {
+                Some(own_end) => other.served.is_some() && end.at_ms < own_end.at_ms,
+                None => true,
+            };
+            // The call must not end before its answer, which the other branch may still correct.
+            let follows_answer = own.answered_ms <= Some(end.at_ms) || their_answer.is_some();
+            if replaces_own_end && follows_answer {
+                own.end = Some(end);
+            }
         }
 
         if let Some(answered_ms) = their_answer {
@@ -408,7 +538,8 @@ impl Branch {
             })
     }
 
-    /// Drops each pending BYE that the repair replaces with one above both leases.
+    /// Stops retransmitting each BYE that `other` may have overtaken. `DialogRepair` sends another,
+    /// whose CSeq is above all that either branch may have used.
     pub(super) fn drop_overtaken_byes(&mut self, other: &Self) {
         let is_overtaken = |own: &Dialog| {
             other.leg(own).is_some_and(|leg| match leg.ended() {
@@ -428,50 +559,40 @@ impl Branch {
 
     /// Takes the newer SDP and target of each dialog from a branch that has also served the call.
     pub(super) fn merge_dialogs(&mut self, other: &Self) {
-        let version = |sdp: &[u8]| origin::version(sdp);
-        let pairs: Vec<(LegId, Dialog, &Dialog)> = self
-            .call
-            .sip
-            .legs()
-            .filter(|(_, leg)| is_confirmed_and_live(leg))
-            .filter_map(|(id, leg)| {
-                let theirs = other
-                    .leg(leg.dialog())
-                    .filter(|leg| is_confirmed_and_live(leg))?;
-                Some((id, leg.dialog().clone(), theirs.dialog()))
-            })
-            .collect();
+        let mut dialogs = Vec::new();
+        for (id, leg) in self.call.sip.legs() {
+            if is_confirmed_and_live(leg)
+                && let Some(theirs) = other.leg(leg.dialog())
+                && is_confirmed_and_live(theirs)
+            {
+                dialogs.push(CommonDialog {
+                    id,
+                    ours: leg.dialog().clone(),
+                    theirs: theirs.dialog(),
+                });
+            }
+        }
 
-        let remote_order = |ours: &Dialog, theirs: &Dialog| {
-            version(&theirs.session.remote).cmp(&version(&ours.session.remote))
-        };
-        for (id, ours, theirs) in &pairs {
-            let own = &ours.session;
-            let other = &theirs.session;
-            let local_order = version(&other.local).cmp(&version(&own.local));
-            // What a leg is sent follows from what the other legs have sent.
-            let source = pairs
-                .iter()
-                .filter(|(other_id, ..)| other_id != id)
-                .map(|(_, ours, theirs)| remote_order(ours, theirs))
-                .find(|order| order.is_ne())
-                .unwrap_or(local_order);
-            // An application that lingers writes the SDP itself, for the session that it knows.
-            let source = if self.call.lingering.is_some() {
+        for dialog in &dialogs {
+            let content = if self.call.lingering.is_some() {
+                // An application that lingers writes the SDP itself, for the session that it knows.
                 Ordering::Less
             } else {
-                source
+                // A leg is sent the SDP of the other legs, so its local SDP comes from the branch
+                // that has their newer SDP.
+                dialogs
+                    .iter()
+                    .filter(|other| other.id != dialog.id)
+                    .map(CommonDialog::remote_order)
+                    .find(|order| order.is_ne())
+                    .unwrap_or_else(|| dialog.local_order())
             };
 
-            let newer = |order: Ordering| if order.is_gt() { other } else { own };
-            // If the versions are equal, the endpoint may have seen either content under it.
-            let last = newer(local_order.then(source.reverse()).then(Ordering::Greater));
-            let local = origin::with_next_version(&last.local, &newer(source).local);
-            let remote = newer(remote_order(ours, theirs)).remote.clone();
-            let target = (theirs.remote_seq > ours.remote_seq).then_some(*theirs);
-
-            if let Some(leg) = self.call.sip.leg_mut(*id) {
-                leg.merge_dialog(Session { local, remote }, target);
+            // The branch that has received the endpoint's latest request knows its current target.
+            let has_newer_target = dialog.theirs.remote_seq > dialog.ours.remote_seq;
+            let target = has_newer_target.then_some(dialog.theirs);
+            if let Some(leg) = self.call.sip.leg_mut(dialog.id) {
+                leg.merge_dialog(dialog.merged_session(content), target);
             }
         }
     }

@@ -2,7 +2,8 @@
 //! (PROTOCOL.md rule 22).
 //!
 //! The ballots have decided who owns the call. What the endpoints have seen decides its state. The
-//! call continues under a new ballot, so a takeover restores it and its CSeq numbers.
+//! owner then claims the call again under a new ballot, and restores it as in a takeover, so its
+//! CSeq numbers continue above those of both states.
 //!
 //! Each record is decoded as a [`Branch`]: `ours` is the owner's and `theirs` is the sender's. One
 //! is `kept`, and takes what it needs from the `lost` one, such as accounting and CDR delivery.
@@ -77,11 +78,13 @@ impl Reconciler<'_> {
 
         // If the other state has changed nothing outside the cluster, the owner continues under its
         // ballot, and only ends the legs that it does not know.
+        let has_newer_cdr_revision = fork.revisions.is_gt();
+        // A lingering application uses the call's media session for each leg that it dials.
+        let has_changed_media = theirs.call.lingering.is_some() && theirs.has_leg_unknown_to(&ours);
         let has_effect = theirs.served.is_some()
             || theirs.has_sent_other_cdr(&ours)
-            || fork.revisions.is_gt()
-            // The application has used the call's media session for that leg.
-            || (theirs.call.lingering.is_some() && theirs.has_leg_unknown_to(&ours))
+            || has_newer_cdr_revision
+            || has_changed_media
             || theirs.has_ended_leg_of(&ours);
         if !takes_theirs && !has_effect && !self.check_cseq_overtaken(key, &ours, &theirs, now) {
             self.send_repair(key, &DialogRepair::of_unknown_legs(&ours, &theirs), now);
@@ -108,7 +111,8 @@ impl Reconciler<'_> {
 
         kept.drop_overtaken_byes(&lost);
         let repair = DialogRepair::new(&kept, &lost);
-        let result = self.encode(&mut kept, &lost, fork.revisions.is_ne(), now);
+        let revisions_differ = fork.revisions.is_ne();
+        let result = self.encode(&mut kept, &lost, revisions_differ, now);
 
         self.calls.calls.ended.remove(key);
         self.calls.cx.cluster.reconcile(other, result, now);

@@ -5,7 +5,8 @@
 //! The call continues from the `kept` state, but endpoints have also exchanged messages with the
 //! `lost` one. Legs that only the lost state has dialled are cancelled or hung up, hang-ups that
 //! only it has received are applied, and its unanswered re-INVITEs are rejected. If the endpoints
-//! may have different SDP, each gets a new offer.
+//! may have different SDP, each gets a new offer. [`super::fork`] explains what it means for a
+//! state to have *served* the call, or to have *overtaken* a request.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -23,7 +24,8 @@ use callring_sip::effect::EndCause;
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 
-/// The prefix of the signal. A member of an earlier release reads it as an empty report of rule 29.
+/// The prefix of the signal. A member of an earlier release reads it as an empty `SupersededLegs`,
+/// which has no effect.
 const PREFIX: &[u8] = b"\0outbid\0\0\0\0\0\0\0repair";
 
 /// What the endpoints must be sent because of the state that was discarded.
@@ -41,6 +43,24 @@ pub(crate) struct DialogRepair {
     unanswered_reinvites: Vec<(Flow, Bytes)>,
     /// Whether each leg needs a new offer.
     needs_offers: bool,
+}
+
+/// Returns whether the BYE that the lost branch has sent on `leg` must be sent again.
+fn must_repeat_bye(kept: &Branch, leg: &Leg) -> bool {
+    let Some(own) = kept.leg(leg.dialog()) else {
+        // Only the lost branch would have retransmitted it.
+        return leg.has_received_2xx() && leg.awaits_bye_response();
+    };
+
+    // The kept branch has not seen the answer, and the UA may have rejected the BYE.
+    if leg.has_received_2xx() && !own.has_received_2xx() {
+        return true;
+    }
+
+    // The kept branch has dropped its own BYE, because this one has a higher CSeq.
+    let has_dropped_own_bye =
+        own.ended() == Some(EndCause::OwnBye) && own.dialog().local_seq < leg.dialog().local_seq;
+    has_dropped_own_bye && leg.awaits_bye_response()
 }
 
 impl DialogRepair {
@@ -63,99 +83,99 @@ impl DialogRepair {
     /// Returns the repair of a call on which the lost branch has had no effect, except that it may
     /// have dialled legs or received their answers.
     pub(super) fn of_unknown_legs(kept: &Branch, lost: &Branch) -> Self {
-        Self::of_legs(kept, lost, |dialog| {
-            let leg = kept.leg(dialog);
-            // Without a served step, an answered leg is from before the fork. It has ended since,
-            // unless the kept branch still has its INVITE and has seen no answer.
-            let is_over = leg.is_none()
-                && dialog.stage == DialogState::Confirmed
-                && !kept.has_leg(&dialog.call_id, |own| !own.has_received_2xx());
-            dialog.orientation == DialogRole::Uas
-                || is_over
-                || leg
-                    .is_some_and(|leg| leg.has_received_2xx() || dialog.stage == DialogState::Early)
-        })
+        let is_settled = |dialog: &Dialog| {
+            if dialog.orientation == DialogRole::Uas {
+                return true;
+            }
+            match kept.leg(dialog) {
+                Some(own) => own.has_received_2xx() || dialog.stage == DialogState::Early,
+                // Without a served step, an answered leg is from before the fork. It has ended
+                // since, unless the kept branch still has its INVITE and has seen no answer.
+                None => {
+                    dialog.stage == DialogState::Confirmed
+                        && !kept.has_leg(&dialog.call_id, |own| !own.has_received_2xx())
+                }
+            }
+        };
+        Self::of_legs(kept, lost, is_settled)
     }
 
     /// Collects the repairs for the legs of `lost`. A dialog for which `is_settled` holds is
     /// neither cancelled nor ended merely because `lost` has it.
     fn of_legs(kept: &Branch, lost: &Branch, is_settled: impl Fn(&Dialog) -> bool) -> Self {
-        let lingering = lost.call.lingering.as_ref();
-        let mut repair = Self {
-            ended: lingering
-                .map(|lingering| lingering.ended_dialogs.clone())
-                .unwrap_or_default(),
-            ..Self::default()
-        };
-
-        let hung_up = lost.legs().filter(|leg| lost.was_hung_up(leg, kept));
-        repair
-            .ended
-            .extend(hung_up.map(|leg| dialog_hash(leg.dialog())));
-
-        // The BYE of such a leg is retransmitted only by the state that has it.
-        let needs_bye = |leg: &&Leg| match kept.leg(leg.dialog()) {
-            None => leg.has_received_2xx() && leg.awaits_bye_response(),
-            // The kept state has not seen the answer, and the UA may have rejected the BYE.
-            Some(own) if leg.has_received_2xx() && !own.has_received_2xx() => true,
-            Some(own) => {
-                let is_dropped = own.ended() == Some(EndCause::OwnBye)
-                    && own.dialog().local_seq < leg.dialog().local_seq;
-                is_dropped && leg.awaits_bye_response()
-            }
-        };
-        let ended = lost
-            .legs()
-            .filter(|leg| leg.ended() == Some(EndCause::OwnBye) || leg.awaits_bye_response());
-        repair
-            .dialogs_to_end
-            .extend(ended.filter(needs_bye).map(Leg::dialog).cloned());
-
-        let overtaken = kept
-            .legs()
-            .filter(|own| lost.has_overtaken_in_early_dialog(own));
-        repair
-            .dialogs_to_end
-            .extend(overtaken.map(Leg::dialog).cloned());
+        let mut repair = Self::default();
+        repair.add_hangups(kept, lost);
+        repair.add_undelivered_byes(kept, lost);
 
         for leg in lost.legs().filter(|leg| leg.ended().is_none()) {
-            let dialog = leg.dialog();
-            if is_confirmed_and_live(leg)
-                && let Some(invite) = leg.incomplete_invite()
-                && kept
-                    .leg(dialog)
-                    .is_some_and(|own| own.dialog().remote_seq < Some(invite.cseq_number()))
-            {
-                let flow = dialog.flow.clone();
-                repair
-                    .unanswered_reinvites
-                    .push((flow, invite.bytes().clone()));
-            }
+            repair.add_unanswered_reinvite(kept, leg);
 
-            if is_settled(dialog)
+            let dialog = leg.dialog();
+            let is_handled_by_kept = is_settled(dialog)
                 || kept.is_ringing(&dialog.call_id)
-                || kept.has_endpoint_ended(dialog)
-            {
+                || kept.has_endpoint_ended(dialog);
+            if is_handled_by_kept {
                 continue;
             }
 
-            let is_unknown = !kept.has_leg(&dialog.call_id, |_| true);
-            match dialog.stage {
-                DialogState::Confirmed => repair.dialogs_to_end.push(dialog.clone()),
+            if dialog.stage == DialogState::Confirmed {
+                repair.dialogs_to_end.push(dialog.clone());
+            } else if kept.has_leg(&dialog.call_id, |_| true) {
+                repair.ringing.extend(leg.ringing());
+            } else {
                 // Its provisional responses may have reached only the other side.
-                _ if is_unknown => repair.cancel_unknown_leg(kept, leg),
-                _ => repair.ringing.extend(leg.ringing()),
+                repair.cancel_unknown_leg(kept, leg);
             }
         }
 
         if lost.served.is_none() {
-            // No ACK has left, so the 2xx is retransmitted, and a cancelled leg sends its own BYE.
+            // The lost branch has sent no ACK, so a callee on UDP still retransmits its 2xx. If the
+            // kept branch has cancelled that leg, it responds with an ACK and a BYE of its own.
             let will_end = |own: &Leg| own.is_cancelled() && own.is_dialing();
             repair.dialogs_to_end.retain(|dialog| {
                 dialog.flow.is_stream() || !kept.leg(dialog).is_some_and(will_end)
             });
         }
         repair
+    }
+
+    /// Adds the dialogs that endpoints have ended in the lost branch.
+    fn add_hangups(&mut self, kept: &Branch, lost: &Branch) {
+        if let Some(lingering) = &lost.call.lingering {
+            self.ended.extend(&lingering.ended_dialogs);
+        }
+        for leg in lost.legs().filter(|leg| lost.was_hung_up(leg, kept)) {
+            self.ended.push(dialog_hash(leg.dialog()));
+        }
+    }
+
+    /// Adds the dialogs in which either branch has sent a BYE that the UA may not have accepted.
+    fn add_undelivered_byes(&mut self, kept: &Branch, lost: &Branch) {
+        for leg in lost.legs() {
+            let has_sent_bye = leg.ended() == Some(EndCause::OwnBye) || leg.awaits_bye_response();
+            if has_sent_bye && must_repeat_bye(kept, leg) {
+                self.dialogs_to_end.push(leg.dialog().clone());
+            }
+        }
+
+        for own in kept.legs() {
+            if lost.has_overtaken_in_early_dialog(own) {
+                self.dialogs_to_end.push(own.dialog().clone());
+            }
+        }
+    }
+
+    /// Adds the unfinished re-INVITE on a leg of the lost branch, if `kept` has not received it.
+    fn add_unanswered_reinvite(&mut self, kept: &Branch, leg: &Leg) {
+        let dialog = leg.dialog();
+        if is_confirmed_and_live(leg)
+            && let Some(invite) = leg.incomplete_invite()
+            && let Some(own) = kept.leg(dialog)
+            && own.dialog().remote_seq < Some(invite.cseq_number())
+        {
+            self.unanswered_reinvites
+                .push((dialog.flow.clone(), invite.bytes().clone()));
+        }
     }
 
     /// Cancels a leg that only the lost branch has dialled. Its UA may have replaced the connection
@@ -181,10 +201,12 @@ impl DialogRepair {
 
     /// Returns the signal, unless there is nothing to repair.
     pub(super) fn body(&self) -> Option<Bytes> {
-        let messages =
-            self.dialogs_to_end.len() + self.ringing.len() + self.unanswered_reinvites.len();
-        let has_legs = messages + self.ended.len() > 0;
-        if !has_legs && !self.needs_offers {
+        let is_empty = self.dialogs_to_end.is_empty()
+            && self.ringing.is_empty()
+            && self.ended.is_empty()
+            && self.unanswered_reinvites.is_empty()
+            && !self.needs_offers;
+        if is_empty {
             return None;
         }
 
@@ -192,10 +214,12 @@ impl DialogRepair {
         Some(body.expect("writing to a Vec cannot fail").into())
     }
 
+    /// Decodes the body of a signal. Returns `None` if it is not a repair.
     pub(crate) fn read(body: &[u8]) -> Option<Self> {
         postcard::from_bytes(body.strip_prefix(PREFIX)?).ok()
     }
 
+    /// Sends the BYEs, CANCELs, rejections and offers, and ends the legs that were hung up.
     pub(crate) fn apply(
         self,
         calls: &mut CallsHandler<'_>,

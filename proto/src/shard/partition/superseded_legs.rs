@@ -1,8 +1,10 @@
 //! Reconciles the legs of a lingering call after a superseded record is discarded (PROTOCOL.md rule
 //! 29).
 //!
-//! The member that discards the record reports its legs to the winning owner. The application's
-//! state is not merged.
+//! A *lingering* call may outlive its legs, so the end of one leg does not end it. If it has had
+//! two owners, each may have dialled legs or received hang-ups that the other does not know of. The
+//! member that discards its record therefore reports the legs to the winning owner, which ends
+//! those that it does not have and those that were hung up. The application's state is not merged.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -51,11 +53,12 @@ impl SupersededLegs {
             .filter(|leg| leg.has_received_2xx())
             .map(Leg::dialog)
             .filter(|dialog| !ended.contains(&dialog_hash(dialog)));
-        let bare = |dialog: &Dialog| Dialog {
+        // A BYE needs no SDP, so the report omits it.
+        let without_sdp = |dialog: &Dialog| Dialog {
             session: Session::default(),
             ..dialog.clone()
         };
-        let established: Vec<_> = established.map(bare).collect();
+        let established: Vec<_> = established.map(without_sdp).collect();
         let ringing: Vec<_> = outgoing().filter_map(Leg::ringing).collect();
         if ended.is_empty() && established.is_empty() && ringing.is_empty() {
             return None;
@@ -108,7 +111,7 @@ impl SupersededLegs {
         };
 
         // An ended call may be left only as its record.
-        let known = if record.has_ended() {
+        let legs_in_tombstone = if record.has_ended() {
             Self::of(record, now)
         } else {
             None
@@ -122,10 +125,13 @@ impl SupersededLegs {
         };
         let lingering = call.and_then(|call| call.lingering.as_ref());
 
+        // Hang up the answered legs that this owner has never had, and cancel the ringing ones.
         for dialog in self.established.iter().take(LEGS_PER_CALL_MAX) {
             let has_ended = lingering
                 .is_some_and(|lingering| lingering.ended_dialogs.contains(&dialog_hash(dialog)));
-            let is_known = known.as_ref().is_some_and(|own| own.has(dialog));
+            let is_known = legs_in_tombstone
+                .as_ref()
+                .is_some_and(|own| own.has(dialog));
             if !has_ended && !is_known && !has_leg(&dialog.call_id) {
                 orphans.end(calls.cx, key, dialog, now);
             }
