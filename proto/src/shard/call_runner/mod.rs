@@ -227,7 +227,7 @@ impl CallRunner<'_> {
             self.call.has_responded = true;
             self.cx.sender().send_sip(Some(self.key), flow, bytes);
         } else if !cluster.is_holding(self.key) {
-            cluster.hold(self.key, GatedOutput::Stateless(flow, bytes), true, now);
+            GatedOutput::Stateless(flow, bytes).hold(cluster, self.key, Trigger::Timer, now);
         }
     }
 

@@ -101,6 +101,18 @@ impl GatedOutput {
         }
     }
 
+    /// Holds this output until the current version of its record is committed. One that only a
+    /// timer has caused also waits while this member lacks the majority.
+    pub(crate) fn hold(
+        self,
+        cluster: &mut GatedCluster,
+        key: CallId,
+        trigger: Trigger,
+        now: Instant,
+    ) {
+        cluster.hold(key, self, trigger == Trigger::Timer, now);
+    }
+
     /// Returns a short description for traces.
     pub(crate) fn description(&self) -> &'static str {
         match self {

@@ -7,7 +7,7 @@ mod progress;
 
 use self::progress::Progress;
 pub(crate) use self::progress::ProgressMerge;
-use super::common::{GatedOutput, RunId};
+use super::common::{GatedOutput, RunId, Trigger};
 use super::context::ShardContext;
 use crate::io::{DutyKind, DutyState, DutySummary, Output};
 use callring_base::ids::{CallId, TASK};
@@ -167,7 +167,7 @@ impl Schedule {
         });
         let cluster = &mut cx.cluster;
         cluster.replicate(self.key, progress.write(), Ending::No, now);
-        cluster.hold(self.key, GatedOutput::Task(progress.number), true, now);
+        GatedOutput::Task(progress.number).hold(cluster, self.key, Trigger::Timer, now);
     }
 
     /// Starts a run that the gate has released.

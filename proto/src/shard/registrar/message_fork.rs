@@ -4,6 +4,10 @@
 //! The owner of the user's record does this. Nothing is replicated, because only a UA can cause
 //! a 200. If this member fails, the sender retransmits and the next owner derives the same
 //! branches.
+//!
+//! A [`Fork`] is one pending request, and has a [`Branch`] for each UA. Whenever a response
+//! arrives, the bindings change or its timer fires, the fork reads the bindings again and sends the
+//! request where it is due. It ends when every branch has a final response, or after `TIMEOUT`.
 
 use std::collections::BTreeMap;
 
@@ -61,9 +65,42 @@ impl ForwardedMessage {
         proxied::is_token(Callee { user: "", instance })
     }
 
+    /// Returns whether the request may have overtaken the REGISTER that creates its binding.
     /// Asterisk sends the state of the mailbox to a new Contact before its 200 to the REGISTER.
     pub(super) fn may_precede_binding(&self, request: &Message) -> bool {
         *request.method() == Method::Notify && self.is_for_token()
+    }
+
+    /// Builds the copy of `request` that is sent to a binding on `out_flow`, with this Via branch.
+    fn build_for(
+        &self,
+        cx: &ShardContext,
+        request: &Message,
+        binding: &Binding,
+        out_flow: &Flow,
+        branch: &str,
+    ) -> Option<Bytes> {
+        let is_in_dialog = request.to_tag().is_some();
+        let mut headers = self.headers.clone();
+        if *request.method() == Method::Subscribe && !is_in_dialog {
+            let route = DialogRoute::for_server(request, &self.flow, out_flow);
+            route.record(&cx.ids.sealer, request, out_flow, &self.flow, &mut headers);
+        }
+
+        let numbered = proxied::uri_with_number(request, binding);
+        let target = if is_in_dialog {
+            request.request_uri()
+        } else {
+            numbered.as_deref().unwrap_or(&binding.uri)
+        };
+        let forwarding = Forwarding {
+            target,
+            routes: &binding.routes,
+            flow: out_flow,
+            branch,
+            headers: &headers,
+        };
+        forward_request(request, self.flow.remote, &forwarding).ok()
     }
 }
 
@@ -119,7 +156,7 @@ struct Branch {
 struct Fork {
     message: ForwardedMessage,
     request: Message,
-    /// By UA.
+    /// The branches, by the UA IDs of [`target_bindings`].
     branches: BTreeMap<u64, Branch>,
     /// The first 2xx, which has been forwarded, or else the best failure response.
     best: Option<Message>,
@@ -183,6 +220,8 @@ impl Fork {
                 branch.is_unreachable = false;
             }
 
+            // A sleeping UA gets one push for a MESSAGE: immediately if it is unreachable, and
+            // otherwise at the first retransmission.
             let is_message = *self.request.method() == Method::Message;
             let task = if is_message {
                 push_task(cx, callee.user, binding, PushReason::Message(from))
@@ -204,29 +243,10 @@ impl Fork {
                 continue;
             };
 
-            let mut headers = self.message.headers.clone();
-            if *self.request.method() == Method::Subscribe && self.request.to_tag().is_none() {
-                let route = DialogRoute::for_server(&self.request, &self.message.flow, &out_flow);
-                route.record(
-                    &cx.ids.sealer,
-                    &self.request,
-                    &out_flow,
-                    &self.message.flow,
-                    &mut headers,
-                );
-            }
-
-            let in_dialog = self.request.to_tag().map(|_| self.request.request_uri());
-            let numbered = proxied::uri_with_number(&self.request, binding);
-            let forwarding = Forwarding {
-                target: in_dialog.or(numbered.as_deref()).unwrap_or(&binding.uri),
-                routes: &binding.routes,
-                flow: &out_flow,
-                branch: &branch.id,
-                headers: &headers,
-            };
-            let Ok(bytes) = forward_request(&self.request, self.message.flow.remote, &forwarding)
-            else {
+            let forwarded =
+                self.message
+                    .build_for(cx, &self.request, binding, &out_flow, &branch.id);
+            let Some(bytes) = forwarded else {
                 branch.done = true;
                 continue;
             };
@@ -237,7 +257,8 @@ impl Fork {
             }
         }
 
-        // Asterisk takes any timely response to a qualify, even a 480, to mean "reachable".
+        // Without a binding, some requests wait instead of getting 480. Asterisk would take any
+        // timely response to its OPTIONS, even that one, to mean "reachable".
         let is_delayed = targets.is_empty()
             && (self.is_qualify() || self.message.may_precede_binding(&self.request));
         is_delayed || self.branches.values().any(|branch| !branch.done)
@@ -273,12 +294,21 @@ impl Fork {
     }
 }
 
-/// A rejected NOTIFY would end its subscription (RFC 6665 4.2.2), so it is left to be
-/// retransmitted.
+/// Responds with 503, unless the request is in a dialog. A rejected NOTIFY would end its
+/// subscription (RFC 6665 4.2.2), so it is left to be retransmitted.
 fn reject_unavailable(cx: &mut ShardContext, request: &Message, flow: &Flow) {
     if request.to_tag().is_none() {
         cx.sender().respond_unavailable(request, flow);
     }
+}
+
+/// Orders final responses, best first (RFC 3261 16.7): a 2xx, a 6xx, and then the lowest class.
+fn response_rank(response: &Message) -> Option<u16> {
+    Some(match response.status()? {
+        ..300 => 0,
+        600.. => 1,
+        status => status / 100,
+    })
 }
 
 /// Returns the target bindings, each with an id that is the same for all flows of its UA.
@@ -348,7 +378,9 @@ fn flow_to_binding(cx: &ShardContext, key: CallId, binding: &Binding) -> Option<
 #[derive(Debug, Default)]
 pub(super) struct MessageForks {
     forks: BTreeMap<ForkKey, Box<Fork>>,
+    /// When each fork next retransmits or times out.
     due: Deadlines<ForkKey>,
+    /// The total [`Fork::size`] of the forks.
     bytes: usize,
     pub(super) reconnecting: Reconnecting,
 }
@@ -375,7 +407,8 @@ impl MessageForks {
             return;
         }
 
-        if !self.make_room(key) && !self.displace(cx, key, &forwarded.flow) {
+        let has_room = self.make_room(key) || self.displace(cx, key, &forwarded.flow);
+        if !has_room {
             cx.stats.rejected.count("too_many_messages");
             return reject_unavailable(cx, &request, &forwarded.flow);
         }
@@ -481,16 +514,21 @@ impl MessageForks {
             && fork.best.is_none()
             && self
                 .reconnecting
-                .is_expected(cx, fork_id.user, instance, now)
+                .check_endpoint(cx, fork_id.user, instance, now)
         {
             cx.sender().respond(&fork.request, &fork.message.flow, 200);
             self.remove(fork_id);
             return;
         }
 
-        if is_owned && now < fork.until && fork.send(cx, fork_id, recipients, now) {
-            return;
+        if is_owned && now < fork.until {
+            let is_pending = fork.send(cx, fork_id, recipients, now);
+            if is_pending {
+                return;
+            }
         }
+
+        // A 2xx has already been forwarded. If the record has moved, its next owner responds.
         let removed = self.remove(fork_id);
         if let Some(fork) = removed.filter(|fork| is_owned && !fork.is_delivered()) {
             fork.respond(cx, fork_id.user);
@@ -530,14 +568,8 @@ impl MessageForks {
         }
         branch.done = true;
 
-        // RFC 3261 16.7: 2xx, then 6xx, then the lowest class.
-        let rank = |message: &Message| {
-            message
-                .status()
-                .map(|status| (status >= 300, status < 600, status / 100))
-        };
         let best = fork.best.as_ref();
-        if best.is_none_or(|best| rank(response) < rank(best)) {
+        if best.is_none_or(|best| response_rank(response) < response_rank(best)) {
             fork.best = Some(response.clone());
             if fork.is_delivered() {
                 fork.respond(cx, key);

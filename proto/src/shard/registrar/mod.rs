@@ -41,7 +41,7 @@ use self::spares::Spares;
 use self::stale_bindings::{StaleBinding, StaleBindings};
 use self::waiting_calls::WaitingCalls;
 use self::webhook::Webhook;
-use super::common::{GatedOutput, RECORD_HEADER, earliest};
+use super::common::{GatedOutput, RECORD_HEADER, Trigger, earliest};
 use super::context::ShardContext;
 use super::transport::build_stateless;
 use callring_app::Phones;
@@ -64,11 +64,17 @@ const SERVER_CONNECTION_EXPIRY_S: u32 = 60;
 /// The pending work for the users whose records this shard owns.
 #[derive(Debug, Default)]
 pub(crate) struct Registrar {
+    /// The calls to notify when a user registers.
     waiting: WaitingCalls,
+    /// The MESSAGEs and other proxied requests that are being forked to bindings.
     messages: MessageForks,
+    /// The probes of bindings that a restarted UA may have left behind.
     stale: StaleBindings,
+    /// The push notifications that make sleeping UAs refresh their bindings.
     reminders: Reminders,
+    /// The reports of changed bindings to `events_url`.
     webhook: Webhook,
+    /// The endpoints that a server of their PBX does not know.
     pub(crate) spares: Spares,
 }
 
@@ -148,7 +154,8 @@ impl Registrar {
                 }
             }
             RegistrarRequest::Message(forwarded) => {
-                if self.spares.on_request(cx, key, &forwarded, now) {
+                let must_forward = self.spares.on_request(cx, key, &forwarded, now);
+                if must_forward {
                     self.messages.on_message(cx, key, forwarded, now);
                 }
             }
@@ -172,9 +179,14 @@ impl Registrar {
             .on_message(key, &request, &flow_to_bind(&request, flow));
 
         let mut policy = policy_for(cx, flow, Some(CONTACTS_MAX));
-        let binding_s = outcome.map_or(Some(accepted.max_s), |outcome| outcome.binding_s);
+        let binding_s = match outcome {
+            Some(outcome) => outcome.binding_s,
+            None => Some(accepted.max_s),
+        };
+        // A REGISTER that only a spare has had must not shorten the binding.
         policy.proven = binding_s.is_some();
 
+        // The server has decided the expiry, so it replaces the registrar's own limits.
         let rules = &mut policy.rules;
         let max_s = binding_s.unwrap_or(accepted.max_s);
         rules.default_s = max_s;
@@ -255,9 +267,14 @@ impl Registrar {
         let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
         bindings.belongs_to(&aor);
 
-        // For the webhook: whether expired bindings were removed, and a hash of the others.
-        let reported = webhook::is_enabled(cx).then(|| (bindings.sweep(), bindings.print()));
-        let phones = flow.is_stream().then(|| bindings.phones());
+        // The webhook gets a post if bindings have expired, or if the REGISTER changes the others.
+        // `sweep` removes the expired ones, and `print` hashes the rest.
+        let has_webhook = webhook::is_enabled(cx);
+        let has_expired = has_webhook && bindings.sweep();
+        let hash_before = has_webhook.then(|| bindings.print());
+
+        // A UA that registers over a connection may have abandoned another one.
+        let phones_before = flow.is_stream().then(|| bindings.phones());
         let is_lost = |flow: &Flow| cx.node.is_connection_lost(flow);
         let mut response = bindings.take(request, flow, policy, is_lost);
         if let Some(outcome) = proxied.and_then(|proxied| proxied.outcome) {
@@ -273,7 +290,7 @@ impl Registrar {
         }
 
         let mut change = response.change;
-        if reported.is_some_and(|(swept, hash)| swept || hash != bindings.print()) {
+        if has_expired || hash_before.is_some_and(|hash| hash != bindings.print()) {
             bindings.untold = true;
             change = BindingChange::Fresh;
         }
@@ -284,10 +301,10 @@ impl Registrar {
             BindingChange::Fresh => store_bindings(cx, key, &bindings, now),
         }
         if change == BindingChange::Fresh
-            && let Some(phones) = phones
+            && let Some(before) = phones_before
         {
             cx.sender()
-                .close_abandoned(phones, &bindings.phones(), key, now);
+                .close_abandoned(before, &bindings.phones(), key, now);
         }
 
         cx.stats.registers.count(status_label(status));
@@ -302,8 +319,7 @@ impl Registrar {
 
         let built = build_stateless(&cx.ids.sealer, request, flow, status, reason, &fields);
         if let Some((flow, bytes)) = built {
-            cx.cluster
-                .hold(key, GatedOutput::Stateless(flow, bytes), false, now);
+            GatedOutput::Stateless(flow, bytes).hold(&mut cx.cluster, key, Trigger::Input, now);
         }
 
         self.schedule(cx, key, &bindings, now);
@@ -447,5 +463,5 @@ fn send_bindings(
 ) {
     let phones = bindings.phones();
     let signal = GatedOutput::Signal(call, Phones { user, phones }.body());
-    cx.cluster.hold(key, signal, false, now);
+    signal.hold(&mut cx.cluster, key, Trigger::Input, now);
 }

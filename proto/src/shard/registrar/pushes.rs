@@ -1,6 +1,10 @@
 //! Push notifications that wake a sleeping UA so that it registers (RFC 8599 5.5, 5.6.2), including
 //! reminders before its binding expires. They are posted to `push_url`, which contacts the push
 //! service.
+//!
+//! A sleeping UA cannot refresh its binding on a timer, so [`Reminders`] wakes it shortly before
+//! the expiry. A UA that is registered at a PBX gets extra reminders when its record changes owner
+//! or another server becomes active, because that server may lack its registration.
 
 use std::collections::BTreeMap;
 
@@ -105,10 +109,12 @@ fn routes_of(bindings: &Bindings) -> impl Iterator<Item = Vec<String>> {
 #[derive(Debug, Default)]
 pub(super) struct Reminders {
     due: Deadlines<CallId>,
-    /// The bindings that their server may lack or soon drop, once for each reminder that is left.
+    /// The IDs of the bindings that their server may lack or soon drop. An ID is listed once for
+    /// each extra reminder that is left.
     uncertain: BTreeMap<CallId, Vec<u64>>,
     /// The index of the active server, for the targets of each route with sleeping UAs.
     active: BTreeMap<Vec<String>, usize>,
+    /// When `active` is next compared with the peer table.
     next_check: Option<Instant>,
 }
 
@@ -226,13 +232,14 @@ impl Reminders {
             uncertain.retain(|id| phones.iter().any(|phone| phone.id == *id));
 
             for phone in &phones {
-                let index = uncertain.iter().position(|id| *id == phone.id);
-                if let Some(index) = index {
+                // Use up one of the binding's extra reminders, if it has any.
+                let extra = uncertain.iter().position(|id| *id == phone.id);
+                if let Some(index) = extra {
                     uncertain.swap_remove(index);
                 }
 
-                let is_uncertain = index.is_some();
-                if (is_uncertain || phone.expires_s < REMINDERS_S[0] + REMINDER_GAP_MIN_S)
+                let expires_soon = phone.expires_s < REMINDERS_S[0] + REMINDER_GAP_MIN_S;
+                if (extra.is_some() || expires_soon)
                     && let Some(task) = push_task(cx, user, phone, PushReason::Refresh)
                 {
                     try_run_task(cx, key, TASK_NUMBER, task, now);

@@ -54,8 +54,9 @@ impl Reconnecting {
         }
     }
 
-    /// Returns whether the endpoint that `instance` selects is reconnecting or can be woken.
-    pub(super) fn is_expected(
+    /// Returns whether the endpoint that `instance` selects is reconnecting or can be woken. If the
+    /// member with its connection has failed, also starts to wait for it, and requests a reset.
+    pub(super) fn check_endpoint(
         &mut self,
         cx: &mut ShardContext,
         key: CallId,
@@ -71,6 +72,7 @@ impl Reconnecting {
 
         phones.iter().filter(is_selected).any(|binding| {
             let Some(flow) = binding.flow.id() else {
+                // An endpoint on UDP has no connection to lose.
                 return can_wake(cx, binding);
             };
             if has_lost_member(cx, key, binding) {

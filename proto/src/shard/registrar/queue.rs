@@ -91,14 +91,17 @@ impl RegisterQueue {
         self.next_batch_at
     }
 
-    /// Counts an arrival. Returns whether it may bypass the queue.
-    fn may_bypass(&mut self, now: Instant) -> bool {
+    fn count_arrival(&mut self, now: Instant) {
         if self.next_batch_at.is_none() && self.arrived_at != now {
             self.arrived_at = now;
             self.arrivals = 0;
         }
 
         self.arrivals = self.arrivals.saturating_add(1);
+    }
+
+    /// Returns whether the latest arrival finds the queue empty, and is not part of a burst.
+    fn may_bypass(&self) -> bool {
         self.next_batch_at.is_none() && self.arrivals <= UNQUEUED_MAX
     }
 
@@ -155,7 +158,8 @@ impl RegisterQueue {
         inbound: &InboundRequest,
         now: Instant,
     ) -> bool {
-        let passes = self.may_bypass(now) && !cx.cluster.is_congested();
+        self.count_arrival(now);
+        let passes = self.may_bypass() && !cx.cluster.is_congested();
         if passes || cx.apps.registers().is_none() {
             return register(cx, inbound, now);
         }

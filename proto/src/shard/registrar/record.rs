@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use crate::io::{PhoneSummary, UserSummary};
-use crate::shard::common::GatedOutput;
+use crate::shard::common::{GatedOutput, Trigger};
 use crate::shard::context::ShardContext;
 use callring_base::ids::CallId;
 use callring_base::limits::HELD_OUTPUTS_PER_CALL_MAX;
@@ -46,7 +46,7 @@ pub(crate) fn try_hold(
     // Half of the limit is reserved for REGISTER responses.
     let has_capacity = cx.cluster.held(key) < HELD_OUTPUTS_PER_CALL_MAX / 2;
     if has_capacity {
-        cx.cluster.hold(key, held, false, now);
+        held.hold(&mut cx.cluster, key, Trigger::Input, now);
     }
     has_capacity
 }

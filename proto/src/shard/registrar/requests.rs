@@ -50,8 +50,9 @@ pub(crate) struct AcceptedRegister {
     pub(crate) user: String,
     pub(crate) flow: Flow,
     pub(crate) bytes: Bytes,
-    /// The longest expiry to grant, and the shortest that the request has.
+    /// The longest expiry to grant.
     pub(crate) max_s: u32,
+    /// The expiry of the first Contact that the request binds, or 1 if it binds none.
     pub(crate) requested_s: u32,
 }
 

@@ -5,6 +5,10 @@
 //! endpoint that a later server knows, the later one *substitutes* for it and keeps the calls. A
 //! *review* recomputes one user's gaps from the record, and updates the counts of substitutions in
 //! the peer table.
+//!
+//! A server that has been down may have lost its registrations, so they are marked as *in doubt*
+//! until it uses or accepts them again. A server *qualifies* its endpoints if it pings them with
+//! OPTIONS, and sends no calls to those that have missed one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -38,10 +42,12 @@ struct Gaps {
     missing: BTreeMap<String, Option<u16>>,
     /// Each target that waits for an endpoint, with a later one that knows it.
     substitutions: BTreeSet<[String; 2]>,
+    /// The probes of the endpoints for which a server waits.
     liveness: Liveness,
 }
 
 impl Gaps {
+    /// Adds the servers that lack or refuse `endpoint`, and their substitutes.
     fn add(&mut self, endpoint: &EndpointAtServers) {
         let servers = &endpoint.servers;
         // Another device may have replaced the endpoint at all servers.
@@ -79,9 +85,11 @@ impl Gaps {
 pub(crate) struct Spares {
     /// When each user is next reviewed.
     reviews: Deadlines<CallId>,
+    /// The users that have gaps.
     gaps: BTreeMap<CallId, Gaps>,
     /// The servers that qualify their endpoints with OPTIONS.
     qualifying: BTreeSet<SocketAddr>,
+    /// When the peer table's outages and substitutions must next be updated.
     next_peer_update: Option<Instant>,
 }
 
@@ -93,6 +101,8 @@ impl Spares {
         }
     }
 
+    /// Updates the peer table's outages and substitutions. If a further server may be restarting,
+    /// all users are reviewed.
     pub(crate) fn on_peers_changed(&mut self, cx: &mut ShardContext, now: Instant) {
         let before = cx.peers.restarting_servers().clone();
         self.next_peer_update = earliest([
@@ -131,23 +141,36 @@ impl Spares {
             .any(|server| peers.is_requalifying(*server, now) && peers.leads_to(target, *server))
     }
 
-    fn review(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
-        let mut gaps = Gaps::default();
-        if let Some(old) = self.gaps.remove(&key) {
-            old.count(&mut cx.peers, -1, now);
-            gaps.liveness = old.liveness;
-            gaps.substitutions = old.substitutions;
-            gaps.substitutions
-                .retain(|[preferred, _]| self.is_requalifying(&cx.peers, preferred, now));
-        }
+    /// Withdraws a user's gaps from the peer table's counts. Returns the part that the next review
+    /// keeps: the probes, and the substitutions for servers that are still requalifying.
+    fn take_gaps(&mut self, peers: &mut PeerTable, key: CallId, now: Instant) -> Gaps {
+        let Some(mut old) = self.gaps.remove(&key) else {
+            return Gaps::default();
+        };
 
+        old.count(peers, -1, now);
+        old.substitutions
+            .retain(|[preferred, _]| self.is_requalifying(peers, preferred, now));
+        Gaps {
+            liveness: old.liveness,
+            substitutions: old.substitutions,
+            ..Gaps::default()
+        }
+    }
+
+    /// Recomputes a user's gaps from the record, and schedules the next review.
+    fn review(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
+        let mut gaps = self.take_gaps(&mut cx.peers, key, now);
         let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
         let mut has_changed = doubt_restarting(&cx.peers, &mut bindings);
         // The next review is due after the shortest of these times.
         let mut review_delays = Vec::new();
-        let mut probed = Vec::new();
+        // Each endpoint is probed through only one of its bindings.
+        let mut probed_endpoints = Vec::new();
+        let mut probed_bindings = Vec::new();
         for binding in bindings.phones() {
-            // The next outage also concerns an endpoint whose refresh is late.
+            // The user stays scheduled while it has a binding, even if the endpoint's refresh is
+            // late, because only scheduled users are reviewed at a server's next outage.
             review_delays.push(Duration::from_secs(binding.expires_s.into()));
 
             let id = proxied::endpoint_id(&binding);
@@ -160,9 +183,11 @@ impl Spares {
                 continue;
             };
 
-            if delays_return(&cx.peers, endpoint) && !probed.iter().any(|(known, _)| *known == id) {
-                probed.push((id, binding.id));
-                if !gaps.liveness.check(cx, key, &binding, now) {
+            if delays_return(&cx.peers, endpoint) && !probed_endpoints.contains(&id) {
+                probed_endpoints.push(id);
+                probed_bindings.push(binding.id);
+                let is_alive = gaps.liveness.check(cx, key, &binding, now);
+                if !is_alive {
                     // The endpoint has gone, so no server waits for it any longer.
                     endpoint.refresh_ms = 0;
                     has_changed = true;
@@ -174,8 +199,7 @@ impl Spares {
             review_delays.push(Duration::from_millis(endpoint.refresh_ms.into()));
         }
 
-        gaps.liveness
-            .retain(&Vec::from_iter(probed.iter().map(|(_, id)| *id)));
+        gaps.liveness.retain(&probed_bindings);
 
         // A member that is cut off may lack the responses of servers and endpoints.
         if has_changed && cx.cluster.may_act(key, now) {
@@ -207,8 +231,10 @@ impl Spares {
         forwarded: &ForwardedMessage,
         now: Instant,
     ) -> bool {
-        let id = forwarded.instance.as_deref().and_then(proxied::selected_id);
-        let Some((id, sender)) = id.and_then(|id| Some((id, sender_of(cx, forwarded)?))) else {
+        let Some(id) = forwarded.instance.as_deref().and_then(proxied::selected_id) else {
+            return true;
+        };
+        let Some(sender) = sender_of(cx, forwarded) else {
             return true;
         };
 
@@ -274,6 +300,7 @@ impl Spares {
     }
 }
 
+/// Returns the address of the server that has sent a request, if it comes from a peer.
 fn sender_of(cx: &ShardContext, forwarded: &ForwardedMessage) -> Option<SocketAddr> {
     let flow = &forwarded.flow;
     cx.peers.server_at(cx.peer_of(flow)?, flow.remote)
@@ -293,14 +320,15 @@ fn doubt_restarting(peers: &PeerTable, bindings: &mut Bindings) -> bool {
     let endpoints = bindings.at_servers.endpoints.iter_mut();
 
     for server in endpoints.flat_map(|endpoint| &mut endpoint.servers) {
-        if !server.is_in_doubt
-            && server.left_ms > 0
-            && peers
-                .restarting_servers()
-                .iter()
-                .any(|address| peers.leads_to(&server.target, *address))
-            && peers.is_target_down(&server.target)
-        {
+        if server.is_in_doubt || server.left_ms == 0 {
+            continue;
+        }
+
+        let is_restarting = peers
+            .restarting_servers()
+            .iter()
+            .any(|address| peers.leads_to(&server.target, *address));
+        if is_restarting && peers.is_target_down(&server.target) {
             server.is_in_doubt = true;
             server.is_awaiting = true;
             has_changed = true;

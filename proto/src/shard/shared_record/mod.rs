@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use self::value::SharedValue;
 pub(crate) use self::value::SharedValueMerge;
-use super::common::GatedOutput;
+use super::common::{GatedOutput, Trigger};
 use super::context::ShardContext;
 use callring_app::SharedRecord;
 use callring_app::shared_record::{Change, SharedRequest};
@@ -192,7 +192,7 @@ pub(crate) fn serve(
     };
 
     let message = GatedOutput::Signal(run.call, SharedMessage::response(run, outcome));
-    cx.cluster.hold(key, message, false, now);
+    message.hold(&mut cx.cluster, key, Trigger::Input, now);
 }
 
 /// Responds to a read of a record that no reachable member has. That is an error if this member is

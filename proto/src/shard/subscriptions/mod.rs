@@ -110,7 +110,8 @@ struct Group {
     alternatives: Alternatives,
 }
 
-/// Returns the running servers on which the subscriptions of a group belong now.
+/// Returns the running servers on which the subscriptions of a group belong now: those that their
+/// route prefers and, if their own server is down or being emptied, the later ones too.
 fn better_servers<'a>(peers: &'a PeerTable, group: &'a Group) -> impl Iterator<Item = &'a String> {
     let Group {
         server,
@@ -128,11 +129,16 @@ fn better_servers<'a>(peers: &'a PeerTable, group: &'a Group) -> impl Iterator<I
 /// Returns whether the subscriptions of a group can move to the better `target` now.
 fn may_move(peers: &PeerTable, group: &Group, target: &str) -> bool {
     let server = group.server;
+
+    // The current server keeps the calls while it knows an endpoint that `target` lacks.
     let own = group.alternatives.others.first();
     let is_substitute =
         !peers.is_down(server) && own.is_some_and(|own| peers.is_substituted(target, own));
+    // A server that has been silent only briefly is not replaced yet.
+    let may_return = peers.keeps_endpoints(server);
     // While a virtual IP moves, all servers miss their pings, and one seems down first.
-    !is_substitute && !peers.keeps_endpoints(server) && !peers.has_target_missed(target)
+    let is_target_in_doubt = peers.has_target_missed(target);
+    !is_substitute && !may_return && !is_target_in_doubt
 }
 
 /// Builds the NOTIFY that asks the subscriber to subscribe again at once (RFC 6665 4.1.3), as its
@@ -169,6 +175,7 @@ fn final_notify(
 /// The subscriptions whose records this shard owns, as derived from the records.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
+    /// When each subscription expires.
     expiries: Deadlines<CallId>,
     /// Those that are not being ended, by their servers.
     groups: BTreeMap<Group, BTreeSet<CallId>>,
@@ -176,6 +183,7 @@ pub(crate) struct Subscriptions {
     notifies_sent: BTreeMap<CallId, u32>,
     /// When each of those is next sent its final NOTIFY.
     retries: Deadlines<CallId>,
+    /// When the groups are next checked for a better server.
     next_round: Option<Instant>,
     /// Since when each group has been able to move.
     movable_since: BTreeMap<Group, Instant>,
@@ -221,12 +229,13 @@ impl Subscriptions {
             return;
         }
 
-        // The member with the endpoint's connection also had the one to the server.
+        // The member with the endpoint's connection also had the one to the server. If it has
+        // failed, a server that relies on that connection cannot send its NOTIFYs any longer.
         let route = &dialog.route;
-        if route.transport.is_stream()
+        let has_lost_server_connection = route.transport.is_stream()
             && cx.node.is_connection_lost(&route.endpoint)
-            && cx.flows(key).keeps_transport_to(route.server)
-        {
+            && cx.flows(key).keeps_transport_to(route.server);
+        if has_lost_server_connection {
             self.notifies_sent.insert(key, 0);
             self.retries.set(key, Some(now + T1));
         } else {
@@ -264,6 +273,7 @@ impl Subscriptions {
         }
     }
 
+    /// Writes a report to the record, unless the record already has a later state.
     fn apply(&mut self, cx: &mut ShardContext, key: CallId, report: Report, now: Instant) {
         let Some(old) = load(cx, key, now) else {
             return self.forget(key);
@@ -300,18 +310,25 @@ impl Subscriptions {
         let mut due = Vec::new();
         let mut is_pending = false;
         let before = std::mem::take(&mut self.movable_since);
-        self.groups.retain(|group, keys| {
+        for (group, keys) in &mut self.groups {
             is_pending |= better_servers(&cx.peers, group).next().is_some();
-            if better_servers(&cx.peers, group).any(|target| may_move(&cx.peers, group, target)) {
-                let since = before.get(group).copied().unwrap_or(now);
-                self.movable_since.insert(group.clone(), since);
-                if cx.peers.fails_pings(group.server) || now.since(since) >= MOVE_DELAY {
-                    let room = ENDS_PER_ROUND - due.len();
-                    due.extend(std::iter::from_fn(|| keys.pop_first()).take(room));
+            let is_movable =
+                better_servers(&cx.peers, group).any(|target| may_move(&cx.peers, group, target));
+            if !is_movable {
+                continue;
+            }
+
+            let since = before.get(group).copied().unwrap_or(now);
+            self.movable_since.insert(group.clone(), since);
+            if cx.peers.fails_pings(group.server) || now.since(since) >= MOVE_DELAY {
+                while due.len() < ENDS_PER_ROUND
+                    && let Some(key) = keys.pop_first()
+                {
+                    due.push(key);
                 }
             }
-            !keys.is_empty()
-        });
+        }
+        self.groups.retain(|_, keys| !keys.is_empty());
 
         self.next_round = is_pending.then(|| now + ROUND_INTERVAL);
         for key in due {
@@ -339,8 +356,8 @@ impl Subscriptions {
                 .get(&key)
                 .copied()
                 .unwrap_or(NOTIFY_ATTEMPTS);
-            let dialog = if sent < NOTIFY_ATTEMPTS { dialog } else { None };
-            let Some(dialog) = dialog else {
+            let Some(dialog) = dialog.filter(|_| sent < NOTIFY_ATTEMPTS) else {
+                // The endpoint has responded to none of the NOTIFYs, or the dialog is unknown.
                 self.apply(cx, key, Report::Ended, now);
                 self.forget(key);
                 continue;
