@@ -1,8 +1,10 @@
 //! Creates a call from an initial INVITE: authentication, admission and the INVITE reservation
 //! (SIP.md S3.1 to S3.3).
 //!
-//! The cluster layer arbitrates the reservation. If it is denied, the requests received so far are
-//! forwarded to the winning call.
+//! Retransmissions of one INVITE may reach several members. Each creates a call at once, and posts
+//! a *reservation* to the *arbiters*, which are the members at the ring position of the Call-ID.
+//! They grant only one. If ours is denied, the requests received so far are forwarded to the
+//! winning call.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -360,13 +362,15 @@ pub(crate) fn reject_held(
     fallback: &[u8],
 ) {
     let me = cx.node.me().node;
-    let may_wait = has_responded || cx.cluster.is_early(key);
+    // A caller does not retransmit on a connection, or after it has received a response.
+    let may_have_stopped = has_responded || cx.cluster.is_early(key);
     let is_due = |response: FallbackResponse| {
-        response.flow.ingress == me && (may_wait || response.flow.is_stream())
+        response.flow.ingress == me && (may_have_stopped || response.flow.is_stream())
     };
 
     match &setup.invite {
-        // The caller may know the To tag, and gets the same response as from the arbiters.
+        // The reservation was granted before, so the caller may know the To tag. It gets the same
+        // response as from the arbiters.
         None if postcard::from_bytes(fallback).is_ok_and(is_due) => {
             send_fallback(cx, key, fallback);
         }

@@ -8,7 +8,9 @@
 //!
 //! The checks run in this order: [`AdmissionControl::admits`] before any message is parsed, then
 //! [`AdmissionControl::check_load`] and [`AdmissionControl::check_capacity`] for a new call. The
-//! limits come from `Apps::granted`. If it returns `None`, no source is limited individually.
+//! limits come from `Apps::granted`. If it returns `None`, no source is limited individually. The
+//! checks for a new call return a *counter label*, which names the cause of a rejection: see
+//! [`reasons`].
 
 mod bans;
 mod failed_logins;
@@ -219,8 +221,8 @@ fn classify(apps: &Apps, peers: &PeerTable, flow: &Flow) -> SourceClass {
 /// Charges a message to its source. Returns its traffic class and the load that applies to it.
 fn charge(entry: &mut SourceEntry, bytes: &[u8], in_dialog: bool) -> (TrafficClass, Load) {
     let is_light = matches!(bytes.first_chunk(), Some(b"SIP/" | b"ACK " | b"BYE "));
-    let work =
-        u32::try_from(bytes.len() >> 10).unwrap_or(64) + if is_light { 1 } else { WORK_REQUEST };
+    let kilobytes = u32::try_from(bytes.len() >> 10).unwrap_or(64);
+    let work = kilobytes + if is_light { 1 } else { WORK_REQUEST };
 
     entry.messages += 1;
     entry.current.messages = entry.current.messages.saturating_add(1);
@@ -236,7 +238,7 @@ fn charge(entry: &mut SourceEntry, bytes: &[u8], in_dialog: bool) -> (TrafficCla
 }
 
 /// Returns whether the source's memory budget allows an in-dialog message, and charges it if so.
-fn charge_memory(entry: &mut SourceEntry, length: usize, free_bytes: u64) -> bool {
+fn try_charge_memory(entry: &mut SourceEntry, length: usize, free_bytes: u64) -> bool {
     if length <= LARGE_MESSAGE_BYTES || entry.class.is_peer() {
         return true;
     }
@@ -255,6 +257,7 @@ fn looks_in_dialog(bytes: &[u8]) -> bool {
         Some(b"SIP/" | b"ACK " | b"BYE " | b"CANC" | b"PRAC" | b"UPDA" | b"INFO") => true,
         Some(b"REGI") | None => false,
         Some(_) => {
+            // Any other request is in a dialog if its To header field has a tag.
             let head = bytes.get(..2_048).unwrap_or(bytes);
             let to_line = memchr::memchr_iter(b'\n', head)
                 .filter_map(|at| head.get(at + 1..))
@@ -311,17 +314,23 @@ impl AdmissionControl<'_> {
         let weight = entry.class.weight();
         // The threshold for dropping a message is twice that for rejecting a call, so that a source
         // loses its new calls first.
-        let threshold = DROP_THRESHOLD_MIN.max(if is_banned {
-            0
+        let threshold = if is_banned {
+            DROP_THRESHOLD_MIN
         } else {
-            shedder.threshold() * 2
-        });
+            DROP_THRESHOLD_MIN.max(shedder.threshold() * 2)
+        };
+
         let credit = &mut entry.credit[class as usize];
-        let is_eligible = in_dialog || !is_banned;
-        // Messages on a connection are not retransmitted, so it is read more slowly instead.
-        let passes = is_eligible
-            && (flow.is_stream() || shedder.admit(credit, load.per_tick() / weight, threshold))
-            && (!in_dialog || charge_memory(entry, bytes.len(), free_bytes));
+        let is_within_share = if is_banned && !in_dialog {
+            false
+        } else if flow.is_stream() {
+            // Messages on a connection are not retransmitted, so it is read more slowly instead.
+            true
+        } else {
+            shedder.admit(credit, load.per_tick() / weight, threshold)
+        };
+        let passes =
+            is_within_share && (!in_dialog || try_charge_memory(entry, bytes.len(), free_bytes));
 
         if is_banned {
             entry.flooding_seconds = 0;
@@ -395,16 +404,20 @@ impl AdmissionControl<'_> {
         shedder.observe(load);
 
         let credit = &mut entry.credit[TrafficClass::Calls as usize];
+        // While inputs are queued for too long, the heaviest sources get no new calls at all.
         let must_yield = *is_behind && shedder.is_among_heaviest(load);
-        let reason = if shedder.admit(credit, load, shedder.threshold()) && !must_yield {
-            let is_overloaded = if entry.class.is_peer() {
-                shedder.rejects_peers()
-            } else {
-                shedder.rejects_non_peers()
-            };
-            is_overloaded.then_some("overloaded")
+        let is_within_share = shedder.admit(credit, load, shedder.threshold());
+        let is_overloaded = if entry.class.is_peer() {
+            shedder.rejects_peers()
         } else {
+            shedder.rejects_non_peers()
+        };
+        let reason = if !is_within_share || must_yield {
             Some("over_share")
+        } else if is_overloaded {
+            Some("overloaded")
+        } else {
+            None
         };
 
         if entry.flooding_seconds >= FLOODING_SECONDS_MAX {
@@ -433,10 +446,16 @@ impl AdmissionControl<'_> {
         let is_full =
             |calls, max: Option<u32>| max.is_some_and(|max| calls >= max.div_ceil(parts.into()));
         let per_source = quotas.calls_per_source;
-        let (max, weight) = match entry.class {
-            SourceClass::Unknown => (per_source.or(Some(Quotas::CALLS_PER_SOURCE)), 1),
-            SourceClass::Loopback => (per_source, 1),
-            SourceClass::Peer(_) => (None, entry.class.weight()),
+        let source_calls_max = match entry.class {
+            SourceClass::Unknown => per_source.or(Some(Quotas::CALLS_PER_SOURCE)),
+            SourceClass::Loopback => per_source,
+            SourceClass::Peer(_) => None,
+        };
+        // Only a peer may use more memory than other sources.
+        let weight = if entry.class.is_peer() {
+            entry.class.weight()
+        } else {
+            1
         };
 
         // A source may use as much as is still free (Choudhury and Hahne's dynamic thresholds), so
@@ -446,7 +465,7 @@ impl AdmissionControl<'_> {
         let used_bytes = (entry.bytes + shard_calls * HIBERNATED_CALL_BYTES) / u64::from(weight);
         let free_bytes = self.sources.free_bytes / u64::from(self.node.shards);
 
-        if is_full(load.of_source, max) {
+        if is_full(load.of_source, source_calls_max) {
             Some("calls_per_source")
         } else if is_full(load.total, quotas.calls) {
             Some("calls")

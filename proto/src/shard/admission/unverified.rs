@@ -47,18 +47,18 @@ impl AdmissionControl<'_> {
             return Err("login_blocked");
         }
 
-        if !self.charge_rate(flow, now) {
+        if !self.try_charge_rate(flow, now) {
             return Err("unverified_per_s");
         }
         Ok(())
     }
 
-    /// Returns false if the source has exceeded its rate.
+    /// Charges a request to its source. Returns false if the source has exceeded its rate.
     ///
     /// This is a token bucket, kept as one time: each request moves `used_until_us` forward by its
     /// cost, and that time may be at most `BURST_S` ahead of the clock. Each shard allows its part
     /// of the rate.
-    fn charge_rate(&mut self, flow: &Flow, now: Instant) -> bool {
+    fn try_charge_rate(&mut self, flow: &Flow, now: Instant) -> bool {
         let Some(quotas) = self.apps.granted() else {
             return true;
         };

@@ -62,27 +62,35 @@ impl ConnectionLogins {
         ids: &Identifiers,
         request: &Message,
         flow: &Flow,
-    ) -> Option<()> {
+    ) {
         if !request.is_request() || *request.method() != Method::Register {
-            return None;
+            return;
         }
+        let (Some(users), Some(connection)) = (&auth.users, flow.id()) else {
+            return;
+        };
+        let login = self.0.entry(connection.number).or_default();
 
-        let users = auth.users.as_ref()?;
-        let login = self.0.entry(flow.id()?.number).or_default();
-        let server = auth.digest_server(&ids.sealer, request)?;
+        // Only a REGISTER with credentials for one of our addresses can lead to a login.
+        let Some(server) = auth.digest_server(&ids.sealer, request) else {
+            return;
+        };
         let address = flow.remote.ip();
-        let claim = server.claim(&Source { request, address })?;
+        let Some(claim) = server.claim(&Source { request, address }) else {
+            return;
+        };
+        let Some(aor) = aor_in(request, users.domains()) else {
+            return;
+        };
 
         let user = full_name(&claim.user, server.realm);
-        let nonce = ids.position(&claim.nonce);
-        let is_own_address = aor_in(request, users.domains())?.strip_prefix("sip:") == Some(&user);
-        let contact = request
-            .contact()
-            .map(|contact| ids.position(contact.uri.as_str()));
+        let is_own_address = aor.strip_prefix("sip:") == Some(&user);
+        let is_own_nonce = login.nonce == Some(ids.position(&claim.nonce));
+        login.untrusted |= !is_own_address || is_proxied(request) || !is_own_nonce;
 
-        login.untrusted |= !is_own_address || is_proxied(request) || login.nonce != Some(nonce);
-        login.contact = contact.unwrap_or(login.contact);
-        Some(())
+        if let Some(contact) = request.contact() {
+            login.contact = ids.position(contact.uri.as_str());
+        }
     }
 
     /// Notes the nonce or the binding's expiry in a REGISTER response sent on such a connection.
@@ -93,33 +101,35 @@ impl ConnectionLogins {
         response: &Message,
         flow: &Flow,
         now: Instant,
-    ) -> Option<()> {
+    ) {
         if *response.method() != Method::Register {
-            return None;
+            return;
         }
+        let Some(login) = flow.id().and_then(|id| self.0.get_mut(&id.number)) else {
+            return;
+        };
 
-        if response.status() == Some(401) {
-            let nonce = nonce_of(response.header(HeaderName::WwwAuthenticate)?)?;
-            let login = self.0.get_mut(&flow.id()?.number)?;
-            login.nonce = Some(ids.position(nonce));
+        match response.status() {
+            Some(401) => {
+                let challenge = response.header(HeaderName::WwwAuthenticate);
+                if let Some(nonce) = challenge.and_then(nonce_of) {
+                    login.nonce = Some(ids.position(nonce));
+                }
+            }
+            // A response that does not list the UA's Contact ends the login.
+            Some(200 | 403) => {
+                if let Some(users) = &auth.users
+                    && let Some(aor) = aor_in(response, users.domains())
+                {
+                    let seconds = granted_expiry(ids, response, login.contact);
+                    login.binding = seconds.map(|seconds| RegisteredAor {
+                        hash: aor_hash(users, ids, &aor),
+                        expires_at: now + Duration::from_secs(seconds),
+                    });
+                }
+            }
+            _ => {}
         }
-        if !matches!(response.status(), Some(200 | 403)) {
-            return None;
-        }
-
-        let users = auth.users.as_ref()?;
-        let aor = aor_hash(users, ids, &aor_in(response, users.domains())?);
-        let login = self.0.get_mut(&flow.id()?.number)?;
-        let seconds = response
-            .values(HeaderName::Contact)
-            .flat_map(NameAddr::parse)
-            .find(|contact| ids.position(contact.uri.as_str()) == login.contact)
-            .and_then(|contact| contact.params.value("expires")?.parse().ok());
-        login.binding = seconds.map(|seconds| RegisteredAor {
-            hash: aor,
-            expires_at: now + Duration::from_secs(seconds),
-        });
-        Some(())
     }
 
     /// Returns an out-of-dialog request with the assertion added, if its sender has registered over
@@ -152,6 +162,15 @@ impl ConnectionLogins {
         }
         Message::parse(with_field(request, "Authorization", &value)).ok()
     }
+}
+
+/// Returns the seconds that a REGISTER response grants to the Contact with this hash.
+fn granted_expiry(ids: &Identifiers, response: &Message, contact_hash: u64) -> Option<u64> {
+    let contact = response
+        .values(HeaderName::Contact)
+        .flat_map(NameAddr::parse)
+        .find(|contact| ids.position(contact.uri.as_str()) == contact_hash)?;
+    contact.params.value("expires")?.parse().ok()
 }
 
 fn is_proxied(request: &Message) -> bool {

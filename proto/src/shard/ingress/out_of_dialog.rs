@@ -38,11 +38,14 @@ struct PlacementDecision {
     is_ours: bool,
     /// Whether the call may start here if it is not submitted to another member.
     may_serve: bool,
+    /// The selected member, if any can take the call.
     member: Option<MemberId>,
+    /// The label that the call's route requires of its member.
     label: Option<Box<str>>,
 }
 
 impl IngressHandler<'_> {
+    /// Routes a request without a To tag to its INVITE transaction, or else handles it as new.
     pub(super) fn on_out_of_dialog(
         &mut self,
         inbound: InboundRequest,
@@ -53,14 +56,18 @@ impl IngressHandler<'_> {
             return None;
         }
 
-        let is_register = *inbound.request.method() == Method::Register;
-        if is_register
-            && (self
+        // A REGISTER is proxied or served by the registrar. Without either, it is screened below.
+        if *inbound.request.method() == Method::Register {
+            let is_proxied = self
                 .proxy()
-                .on_request(&inbound.request, &inbound.flow, now)
-                || self.register_queue.on_register(self.cx, &inbound, now))
-        {
-            return None;
+                .on_request(&inbound.request, &inbound.flow, now);
+            if is_proxied {
+                return None;
+            }
+            let has_registrar = self.register_queue.on_register(self.cx, &inbound, now);
+            if has_registrar {
+                return None;
+            }
         }
 
         let position = self.cx.ids.position(inbound.request.call_id());
@@ -151,14 +158,16 @@ impl IngressHandler<'_> {
             events = select_app(self.cx, request, flow)?.app.events();
         }
 
-        let mut screening = screen(request, events, false);
+        let is_forwarded = false;
+        let mut screening = screen(request, events, is_forwarded);
         // The UA that the INVITE is forwarded to may support what we do not.
         if *request.method() == Method::Invite
             && let ScreenResult::Answer { status, .. } = screening
             && matches!(status, 406 | 415 | 420)
             && self.accepts_unsupported(request, flow)?
         {
-            screening = screen(request, events, true);
+            let is_forwarded = true;
+            screening = screen(request, events, is_forwarded);
         }
 
         match screening {
@@ -237,6 +246,7 @@ impl IngressHandler<'_> {
                 cluster.submit(hash, (position, placement.label), member, submit, now);
                 None
             }
+            // A member to which the request was submitted earlier may yet respond to it.
             None if cluster.may_still_answer(hash) => None,
             None if placement.may_serve => Some(IngressRoute::NewCall(InitialInvite {
                 transaction,
@@ -257,6 +267,8 @@ impl IngressHandler<'_> {
         }
     }
 
+    /// Selects the member for a new call. That is this one if it takes calls and fits the route,
+    /// unless the route has an affinity or this member is on standby.
     fn decide_placement(&self, position: u64, inbound: &InboundRequest) -> PlacementDecision {
         let cx = &*self.cx;
         let me = self.cx.node.me();

@@ -1,5 +1,9 @@
 //! Remembers the subscriptions that callring has ended, and whose servers still send NOTIFY
-//! requests (NAMES.md N26). Without this state, the endpoint rejects them itself.
+//! requests (NAMES.md N26).
+//!
+//! To move a subscription to another server, callring sends the endpoint a final NOTIFY with the
+//! reason `deactivated`. The old server does not know of that, so its later NOTIFYs get 481 here.
+//! If this state is lost, they are forwarded, and the endpoint rejects them itself.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -11,13 +15,15 @@ use callring_sip::method::Method;
 /// The maximum number of dialogs that one shard remembers. The oldest is evicted.
 const DIALOGS_MAX: usize = 50_000;
 
-/// The dialogs by the positions of their records.
+/// The ended dialogs, each identified by the ring position of its record.
 #[derive(Default)]
 pub(super) struct Deactivated {
     all: BTreeSet<u64>,
+    /// The same dialogs, oldest first.
     order: VecDeque<u64>,
 }
 
+/// Returns the ring position of the subscription of a NOTIFY, or of its response.
 fn position(cx: &ShardContext, notify: &Message) -> u64 {
     key_of(cx, notify.call_id(), [notify.to_tag(), notify.from_tag()]).position
 }

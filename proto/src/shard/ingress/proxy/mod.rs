@@ -3,6 +3,14 @@
 //!
 //! If a member fails, the UA's retransmission takes the same route through another one. For a UA on
 //! a connection, the node retransmits on its behalf until a response passes.
+//!
+//! [`Proxy::on_request`] authenticates a request, selects its route and a target, resolves that and
+//! forwards the request. [`response`] forwards what comes back. A REGISTER and the requests of a
+//! subscription need more, which [`register`] and [`subscription`] add.
+//!
+//! A sender is *unverified* if callring cannot authenticate it, and leaves that to the server. A
+//! server's challenge is *marked* with that server on its way to the endpoint, so that any member
+//! can send the retry with credentials there.
 
 mod deactivated;
 mod register;
@@ -134,8 +142,10 @@ impl Proxy<'_> {
 
     /// Returns whether a member of this cluster added the top Via.
     fn has_our_via(&self, message: &Message) -> bool {
-        let ours = upstream_via(message).map(|via| self.proxy_branch(message, &via));
-        ours.is_some() && message.branch() == ours.as_deref()
+        let Some(sender) = upstream_via(message) else {
+            return false;
+        };
+        message.branch() == Some(self.proxy_branch(message, &sender).as_str())
     }
 
     /// Returns the ring position whose shard keeps a transaction. An endpoint's REGISTERs meet on
@@ -190,7 +200,8 @@ impl Proxy<'_> {
             Routing::NotProxied => return false,
         };
 
-        if !self.forward_to_other_shard(request, flow) {
+        let is_on_other_shard = self.forward_to_other_shard(request, flow);
+        if !is_on_other_shard {
             // A failed validation takes precedence over the route's rejection.
             let result = self
                 .validate(request)
@@ -314,8 +325,9 @@ impl Proxy<'_> {
         }
     }
 
-    /// Returns the first target that is up, or the active server of a PBX. If that has none, the
-    /// request waits for one that is stalled.
+    /// Returns the first target that is up, or else the first. For a PBX, returns its active
+    /// server or, if it has none, one that has stopped responding so recently that it may only be
+    /// slow.
     fn select_target(&self, route: &ProxyRoute) -> Result<String, Rejection> {
         let peers = &self.cx.peers;
         let targets = &route.targets;
@@ -336,6 +348,7 @@ impl Proxy<'_> {
             .ok_or((503, "no_server_up"))
     }
 
+    /// Applies the limits, selects a target of the route and sends the request there.
     fn try_proxy(
         &mut self,
         request: &Message,
@@ -353,6 +366,7 @@ impl Proxy<'_> {
         };
         match target {
             Some(target) => self.proxy_to(request, flow, target, route, now),
+            // The REGISTER has been accepted without a server.
             None => Ok(()),
         }
     }
@@ -444,6 +458,8 @@ impl Proxy<'_> {
         self.forward_request(request, flow, target, first, route, now)
     }
 
+    /// Forwards a request to the address `to` of the URI `target`, after the changes that its
+    /// method requires.
     fn forward_request(
         &mut self,
         request: &Message,
@@ -466,6 +482,7 @@ impl Proxy<'_> {
             .ok_or((480, "no_way_out"))?;
 
         let mut headers = std::mem::take(&mut route.headers);
+        // `None` if the response can be forwarded without being evaluated.
         let purpose = match request.method() {
             Method::Message if !route.is_unverified => None,
             Method::Register => {

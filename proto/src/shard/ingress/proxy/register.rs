@@ -28,8 +28,11 @@ const DEFAULT_EXPIRY_S: u32 = 3_600;
 
 /// The servers of a REGISTER's route.
 pub(super) struct Servers {
+    /// The name of the PBX's peer.
     peer: String,
+    /// The servers' URIs, most preferred first.
     pub(super) targets: Vec<String>,
+    /// Whether one server gets all calls. Otherwise the route spreads them.
     has_spares: bool,
 }
 
@@ -74,7 +77,8 @@ impl Attempt<'_> {
             .is_none_or(|index| server_id(&targets[index]) == self.server)
     }
 
-    /// Returns the first server that is not lost, unless that is the recipient.
+    /// Returns the first server that is not *lost*, which means down for so long that its endpoints
+    /// no longer wait for it. Returns `None` if that is the recipient.
     fn preferred(&self, cx: &ShardContext) -> Option<&String> {
         self.servers
             .targets
@@ -83,7 +87,8 @@ impl Attempt<'_> {
             .filter(|target| server_id(target) != self.server)
     }
 
-    /// Passes the request to the owner of the user's bindings, which sends the response.
+    /// Passes the request to the owner of the user's bindings, which sends the response. Returns
+    /// `None` if To has no address-of-record.
     fn store(
         &self,
         cx: &mut ShardContext,
@@ -125,15 +130,13 @@ fn expiry(message: &Message, contact: &NameAddr<'_>) -> Option<u32> {
 /// Returns the token and the requested expiry of the first Contact that a REGISTER adds or
 /// refreshes.
 fn binding(request: &Message) -> Option<(String, u32)> {
-    let (seconds, contact) = contacts(request)
-        .map(|contact| {
-            (
-                expiry(request, &contact).unwrap_or(DEFAULT_EXPIRY_S),
-                contact,
-            )
-        })
-        .find(|(seconds, _)| *seconds > 0)?;
-    Some((proxied::token(&aor(request)?, &contact), seconds))
+    for contact in contacts(request) {
+        let seconds = expiry(request, &contact).unwrap_or(DEFAULT_EXPIRY_S);
+        if seconds > 0 {
+            return Some((proxied::token(&aor(request)?, &contact), seconds));
+        }
+    }
+    None
 }
 
 /// Replaces the endpoint's Contacts with tokens at our address, and removes the extensions that end
@@ -241,14 +244,13 @@ impl Proxy<'_> {
             .as_ref()
             .and_then(|refresh| self.state.turns.open_turn(refresh, now));
         let credentials = self.digest_relay(request, flow).credentials();
-        let retry =
-            credentials.filter(|marked| marked.is_retry || open_turn == Some(marked.server));
-        let challenger = retry.and_then(|retry| {
-            let target = targets
+        let challenger = match credentials {
+            Some(marked) if marked.is_retry || open_turn == Some(marked.server) => targets
                 .iter()
-                .find(|target| server_id(target) == retry.server);
-            target.filter(|target| !self.cx.peers.is_target_lost(target))
-        });
+                .find(|target| server_id(target) == marked.server)
+                .filter(|target| !self.cx.peers.is_target_lost(target)),
+            _ => None,
+        };
 
         let Some(refresh) = refresh else {
             return Ok(Some(challenger.cloned().unwrap_or(active)));
@@ -261,6 +263,7 @@ impl Proxy<'_> {
         {
             Some(Turn::Server(target)) => Ok(Some(target.clone())),
             Some(Turn::TimedOut(spare)) => {
+                // Forget the transaction, and treat the spare's silence as a refusal with 408.
                 let via = request.top_via().map_err(|_| BAD_REQUEST)?;
                 let key = self.cx.ids.position(&self.proxy_branch(request, &via));
                 self.state.transactions.remove(key);
@@ -282,15 +285,12 @@ impl Proxy<'_> {
     }
 
     /// Handles a server's 2xx.
-    pub(super) fn on_registered(
-        &mut self,
-        attempt: Attempt<'_>,
-        response: &Message,
-        now: Instant,
-    ) -> Option<()> {
+    pub(super) fn on_registered(&mut self, attempt: Attempt<'_>, response: &Message, now: Instant) {
         self.forget_removed(attempt);
         let Some((token, requested_s)) = binding(attempt.request) else {
-            return attempt.store(self.cx, DEFAULT_EXPIRY_S, None, now);
+            // The request only removes or queries bindings.
+            attempt.store(self.cx, DEFAULT_EXPIRY_S, None, now);
+            return;
         };
 
         let name = callring_sip::uri::unescape(&token);
@@ -305,25 +305,26 @@ impl Proxy<'_> {
             .max(1);
 
         let Some(refresh) = attempt.refresh(self.cx) else {
-            return attempt.store(self.cx, seconds, None, now);
+            // The route has only one server, so there are no turns to plan.
+            attempt.store(self.cx, seconds, None, now);
+            return;
         };
 
         // The server's list of Contacts is trusted only if it includes the one just registered.
         let tokens = contacts(response).filter_map(|contact| contact.uri.user_text());
         let listed =
             own_contact.map(|_| tokens.map(|token| endpoint_id(&token).to_owned()).collect());
-        self.conclude(
-            attempt,
-            &refresh,
-            ServerVerdict::Accepted { seconds, listed },
-            now,
-        )
+        let verdict = ServerVerdict::Accepted { seconds, listed };
+        self.conclude(attempt, &refresh, verdict, now);
     }
 
     /// Forgets the turns of the endpoints that the REGISTER has removed.
-    fn forget_removed(&mut self, attempt: Attempt<'_>) -> Option<()> {
+    fn forget_removed(&mut self, attempt: Attempt<'_>) {
         let request = attempt.request;
-        let aor = aor(attempt.request)?;
+        let Some(aor) = aor(request) else {
+            return;
+        };
+
         let removes_all = request
             .values(HeaderName::Contact)
             .any(|value| value.trim() == "*");
@@ -335,7 +336,6 @@ impl Proxy<'_> {
         self.state
             .turns
             .forget(user_key(self.cx, &aor, attempt.servers), is_removed);
-        Some(())
     }
 
     /// Accepts a request that a spare has refused, if it only repeats what the active server has
@@ -347,13 +347,17 @@ impl Proxy<'_> {
             return false;
         };
 
-        // A refusal could make the endpoint stop registering, and the first server may return soon.
+        // A spare that is active in place of the first server, and has not accepted this endpoint
+        // before, may just have an outdated configuration. Its refusal is hidden too, because it
+        // could make the endpoint stop registering, and the first server may return soon.
         let first = attempt.servers.targets.first();
         let is_outdated_spare = attempt.servers.has_spares
             && attempt.target() != first
             && !self.state.turns.is_accepted_at(&refresh, attempt.server);
-        if attempt.is_active(self.cx) && attempt.preferred(self.cx).is_none() && !is_outdated_spare
-        {
+        let is_final = attempt.is_active(self.cx)
+            && attempt.preferred(self.cx).is_none()
+            && !is_outdated_spare;
+        if is_final {
             self.state
                 .turns
                 .forget(refresh.user, |id| id == refresh.endpoint);
@@ -379,6 +383,7 @@ impl Proxy<'_> {
     }
 
     /// Records a server's verdict, and passes the request on to be stored and answered with 200.
+    /// Returns `None` if it could not be passed on.
     fn conclude(
         &mut self,
         attempt: Attempt<'_>,
@@ -388,6 +393,7 @@ impl Proxy<'_> {
     ) -> Option<()> {
         let target = attempt.target()?;
         let targets = &attempt.servers.targets;
+        // The expiry at the active server, if that one has just accepted the request.
         let active_s = match verdict {
             ServerVerdict::Accepted { seconds, .. } if attempt.is_active(self.cx) => Some(seconds),
             _ => None,
@@ -403,7 +409,8 @@ impl Proxy<'_> {
             None => turns.grant_after_spare(refresh, targets),
         };
 
-        // The push notification for a refresh is sent before the binding ends.
+        // A sleeping endpoint is woken to refresh shortly before its binding ends. Its binding must
+        // therefore end with the grant, and not with the active server's longer expiry.
         let needs_push =
             refresh.is_woken_by_push && matches!(verdict, ServerVerdict::Accepted { .. });
         let outcome = ServerOutcome {

@@ -3,11 +3,11 @@
 //! The response to a plain MESSAGE over UDP follows its Via from any member. Every other response
 //! needs the transaction, so it is first forwarded to the shard and member that have it. A final
 //! response from a server is also evaluated on its way: it may count as a failed login, complete a
-//! registration or change a subscription's record.
+//! registration or change a subscription's record. An [`Exchange`] holds the request for that.
 
 use std::borrow::Cow;
 
-use super::transactions::{Exchange, Purpose};
+use super::transactions::{Exchange, Purpose, Transaction};
 use super::{MEMBER_PARAM, Proxy, subscription};
 use crate::shard::ingress::forwarded_response;
 use crate::shard::registrar::status_label;
@@ -30,15 +30,34 @@ pub(crate) enum Arrival {
     Forwarded,
 }
 
+/// What this shard has done with a response for which it may have kept a transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Match {
+    /// The response was evaluated, forwarded or dropped.
+    Handled,
+    /// This shard has no transaction for it, but another member may.
+    Unmatched,
+}
+
+/// Returns whether the response and its request both use UDP, and the request is a MESSAGE. Any
+/// member can then forward the response to the address in its Via.
+fn is_udp_message(response: &Message, flow: &Flow) -> bool {
+    *response.method() == Method::Message
+        && !flow.is_stream()
+        && upstream_via(response).is_some_and(|via| via.transport == "UDP")
+}
+
 /// Returns the value of [`MEMBER_PARAM`] in our Via.
 fn member_hint(response: &Message) -> Option<u16> {
     let via = response.top_via().ok()?;
     via.params.get(MEMBER_PARAM)?.text().parse().ok()
 }
 
-/// Returns a 200 in place of the 500 with which an endpoint on a connection rejects the CSeq of a
-/// proxied NOTIFY (RFC 3261 12.2.2). It keeps no transaction, so that is its response to a
-/// retransmission of the server. It has had this NOTIFY, and the 500 would end the subscription.
+/// Returns a 200 in place of a 500 that only rejects the retransmission of a proxied NOTIFY.
+///
+/// A server on UDP retransmits its NOTIFY. An endpoint on a connection keeps no completed
+/// transaction, so it rejects the copy for its CSeq (RFC 3261 12.2.2). It has already received that
+/// NOTIFY, and forwarding the 500 would end the subscription.
 pub(crate) fn as_accepted_notify(response: &Message, flow: &Flow) -> Option<Message> {
     let is_repeated = response.status() == Some(500)
         && *response.method() == Method::Notify
@@ -69,59 +88,41 @@ impl Proxy<'_> {
             return false;
         }
 
+        // RFC 3261 16.7: a 100 is not forwarded. Other provisional ones are, but only for MESSAGE.
         let is_message = *response.method() == Method::Message;
-        let hint = member_hint(response);
-        // RFC 3261 16.7: a 100 is not forwarded.
         if response.status() == Some(100) || (!is_message && response.status() < Some(200)) {
             return true;
         }
 
-        let is_sender_on_udp = upstream_via(response).is_some_and(|via| via.transport == "UDP");
-        let is_udp_message = is_message && is_sender_on_udp && !flow.is_stream();
-        // Nothing is kept of a MESSAGE whose response can be routed by Via alone.
-        if !is_udp_message || hint.is_some() {
-            if self.forward_to_other_shard(response, flow) {
+        // Our Via has a hint only if a member has kept a transaction.
+        let hint = member_hint(response);
+        let can_follow_via = is_udp_message(response, flow);
+        if can_follow_via && hint.is_none() {
+            self.forward_by_via(response, flow);
+            return true;
+        }
+
+        let is_on_other_shard = self.forward_to_other_shard(response, flow);
+        if is_on_other_shard {
+            return true;
+        }
+        self.state.deactivated.on_response(self.cx, response);
+        if self.match_transaction(flow, response, hint, now) == Match::Handled {
+            return true;
+        }
+
+        if arrival == Arrival::Direct
+            && let Some(hint) = hint
+        {
+            let position = self.position_of(response);
+            let has_member = forwarded_response::forward(self.cx, hint, position, flow, response);
+            if has_member {
                 return true;
-            }
-            self.state.deactivated.on_response(self.cx, response);
-
-            let key = self.cx.ids.position(response.branch().unwrap_or_default());
-            if let Some(kept) = self.state.transactions.get(key) {
-                let Some(exchange) = &kept.exchange else {
-                    let source = kept.flow.clone();
-                    if is_udp_message {
-                        self.forward_by_via(response, &source);
-                    } else {
-                        self.forward_on(response, source);
-                    }
-                    return true;
-                };
-
-                if self.is_from_recipient(flow, exchange) {
-                    self.finish(key, response, now);
-                    return true;
-                }
-
-                // Another member may have sent a retransmission to another server.
-                if !matches!(exchange.purpose, Purpose::Register(_))
-                    || hint == Some(owner_hint(self.cx.node.me().node))
-                {
-                    self.cx.stats.rejected.count("stray_response");
-                    return true;
-                }
-            }
-
-            if arrival == Arrival::Direct
-                && let Some(hint) = hint
-            {
-                let position = self.position_of(response);
-                if forwarded_response::forward(self.cx, hint, position, flow, response) {
-                    return true;
-                }
             }
         }
 
-        if is_udp_message {
+        // The transaction has expired, or was lost with its member.
+        if can_follow_via {
             self.forward_by_via(response, flow);
         } else {
             self.cx.stats.rejected.count("stray_response");
@@ -129,6 +130,45 @@ impl Proxy<'_> {
         true
     }
 
+    /// Handles a response if this shard has its transaction. `hint` is the member in our Via.
+    fn match_transaction(
+        &mut self,
+        flow: &Flow,
+        response: &Message,
+        hint: Option<u16>,
+        now: Instant,
+    ) -> Match {
+        let key = self.cx.ids.position(response.branch().unwrap_or_default());
+        let Some(kept) = self.state.transactions.get(key) else {
+            return Match::Unmatched;
+        };
+
+        let Some(exchange) = &kept.exchange else {
+            let source = kept.flow.clone();
+            if is_udp_message(response, flow) {
+                self.forward_by_via(response, &source);
+            } else {
+                self.forward_on(response, source);
+            }
+            return Match::Handled;
+        };
+
+        if self.is_from_recipient(flow, exchange) {
+            self.finish(key, response, now);
+            return Match::Handled;
+        }
+
+        // Another member may have sent a retransmission of the REGISTER to another server.
+        let is_register = matches!(exchange.purpose, Purpose::Register(_));
+        if is_register && hint != Some(owner_hint(self.cx.node.me().node)) {
+            return Match::Unmatched;
+        }
+        self.cx.stats.rejected.count("stray_response");
+        Match::Handled
+    }
+
+    /// Returns whether a response on `flow` comes from the recipient of the exchange's request.
+    ///
     /// A server with several addresses may respond from another one. The retransmission of a
     /// REGISTER may have gone to another server, however, and the first may still respond.
     fn is_from_recipient(&self, flow: &Flow, exchange: &Exchange) -> bool {
@@ -163,9 +203,10 @@ impl Proxy<'_> {
 
     /// Handles the final response of an exchange.
     fn finish(&mut self, key: u64, response: &Message, now: Instant) {
-        let kept = self.state.transactions.remove(key);
-        let Some((flow, exchange)) =
-            kept.and_then(|transaction| Some((transaction.flow, *transaction.exchange?)))
+        let Some(Transaction {
+            flow,
+            exchange: Some(exchange),
+        }) = self.state.transactions.remove(key)
         else {
             return;
         };
@@ -176,11 +217,12 @@ impl Proxy<'_> {
         let credentials = exchange
             .server
             .and_then(|server| relay.credentials_for(server));
-        let is_rejected = credentials.is_some() && rejects_login(response);
-        let is_challenge_only = matches!(status, 401 | 407) && !is_rejected;
+        let is_login_rejected = credentials.is_some() && rejects_login(response);
+        let is_challenge_only = matches!(status, 401 | 407) && !is_login_rejected;
 
+        // Set if the request is a REGISTER, whose refusal by a spare server may be hidden.
         let attempt = exchange.attempt(&flow);
-        // An endpoint may take a second challenge for a refusal.
+        // A challenge to a retry counts as a refusal, because the endpoint may take it for one.
         let is_retry = credentials.is_some_and(|credentials| credentials.is_retry);
         let is_refusal = status >= 300 && (is_retry || !is_challenge_only);
         if is_refusal
@@ -202,7 +244,7 @@ impl Proxy<'_> {
         let has_failed =
             exchange.server.is_some() && status >= 400 && status != 423 && !is_challenge_only;
         if has_failed {
-            let reason = if is_rejected {
+            let reason = if is_login_rejected {
                 Reason::WrongPassword
             } else {
                 Reason::Rejected

@@ -54,6 +54,24 @@ fn flow_to_endpoint(cx: &ShardContext, flow: &Flow) -> Option<Flow> {
         .or_else(|| flows.binding_flow(flow))
 }
 
+/// Returns whether `flow` comes from the subscription's server or another address of its peer.
+fn is_from_server(cx: &ShardContext, flow: &Flow, route: &DialogRoute) -> bool {
+    let peer = cx.apps.peer(cx.peers.source(route.server.ip()));
+    flow.remote.ip() == route.server.ip() || (peer.is_some() && cx.peer_of(flow) == peer)
+}
+
+/// Returns the user under which the endpoint in the To of a server's request is registered: at our
+/// own registrar, or else at that server.
+fn registered_user(cx: &ShardContext, request: &Message, flow: &Flow) -> Option<String> {
+    let to = request.to().ok()?.uri;
+    if let Some(users) = &cx.auth.users
+        && let Some(aor) = aor_among(&to, users.domains())
+    {
+        return Some(aor.trim_start_matches("sip:").to_owned());
+    }
+    Some(proxied::user_at(&aor_of(&to)?, cx.peer_of(flow)?))
+}
+
 impl Proxy<'_> {
     /// Forwards a SUBSCRIBE or NOTIFY that has our Route value. Returns false if it has none.
     pub(crate) fn on_in_dialog(&mut self, request: &Message, flow: &Flow, now: Instant) -> bool {
@@ -64,13 +82,16 @@ impl Proxy<'_> {
             return false;
         };
 
-        if !self.forward_to_other_shard(request, flow) {
+        let is_on_other_shard = self.forward_to_other_shard(request, flow);
+        if !is_on_other_shard {
             let result = self.try_in_dialog(request, flow, route, routes, now);
             self.reject_on_error(request, flow, result);
         }
         true
     }
 
+    /// Forwards a request to the other end of its subscription. `routes` are the Route values that
+    /// follow ours.
     fn try_in_dialog(
         &mut self,
         request: &Message,
@@ -99,11 +120,7 @@ impl Proxy<'_> {
                 .flow_to_target(flow, target, name)
                 .ok_or((480, "no_way_out"))?
         } else {
-            let cx = &*self.cx;
-            let peer = cx.apps.peer(cx.peers.source(route.server.ip()));
-            let is_from_server = flow.remote.ip() == route.server.ip()
-                || (peer.is_some() && cx.peer_of(flow) == peer);
-            if !is_from_server {
+            if !is_from_server(self.cx, flow, &route) {
                 return Err((403, "not_server"));
             }
 
@@ -149,17 +166,9 @@ impl Proxy<'_> {
         route: &DialogRoute,
         headers: &[(String, String)],
         now: Instant,
-    ) -> Option<()> {
-        let cx = &*self.cx;
-        let to = request.to().ok()?.uri;
-        let local = cx
-            .auth
-            .users
-            .as_ref()
-            .and_then(|users| aor_among(&to, users.domains()));
-        let user = match local {
-            Some(aor) => aor.trim_start_matches("sip:").to_owned(),
-            None => proxied::user_at(&aor_of(&to)?, cx.peer_of(flow)?),
+    ) {
+        let Some(user) = registered_user(self.cx, request, flow) else {
+            return;
         };
 
         let instance = proxied::moved_from(&route.endpoint);
@@ -168,7 +177,6 @@ impl Proxy<'_> {
             instance: Some(&instance),
         };
         send_message(self.cx, callee, request, flow, headers.to_vec(), now);
-        Some(())
     }
 }
 
@@ -180,12 +188,15 @@ pub(super) fn on_response(
     route: DialogRoute,
     mut alternatives: Alternatives,
     now: Instant,
-) -> Option<()> {
-    let status = response.status()?;
-    let is_notify = *request.method() == Method::Notify;
+) {
+    // A subscription of a server at an endpoint has no record.
     if !route.endpoint_subscribes {
-        return None;
+        return;
     }
+    let Some(status) = response.status() else {
+        return;
+    };
+    let is_notify = *request.method() == Method::Notify;
 
     // The subscriber's tag comes first.
     let tags = if is_notify {
@@ -211,12 +222,15 @@ pub(super) fn on_response(
         if request.to_tag().is_some() {
             subscriptions::report_end(cx, key, now);
         }
-        return None;
+        return;
     }
 
-    let seconds = granted?;
+    let Some(seconds) = granted else {
+        return;
+    };
     if alternatives.others.is_empty() {
-        // A refresh creates the record if the first report was lost.
+        // A refresh creates the record if the first report was lost. It has not passed the route,
+        // so all servers of the peer count as alternatives.
         let peer = cx.apps.peer(cx.peers.source(route.server.ip()));
         alternatives.others = cx
             .peers
@@ -227,7 +241,19 @@ pub(super) fn on_response(
             .collect();
     }
 
-    let dialog = SubscriptionDialog {
+    if let Some(dialog) = accepted_dialog(request, response, route, alternatives) {
+        subscriptions::report_accepted(cx, key, dialog, request.cseq_number(), seconds, now);
+    }
+}
+
+/// Returns the dialog of a SUBSCRIBE and its 2xx, or `None` if a required header field is missing.
+fn accepted_dialog(
+    request: &Message,
+    response: &Message,
+    route: DialogRoute,
+    alternatives: Alternatives,
+) -> Option<SubscriptionDialog> {
+    Some(SubscriptionDialog {
         call_id: request.call_id().to_owned(),
         subscriber: request.header(HeaderName::From)?.to_owned(),
         resource: response.header(HeaderName::To)?.to_owned(),
@@ -239,7 +265,5 @@ pub(super) fn on_response(
             .collect(),
         route,
         alternatives,
-    };
-    subscriptions::report_accepted(cx, key, dialog, request.cseq_number(), seconds, now);
-    Some(())
+    })
 }

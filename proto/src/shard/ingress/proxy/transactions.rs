@@ -21,13 +21,15 @@ const BYTES_MAX: usize = 32 << 20;
 
 /// What a request is for, as far as its response depends on that.
 pub(super) enum Purpose {
+    /// Any other request. Its response may still carry a challenge or reject a login.
     Other,
+    /// A REGISTER, with the servers of its route.
     Register(Servers),
     /// A request of a subscription.
     Subscription(DialogRoute, Alternatives),
 }
 
-/// A request whose response is not simply forwarded.
+/// A proxied request that is kept because its final response must be evaluated.
 pub(super) struct Exchange {
     pub(super) request: Message,
     pub(super) recipient: SocketAddr,

@@ -57,6 +57,7 @@ pub(super) struct Refresh {
 
 /// Where a REGISTER goes.
 pub(super) enum Turn<'t> {
+    /// The request is sent to this server.
     Server(&'t String),
     /// This spare has had the request, and has not responded in time.
     TimedOut(&'t String),
@@ -65,8 +66,11 @@ pub(super) enum Turn<'t> {
 /// The latest outcome of an endpoint's REGISTERs at one server.
 #[derive(Clone, Copy)]
 enum LastOutcome {
+    /// The server has granted an expiry of `seconds`.
     Accepted { at: Instant, seconds: u32 },
+    /// The server has sent a rejection that a retry would not change.
     Refused { at: Instant },
+    /// This many turns in succession have had neither of those outcomes.
     Failed { count: u8 },
 }
 
@@ -82,10 +86,13 @@ impl LastOutcome {
 /// The latest request that has gone to a spare.
 #[derive(Clone, Copy)]
 struct SpareRequest {
+    /// The spare's `server_id`.
     server: u32,
+    /// See [`Refresh::call_id`].
     call_id: u64,
     cseq: u32,
     sent_at: Instant,
+    /// Whether a verdict has ended the turn. A challenge leaves it open.
     has_outcome: bool,
 }
 
@@ -93,10 +100,11 @@ struct SpareRequest {
 struct Endpoint {
     /// The latest REGISTER that the active server has accepted.
     accepted: Refresh,
+    /// When that registration expires at the active server.
     expires_at: Instant,
-    /// How many successive ones of those had a new Call-ID.
+    /// How many of its accepted REGISTERs in succession have had a new Call-ID.
     new_call_ids: u8,
-    /// The spare's turn since then.
+    /// The spare's turn in the current round, once it has begun.
     turn: Option<SpareRequest>,
     /// The latest outcome at each server, by `server_id`.
     outcomes: BTreeMap<u32, LastOutcome>,
@@ -107,8 +115,11 @@ impl Endpoint {
         self.outcomes.get(&server_id(target)).copied()
     }
 
-    /// Returns whether a request changes nothing. One after a restart does not count, because the
-    /// active server must send the MWI and BLF state. Some endpoints never keep their Call-ID.
+    /// Returns whether a request only repeats the one that the active server has accepted.
+    ///
+    /// A new Call-ID normally shows that the endpoint has restarted. The active server must get
+    /// that request, so that it sends the MWI and BLF state again. Some endpoints never keep their
+    /// Call-ID, however, so it is ignored once it has changed twice in succession.
     fn is_repeated_by(&self, refresh: &Refresh) -> bool {
         let continues = if self.accepted.call_id == refresh.call_id {
             refresh.cseq > self.accepted.cseq
@@ -118,7 +129,17 @@ impl Endpoint {
         continues && self.accepted.contents == refresh.contents && !refresh.removes_contact
     }
 
-    /// Returns the shortest expiry that a server has granted.
+    /// Returns whether the active server can do without this request.
+    fn may_go_to_spare(&self, refresh: &Refresh) -> bool {
+        // An endpoint that a push has woken usually has a new connection, so its REGISTER need not
+        // be an exact repetition.
+        let is_retransmission =
+            refresh.call_id == self.accepted.call_id && refresh.cseq == self.accepted.cseq;
+        let has_woken = refresh.is_woken_by_push && !is_retransmission && !refresh.removes_contact;
+        has_woken || self.is_repeated_by(refresh)
+    }
+
+    /// Returns the shortest expiry that the endpoint has requested or a server has granted.
     fn expiry_s(&self) -> u32 {
         self.outcomes
             .values()
@@ -145,7 +166,7 @@ impl Endpoint {
             return None;
         }
 
-        // An endpoint may refresh after half of its grant.
+        // An endpoint may refresh after half of its grant, so a spare is due somewhat before that.
         let interval = duration(expiry_per_server(self.expiry_s(), targets)) * 3 / 8;
         let last_completed =
             |target: &String| self.outcome_at(target).and_then(LastOutcome::completed_at);
@@ -169,7 +190,8 @@ impl Endpoint {
         matches!(outcome, Some(LastOutcome::Failed { count }) if count >= FAILURES_MAX)
     }
 
-    /// Returns the longest grant that a server allows.
+    /// Returns the longest grant that the state of the server `target` allows. It is short if that
+    /// server has had no REGISTER for half an expiry, so that its turn comes soon.
     fn limit_s(&self, peers: &PeerTable, target: &str, now: Instant) -> u32 {
         if peers.is_target_down(target) || self.is_failing(target) {
             return SPARE_DOWN_GRANT_S;
@@ -195,6 +217,7 @@ fn expiry_per_server(seconds: u32, targets: &[String]) -> u32 {
 #[derive(Default)]
 pub(super) struct Turns {
     users: BTreeMap<u64, Vec<Endpoint>>,
+    /// When the last endpoint of each user expires.
     expiries: Deadlines<u64>,
 }
 
@@ -236,7 +259,8 @@ impl Turns {
         (!turn.has_outcome && now.since(turn.sent_at) < T1_X64).then_some(turn.server)
     }
 
-    /// Selects the server. `challenger` is the one to whose challenge the request responds.
+    /// Selects the server, and begins a spare's turn if one is due. `challenger` is the server to
+    /// whose challenge the request responds. Returns `None` if no server is active.
     pub(super) fn select<'t>(
         &mut self,
         peers: &PeerTable,
@@ -246,13 +270,9 @@ impl Turns {
         now: Instant,
     ) -> Option<Turn<'t>> {
         let active = &targets[peers.active_target(targets)?];
-        let endpoint = self.get_mut(refresh).filter(|state| {
-            // An endpoint that wakes usually has a new connection.
-            let is_new =
-                (refresh.call_id, refresh.cseq) != (state.accepted.call_id, state.accepted.cseq);
-            let wakes = refresh.is_woken_by_push && is_new && !refresh.removes_contact;
-            challenger != Some(active) && (wakes || state.is_repeated_by(refresh))
-        });
+        let endpoint = self
+            .get_mut(refresh)
+            .filter(|endpoint| challenger != Some(active) && endpoint.may_go_to_spare(refresh));
         let Some(endpoint) = endpoint else {
             return Some(Turn::Server(challenger.unwrap_or(active)));
         };
@@ -262,17 +282,19 @@ impl Turns {
             && (turn.call_id, turn.cseq) == (refresh.call_id, refresh.cseq)
             && let Some(spare) = targets.iter().find(|to| server_id(to) == turn.server)
         {
-            return Some(
-                if now.since(turn.sent_at) < SPARE_TIMEOUT || spare == active {
-                    Turn::Server(spare)
-                } else {
-                    Turn::TimedOut(spare)
-                },
-            );
+            let has_timed_out = now.since(turn.sent_at) >= SPARE_TIMEOUT && spare != active;
+            return Some(if has_timed_out {
+                Turn::TimedOut(spare)
+            } else {
+                Turn::Server(spare)
+            });
         }
 
-        let due = endpoint.due_spare(peers, targets, active, now);
-        let due = if endpoint.turn.is_none() { due } else { None };
+        // A round has only one turn, which a retry with credentials continues.
+        let due = match endpoint.turn {
+            None => endpoint.due_spare(peers, targets, active, now),
+            Some(_) => None,
+        };
         let Some(spare) = challenger.or(due) else {
             return Some(Turn::Server(active));
         };
@@ -398,24 +420,22 @@ impl Turns {
             return seconds;
         };
 
-        let mut limit_s = match peers.active_target(targets) {
-            Some(0) => u32::MAX,
-            _ => SPARE_ACTIVE_GRANT_S,
+        let is_first_active = peers.active_target(targets) == Some(0);
+        let mut limit_s = if is_first_active {
+            u32::MAX
+        } else {
+            SPARE_ACTIVE_GRANT_S
         };
         for target in targets {
             limit_s = limit_s.min(endpoint.limit_s(peers, target, now));
-            // It may return without its registrations.
+            // A lost server may return without its registrations, and then needs a turn at once.
             if peers.is_target_lost(target) {
                 endpoint.outcomes.remove(&server_id(target));
             }
         }
 
-        clamp_grant(
-            refresh,
-            expiry_per_server(endpoint.expiry_s(), targets),
-            limit_s,
-        )
-        .min(seconds)
+        let share_s = expiry_per_server(endpoint.expiry_s(), targets);
+        clamp_grant(refresh, share_s, limit_s).min(seconds)
     }
 
     /// Returns the expiry after a spare's turn. The active server soon has a REGISTER again, in
@@ -423,8 +443,8 @@ impl Turns {
     pub(super) fn grant_after_spare(&self, refresh: &Refresh, targets: &[String]) -> u32 {
         let endpoint = self.get(refresh);
         let expiry_s = endpoint.map_or(refresh.requested_s, Endpoint::expiry_s);
-        clamp_grant(refresh, expiry_per_server(expiry_s, targets), SHORT_GRANT_S)
-            .min(expiry_s.div_ceil(2))
+        let share_s = expiry_per_server(expiry_s, targets);
+        clamp_grant(refresh, share_s, SHORT_GRANT_S).min(expiry_s.div_ceil(2))
     }
 }
 
