@@ -1,8 +1,12 @@
 //! Delivers the CDRs of ended calls to the sinks, and retries until each sink confirms them
 //! (PROTOCOL.md rule 33).
 //!
-//! Each sink has one delivery task at a time. While a CDR is in the queue, its call's tombstone is
-//! kept, so a successor delivers it if this member fails.
+//! A *sink* is a destination for CDRs: a file or a URL. Each has one delivery task at a time, which
+//! carries a batch. While a CDR is in the queue, its call's tombstone is kept, so a successor
+//! delivers it if this member fails.
+//!
+//! Reconciling a call after a partition may correct its CDR, which then has a higher *revision*. A
+//! CDR is *parked* while an earlier revision is being delivered, or while this member is cut off.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -109,7 +113,9 @@ struct SinkQueue {
     deadline: Option<Instant>,
     /// Set from a failed delivery until no failed CDR is left.
     failure: Option<Failure>,
+    /// The number of CDRs that the sink has confirmed.
     delivered: u64,
+    /// The number of CDRs that were written to the log instead.
     dropped: u64,
 }
 
@@ -119,7 +125,8 @@ impl SinkQueue {
         self.waiting.len() + self.failed.len()
     }
 
-    /// Selects the CDRs of the next task. Retries take at most half of it from the others.
+    /// Selects up to `max` CDRs for the next task. Retries that are due come first, but leave half
+    /// of the batch to new CDRs if there are that many.
     fn select(&mut self, max: usize, now: Instant) {
         let room = max - self.waiting.len().min(max / 2);
         let is_due = self.retry_at <= Some(now);
@@ -143,6 +150,7 @@ impl SinkQueue {
 /// A shard's undelivered CDRs.
 #[derive(Default)]
 pub(crate) struct CdrQueue {
+    /// The CDRs that are in the queue of at least one sink.
     cdrs: BTreeMap<CallId, Box<QueuedCdr>>,
     /// The CDRs that are not queued yet: this member is cut off from members and endpoints
     /// (PROTOCOL.md rule 36), or an earlier revision is still being delivered.
@@ -164,12 +172,12 @@ impl CdrQueue {
         mut cdr: Box<QueuedCdr>,
         now: Instant,
     ) {
-        let queued = self.cdrs.get(&key).map(|queued| queued.revision);
-        if queued >= Some(cdr.revision) {
+        let queued_revision = self.cdrs.get(&key).map(|queued| queued.revision);
+        if queued_revision >= Some(cdr.revision) {
             return;
         }
 
-        if queued.is_some() || !cx.cluster.is_connected(key, now) {
+        if queued_revision.is_some() || !cx.cluster.is_connected(key, now) {
             cx.cluster.postpone_purge(key, now);
             self.parked.insert(key, cdr);
             self.check_parked_at.get_or_insert(now + PARK_INTERVAL);
@@ -226,6 +234,7 @@ impl CdrQueue {
         None
     }
 
+    /// Starts a task for each sink that has CDRs to deliver, and is neither busy nor paused.
     fn start_tasks(&mut self, cx: &mut ShardContext, now: Instant) {
         for (sink, queue) in CdrSink::ALL.into_iter().zip(&mut self.sinks) {
             if queue.deadline.is_some() || queue.len() == 0 {

@@ -20,7 +20,9 @@ impl CallRunner<'_> {
         let call = &mut *self.call;
         let apps = &self.cx.apps;
         let table = &self.cx.peers;
-        // The peer that the challenged leg is, or was, counted for.
+
+        // The peer that the challenged leg is, or was, counted for. It selects the account if
+        // several peers share an address.
         let peer = call
             .peers
             .iter()
@@ -53,7 +55,8 @@ impl CallRunner<'_> {
             let is_bye = *response.method() == Method::Bye;
             let is_own_peer = peer.is_some() && source.peer.or(apps.peer(source)) == peer;
             let login = apps.login(source);
-            login.filter(|login| is_bye || is_own_peer || own_login.as_ref() == Some(login))
+            let is_own_login = login == own_login;
+            login.filter(|_| is_bye || is_own_peer || is_own_login)
         };
 
         match call.sip.on_challenge(response, &login) {

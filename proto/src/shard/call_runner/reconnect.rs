@@ -28,6 +28,15 @@ use callring_sip::registrar::{aor_among, aor_of, proxied};
 use callring_sip::resolve::{Target, Targets};
 use callring_sip::uri::Uri;
 
+/// Why the next hop of an established leg has been resolved.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LookupReason {
+    /// The callee has just given a host name as its next hop.
+    NewHop,
+    /// The leg has lost its connection.
+    Reconnect,
+}
+
 /// Borrows the part of a call that is needed to keep its UAs reachable.
 pub(crate) struct FlowRepair<'a> {
     pub(super) key: CallId,
@@ -40,26 +49,30 @@ pub(crate) struct FlowRepair<'a> {
 impl FlowRepair<'_> {
     /// Passes a request to the SIP layer, and counts a recovery if it arrived on a new connection.
     pub(crate) fn on_request(&mut self, request: Message, flow: &Flow, now: Instant) {
-        let sip = &mut *self.sip;
-        let id = flow.is_stream().then(|| sip.leg_of(&request));
-        let leg = id.and_then(|id| sip.leg(id));
-        let moving_leg =
-            leg.filter(|leg| leg.dialog().flow.is_stream() && leg.dialog().flow != *flow);
-        let downtime = moving_leg.map(|leg| leg.disconnected_for(now));
+        if !flow.is_stream() {
+            return self.sip.on_request(request, flow, now);
+        }
 
-        // A request that the leg rejects, as in a glare, does not move the dialog.
-        let is_refresh = moving_leg.is_some_and(|leg| leg.dialog().matches(&request))
-            && is_session_refresh(request.method());
-        let offer = is_refresh.then(|| request.clone());
-        sip.on_request(request, flow, now);
+        let id = self.sip.leg_of(&request);
+        let has_other_connection =
+            |leg: &&Leg| leg.dialog().flow.is_stream() && leg.dialog().flow != *flow;
+        let Some(leg) = self.sip.leg(id).filter(has_other_connection) else {
+            return self.sip.on_request(request, flow, now);
+        };
 
-        let has_moved = id
-            .and_then(|id| sip.leg(id))
-            .is_some_and(|leg| leg.dialog().flow == *flow);
-        if has_moved && let Some(downtime) = downtime {
+        let downtime = leg.disconnected_for(now);
+        let is_refresh = leg.dialog().matches(&request) && is_session_refresh(request.method());
+        let refresh = is_refresh.then(|| request.clone());
+        self.sip.on_request(request, flow, now);
+
+        let leg = self.sip.leg(id);
+        let has_moved = leg.is_some_and(|leg| leg.dialog().flow == *flow);
+        if has_moved {
             self.cx.stats.count_reconnect("request", downtime);
-        } else if let Some((id, offer)) = id.zip(offer) {
-            self.adopt_connection(id, &offer, flow, now);
+        } else if let Some(refresh) = refresh {
+            // The leg has rejected the refresh, as in a glare, so the dialog has not moved with it.
+            // The request still shows where the UA is connected now.
+            self.adopt_connection(id, &refresh, flow, now);
         }
     }
 
@@ -92,12 +105,13 @@ impl FlowRepair<'_> {
 
         let flows = self.cx.flows(self.key);
         let known = &leg.dialog().flow;
-        if (leg.is_disconnected() || flows.is_connection_unusable(known))
-            && known.id() != flow.id()
-            && known.transport() == flow.transport()
-            && is_same_source(known, flow)
-            && has_same_tls_identity(known, flow)
-        {
+        let needs_connection = leg.is_disconnected() || flows.is_connection_unusable(known);
+        let is_same_ua = || {
+            known.transport() == flow.transport()
+                && is_same_source(known, flow)
+                && has_same_tls_identity(known, flow)
+        };
+        if needs_connection && known.id() != flow.id() && is_same_ua() {
             self.cx
                 .stats
                 .count_reconnect("request", leg.disconnected_for(now));
@@ -199,8 +213,10 @@ impl FlowRepair<'_> {
                 }
             };
 
-            // A user's phone reconnects by itself, and may drop a ringing call when it does.
-            if self.user.is_none_or(|(user, _)| *user != id)
+            // Pending responses go over a connection that we open (RFC 3261 18.2.2), except to a
+            // user's phone. That reconnects by itself, and may drop a ringing call when it does.
+            let is_user_phone = self.user.is_some_and(|(user_leg, _)| *user_leg == id);
+            if !is_user_phone
                 && let Some(sent_by) = leg.peer_sent_by()
                 && let Some(flow) = self
                     .cx
@@ -242,36 +258,37 @@ impl FlowRepair<'_> {
             return;
         };
 
-        let is_new_hop = leg.awaits_next_hop();
-        // There are three reasons for such a lookup: the next hop is new, the connection is lost,
-        // or the server does not respond. This is the third.
         let current = leg.dialog().flow.clone();
-        if !is_new_hop && !leg.is_disconnected() {
+        let reason = if leg.awaits_next_hop() {
+            LookupReason::NewHop
+        } else if leg.is_disconnected() {
+            LookupReason::Reconnect
+        } else {
+            // Either a server on UDP does not respond, or the UA has reconnected by itself.
             if let Ok(targets) = found
                 && !current.is_stream()
             {
                 self.try_next_server(id, &current, &targets);
             }
-            return; // otherwise the UA has reconnected by itself
-        }
+            return;
+        };
 
         let out_flow = match found {
-            Ok(targets) => self.flow_to_first(id, &current, hop, &targets, is_new_hop),
+            Ok(targets) => self.flow_to_first(id, &current, hop, &targets, reason),
             Err(error) => {
                 tracing::info!(?key, why = %error, "cannot resolve the next hop of a dialog");
                 None
             }
         };
 
-        if !is_new_hop && out_flow.is_none() {
+        if reason == LookupReason::Reconnect && out_flow.is_none() {
             self.cx.sender().reset_if_lost(&current, key);
         }
 
         if let Some(leg) = self.sip.leg_mut(id) {
-            if is_new_hop {
-                leg.set_next_hop(out_flow);
-            } else {
-                leg.set_replacement_flow(out_flow, now);
+            match reason {
+                LookupReason::NewHop => leg.set_next_hop(out_flow),
+                LookupReason::Reconnect => leg.set_replacement_flow(out_flow, now),
             }
         }
     }
@@ -286,8 +303,9 @@ impl FlowRepair<'_> {
         current: &Flow,
         hop: &str,
         targets: &Targets,
-        is_new_hop: bool,
+        reason: LookupReason,
     ) -> Option<Flow> {
+        let is_new_hop = reason == LookupReason::NewHop;
         let mut found = targets.found().iter().map(|found| found.target);
         let is_current_server =
             |target: Target| target.address.ip() == current.remote.ip().to_canonical();
@@ -332,6 +350,7 @@ impl FlowRepair<'_> {
             }
         }
 
+        // For each leg on an inbound connection, whether the member that has it is silent.
         let mut connected = Vec::new();
         for (id, leg) in self.sip.legs() {
             let flow = &leg.dialog().flow;
@@ -385,16 +404,20 @@ impl FlowRepair<'_> {
         }
     }
 
-    /// Moves legs whose UA lost its connection to the connection on which it has registered again.
+    /// Moves each leg whose UA has registered again over another flow to that flow. Returns the
+    /// legs that have moved.
     pub(super) fn follow_bindings(&mut self, phones: &[Binding], now: Instant) -> Vec<LegId> {
         let mut returned = Vec::new();
+        // `came_by` is true for the flows on which a binding was registered before its current one.
         let reachable = |binding: &&Binding| binding.is_there && !binding.came_by(&binding.flow);
         for binding in phones.iter().filter(reachable) {
-            // Other UAs share a proxy's address.
+            // The flow of a leg through a UDP proxy does not identify its UA, because others share
+            // the proxy's address.
             let has_own_flow = |leg: &Leg| leg.dialog().flow.is_stream() || leg.is_direct();
 
-            // F4.5: another UA with the same instance ID would also send 481, so the original gets
-            // time to return first.
+            // A binding that `succeeds` the leg's flow comes from a restarted UA, or from another
+            // with the same instance ID. Either would respond with 481, so the original UA gets
+            // time to return first (FLOWS.md F4.5).
             let wait = self.cx.apps.flow_wait_time();
             let given_up = |leg: &Leg| {
                 leg.is_disconnected() && !leg.is_dialing() && leg.disconnected_for(now) >= wait

@@ -3,6 +3,9 @@
 //! The call's *main leg* is its incoming leg or, if callring originated the call, the outgoing leg
 //! that answered first. Its answer and its end are the call's. Anything that may end that leg is
 //! noted as a *cause*, and the cause that fits becomes the outcome when the leg ends.
+//!
+//! A cause with a status explains only a rejection with that status: a busy callee explains the 486
+//! that the caller gets. A cause without one, such as a hang-up on another leg, explains any end.
 
 use data_encoding::BASE64_NOPAD;
 use serde::{Deserialize, Serialize};
@@ -57,6 +60,7 @@ pub(crate) struct Accounting {
     /// This owner has answered the caller, and has not sent that response yet.
     #[serde(skip)]
     pub(crate) is_answer_held: bool,
+    /// Set once the main leg has ended. Later causes are ignored.
     pub(crate) end: Option<MainLegEnd>,
     /// Set if CDRs are enabled.
     pub(crate) cdr: Option<Box<CdrState>>,
@@ -129,6 +133,7 @@ pub(crate) struct Delivery {
     pub(crate) takeovers: u32,
 }
 
+/// An outgoing leg as the CDR reports it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct OutgoingLeg {
     id: LegId,
@@ -297,8 +302,8 @@ impl Accounting {
     /// Returns the entry for the record, unless a successor can derive all that it needs from the
     /// legs.
     pub(super) fn encode(&self, has_ended: bool) -> Option<(LegId, String)> {
-        let is_open = !has_ended && (self.end.is_some() || !self.causes.is_empty());
-        if self.cdr.is_none() && !is_open {
+        let has_unreported_outcome = !has_ended && (self.end.is_some() || !self.causes.is_empty());
+        if self.cdr.is_none() && !has_unreported_outcome {
             return None;
         }
 
@@ -347,6 +352,7 @@ impl Accounting {
         self.causes.push(Cause { status, outcome });
     }
 
+    /// Returns the cause that was noted for exactly this `status`.
     fn cause(&self, status: Option<u16>) -> Option<Outcome> {
         let found = self.causes.iter().find(|cause| cause.status == status);
         found.map(|cause| cause.outcome)
@@ -470,7 +476,8 @@ impl Accounting {
                 if let Some(cdr) = &mut self.cdr {
                     cdr.on_ended(sip, id);
                 }
-                self.on_leg_end(id, leg, *cause, message.is_some(), ages.input_ms);
+                let by_request = message.is_some();
+                self.on_leg_end(id, leg, *cause, by_request, ages.input_ms);
             }
             _ => {}
         }
@@ -488,6 +495,8 @@ impl Accounting {
         let party = leg.map_or(EndedBy::Callee, remote_party);
         let answered = leg.is_some_and(is_answered);
         let status = leg.and_then(Leg::status);
+
+        // `None` if the leg's end does not explain itself, as after our own BYE or a rejection.
         let leg_outcome = match cause {
             EndCause::PeerBye if !by_request => Some(Reason::EndedElsewhere.by(party)),
             EndCause::PeerBye if answered => Some(Reason::Hangup.by(party)),
@@ -504,14 +513,13 @@ impl Accounting {
             _ => None,
         };
 
+        let is_transport_failure =
+            cause == EndCause::Rejected && status.is_none() && !leg.is_some_and(Leg::is_cancelled);
         if self.main == Some(id) {
             self.finish(leg_outcome, status.unwrap_or(0), age_ms);
         } else if answered && let Some(outcome) = leg_outcome {
             self.note(None, outcome);
-        } else if cause == EndCause::Rejected
-            && status.is_none()
-            && !leg.is_some_and(Leg::is_cancelled)
-        {
+        } else if is_transport_failure {
             // RFC 3261 8.1.3.1: a transport failure counts as a 503.
             self.note(Some(503), Reason::Unreachable.by(EndedBy::Callring));
         }
@@ -564,7 +572,8 @@ impl Accounting {
         }
     }
 
-    /// Fixes the outcome: that of the main leg itself, or else the cause that fits its `status`.
+    /// Records the end of the main leg, unless it is already known. The outcome is an earlier cause
+    /// without a status or the leg's own `leg_outcome`, or else the cause for its final `status`.
     fn finish(&mut self, leg_outcome: Option<Outcome>, status: u16, at_ms: u32) {
         if self.end.is_some() {
             return;
@@ -576,7 +585,8 @@ impl Accounting {
         } else {
             Reason::Rejected
         };
-        // A BYE of ours that waits for an ACK may cross the UA's, which is then no cause.
+        // Our BYE may have been waiting for an ACK when the UA sent its own. What made us hang up
+        // has then ended the call. In an unanswered call, the leg's own outcome comes first.
         let earlier = if is_answered || leg_outcome.is_none() {
             self.cause(None)
         } else {
@@ -586,6 +596,7 @@ impl Accounting {
             .or(leg_outcome)
             .or(self.cause(Some(status)))
             .unwrap_or(fallback.by(EndedBy::Application));
+        // A hang-up that has made the INVITE fail is reported as a cancellation.
         if outcome.reason == Reason::Hangup && !is_answered && status != 0 {
             outcome.reason = Reason::Cancelled;
         }
@@ -603,20 +614,23 @@ impl Accounting {
         if self.end.is_none() {
             // No leg of an originated call was answered, or the main leg ended under an owner that
             // kept no accounting.
-            let main = self.main.and_then(|id| sip.leg(id)).and_then(Leg::status);
-            let failure = self.causes.iter().rev().find_map(|cause| cause.status);
-            if self.main.is_none() && failure.is_some() {
+            let main_status = self.main.and_then(|id| sip.leg(id)).and_then(Leg::status);
+            let failure_status = self.causes.iter().rev().find_map(|cause| cause.status);
+            if self.main.is_none() && failure_status.is_some() {
+                // The failed INVITE explains the end better than the application's hang-up.
                 self.causes.retain(|cause| {
                     cause.status.is_some() || cause.outcome.ended_by != EndedBy::Application
                 });
             }
 
-            let unknown = self.main.map(|_| Reason::Other.by(EndedBy::Callring));
-            let idle = self
-                .causes
-                .is_empty()
-                .then_some(Reason::Hangup.by(EndedBy::Application));
-            self.finish(unknown.or(idle), main.or(failure).unwrap_or(0), age_ms);
+            let outcome = if self.main.is_some() {
+                Some(Reason::Other.by(EndedBy::Callring))
+            } else if self.causes.is_empty() {
+                Some(Reason::Hangup.by(EndedBy::Application))
+            } else {
+                None
+            };
+            self.finish(outcome, main_status.or(failure_status).unwrap_or(0), age_ms);
         }
         self.end.expect("`finish` sets the end")
     }

@@ -33,6 +33,7 @@ const FIRST_BYE_DURATION: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const BYES_PER_CHECK: usize = 100;
 
+/// A dialog that we have ended, and that its server may still have.
 #[derive(Debug)]
 struct AbandonedDialog {
     key: CallId,
@@ -137,6 +138,7 @@ impl CallsHandler<'_> {
         }
     }
 
+    /// Probes a leg, by a request that it is already retransmitting or else by an OPTIONS request.
     fn probe_leg(&mut self, key: CallId, id: LegId, now: Instant) {
         self.resume(key, now);
 
@@ -150,6 +152,7 @@ impl CallsHandler<'_> {
                 .runner(key)
                 .is_some_and(|mut runner| runner.probe(id, now));
             if !is_sent {
+                // Close the monitor's probe, so that it does not time out.
                 self.calls
                     .servers
                     .on_probe_result((key, id), ProbeResult::NotLost, now);
@@ -161,20 +164,22 @@ impl CallsHandler<'_> {
     /// Remembers the legs that have ended with `cause`, and whose BYEs have had no response from a
     /// server that is down or was lost.
     pub(super) fn keep_unconfirmed_byes(&mut self, key: CallId, cause: EndCause, now: Instant) {
-        let missed = self
-            .calls
-            .get(key)
-            .into_iter()
-            .flat_map(|call| call.sip.legs())
-            .map(|(_, leg)| leg)
-            .filter(|leg| {
-                let is_unconfirmed = leg.ended() == Some(cause) && !leg.is_end_confirmed();
-                is_unconfirmed
-                    && leg.has_received_2xx()
-                    && (cause == EndCause::Lost
-                        || self.cx.peers.fails_pings(leg.dialog().flow.remote))
-            });
-        for dialog in Vec::from_iter(missed.map(|leg| leg.dialog().clone())) {
+        let Some(call) = self.calls.get(key) else {
+            return;
+        };
+
+        let mut missed = Vec::new();
+        for (_, leg) in call.sip.legs() {
+            let is_unconfirmed =
+                leg.ended() == Some(cause) && !leg.is_end_confirmed() && leg.has_received_2xx();
+            let is_server_gone =
+                || cause == EndCause::Lost || self.cx.peers.fails_pings(leg.dialog().flow.remote);
+            if is_unconfirmed && is_server_gone() {
+                missed.push(leg.dialog().clone());
+            }
+        }
+
+        for dialog in missed {
             let abandoned = &mut self.calls.abandoned;
             abandoned.push(key, dialog.flow.remote, dialog, now);
             if let Some(added) = abandoned.dialogs.back_mut() {
@@ -210,7 +215,8 @@ impl CallsHandler<'_> {
                 .flatten()
                 .any(|target| peers.can_replace(target, server));
 
-        // The phones that a replaced server has called must be free for its successor's calls.
+        // A server is *replaced* while calls to it are being redialled to another. That one may
+        // call the same phones again, so the calls that the silent server has placed must end too.
         let is_urgent = can_redial || (!leg.is_outgoing() && peers.is_replaced(server));
         // A short silence ends a leg only if that makes way for another server (SIP.md S11).
         if cause == LossCause::NoResponse && !is_urgent {
@@ -220,15 +226,19 @@ impl CallsHandler<'_> {
         let is_silent = matches!(cause, LossCause::NoResponse | LossCause::LongSilence);
         let lacks_address = may_lack_address(self.cx, &leg.dialog().flow, now);
         let cluster = &mut self.cx.cluster;
-        // The probe may have waited at the gate. During a partition, the responses of all servers
-        // may be reaching the other side.
         let probe = call.probes_sent_at.iter().find(|(probed, _)| *probed == id);
-        let is_inconclusive =
-            |at| now.since(at) + T1 < PROBE_TIMEOUT || cluster.has_returned_since(at);
-        let is_in_doubt = probe
-            .map(|(_, at)| *at)
-            .map_or(is_confirmed, is_inconclusive)
-            || (!can_redial && (lacks_address || cluster.may_be_split()));
+        let is_probe_inconclusive = match probe {
+            // The probe has left the gate too recently to have timed out, or this member has been
+            // cut off since.
+            Some(&(_, sent_at)) => {
+                now.since(sent_at) + T1 < PROBE_TIMEOUT || cluster.has_returned_since(sent_at)
+            }
+            // No probe has left the gate. The silence then counts only for an early leg.
+            None => is_confirmed,
+        };
+        // During a partition, the responses of all servers may be reaching the other side.
+        let may_miss_responses = !can_redial && (lacks_address || cluster.may_be_split());
+        let is_in_doubt = is_probe_inconclusive || may_miss_responses;
         if !cluster.may_act(key, now) || (is_silent && is_in_doubt) {
             return self
                 .calls

@@ -4,6 +4,12 @@
 //! A *probe*, which is an in-dialog OPTIONS, shows whether it still has a leg. One leg of each
 //! server is probed periodically, as a *sample*. Only if that probe fails are the others probed.
 //!
+//! A leg is *given up*, which means hung up as lost, if its probe times out, its server's port is
+//! closed or the operator moves the server's calls. The application may then *redial* it to another
+//! server. Some legs cannot be probed, as when the UA does not allow OPTIONS. They are given up
+//! only if the port is closed or, before their answer, if the server has long failed its *pings*,
+//! which are out-of-dialog OPTIONS requests.
+//!
 //! The work is done in *rounds*, each of which handles a few legs per server, so that the redials
 //! do not flood the remaining servers. None of this state is replicated.
 
@@ -38,14 +44,18 @@ pub(super) type CallLeg = (CallId, LegId);
 /// What the shard must do for the monitor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MonitorAction {
+    /// Find out whether the server still has the leg's dialog.
     Probe(CallLeg),
+    /// Find out whether the server's port is closed.
     CheckPort(SocketAddr),
     /// Hang the leg up as lost.
     Abandon(CallLeg, SocketAddr, LossCause),
 }
 
+/// Why a leg is to be given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LossCause {
+    /// The server's process has gone.
     PortClosed,
     /// A probe has timed out, but the server may only be slow.
     NoResponse,
@@ -62,11 +72,13 @@ enum LegAction {
     GiveUp(LossCause),
 }
 
+/// What the monitor has last seen of a leg.
 #[derive(Clone, Copy, Debug)]
 struct MonitoredLeg {
     server: SocketAddr,
     /// Whether the server is the caller.
     is_incoming: bool,
+    /// Whether its dialog is early.
     is_early: bool,
     /// Whether its INVITE has had no response, so that it times out by itself.
     is_calling: bool,
@@ -103,7 +115,9 @@ struct Server {
     legs: u32,
     /// Those of the legs in which the server is the caller.
     incoming_legs: u32,
+    /// The name of the server's peer.
     peer: String,
+    /// Whether the server is reached over UDP, by its latest leg or by its pings.
     is_udp: bool,
     /// The legs that can be probed. The first is the sample.
     probeable: BTreeSet<Rank>,
@@ -111,8 +125,9 @@ struct Server {
     unprobeable: BTreeMap<CallLeg, bool>,
     /// Those of them that are to be given up.
     unprobeable_lost: Vec<(CallLeg, LossCause)>,
+    /// The probes that have had no response, by their legs.
     probes: BTreeMap<Rank, Probe>,
-    /// When the pings found the server stalled.
+    /// When the pings found the server *stalled*: silent so recently that it may only be slow.
     stalled_at: Option<Instant>,
     port_checked_at: Option<Instant>,
     /// When the latest sample was probed.
@@ -124,19 +139,22 @@ struct Server {
 }
 
 impl Server {
+    /// Replaces the queue with `action` for every leg that can be probed.
     fn queue_all(&mut self, action: LegAction, now: Instant) {
         self.queued_at = Some(now);
         self.queue = self.probeable.iter().map(|rank| (*rank, action)).collect();
     }
 
-    /// Probes all legs because of a probe that was sent at `sent`, unless that has been done since.
+    /// Handles the failure of the probe that was sent at `sent`. If that was the sample, all legs
+    /// are probed, unless they have been queued since.
     fn probe_all(&mut self, sent: Instant, now: Instant) {
-        let is_new = self.sampled_at == Some(sent) && self.queued_at.is_none_or(|at| at < sent);
-        if is_new {
+        let is_sample = self.sampled_at == Some(sent);
+        if is_sample && self.queued_at.is_none_or(|at| at < sent) {
             self.queue_all(LegAction::Probe, now);
         }
     }
 
+    /// Starts a probe of a leg, unless it has one.
     fn probe(&mut self, rank: Rank, actions: &mut Vec<MonitorAction>, now: Instant) {
         self.probes.entry(rank).or_insert_with(|| {
             actions.push(MonitorAction::Probe(rank.leg));
@@ -167,6 +185,7 @@ impl Server {
         } else if !peers.fails_pings(address) {
             self.stalled_at = None;
         } else if self.stalled_at.is_some_and(|at| now.since(at) >= STALL_MAX) {
+            // The silence has lasted too long for a stall, so the unanswered legs are lost.
             self.stalled_at = None;
             self.unprobeable_lost = self
                 .unprobeable
@@ -187,6 +206,7 @@ impl Server {
             actions.push(MonitorAction::CheckPort(address));
         }
 
+        // The last legs of the list are given up now, and the `rest` in later rounds.
         let rest = self.unprobeable_lost.len().saturating_sub(LEGS_PER_ROUND);
         let lost = self
             .unprobeable_lost
@@ -201,6 +221,8 @@ impl Server {
         let first = self.probeable.first()?;
         let interval = peers.named(&self.peer)?.options_interval?;
 
+        // A server that has just missed a ping may have restarted, and is sampled sooner. One whose
+        // legs cannot be redialled is otherwise sampled only while it is down.
         let interval = if peers.has_missed(address) {
             RETRY_INTERVAL
         } else if !first.lacks_redial || peers.fails_pings(address) {
@@ -220,16 +242,7 @@ impl Server {
         now: Instant,
     ) -> Option<Instant> {
         let first = *self.probeable.first()?;
-        let sample = self.probes.get(&first).map(|probe| probe.sent);
-        if let Some(sent) = sample.filter(|sent| now.since(*sent) >= PROBE_OVERDUE) {
-            self.probe_all(sent, now);
-        }
-
-        let is_due = self.next_sample(address, peers).is_some_and(|at| at <= now);
-        if is_due && sample.is_none() && self.queue.is_empty() {
-            self.sampled_at = Some(now);
-            self.probe(first, actions, now);
-        }
+        self.advance_sample(first, address, peers, actions, now);
 
         let is_moving_calls = peers.drain_mode(address) == DrainMode::Move && !first.lacks_redial;
         let may_repeat = self
@@ -240,21 +253,64 @@ impl Server {
         }
 
         for _ in 0..LEGS_PER_ROUND {
-            match self.queue.pop_front() {
-                // The leg has ended, or was ranked again, since it was queued.
-                Some((rank, _)) if !self.probeable.contains(&rank) => {}
-                Some((_, LegAction::GiveUp(LossCause::Drained))) if !is_moving_calls => {
-                    self.queue.clear();
-                }
-                Some((rank, LegAction::GiveUp(cause))) => {
+            let Some((rank, action)) = self.queue.pop_front() else {
+                break;
+            };
+            if !self.probeable.contains(&rank) {
+                continue; // the leg has ended, or was ranked again, since it was queued
+            }
+
+            match action {
+                LegAction::Probe => self.probe(rank, actions, now),
+                // The drain has been cancelled, or no leg that can be redialled is left.
+                LegAction::GiveUp(LossCause::Drained) if !is_moving_calls => self.queue.clear(),
+                LegAction::GiveUp(cause) => {
                     actions.push(MonitorAction::Abandon(rank.leg, address, cause));
                 }
-                Some((rank, LegAction::Probe)) => self.probe(rank, actions, now),
-                None => break,
             }
         }
 
-        // Ending a call takes more evidence than redialling it.
+        self.report_timeouts(address, peers, actions, now);
+
+        if is_moving_calls || !self.probes.is_empty() || !self.queue.is_empty() {
+            Some(now)
+        } else {
+            self.next_sample(address, peers)
+        }
+    }
+
+    /// Probes the `sample` leg if that is due, or all legs if its probe is overdue.
+    fn advance_sample(
+        &mut self,
+        sample: Rank,
+        address: SocketAddr,
+        peers: &PeerTable,
+        actions: &mut Vec<MonitorAction>,
+        now: Instant,
+    ) {
+        if let Some(&Probe { sent, .. }) = self.probes.get(&sample) {
+            if now.since(sent) >= PROBE_OVERDUE {
+                self.probe_all(sent, now);
+            }
+            return;
+        }
+
+        let is_due = self.next_sample(address, peers).is_some_and(|at| at <= now);
+        if is_due && self.queue.is_empty() {
+            self.sampled_at = Some(now);
+            self.probe(sample, actions, now);
+        }
+    }
+
+    /// Reports the legs whose probes have timed out as lost.
+    fn report_timeouts(
+        &mut self,
+        address: SocketAddr,
+        peers: &PeerTable,
+        actions: &mut Vec<MonitorAction>,
+        now: Instant,
+    ) {
+        // Giving up a leg that cannot be redialled ends its call, so that also needs failed pings.
         let is_down = peers.fails_pings(address);
         let lost = self
             .probes
@@ -268,12 +324,6 @@ impl Server {
                 LossCause::NoResponse
             };
             actions.push(MonitorAction::Abandon(rank.leg, address, cause));
-        }
-
-        if is_moving_calls || !self.probes.is_empty() || !self.queue.is_empty() {
-            Some(now)
-        } else {
-            self.next_sample(address, peers)
         }
     }
 }
@@ -291,7 +341,20 @@ fn has_early_dialog(call: &ActiveCall, id: LegId, leg: &Leg) -> bool {
     }
 }
 
-/// The legs of one shard with an address of a peer.
+/// Returns the peer that a leg counts for, and the address of the leg's server at that peer.
+fn server_of<'a>(
+    peers: &PeerTable,
+    call: &'a ActiveCall,
+    id: LegId,
+) -> Option<(&'a String, SocketAddr)> {
+    // The forks of an INVITE count under the leg that has sent it.
+    let root = call.sip.root(id)?;
+    let (_, peer) = call.peers.iter().find(|(counted, _)| *counted == root)?;
+    let address = peers.server_at(peer, call.sip.leg(id)?.remote_address()?)?;
+    Some((peer, address))
+}
+
+/// Monitors those legs of one shard whose remote end is a server of a peer.
 ///
 /// Call `update` whenever a call has run, and `wake` when the peers' state has changed. At
 /// `next_deadline`, execute the actions that `poll` returns.
@@ -307,6 +370,7 @@ impl ServerMonitor {
         self.next_round
     }
 
+    /// Schedules a round soon, because the legs or the state of the peers have changed.
     pub(crate) fn wake(&mut self, now: Instant) {
         if !self.servers.is_empty() {
             let at = now + ROUND_INTERVAL;
@@ -364,29 +428,32 @@ impl ServerMonitor {
         }
     }
 
-    /// Adds a leg, or ranks it again if its state has changed. Returns `None` if it has no server.
+    /// Adds a leg that has a server, or ranks it again if its state has changed.
     fn update_leg(
         &mut self,
         peers: &mut PeerTable,
         call: &ActiveCall,
         call_leg: CallLeg,
         now: Instant,
-    ) -> Option<()> {
+    ) {
         let known = self.legs.get(&call_leg).copied();
         // A confirmed leg that can be probed keeps its server and its rank.
         if known.is_some_and(|known| known.rank.is_some() && !known.is_early) {
-            return Some(());
+            return;
         }
 
         let (_, id) = call_leg;
-        let leg = call.sip.leg(id)?;
-        let root = call.sip.root(id)?;
-        let (_, peer) = call.peers.iter().find(|(counted, _)| *counted == root)?;
-        let address = peers.server_at(peer, leg.remote_address()?)?;
+        let Some((peer, address)) = server_of(peers, call, id) else {
+            return;
+        };
+        let Some(leg) = call.sip.leg(id) else {
+            return;
+        };
 
         let is_early = leg.dialog().stage == DialogState::Early;
         let is_incoming = !leg.is_outgoing();
         let lacks_redial = is_early || call.app.redial_targets(&*call.state, id).is_none();
+        // A leg that can be redialled is probed whatever its UA has listed in Allow.
         let may_probe = (!lacks_redial || leg.allows(&Method::Options))
             && (!is_early || has_early_dialog(call, id, leg));
 
@@ -399,7 +466,7 @@ impl ServerMonitor {
                 && known.is_calling == is_calling
         });
         if is_unchanged {
-            return Some(());
+            return;
         }
 
         self.remove(peers, call_leg, now);
@@ -446,7 +513,6 @@ impl ServerMonitor {
         };
         self.legs.insert(call_leg, monitored);
         self.wake(now);
-        Some(())
     }
 
     /// Keeps the leg's probe open until its other requests have had a response.
@@ -489,6 +555,7 @@ impl ServerMonitor {
         }
     }
 
+    /// Returns the rank and the server of a leg that can be probed.
     fn probeable(&mut self, leg: CallLeg) -> Option<(Rank, &mut Server)> {
         let known = self.legs.get(&leg)?;
         known.rank.zip(self.servers.get_mut(&known.server))
@@ -565,8 +632,8 @@ impl ServerMonitor {
             }
 
             let next = server.advance(*address, peers, &mut actions, now);
-            let is_busy = server.watch_silence(*address, peers, &mut actions, now);
-            let next = if is_busy { Some(now) } else { next };
+            let needs_round = server.watch_silence(*address, peers, &mut actions, now);
+            let next = if needs_round { Some(now) } else { next };
             earliest = earliest.into_iter().chain(next).min();
         }
 

@@ -21,6 +21,7 @@ pub enum TaskRight {
 }
 
 impl CallsHandler<'_> {
+    /// Returns whether `run` may have effects now. If it is suspended, its timeout starts again.
     pub(crate) fn task_right(&mut self, run: &TaskRun, now: Instant) -> TaskRight {
         let key = run.key;
         let cluster = &mut self.cx.cluster;
@@ -36,22 +37,27 @@ impl CallsHandler<'_> {
             return TaskRight::Granted;
         }
 
-        // A caller that waits for an answer sends nothing more. A last survivor must serve it once
-        // the shared address is back (rule 39).
+        // This member would now have to serve a message of the call to show that no other has
+        // replaced it, but a caller that waits for its answer sends nothing more. For the last
+        // survivor of a cluster with a shared address, contact with any endpoint is therefore
+        // enough (rule 39).
         let call = self.calls.get(key);
+        let is_unanswered = call.is_some_and(|call| call.accounting.answered_ms.is_none());
         if cluster.has_returned_alone()
             && self.cx.transport.has_shared_address()
             && cluster.is_connected(key, now)
-            && call.is_some_and(|call| call.accounting.answered_ms.is_none())
+            && is_unanswered
         {
             return TaskRight::Granted;
         }
 
+        let Some(call) = self.calls.get_mut(key) else {
+            return TaskRight::Suspended;
+        };
+        let is_awaited = call.tasks.restart_timeout(run.number, now);
+
         // A run that the application has replaced must not resume after its replacement.
-        let call = self.calls.get_mut(key);
-        let is_replaced = call.is_some_and(|call| {
-            !call.tasks.restart_timeout(run.number, now) && call.sip.ended().is_none()
-        });
+        let is_replaced = !is_awaited && call.sip.ended().is_none();
         if is_replaced {
             TaskRight::Revoked
         } else {

@@ -277,12 +277,15 @@ impl StreamTransaction {
         };
         let must_write = is_new || always_written || retransmitted;
 
+        let last_response = if !is_new {
+            last_response
+        } else if is_provisional {
+            ResponseState::Provisional(hash)
+        } else {
+            ResponseState::Final
+        };
         self.role = Role::Server {
-            last_response: match (is_new, is_provisional) {
-                (false, _) => last_response,
-                (true, true) => ResponseState::Provisional(hash),
-                (true, false) => ResponseState::Final,
-            },
+            last_response,
             retransmitted: retransmitted && !must_write,
         };
         if is_new && !is_provisional {

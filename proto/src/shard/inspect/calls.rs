@@ -54,8 +54,12 @@ impl Inspector<'_> {
         owned: bool,
         now: Instant,
     ) -> Option<CallSummary> {
-        let is_lost = |dialog: &Dialog| self.cx.node.is_connection_lost(&dialog.flow);
-        let summarise = |dialog: &Dialog, state, app: &str, legs, age_s, peers: &[_]| {
+        let summarise = |overview: Overview<'_>, app: &str, age_s: u64, peers: &[_]| {
+            let Overview {
+                dialog,
+                state,
+                legs,
+            } = overview;
             let (from, to) = from_and_to(dialog);
             CallSummary {
                 key,
@@ -73,17 +77,16 @@ impl Inspector<'_> {
                 peers: peer_names(peers),
                 degraded: record.degraded,
                 transport: dialog.flow.transport().uri_name().to_owned(),
-                flow_lost: is_lost(dialog),
+                flow_lost: self.cx.node.is_connection_lost(&dialog.flow),
                 app_version: None,
             }
         };
 
         if owned && let Some(call) = self.calls.get(key) {
             let dialogs = call.sip.legs().map(|(_, leg)| leg.dialog());
-            let (dialog, state, legs) =
-                primary_dialog(dialogs, call.sip.is_open(), call.sip.is_unacked())?;
+            let overview = Overview::of(dialogs, call.sip.is_open(), call.sip.is_unacked())?;
             let age_s = now.since(call.started).as_secs();
-            let mut summary = summarise(dialog, state, call.app.name(), legs, age_s, &call.peers);
+            let mut summary = summarise(overview, call.app.name(), age_s, &call.peers);
             summary.flow_lost |= call.sip.first().is_disconnected();
             summary.app_version = version(&*call.app, call.state.as_ref());
             return Some(summary);
@@ -96,7 +99,7 @@ impl Inspector<'_> {
             .lingering
             .as_ref()
             .is_some_and(|lingering| !lingering.has_ended);
-        let (dialog, stage, legs) = primary_dialog(dialogs, is_open, state.sip.is_unacked())?;
+        let overview = Overview::of(dialogs, is_open, state.sip.is_unacked())?;
 
         // The call has aged since its state was written.
         let since = self.cx.cluster.state_age_ms(key, now);
@@ -105,7 +108,7 @@ impl Inspector<'_> {
         }
 
         let age_s = u64::from(state.age_ms.saturating_add(since) / 1_000);
-        let mut summary = summarise(dialog, stage, &state.app, legs, age_s, &stored.peers);
+        let mut summary = summarise(overview, &state.app, age_s, &stored.peers);
         summary.app_version = self.stored_version(&stored);
         Some(summary)
     }
@@ -183,29 +186,50 @@ fn version(app: &dyn AnyApp, state: &(dyn Any + Send)) -> Option<String> {
     catch_unwind(version).ok()?
 }
 
-/// Returns the dialog that represents a call in listings, the call's state and its number of legs.
-/// For a call that is kept `open`, or continues without its first leg, ended legs do not count.
-fn primary_dialog<'d>(
-    dialogs: impl Iterator<Item = &'d Dialog>,
-    open: bool,
-    unacked: bool,
-) -> Option<(&'d Dialog, CallState, usize)> {
-    let dialogs = Vec::from_iter(dialogs);
-    let first = *dialogs.first()?;
-    let is_live = |dialog: &&Dialog| dialog.stage != DialogState::Ended;
-    let mut live = dialogs.iter().copied().filter(is_live);
-    // After a transfer, the call continues between two other legs.
-    let is_transferred = !is_live(&first)
-        && live.clone().count() > 1
-        && live.any(|dialog| dialog.stage == DialogState::Confirmed || is_internal(&dialog.flow));
+/// What a listing shows of a call's dialogs.
+struct Overview<'d> {
+    /// The dialog that represents the call: the first that counts, if any does.
+    dialog: &'d Dialog,
+    state: CallState,
+    /// The number of dialogs that count.
+    legs: usize,
+}
 
-    let counts = |dialog: &&Dialog| is_live(dialog) || (!open && !is_transferred);
-    let mut counted = dialogs.into_iter().filter(counts);
-    let Some(primary) = counted.next() else {
-        return Some((first, CallState::Legless, 0));
-    };
-    let legs = counted.count().saturating_add(1);
-    Some((primary, call_state(primary.stage, unacked), legs))
+impl<'d> Overview<'d> {
+    /// `is_open` means that the application keeps the call when its legs end. For such a call, and
+    /// for one that continues without its first leg, ended legs do not count.
+    fn of(
+        dialogs: impl Iterator<Item = &'d Dialog>,
+        is_open: bool,
+        is_unacked: bool,
+    ) -> Option<Self> {
+        let dialogs = Vec::from_iter(dialogs);
+        let first = *dialogs.first()?;
+        let is_live = |dialog: &&Dialog| dialog.stage != DialogState::Ended;
+        let mut live = dialogs.iter().copied().filter(is_live);
+        // After a transfer, the call continues between two other legs.
+        let is_transferred = !is_live(&first)
+            && live.clone().count() > 1
+            && live
+                .any(|dialog| dialog.stage == DialogState::Confirmed || is_internal(&dialog.flow));
+
+        let counts_ended_legs = !is_open && !is_transferred;
+        let mut counted = dialogs
+            .into_iter()
+            .filter(|dialog| counts_ended_legs || is_live(dialog));
+        let Some(dialog) = counted.next() else {
+            return Some(Self {
+                dialog: first,
+                state: CallState::Legless,
+                legs: 0,
+            });
+        };
+        Some(Self {
+            dialog,
+            state: call_state(dialog.stage, is_unacked),
+            legs: counted.count().saturating_add(1),
+        })
+    }
 }
 
 fn dialog_line(dialog: &Dialog) -> String {

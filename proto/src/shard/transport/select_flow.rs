@@ -9,6 +9,11 @@
 //! A flow's `ingress` is the node that has its socket or connection, and `Flow::is_ours` means that
 //! we have opened the connection. Many methods take an existing flow, `like`, and return a usable
 //! one that is as close to it as possible.
+//!
+//! An *edge* is a node that receives SIP for the members and owns no calls. Messages to a UA that
+//! uses an edge leave through it. Our *identity* at a peer is the host name by which that peer
+//! knows us, and selects the listener that advertises it. A *single-connection* peer accepts only
+//! one connection from the whole cluster, so one member connects on behalf of all.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -144,6 +149,7 @@ impl<'a> FlowSelector<'a> {
     pub(crate) fn flow_near(&self, like: &Flow, remote: SocketAddr) -> Option<Flow> {
         let own_flow = || self.transport.flow_to(remote);
         let like = if like.is_stream() {
+            // If the connection is at an edge, the UDP socket should be there too.
             let edge = |info: &&MemberInfo| info.meta.role == Role::Edge;
             let at_edge = self
                 .node
@@ -185,10 +191,13 @@ impl<'a> FlowSelector<'a> {
     /// with its member.
     pub(crate) fn binding_flow(&self, flow: &Flow) -> Option<Flow> {
         let is_reachable = self.is_reachable(flow.ingress);
-        match flow.id() {
-            Some(_) => (is_reachable && !self.node.is_connection_lost(flow)).then(|| flow.clone()),
-            None if is_reachable => Some(flow.clone()),
-            None => self.same_address(flow),
+        let is_connection = flow.id().is_some();
+        if is_connection {
+            (is_reachable && !self.node.is_connection_lost(flow)).then(|| flow.clone())
+        } else if is_reachable {
+            Some(flow.clone())
+        } else {
+            self.same_address(flow)
         }
     }
 
@@ -286,8 +295,8 @@ impl<'a> FlowSelector<'a> {
             // The legs of a peer with an outbound proxy have the proxy as their source.
             (!peer.addresses.is_empty() || !peer.names.is_empty()) && peer.route_to(&hop).is_none()
         };
-        self.apps.peer(source).or(source.peer).is_none()
-            && self.peer_at(host, address).is_some_and(is_trunk)
+        let is_from_peer = self.apps.peer(source).or(source.peer).is_some();
+        !is_from_peer && self.peer_at(host, address).is_some_and(is_trunk)
     }
 
     fn pbx_rules_at(&self, host: &str, address: SocketAddr) -> Option<&'a PbxRules> {
@@ -298,8 +307,9 @@ impl<'a> FlowSelector<'a> {
         rules.get(&self.peers.called(host, address)?.name)
     }
 
-    /// Returns the target of a request that has this From and has arrived on `origin`. It has the
-    /// transport of `origin` if the server at `host` requires that for the user.
+    /// Applies a PBX's `keep_transport` setting to a request that has arrived on `origin`. If the
+    /// setting lists the user in `from`, a UDP `target` gets the TCP or TLS transport of `origin`.
+    /// Any other target is returned unchanged.
     pub(crate) fn keep_transport(
         &self,
         origin: &Flow,
@@ -329,7 +339,7 @@ impl<'a> FlowSelector<'a> {
     }
 
     /// Returns whether `server` gets connections because of `keep_transport`. It may take their
-    /// source port for our address, so its dialogs do not outlive them without help.
+    /// source port for our address, and then cannot reach us in a dialog whose connection is lost.
     pub(crate) fn keeps_transport_to(&self, server: SocketAddr) -> bool {
         self.apps.pbx_rules().iter().any(|(peer, rules)| {
             !rules.keep_transport.is_empty() && self.peers.server_at(peer, server).is_some()
@@ -372,14 +382,13 @@ impl<'a> FlowSelector<'a> {
             None => self.transport.flow_to(remote),
         };
 
-        let differs = |host: &&str| {
-            default
-                .as_ref()
-                .is_none_or(|flow| !has_host(&flow.advertise, host))
-        };
-        let Some(identity) = identity.filter(differs) else {
+        let Some(identity) = identity else {
             return default;
         };
+        let has_identity = |flow: &Flow| has_host(&flow.advertise, identity);
+        if default.as_ref().is_some_and(has_identity) {
+            return default;
+        }
 
         let edge = like.and_then(|like| self.edge(like.ingress));
         let at_edge = edge.and_then(|edge| udp_flow_at(edge, remote, Some(identity)));
@@ -513,7 +522,8 @@ impl<'a> FlowSelector<'a> {
             return None; // older members could not take over the call
         }
 
-        // Everywhere else, a server is known by the address at which it is pinged.
+        // The rest of the shard knows a PBX's server by the address at which it is pinged. Its TLS
+        // port and certificate name are substituted only here.
         let mut to = to;
         if to.target.transport == Transport::Tls
             && let Some(rules) = self.pbx_rules_at(to.name, to.target.address)
@@ -645,9 +655,9 @@ impl<'a> FlowSelector<'a> {
     /// known sender may name another address than its own.
     pub(crate) fn may_connect_back(&self, lost: &Flow, target: Target) -> bool {
         let source = lost.remote.ip();
-        target.address.ip().to_canonical() == source.to_canonical()
-            || !self.peers.source_of(lost).names.is_empty()
-            || self.peers.is_peer(source)
+        let is_own_address = target.address.ip().to_canonical() == source.to_canonical();
+        let has_certificate = || !self.peers.source_of(lost).names.is_empty();
+        is_own_address || has_certificate() || self.peers.is_peer(source)
     }
 
     /// Returns the name that `target` must have in its certificate to replace the inbound
