@@ -150,7 +150,8 @@ impl World {
             observation::apply(&mut self.env, report);
         }
 
-        self.run_until(plan.audit_time() + RUN_TIMEOUT, |world| {
+        let deadline = plan.audit_time() + self.workload.audit_delay() + RUN_TIMEOUT;
+        self.run_until(deadline, |world| {
             world.env.exercise.books > 0 && world.workload.is_done(&world.env)
         });
         if plan.combination.is_some() {

@@ -82,9 +82,22 @@ fn check_endpoint_tag(trace: &Trace, findings: &mut Vec<Finding>) {
 
 fn check_retransmissions(trace: &Trace, sender: Sender, findings: &mut Vec<Finding>) {
     let mut first_copies = HashMap::new();
+    let mut has_cancelled = false;
+    // A provisional response for a leg that has ended gets a CANCEL that is built from the response
+    // alone. Such a CANCEL is no copy of the leg's own.
+    let mut has_rung_late = false;
+
     for entry in &trace.entries {
+        has_rung_late |= has_cancelled && matches!(entry.status_of(Endpoint), Some(101..=199));
         if !entry.is_request_of(sender) {
             continue;
+        }
+
+        if sender == Cluster && *entry.message.method() == Method::Cancel {
+            has_cancelled = true;
+            if has_rung_late {
+                continue;
+            }
         }
 
         let first = first_copies.entry(entry.transaction()).or_insert(entry);

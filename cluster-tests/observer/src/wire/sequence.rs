@@ -58,7 +58,15 @@ fn check_cseqs(trace: &Trace, is_in_order: bool, findings: &mut Vec<Finding>) {
         };
         if is_too_low && *message.method() != Method::Ack && !is_failover(last, message) {
             let problem = format!("was sent after CSeq {}", last.cseq_number());
-            findings.push(request.finding(Check::CSeqReused, problem));
+            // The BYE for a dialog whose state is lost always has the same number.
+            let is_same_bye = [last, message].map(Message::method) == [&Method::Bye; 2]
+                && message.cseq_number() == last.cseq_number();
+            let check = if is_same_bye {
+                Check::SecondBye
+            } else {
+                Check::CSeqReused
+            };
+            findings.push(request.finding(check, problem));
         }
     }
 }

@@ -239,6 +239,23 @@ fn a_changed_retransmission_is_found() {
 }
 
 #[test]
+fn a_cancel_may_change_only_after_a_late_provisional_response() {
+    let invite = request(Received, N1, "1 INVITE", "setup");
+    let cancel = request(Received, N1, "1 CANCEL", "setup");
+    let mut changed = cancel.clone();
+    edit(&mut changed, "Max-Forwards: 70", "Max-Forwards: 69");
+    let is_found = |lines: &[&Line]| {
+        let lines = Vec::from_iter(lines.iter().copied().cloned());
+        let counts = report_of(&lines, None).counts();
+        counts.contains_key(&Check::RetransmissionDiffers)
+    };
+
+    let ringing = response(&invite, 180);
+    assert!(is_found(&[&invite, &ringing, &cancel, &changed]));
+    assert!(!is_found(&[&invite, &cancel, &ringing, &changed]));
+}
+
+#[test]
 fn an_ack_with_another_cseq_is_found_in_both_directions() {
     check_edit(Check::AckCSeqWrong, [6], "1 ACK", "2 ACK");
     check_edit(Check::AckCSeqWrong, [11], "10 ACK", "9 ACK");

@@ -6,6 +6,7 @@ use callring_observer::Settings;
 use callring_proto::app::{Apps, TaskRun};
 use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::peer::PeerReportMap;
+use callring_proto::base::time::Duration;
 use callring_proto::io::{ControlResponse, Output};
 use callring_proto::sip::Message;
 
@@ -51,6 +52,10 @@ pub(crate) trait Workload {
     /// Returns the calls that the audit must find.
     fn established_calls(&self, _: &Env) -> Vec<CallId> {
         Vec::new()
+    }
+    /// Returns by how much the workload postpones its own checks after the audit.
+    fn audit_delay(&self) -> Duration {
+        Duration::ZERO
     }
     /// Whether the run may end. It is called only after the audit has begun.
     fn is_done(&self, env: &Env) -> bool;

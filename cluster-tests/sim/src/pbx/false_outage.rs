@@ -1,6 +1,6 @@
 //! Detects that a fault of the cluster has hidden the running first server from the pings. With
-//! anycast, for example, its responses can reach the other side of a partition. The spare is then
-//! needed (NAMES.md N27).
+//! anycast, for example, its responses can reach the other side of a partition. A partition can also
+//! withhold the report that a stall has ended. The spare is then needed (NAMES.md N27).
 
 use std::collections::BTreeSet;
 
@@ -8,6 +8,7 @@ use callring_proto::base::peer::PeerReportMap;
 use callring_proto::base::time::{Duration, Instant};
 
 use crate::cluster::env::Env;
+use crate::redial::peer_reports::PeerReports;
 use crate::ua::Host;
 
 /// A stall alone keeps a server down for less than this.
@@ -20,10 +21,14 @@ pub(super) struct FalseOutage {
     since: Option<Instant>,
 }
 
+fn is_only_first_down(reports: &PeerReportMap) -> bool {
+    let down = reports.get("pbx").and_then(|report| report.down.as_deref());
+    down == Some(&[Host::Servers.address(0)])
+}
+
 impl FalseOutage {
     pub(super) fn on_reports(&mut self, node: usize, shard: u16, reports: &PeerReportMap) {
-        let down = reports.get("pbx").and_then(|report| report.down.as_deref());
-        if down == Some(&[Host::Servers.address(0)]) {
+        if is_only_first_down(reports) {
             self.reporters.insert((node, shard));
         } else {
             self.reporters.remove(&(node, shard));
@@ -31,7 +36,7 @@ impl FalseOutage {
     }
 
     /// Returns whether the cluster may take the first server for lost although it is not dead.
-    pub(super) fn check(&mut self, env: &Env, is_dead: bool) -> bool {
+    pub(super) fn check(&mut self, env: &Env, reports: &PeerReports, is_dead: bool) -> bool {
         if env.plan.is_one_fault {
             return false;
         }
@@ -41,8 +46,9 @@ impl FalseOutage {
         self.reporters
             .retain(|(node, _)| env.nodes.member(*node).is_some());
 
+        let is_reported = count > 0 || reports.outdated().any(is_only_first_down);
         let since = self.since.unwrap_or(env.now);
-        self.since = (count > 0 && !is_dead).then_some(since);
+        self.since = (is_reported && !is_dead).then_some(since);
         self.since.is_some() && (env.now.since(since) >= DOWN_MIN || self.reporters.len() < count)
     }
 }

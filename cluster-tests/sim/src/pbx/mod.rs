@@ -48,6 +48,11 @@ const LAST_STATE: &str = "last";
 const CHECK_TIME: Duration = Duration::from_secs(33);
 /// The time in which the phones register at a server that has returned, and move there.
 const RETURN_TIME: Duration = Duration::from_mins(1);
+/// The default of `ban_s`, for which a login is blocked after a server has rejected it too often.
+const BLOCK_TIME: Duration = Duration::from_mins(1);
+/// After this many failed turns of the spare, a phone gets a longer expiry (NAMES.md N25).
+const FAILED_TURNS_MAX: u32 = 3;
+const FAILING_SPARE_GRANT: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(crate) struct PbxSite {
@@ -150,10 +155,8 @@ impl PbxSite {
             server.is_up = false;
         }
 
-        if self
-            .false_outage
-            .check(env, !server.is_up && outage.needs_spare())
-        {
+        let is_dead = !server.is_up && outage.needs_spare();
+        if self.false_outage.check(env, &self.reports, is_dead) {
             for phone in &mut self.phones {
                 phone.may_notice_spare = true;
             }
@@ -297,12 +300,12 @@ impl Workload for PbxSite {
 
     fn on_timer(&mut self, env: &mut Env, _: usize) {
         env.push(env.now + TICK, Event::UaTimer(TICK_TIMER));
+        self.reports.on_tick(env);
         self.run_outage(env);
         if self.audit_due.take_if(|at| *at <= env.now).is_some() {
             self.audit(env);
         }
 
-        self.reports.on_tick(env);
         for phone in &mut self.phones {
             phone.run(env);
         }
@@ -320,6 +323,9 @@ impl Workload for PbxSite {
             }
         } else {
             let phone = &mut self.phones[index_of(to)];
+            let accepted_at = self.servers[1].accepted_at.get(&phone.endpoint.label);
+            phone.spare_accepted_at = accepted_at.copied();
+
             if phone.endpoint.receive(env, from, &message) {
                 phone.on_request(env, from, &message);
             }
@@ -335,9 +341,31 @@ impl Workload for PbxSite {
         self.reports.publish(env, node, shard, reports);
     }
 
+    /// Returns the longest time for which the documented limits can delay the phones' return to the
+    /// first server, or their registration at the spare.
+    fn audit_delay(&self) -> Duration {
+        let spare = &self.servers[1];
+        let had_false_outage = self.phones.iter().any(|phone| phone.may_notice_spare);
+        let mut time = Duration::ZERO;
+
+        if had_false_outage && !spare.refused.is_empty() {
+            time += BLOCK_TIME;
+        }
+        if had_false_outage || self.outage.kind == OutageKind::ReturnsEmpty {
+            time += RETURN_TIME;
+        }
+        if spare
+            .challenges
+            .values()
+            .any(|count| *count >= FAILED_TURNS_MAX)
+        {
+            time = time.max(FAILING_SPARE_GRANT);
+        }
+        time
+    }
+
     fn on_audit(&mut self, env: &mut Env) {
-        let wait = RETURN_TIME * u32::from(self.outage.kind == OutageKind::ReturnsEmpty);
-        self.audit_due = Some(env.now + wait);
+        self.audit_due = Some(env.now + self.audit_delay());
     }
 
     fn is_done(&self, env: &Env) -> bool {

@@ -1,6 +1,7 @@
 //! A phone that registers at a PBX and keeps one subscription. It asks for expiries that outlast
 //! the run, so its own refreshes repair nothing that the cluster has lost.
 
+use callring_observer::Exemption;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::{HeaderName, Message, Method};
 use callring_test_ua::{Outcome, TransactionNo};
@@ -9,6 +10,7 @@ use super::endpoint::{Dialog, Endpoint};
 use super::{DOMAIN, EXPIRES};
 use crate::cluster::env::Env;
 use crate::invariants::Invariant;
+use crate::plan::{CALLS_START, Fault, Plan};
 use crate::ua::Host;
 
 /// The time after which a failed request is sent again.
@@ -43,10 +45,28 @@ pub(super) struct Phone {
     pub(super) needs_no_spare: bool,
     /// Whether the run has had a false outage of the first server.
     pub(super) may_notice_spare: bool,
+    /// When the spare last accepted its REGISTER.
+    pub(super) spare_accepted_at: Option<Instant>,
     next_call: Option<Instant>,
     call: Option<TransactionNo>,
     /// The server that has connected the latest call.
     pub(super) served_by: String,
+}
+
+/// A REGISTER that the spare accepts during a power cut is missing from the user's record.
+fn unrecorded(plan: &Plan, accepted: Instant) -> Option<Exemption> {
+    let is_cut = plan.faults.iter().any(|(at, fault)| {
+        let Fault::PowerCut {
+            restart_after: Some(span),
+            ..
+        } = fault
+        else {
+            return false;
+        };
+        let began = CALLS_START + *at;
+        (began..began + *span).contains(&accepted)
+    });
+    is_cut.then_some(Exemption::OpenDuringPowerCut)
 }
 
 impl Attempt {
@@ -101,6 +121,7 @@ impl Phone {
             restarts: 0,
             needs_no_spare: false,
             may_notice_spare: false,
+            spare_accepted_at: None,
             next_call: None,
             call: None,
             served_by: String::new(),
@@ -123,11 +144,12 @@ impl Phone {
         self.register.due = self.register.due.map(|due| due.min(latest));
     }
 
-    fn report(&self, env: &mut Env, violation: &str) {
+    fn report(&self, env: &mut Env, exemption: Option<Exemption>, violation: &str) {
         if self.may_notice_spare {
             return;
         }
-        env.report(
+        env.report_unless(
+            exemption,
             Invariant::SpareInvisible,
             format!("{} {violation}", self.endpoint.label),
         );
@@ -139,7 +161,7 @@ impl Phone {
             .pending
             .and_then(|number| self.endpoint.outcome(number));
         if matches!(outcome, Some(Outcome::Answered(response)) if response.status == 403) {
-            self.report(env, "is refused");
+            self.report(env, None, "is refused");
         }
 
         if let Some(response) = self.register.poll(&self.endpoint, env.now) {
@@ -188,7 +210,9 @@ impl Phone {
                 server.clone_into(&mut self.served_by);
                 // The first server may have failed before the spare's first turn.
                 if response.status == 404 && (self.needs_no_spare || server == "server0") {
-                    self.report(env, &format!("cannot be called at {server}"));
+                    let accepted_at = self.spare_accepted_at.filter(|_| !self.needs_no_spare);
+                    let exemption = accepted_at.and_then(|at| unrecorded(&env.plan, at));
+                    self.report(env, exemption, &format!("cannot be called at {server}"));
                 }
             }
         }
@@ -227,7 +251,7 @@ impl Phone {
     pub(super) fn on_request(&mut self, env: &mut Env, node: usize, request: &Message) {
         if request.header(HeaderName::Event) == Some("message-summary") {
             if self.needs_no_spare && request.header(HeaderName::Subject) != Some("server0") {
-                self.report(env, "gets a NOTIFY of the spare");
+                self.report(env, None, "gets a NOTIFY of the spare");
             }
             return self.endpoint.respond(env, node, request, 200, &[]);
         }

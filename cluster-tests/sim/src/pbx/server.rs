@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use callring_proto::base::time::Instant;
 use callring_proto::sip::{HeaderName, Message, Method};
 use callring_test_ua::TransactionNo;
 
@@ -19,8 +20,17 @@ pub(super) struct Server {
     sequences: BTreeMap<String, u32>,
     /// The users that have no account here.
     pub(super) refused: BTreeSet<String>,
+    /// When each user's latest REGISTER was accepted.
+    pub(super) accepted_at: BTreeMap<String, Instant>,
+    /// How often each user's REGISTER was challenged since it last had valid credentials.
+    pub(super) challenges: BTreeMap<String, u32>,
     /// By Call-ID.
     pub(super) subscriptions: BTreeMap<String, Dialog>,
+}
+
+fn user_of(request: &Message) -> &str {
+    let to = request.to().expect("a request has To");
+    to.uri.user.expect("To has a user")
 }
 
 impl Server {
@@ -31,6 +41,8 @@ impl Server {
             bindings: BTreeMap::new(),
             sequences: BTreeMap::new(),
             refused: BTreeSet::new(),
+            accepted_at: BTreeMap::new(),
+            challenges: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
         }
     }
@@ -55,6 +67,12 @@ impl Server {
                 &[("Subject", &self.endpoint.label)],
             );
         } else if !credentials.is_some_and(is_valid) {
+            if *method == Method::Register {
+                *self
+                    .challenges
+                    .entry(user_of(request).to_owned())
+                    .or_default() += 1;
+            }
             self.endpoint
                 .respond(env, node, request, 401, &[("WWW-Authenticate", &challenge)]);
         } else if *method == Method::Register {
@@ -81,11 +99,8 @@ impl Server {
     }
 
     fn on_register(&mut self, env: &mut Env, node: usize, request: &Message) {
-        let user = request
-            .to()
-            .ok()
-            .and_then(|to| to.uri.user)
-            .expect("To has a user");
+        let user = user_of(request);
+        self.challenges.remove(user);
         if self.refused.contains(user) {
             return self.endpoint.respond(env, node, request, 403, &[]);
         }
@@ -112,6 +127,7 @@ impl Server {
         let headers = [("Event", "message-summary"), ("Subject", &label)];
         self.endpoint
             .request(env, Method::Notify, &dialog, &headers);
+        self.accepted_at.insert(user.to_owned(), env.now);
     }
 
     pub(super) fn notify(&mut self, env: &mut Env, dialog: &Dialog, lamp: &str) {

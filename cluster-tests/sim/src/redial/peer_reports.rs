@@ -25,6 +25,8 @@ pub(crate) struct PeerReports {
     received: BTreeMap<ShardId, BTreeMap<ShardId, (MemberId, Arc<PeerReportMap>)>>,
     /// The sum that each shard was last given.
     given: BTreeMap<ShardId, PeerReportMap>,
+    /// The reports that a shard still applies, although their sender has replaced them.
+    outdated: Vec<Arc<PeerReportMap>>,
 }
 
 impl PeerReports {
@@ -34,12 +36,18 @@ impl PeerReports {
             .insert(ShardId { process, shard }, reports.into());
     }
 
+    pub(crate) fn outdated(&self) -> impl Iterator<Item = &PeerReportMap> {
+        self.outdated.iter().map(|reports| &**reports)
+    }
+
     /// Gives each shard the sum of the reports of the other shards whose members are live in its
     /// view.
     pub(crate) fn on_tick(&mut self, env: &mut Env) {
         let running = (0..env.plan.nodes).filter_map(|node| Process::at(env, node));
         let running = Vec::from_iter(running.filter(|process| process.is_running(env)));
         let shards = env.plan.shards;
+        self.outdated.clear();
+
         for to in running.iter().flat_map(|process| {
             (0..shards).map(|shard| ShardId {
                 process: *process,
@@ -61,10 +69,19 @@ impl PeerReports {
             let instance = env.nodes.get(to.process.node).expect("it is running");
             let me = instance.me;
             let view = instance.membership.view();
-            let live = received
-                .values()
-                .filter(|(member, _)| view.is_live(*member));
-            let sum = merge_reports(live.map(|(_, reports)| &**reports));
+            let mut live = Vec::new();
+            for (from, (member, reports)) in received {
+                if !view.is_live(*member) {
+                    continue;
+                }
+
+                live.push(&**reports);
+                if self.published[from] != *reports {
+                    self.outdated.push(reports.clone());
+                }
+            }
+
+            let sum = merge_reports(live);
             if self.given.get(&to) != Some(&sum) {
                 let input = Inbound::Shard(to.shard, Input::Peers(Arc::new(sum.clone())));
                 env.push_input(env.now, (to.process.node, me), input);

@@ -98,16 +98,25 @@ fn assert_passes(selection: Selection, seed: u64, history: &str) {
 fn rare_histories_pass() {
     for (seed, history) in [
         (214, "power fails just after a PBX has accepted a SUBSCRIBE"),
+        (514, "a phone that the spare has refused is still blocked"),
+        (574, "a spare sends a NOTIFY while all members are down"),
         (586, "both sides grant one REGISTER, with other expiries"),
         (1_145, "a partition heals while a stored record is pending"),
+        (2_110, "a cut withholds the report that a stall has ended"),
         (2_567, "a fenced owner takes its call over again"),
         (2_856, "an owner that has answered gets the ACK for a 500"),
         (2_923, "a removed leg sends BYE after a holder's return"),
+        (3_028, "a leg rings just after its CANCEL"),
+        (3_154, "phones return late from a needless spare"),
+        (3_226, "three turns of the spare fail"),
+        (3_946, "a spare's NOTIFY precedes the record on its side"),
         (
             4_072,
             "both sides of a partition start a call from its first record",
         ),
+        (4_402, "a spare accepts a phone while all members are down"),
         (4_690, "a REGISTER is retransmitted until its grant expires"),
+        (4_889, "a replaced server's leg gets two BYEs after a pause"),
         (
             4_891,
             "a resumed owner gets the 2xx of a leg that its successor has dialled",
