@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::pushes::{self, PushReason, push_task};
 use super::qualify::Reconnecting;
 use super::record::{DUE_MAX, keep_best_flows, load_bindings, try_hold, try_run_task, user_of};
+use super::server_request::ServerRequest;
 use crate::shard::common::{Deadlines, GatedOutput, earliest};
 use crate::shard::context::ShardContext;
 use crate::shard::transport::DialogRoute;
@@ -176,6 +177,19 @@ impl Fork {
     /// Returns whether this is a server's OPTIONS request to a Contact that it has got from us.
     fn is_qualify(&self) -> bool {
         *self.request.method() == Method::Options && self.message.is_for_token()
+    }
+
+    fn is_notify_of_spare(&self, cx: &ShardContext, key: CallId, now: Instant) -> bool {
+        if *self.request.method() != Method::Notify {
+            return false;
+        }
+
+        let instance = self.message.instance.as_deref();
+        let Some(request) = ServerRequest::of(cx, &self.message.flow, instance) else {
+            return false;
+        };
+        let bindings = load_bindings(cx, key, now).unwrap_or_default();
+        request.is_from_spare(&cx.peers, bindings)
     }
 
     fn is_delivered(&self) -> bool {
@@ -516,6 +530,14 @@ impl MessageForks {
                 .reconnecting
                 .check_endpoint(cx, fork_id.user, instance, now)
         {
+            cx.sender().respond(&fork.request, &fork.message.flow, 200);
+            self.remove(fork_id);
+            return;
+        }
+
+        // The endpoint gets its notifications from the active server, so a spare's end here. One
+        // that has waited for the binding is only now recognised.
+        if is_owned && fork.branches.is_empty() && fork.is_notify_of_spare(cx, fork_id.user, now) {
             cx.sender().respond(&fork.request, &fork.message.flow, 200);
             self.remove(fork_id);
             return;

@@ -18,6 +18,7 @@ mod queue;
 mod record;
 mod requests;
 mod server_outcome;
+mod server_request;
 mod spares;
 mod stale_bindings;
 mod waiting_calls;
@@ -154,10 +155,8 @@ impl Registrar {
                 }
             }
             RegistrarRequest::Message(forwarded) => {
-                let must_forward = self.spares.on_request(cx, key, &forwarded, now);
-                if must_forward {
-                    self.messages.on_message(cx, key, forwarded, now);
-                }
+                self.spares.on_request(cx, key, &forwarded, now);
+                self.messages.on_message(cx, key, forwarded, now);
             }
         }
 

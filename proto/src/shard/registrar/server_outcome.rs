@@ -65,10 +65,16 @@ impl ServerOutcome {
         let endpoints = &mut bindings.at_servers.endpoints;
         let position = endpoints.iter().position(|old| old.id == self.endpoint);
         let before = match position {
+            Some(index) if !self.is_active && is_placeholder(&endpoints[index]) => return,
             Some(index) => endpoints.remove(index).servers,
             None if self.is_active => Vec::new(),
-            // The active server would seem to lack the endpoint, and lose its calls.
-            None => return,
+            // With only the spare's registration, the active server would seem to lack the
+            // endpoint, and lose its calls.
+            None => {
+                endpoints.push(self.placeholder());
+                bindings.at_servers.version += 1;
+                return;
+            }
         };
 
         // The server no longer has the user's other endpoints that its response does not list.
@@ -107,6 +113,21 @@ impl ServerOutcome {
             refresh_ms: granted_s.saturating_mul(1_000),
         });
         bindings.at_servers.version += 1;
+    }
+
+    /// Returns an entry that has no registration. It only gives the order of the servers, by which
+    /// a spare's NOTIFY is recognised.
+    fn placeholder(&self) -> EndpointAtServers {
+        let unknown = |target: &String| AtServer {
+            target: target.clone(),
+            ..AtServer::default()
+        };
+        EndpointAtServers {
+            id: self.endpoint.clone(),
+            has_spares: self.has_spares,
+            servers: self.targets.iter().map(unknown).collect(),
+            refresh_ms: 0,
+        }
     }
 
     /// Returns the endpoint's new state at the server `target`, given its states `before`.
@@ -149,6 +170,10 @@ impl ServerOutcome {
         }
         granted_s
     }
+}
+
+fn is_placeholder(endpoint: &EndpointAtServers) -> bool {
+    endpoint.refresh_ms == 0 && endpoint.servers.iter().all(|server| server.left_ms == 0)
 }
 
 /// Removes the endpoints that have no binding any longer.

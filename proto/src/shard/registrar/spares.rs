@@ -17,6 +17,7 @@ use super::liveness::Liveness;
 use super::message_fork::ForwardedMessage;
 use super::record::{DUE_MAX, load_bindings, store_bindings, user_of};
 use super::server_outcome::is_transient;
+use super::server_request::ServerRequest;
 use crate::io::MissingRegistration;
 use crate::shard::common::{Deadlines, earliest};
 use crate::shard::context::ShardContext;
@@ -24,7 +25,6 @@ use callring_app::PeerTable;
 use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
 use callring_sip::message::Message;
-use callring_sip::method::Method;
 use callring_sip::registrar::at_servers::EndpointAtServers;
 use callring_sip::registrar::{Bindings, proxied};
 
@@ -223,65 +223,36 @@ impl Spares {
         }
     }
 
-    /// Notes a server's request for an endpoint. Returns whether to forward it.
+    /// Notes a server's request for an endpoint, which shows that the server has kept the Contact.
     pub(super) fn on_request(
         &mut self,
         cx: &mut ShardContext,
         key: CallId,
         forwarded: &ForwardedMessage,
         now: Instant,
-    ) -> bool {
-        let Some(id) = forwarded.instance.as_deref().and_then(proxied::selected_id) else {
-            return true;
+    ) {
+        let Some(request) = ServerRequest::of(cx, &forwarded.flow, forwarded.instance.as_deref())
+        else {
+            return;
         };
-        let Some(sender) = sender_of(cx, forwarded) else {
-            return true;
-        };
-
         let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
-        let Some(endpoint) = bindings
-            .at_servers
-            .endpoints
-            .iter_mut()
-            .find(|known| known.id == id)
-        else {
-            return true;
+        let Some((endpoint, index)) = request.find_entry(&cx.peers, &mut bindings) else {
+            return;
         };
-        let Some(index) = endpoint
-            .servers
-            .iter()
-            .position(|server| cx.peers.leads_to(&server.target, sender))
-        else {
-            return true;
-        };
-
-        let active = cx.peers.active_target(&endpoint.servers);
-        let is_spare = endpoint.has_spares && active.is_some_and(|active| active < index);
 
         if forwarded.bytes.starts_with(b"OPTIONS ") {
-            self.qualifying.insert(sender);
+            self.qualifying.insert(request.server);
         }
 
-        // The request shows that the server has kept the Contact.
         if endpoint.servers[index].is_in_doubt {
             endpoint.servers[index].is_in_doubt = false;
             bindings.at_servers.version += 1;
             store_bindings(cx, key, &bindings, now);
             // A server that starts may send this before it responds to a ping.
-            let is_early = cx.peers.restarting_servers().contains(&sender);
+            let is_early = cx.peers.restarting_servers().contains(&request.server);
             let review_at = if is_early { now + REVIEW_INTERVAL } else { now };
             self.reviews.set(key, Some(review_at));
         }
-
-        // The endpoint gets its notifications from the active server, so a spare's end here.
-        if is_spare
-            && let Ok(request) = Message::parse(forwarded.bytes.clone())
-            && *request.method() == Method::Notify
-        {
-            cx.sender().respond(&request, &forwarded.flow, 200);
-            return false;
-        }
-        true
     }
 
     /// Lists the users that a running server lacks or refuses.
@@ -298,12 +269,6 @@ impl Spares {
         });
         all.take(LISTED_MAX).collect()
     }
-}
-
-/// Returns the address of the server that has sent a request, if it comes from a peer.
-fn sender_of(cx: &ShardContext, forwarded: &ForwardedMessage) -> Option<SocketAddr> {
-    let flow = &forwarded.flow;
-    cx.peers.server_at(cx.peer_of(flow)?, flow.remote)
 }
 
 /// Returns whether a running server waits for this endpoint before it gets the calls back.
