@@ -3,6 +3,9 @@
 //! One shard pings a peer for the whole cluster: the first at the ring position of the peer's name.
 //! If its member fails or drains, the next one continues from the last reported health.
 //!
+//! A member that was declared down may have lost its network, and then found every peer down. When
+//! it returns, it pings those addresses again before it reports on their peer.
+//!
 //! A ping belongs to no call, so the key in its branch has the nonce 0. Ingress routes the response
 //! to the member that sent it.
 
@@ -18,6 +21,7 @@ use crate::shard::common::{Deadlines, position_key};
 use crate::shard::context::ShardContext;
 use callring_app::{PeerRules, PeerTarget};
 use callring_base::flow::{Flow, Transport};
+use callring_base::ids::MemberId;
 use callring_base::limits::T1;
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::contact_value;
@@ -47,6 +51,10 @@ struct PingTarget {
     /// The consecutive pings without a response.
     missed: u8,
     last_response: Option<Instant>,
+    /// This member's ID at the last reassignment. It changes when the member was declared down.
+    member: MemberId,
+    /// Whether the address was found down under an earlier ID, and has no new result yet.
+    is_in_doubt: bool,
 }
 
 /// The OPTIONS pings of one shard.
@@ -85,6 +93,8 @@ impl OptionsPings {
                         last_sent: None,
                         missed: 0,
                         last_response: None,
+                        member: cx.node.me(),
+                        is_in_doubt: false,
                     });
                 }
             }
@@ -107,13 +117,24 @@ impl OptionsPings {
     }
 
     /// Changes a target, and keeps the indexes current.
-    fn change<T>(&mut self, index: usize, change: impl FnOnce(&mut PingTarget) -> T) -> T {
+    fn change<T>(
+        &mut self,
+        cx: &mut ShardContext,
+        index: usize,
+        now: Instant,
+        change: impl FnOnce(&mut PingTarget, &mut ShardContext) -> T,
+    ) -> T {
         let ping = &mut self.targets[index];
+        let (peer, was_in_doubt) = (ping.peer, ping.is_in_doubt);
         if let Some(pending) = &ping.pending {
             self.pending.remove(&pending.position);
         }
-        let result = change(ping);
+
+        let result = change(ping, cx);
         self.schedule(index);
+        if was_in_doubt {
+            self.update_reporting(cx, peer, now);
+        }
         result
     }
 
@@ -135,10 +156,30 @@ impl OptionsPings {
             } else if !is_responsible {
                 ping.due = None;
                 ping.pending = None;
+                ping.is_in_doubt = false;
+            } else if ping.member != cx.node.me() && ping.is_down(cx) {
+                ping.due = Some(now);
+                ping.pending = None;
+                ping.missed = 0;
+                ping.is_in_doubt = true;
             }
-            cx.peers.set_asks(ping.peer, is_responsible, now);
+
+            ping.member = cx.node.me();
             ping.advance_ping_if_down(cx, now);
         }
+
+        for of_peer in self.targets.chunk_by(|one, next| one.peer == next.peer) {
+            self.update_reporting(cx, of_peer[0].peer, now);
+        }
+    }
+
+    /// Reports a peer's health if this shard pings it and doubts none of its results. Otherwise the
+    /// shard adopts the report of another.
+    fn update_reporting(&self, cx: &mut ShardContext, peer: usize, now: Instant) {
+        let is_reported = self
+            .of_peer(peer)
+            .all(|ping| ping.due.is_some() && !ping.is_in_doubt);
+        cx.peers.set_asks(peer, is_reported, now);
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
@@ -176,7 +217,7 @@ impl OptionsPings {
     /// Sends the pings that are due, and times out unanswered ones.
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
         for index in Vec::from_iter(std::iter::from_fn(|| self.deadlines.pop(now))) {
-            self.change(index, |ping| ping.on_timeout(cx, now));
+            self.change(cx, index, now, |ping, cx| ping.on_timeout(cx, now));
         }
     }
 
@@ -191,7 +232,9 @@ impl OptionsPings {
     ) -> Option<usize> {
         // `None` if the ping has already completed or timed out.
         let index = *self.pending.get(&position)?;
-        self.change(index, |ping| ping.on_response(cx, response, now))
+        self.change(cx, index, now, |ping, cx| {
+            ping.on_response(cx, response, now)
+        })
     }
 }
 
@@ -222,6 +265,7 @@ impl PingTarget {
         cx.stats.count_duty(DutyKind::Options, !is_down);
         self.missed = if is_down { MISSED_MAX } else { 0 };
         self.last_response = Some(now);
+        self.is_in_doubt = false;
         cx.peers.set_down(self.peer, address, is_down, now);
         self.advance_ping_if_down(cx, now);
         recovered.then_some(self.peer)
@@ -258,6 +302,7 @@ impl PingTarget {
                         check_port(cx, address);
                     }
                 }
+                self.is_in_doubt = false;
                 cx.peers.set_down(self.peer, address, true, now);
                 self.advance_ping_if_down(cx, now);
             }
