@@ -44,11 +44,13 @@ pub enum Exemption {
     SubscriptionNotStored,
     /// A new owner sent a probe, CANCEL or BYE for a leg that had not begun or had already ended.
     LegEndedAgain,
+    /// A returning node rejected its copy of a request that another node had long accepted.
+    StaleCopyRejected,
 }
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
@@ -68,6 +70,7 @@ impl Exemption {
         Self::ProbeLost,
         Self::SubscriptionNotStored,
         Self::LegEndedAgain,
+        Self::StaleCopyRejected,
     ];
 
     /// Whether it can apply to one fault among three nodes whose address follows their readiness.
@@ -83,6 +86,7 @@ impl Exemption {
                 | Self::HangUpDelayed
                 | Self::ProbeLost
                 | Self::LegEndedAgain
+                | Self::StaleCopyRejected
         )
     }
 
@@ -124,6 +128,7 @@ impl Exemption {
             Self::LegEndedAgain => {
                 "A new owner cannot know whether a leg's INVITE or BYE was delivered."
             }
+            Self::StaleCopyRejected => "The copy can get an error response when that node returns.",
             Self::NodeReachedNoOwner => "Its message waits for the heal and can time out",
             Self::HangUpDelayed => "A hang-up is billed until it reaches the owner.",
             Self::CutOffMemberResponds503 => {

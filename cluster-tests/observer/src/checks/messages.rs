@@ -114,6 +114,9 @@ fn exemption(judge: &Judge<'_>, call: &Call<'_>, finding: &Finding) -> Option<Ex
     if let Some(exemption) = judge.both_sides_served(call, call.began, finding.at) {
         return Some(exemption);
     }
+    if finding.is_stale_rejection && judge.is_disturbed(call.began, finding.at) {
+        return Some(Exemption::StaleCopyRejected);
+    }
     // A call that starts again from its INVITE has a new tag and new responses.
     if finding.is_setup_response {
         return early_failure(judge, call);

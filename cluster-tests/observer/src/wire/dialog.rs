@@ -100,7 +100,12 @@ fn check_retransmissions(trace: &Trace, sender: Sender, findings: &mut Vec<Findi
             }
         }
 
-        let first = first_copies.entry(entry.transaction()).or_insert(entry);
+        // A node that lacks the leg builds its own ACK or CANCEL from a response.
+        let is_per_node =
+            sender == Cluster && matches!(entry.message.method(), Method::Ack | Method::Cancel);
+        let key = (entry.transaction(), is_per_node.then(|| entry.source()));
+
+        let first = first_copies.entry(key).or_insert(entry);
         if first.message.bytes() != entry.message.bytes() {
             let problem = "differs from its first transmission";
             findings.push(entry.finding(Check::RetransmissionDiffers, problem));

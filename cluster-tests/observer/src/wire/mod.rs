@@ -33,6 +33,8 @@ pub(crate) struct Finding {
     pub(crate) request: Option<Method>,
     /// Whether the offending message is a response to an initial INVITE or a CANCEL.
     pub(crate) is_setup_response: bool,
+    /// Whether another node has rejected a request whose sender has completed the transaction.
+    pub(crate) is_stale_rejection: bool,
 }
 
 impl Finding {
@@ -44,6 +46,7 @@ impl Finding {
             text,
             request: None,
             is_setup_response: false,
+            is_stale_rejection: false,
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use callring_sip::{HeaderName, Message, Method};
 
@@ -11,6 +12,9 @@ use super::trace::{Entry, Trace};
 use super::{Finding, Listeners};
 use crate::faults::Faults;
 use crate::report::Check;
+
+/// How long a non-INVITE client transaction lasts after its final response (RFC 3261 17.1.2.2).
+const TIMER_K: Duration = Duration::from_secs(5);
 
 pub(super) fn check(
     trace: &Trace,
@@ -76,7 +80,12 @@ pub(super) fn check(
             };
             if !is_same {
                 let problem = format!("differs from the earlier {first}");
-                findings.push(entry.finding(Check::FinalResponseDiffers, problem));
+                let mut finding = entry.finding(Check::FinalResponseDiffers, problem);
+                finding.is_stale_rejection = status >= 400
+                    && *entry.message.method() != Method::Invite
+                    && entry.source() != first.source()
+                    && entry.at > first.at + TIMER_K;
+                findings.push(finding);
             }
         }
     }

@@ -121,6 +121,7 @@ impl Entry {
             text: format!("{self} {problem}"),
             request: is_request.then(|| method.clone()),
             is_setup_response: self.is_setup_response,
+            is_stale_rejection: false,
         }
     }
 }

@@ -176,6 +176,10 @@ impl PbxSite {
         }
     }
 
+    fn had_false_outage(&self) -> bool {
+        self.phones.iter().any(|phone| phone.may_notice_spare)
+    }
+
     fn check_return(&self, env: &mut Env) {
         let first = &self.servers[0];
         if !first.is_up {
@@ -323,9 +327,6 @@ impl Workload for PbxSite {
             }
         } else {
             let phone = &mut self.phones[index_of(to)];
-            let accepted_at = self.servers[1].accepted_at.get(&phone.endpoint.label);
-            phone.spare_accepted_at = accepted_at.copied();
-
             if phone.endpoint.receive(env, from, &message) {
                 phone.on_request(env, from, &message);
             }
@@ -345,7 +346,7 @@ impl Workload for PbxSite {
     /// first server, or their registration at the spare.
     fn audit_delay(&self) -> Duration {
         let spare = &self.servers[1];
-        let had_false_outage = self.phones.iter().any(|phone| phone.may_notice_spare);
+        let had_false_outage = self.had_false_outage();
         let mut time = Duration::ZERO;
 
         if had_false_outage && !spare.refused.is_empty() {
@@ -366,6 +367,14 @@ impl Workload for PbxSite {
 
     fn on_audit(&mut self, env: &mut Env) {
         self.audit_due = Some(env.now + self.audit_delay());
+
+        // The first server's registrations may be in doubt until it uses them (NAMES.md N27).
+        if self.had_false_outage() && self.servers[0].is_up {
+            let first = &mut self.servers[0];
+            for (user, target) in first.bindings.clone() {
+                first.qualify(env, &user, target);
+            }
+        }
     }
 
     fn is_done(&self, env: &Env) -> bool {

@@ -10,7 +10,7 @@ use super::endpoint::{Dialog, Endpoint};
 use super::{DOMAIN, EXPIRES};
 use crate::cluster::env::Env;
 use crate::invariants::Invariant;
-use crate::plan::{CALLS_START, Fault, Plan};
+use crate::plan::{CALLS_START, Fault};
 use crate::ua::Host;
 
 /// The time after which a failed request is sent again.
@@ -45,17 +45,17 @@ pub(super) struct Phone {
     pub(super) needs_no_spare: bool,
     /// Whether the run has had a false outage of the first server.
     pub(super) may_notice_spare: bool,
-    /// When the spare last accepted its REGISTER.
-    pub(super) spare_accepted_at: Option<Instant>,
+    /// Whether a REGISTER was open during a power cut. The user's record may then lack the spare's
+    /// registration.
+    registered_in_power_cut: bool,
     next_call: Option<Instant>,
     call: Option<TransactionNo>,
     /// The server that has connected the latest call.
     pub(super) served_by: String,
 }
 
-/// A REGISTER that the spare accepts during a power cut is missing from the user's record.
-fn unrecorded(plan: &Plan, accepted: Instant) -> Option<Exemption> {
-    let is_cut = plan.faults.iter().any(|(at, fault)| {
+fn is_power_cut(env: &Env) -> bool {
+    env.plan.faults.iter().any(|(at, fault)| {
         let Fault::PowerCut {
             restart_after: Some(span),
             ..
@@ -64,9 +64,8 @@ fn unrecorded(plan: &Plan, accepted: Instant) -> Option<Exemption> {
             return false;
         };
         let began = CALLS_START + *at;
-        (began..began + *span).contains(&accepted)
-    });
-    is_cut.then_some(Exemption::OpenDuringPowerCut)
+        (began..began + *span).contains(&env.now)
+    })
 }
 
 impl Attempt {
@@ -121,7 +120,7 @@ impl Phone {
             restarts: 0,
             needs_no_spare: false,
             may_notice_spare: false,
-            spare_accepted_at: None,
+            registered_in_power_cut: false,
             next_call: None,
             call: None,
             served_by: String::new(),
@@ -156,6 +155,8 @@ impl Phone {
     }
 
     fn run_registration(&mut self, env: &mut Env) {
+        self.registered_in_power_cut |= self.register.pending.is_some() && is_power_cut(env);
+
         let outcome = self
             .register
             .pending
@@ -210,8 +211,8 @@ impl Phone {
                 server.clone_into(&mut self.served_by);
                 // The first server may have failed before the spare's first turn.
                 if response.status == 404 && (self.needs_no_spare || server == "server0") {
-                    let accepted_at = self.spare_accepted_at.filter(|_| !self.needs_no_spare);
-                    let exemption = accepted_at.and_then(|at| unrecorded(&env.plan, at));
+                    let is_unrecorded = self.registered_in_power_cut && !self.needs_no_spare;
+                    let exemption = is_unrecorded.then_some(Exemption::OpenDuringPowerCut);
                     self.report(env, exemption, &format!("cannot be called at {server}"));
                 }
             }

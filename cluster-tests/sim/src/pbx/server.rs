@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use callring_proto::base::time::Instant;
 use callring_proto::sip::{HeaderName, Message, Method};
 use callring_test_ua::TransactionNo;
 
@@ -20,8 +19,6 @@ pub(super) struct Server {
     sequences: BTreeMap<String, u32>,
     /// The users that have no account here.
     pub(super) refused: BTreeSet<String>,
-    /// When each user's latest REGISTER was accepted.
-    pub(super) accepted_at: BTreeMap<String, Instant>,
     /// How often each user's REGISTER was challenged since it last had valid credentials.
     pub(super) challenges: BTreeMap<String, u32>,
     /// By Call-ID.
@@ -41,7 +38,6 @@ impl Server {
             bindings: BTreeMap::new(),
             sequences: BTreeMap::new(),
             refused: BTreeSet::new(),
-            accepted_at: BTreeMap::new(),
             challenges: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
         }
@@ -127,7 +123,6 @@ impl Server {
         let headers = [("Event", "message-summary"), ("Subject", &label)];
         self.endpoint
             .request(env, Method::Notify, &dialog, &headers);
-        self.accepted_at.insert(user.to_owned(), env.now);
     }
 
     pub(super) fn notify(&mut self, env: &mut Env, dialog: &Dialog, lamp: &str) {

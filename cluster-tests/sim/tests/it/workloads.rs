@@ -121,8 +121,10 @@ fn rare_histories_pass() {
             4_891,
             "a resumed owner gets the 2xx of a leg that its successor has dialled",
         ),
+        (5_165, "a resumed node rejects an old copy of an INFO"),
         (5_397, "the losing side disconnects a stream in the engine"),
         (5_495, "a task is released just before a reconciliation"),
+        (5_710, "a node returns, and has found all servers down"),
         (5_791, "one side answers after the hang-up at the other"),
         (6_382, "each refresh of a PBX's phone reaches another node"),
         (6_596, "a caller misses one side's 487, and gets a 200"),
@@ -131,6 +133,7 @@ fn rare_histories_pass() {
         (7_151, "an owner reconciles before it learns of a third"),
         (7_164, "a virtual IP moves to a node that has just returned"),
         (7_707, "a spare leg answers after the caller has hung up"),
+        (8_180, "two nodes acknowledge one 2xx differently"),
         (8_184, "an owner is fenced before its 200 to a re-INVITE"),
         (9_244, "a callee of an ended call retransmits its 2xx"),
         (
