@@ -117,7 +117,7 @@ impl DevArgs {
         for line in &self.settings {
             match line.split_once('=') {
                 Some((key, _)) if toml::de::DeTable::parse(line).is_ok() => {
-                    overridden_keys.push(key.trim())
+                    overridden_keys.push(key.trim());
                 }
                 _ => {
                     return Err(DemoError(format!(
