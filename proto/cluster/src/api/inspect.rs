@@ -5,6 +5,8 @@
 //! no single scan takes long, the ring is divided into equal ranges of positions, called
 //! *segments*, which can be scanned one at a time. A key for which `is_name` holds belongs to a
 //! named record (NAMES.md), such as a user's registrations, and is counted apart from calls.
+//!
+//! The table in `context/mod.rs` defines the predicates about members and the majority.
 
 use crate::context::MemberShard;
 use crate::dispatch::Cluster;
@@ -238,6 +240,8 @@ impl<H> Cluster<H> {
             return;
         }
 
+        // Unlike `ClusterContext::is_present`, this needs no link. A member keeps its replica while
+        // it reconnects.
         let is_present = |member: &&MemberId| !self.cx.is_absent(**member, record.key);
         let copies = record.members.iter().filter(is_present).count();
         gauges.under_replicated += u64::from(copies + 1 < self.cx.policy.copies);
@@ -327,7 +331,8 @@ impl<H> Cluster<H> {
                 .any(|info| info.id != self.cx.me() && info.takes_calls())
     }
 
-    /// Returns whether too few members respond to act for the cluster, regardless of the call.
+    /// Returns whether too few members respond to act for the cluster, regardless of the call. One
+    /// of two members is not in a minority in this sense; `may_be_split` covers that case.
     #[must_use]
     pub fn is_in_minority(&self) -> bool {
         self.cx.is_in_minority()

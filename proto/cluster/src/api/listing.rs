@@ -3,6 +3,8 @@
 //! Each member lists the records that it owns. A record whose owner changes or fails meanwhile
 //! could then appear in no member's list. These queries identify such records, and the members
 //! whose records may be missing.
+//!
+//! The table in `context/mod.rs` defines `is_in_minority` and `has_stopped`.
 
 use crate::dispatch::Cluster;
 use crate::records::Role;
@@ -49,6 +51,8 @@ impl<H> Cluster<H> {
     #[doc(hidden)]
     #[must_use]
     pub fn separated_members(&self) -> Vec<NodeId> {
+        // With the majority, the calls of members that are down are adopted on this side, and their
+        // new owners list them.
         if !self.cx.is_in_minority() {
             return Vec::new();
         }

@@ -7,6 +7,8 @@
 //!
 //! A call is *early* until its state is first replicated. A *tombstone* is the record of a call
 //! that has ended.
+//!
+//! The table in `context/mod.rs` defines `may_act` and `is_absent`.
 
 use bytes::Bytes;
 
@@ -45,8 +47,8 @@ impl<H> Cluster<H> {
 
     /// Holds `output` until the call's current version is committed, which may be at once.
     ///
-    /// An output caused only by a timer (`by_timer`) also waits while this member lacks a majority,
-    /// because another member may have taken the call over.
+    /// An output caused only by a timer (`by_timer`) also waits until `may_act` holds, because
+    /// another member may have taken the call over.
     pub fn hold(&mut self, key: CallId, output: H, by_timer: bool, now: Instant) {
         match self.records.owned_mut(key) {
             Some(owned) => owned.hold(&mut self.cx, output, by_timer, now),
@@ -70,7 +72,8 @@ impl<H> Cluster<H> {
         }
     }
 
-    /// Keeps the tombstone of an ended call as if it had ended at `then` (rule 30).
+    /// Keeps the tombstone of an ended call as if it had ended at `then`. An originated call needs
+    /// that, so that a repeated request with its identifier starts no second call (rule 30).
     pub fn keep_tombstone(&mut self, key: CallId, then: Instant, now: Instant) {
         if let Some(owned) = self.records.owned_mut(key)
             && let Some(purge_at) = &mut owned.purge_at

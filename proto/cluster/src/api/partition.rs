@@ -5,6 +5,17 @@
 //! has *contact* if an endpoint has reached it since. A member *serves* a call when it handles a
 //! message from an endpoint or an operator for it, and *steps aside* when it is cut off and leaves
 //! the endpoints to the others (rule 39).
+//!
+//! The word *returned* has two meanings in the names here. In `has_returned_alone`, this member has
+//! stopped stepping aside, and serves again without the majority. In `has_returned_since`, it has
+//! regained the majority, whether or not it had stepped aside.
+//!
+//! After a partition, two records of one call can each have *steps*, or versions, that the other
+//! lacks. That is a *fork*. A record's *lineage* lists the last version that it contains of each
+//! earlier ballot, from which `fork` finds the served steps that either record lacks. The shard
+//! then selects a state, and passes it to `reconcile`.
+//!
+//! The table in `context/mod.rs` defines the predicates about members and the majority.
 
 use crate::context::ClusterTimer;
 use crate::dispatch::Cluster;
@@ -81,8 +92,9 @@ impl<H> Cluster<H> {
         }
     }
 
-    /// Returns whether the member that `hint` names is absent but may be running. The hint comes
-    /// from the locator in a tag or branch, and is the lowest 16 bits of the owner's node ID.
+    /// Returns whether the member that `hint` names is unreachable but may be running. One that
+    /// responds through a witness does not count, because a lookup can ask it. The hint comes from
+    /// the locator in a tag or branch, and is the lowest 16 bits of the owner's node ID.
     #[must_use]
     pub fn may_run_unseen(&self, hint: u16, key: CallId) -> bool {
         let is_named = |node: &NodeId| node.0 & 0xffff == u64::from(hint);
@@ -99,7 +111,7 @@ impl<H> Cluster<H> {
         self.cx.has_started_alone() || self.cx.view().absentees.iter().any(is_named)
     }
 
-    /// Returns whether any node that this member knows of is absent but may be running.
+    /// Returns whether any node that this member knows of is unreachable but may be running.
     #[doc(hidden)]
     #[must_use]
     pub fn may_any_run_unseen(&self, key: CallId) -> bool {
@@ -109,7 +121,8 @@ impl<H> Cluster<H> {
         !view.absentees.is_empty() || view.members().iter().any(|info| may_run(info.id))
     }
 
-    /// Returns whether at most half of the members respond, and the others may be running.
+    /// Returns whether at most half of the members responded at the last count. Unlike
+    /// `is_in_minority`, this is true for one of two members, unless the other's port is closed.
     #[must_use]
     pub fn may_be_split(&self) -> bool {
         self.cx.initiative.is_in_minority()
@@ -127,7 +140,8 @@ impl<H> Cluster<H> {
             .any(|shard| self.cx.detector.is_overdue(shard, T1 / 2, now))
     }
 
-    /// Sets whether this member, once it has stepped aside, waits for the majority (rule 39).
+    /// Sets whether this member, once it has stepped aside, waits for the majority. Otherwise it
+    /// serves again alone when the others have had time to reconnect (rule 39).
     pub fn require_majority(&mut self, is_required: bool) {
         self.cx.readiness.needs_majority = is_required;
     }
@@ -171,7 +185,8 @@ impl<H> Cluster<H> {
         self.cx.initiative.minority_since()
     }
 
-    /// Returns whether this member has been cut off, and has returned, since that time.
+    /// Returns whether this member has regained the majority after `since`, that is, whether a
+    /// period in which `may_be_split` held has ended since then.
     #[must_use]
     pub fn has_returned_since(&self, since: Instant) -> bool {
         self.cx.initiative.has_regained_since(since)
@@ -237,6 +252,8 @@ impl<H> Cluster<H> {
 
     /// Records the current version as a served step, if a later heal could need to know that.
     fn note_step(&mut self, key: CallId, cause: StepCause) {
+        // One of two members can be in a partition too, which only the minority of `Initiative`
+        // covers.
         let is_cut_off = self.cx.initiative.is_in_minority();
         let matters = |owned: &OwnedCall<H>| {
             is_cut_off || owned.has_lineage() || owned.committed() < owned.record().version
@@ -269,13 +286,18 @@ impl<H> Cluster<H> {
         self.records.owned_mut(other.key)?.compare_with(other)
     }
 
-    /// Continues an owned call from the `result` of a fork with `other`, under a new ballot. That
-    /// claim can fail, so the former record is discarded with its own ballot as the winner.
+    /// Continues an owned call from the `result` of a fork with `other`. This member claims the
+    /// call again, so that the new ballot fences both former ones and uses CSeq numbers above both
+    /// leases (rules 22 and 23).
     pub fn reconcile(&mut self, other: &Record, result: Reconciled, now: Instant) {
         let key = other.key;
         let Some(owned) = self.records.owned_mut(key) else {
             return;
         };
+
+        // A third ballot can defeat the claim, and its owner may lack this member's steps. The
+        // former record is therefore queued as a report first, before `OwnedCall::reconcile`
+        // overwrites its state and the evidence that it has diverged.
         if let Some(former) = owned.diverged(other.ballot.owner, now) {
             self.cx.report_discarded(former, owned.record().ballot);
         }
@@ -287,6 +309,9 @@ impl<H> Cluster<H> {
         entry.seen_epoch = entry.seen_epoch.max(other.ballot.epoch);
 
         // A member that is alone wins the claim at once, while the shard has the former state.
+        // Deliveries that the shard has not polled are therefore recalled first, and wait for the
+        // claim. A claim starts only from a replica, so this member then yields to its own ballot,
+        // which turns the reconciled record into one.
         let queue = self.cx.effects.recall(key, &mut self.cx.stats.dropped);
         self.owner().yield_to(key, ballot, now);
         self.claimant().start_claim(key, queue, None, now);
@@ -294,6 +319,7 @@ impl<H> Cluster<H> {
     }
 
     /// Returns whether the call has ended, and is remembered only for an absent member (rule 20).
+    /// That member may still be running the call, and would resurrect it if no tombstone were left.
     #[must_use]
     pub fn is_kept_for_absent(&self, key: CallId, now: Instant) -> bool {
         self.records

@@ -75,8 +75,8 @@ impl<H> ClusterContext<H> {
         sent.is_some_and(|sent| self.detector.echoed_since(shard, sent))
     }
 
-    /// Keeps contact with a replica that waits for its store, so that its ack will be valid (rule
-    /// 6).
+    /// Keeps pinging a replica that waits for its store. Its ack will count only while its echoes
+    /// are recent and have no long gap (rule 6).
     pub(crate) fn on_pong(&mut self, from: MemberShard, now: Instant) {
         if self.withholds_ack(from) {
             let at = now + self.policy.silence / 4;

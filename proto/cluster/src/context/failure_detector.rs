@@ -16,6 +16,8 @@
 //!
 //! After this member has itself stalled or been isolated, its timeouts prove nothing. In the
 //! [`GracePeriod`] that follows, each shard is *unconfirmed* until it echoes a new timestamp.
+//!
+//! The table in `context/mod.rs` defines the predicates that combine silence with other evidence.
 
 use std::collections::BTreeMap;
 
@@ -680,7 +682,8 @@ impl FailureDetector {
         let mut timeouts = Timeouts::default();
         let expired = self.expired_timeouts(now);
 
-        // Rule 26: if nothing arrives from any member, the fault is probably local.
+        // If nothing arrives from any member, the fault is probably local. Finding them all silent
+        // would let this member claim calls alone, from old state (rule 26).
         if !expired.is_empty() && !stalled && self.seems_isolated(now) {
             timeouts.isolated = true;
             return timeouts;

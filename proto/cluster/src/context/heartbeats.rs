@@ -34,7 +34,8 @@ impl<H> ClusterContext<H> {
         self.sends_heartbeats = !is_empty || self.streams.releases.due(self.view()) > 0;
 
         if !self.sends_heartbeats {
-            // Stamps still keep the clock estimates of the other members current (rule 24).
+            // Stamps still keep the clock estimates of the other members current. They need those
+            // to add a record's time in transit to its age (rule 24).
             if self.streams.clocks.poll_idle_stamps(now) {
                 self.links().send_stamps(now);
             }

@@ -15,6 +15,8 @@
 //!
 //! A member that is cut off in a larger cluster *steps aside*: it stops serving SIP, so that the
 //! endpoints move to the others (rule 39). Contact does not count while it does.
+//!
+//! The table in `context/mod.rs` defines the predicates that combine this state with the majority.
 
 use callring_base::time::{Duration, Instant};
 
@@ -216,6 +218,9 @@ impl Initiative {
         }
     }
 
+    /// Returns whether at most half of the members responded at the last update. Unlike
+    /// `ClusterContext::is_in_minority`, this is true for one of two members, unless the other's
+    /// port is closed.
     pub(crate) fn is_in_minority(&self) -> bool {
         self.minority.is_some()
     }

@@ -4,6 +4,8 @@
 //! Such a view is *settled*. The current view cannot serve for this, because a partition removes
 //! members from it, and each side would soon be the majority of its own view. A view therefore
 //! replaces the settled one only if it keeps most of the members that may still be running.
+//!
+//! The table in `context/mod.rs` defines the predicates that use this count.
 
 use std::collections::BTreeSet;
 
@@ -88,7 +90,9 @@ impl Majority {
     }
 
     /// Returns whether more than half of the settled view responds, counting this member. One of
-    /// two is enough.
+    /// two is enough. A cluster of two could otherwise not survive a failure.
+    /// `Headcount::is_majority` is stricter, and lets `Initiative` require contact with endpoints
+    /// in that case.
     pub(crate) fn is_held(&self, topology: &Topology, responds: impl Fn(MemberId) -> bool) -> bool {
         let headcount = self.count(topology, responds);
         headcount.is_majority || (self.is_of_two() && headcount.responding == 1)

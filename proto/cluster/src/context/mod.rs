@@ -4,17 +4,70 @@
 //! several of them. It knows a call only as a key with a ring position that may wait for other
 //! members.
 //!
-//! The predicates about another member combine several kinds of evidence:
+//! # Predicates about members and the majority
 //!
-//! - *gone*: membership reports it as Down, departed or replaced by a later incarnation.
-//! - *silent*: it owes this member a reply, and the failure detector's timeout has expired.
-//! - *absent*: gone or silent. It is *present* if it is linked and not absent.
-//! - *unreachable*: absent, and no third member (a *witness*) can forward frames to it.
+//! The predicates combine the following evidence about another member. Those that take a key
+//! examine only the shard of that member which handles the key.
 //!
-//! A member that has lost the others may be the one that is cut off. It therefore acts on its own
-//! *initiative*, for example to run a call's timers, only with the majority, or in a cluster of two
-//! if it has *contact* with endpoints (PROTOCOL.md rule 36). The queries about that mutate the
-//! context, because they recount the members and may request a probe of the endpoints.
+//! - It is *gone* if the view has it as Down or departed, or has a later incarnation of its node.
+//! - It is *silent* if it owes this member a reply and the failure detector's timeout has expired.
+//! - It is *unconfirmed* if it has echoed no new timestamp in the current grace period, which
+//!   follows a stall, isolation or rejoin of this member.
+//! - It has a *path* if it responds through a third member, the *witness*.
+//! - Its port is *closed* if its host has refused a connection, so its process has probably
+//!   stopped.
+//!
+//! The majority is counted in the *settled view*, the last view in which all members responded, and
+//! includes this member. While at most half of that view responds, this member has *contact* if an
+//! endpoint has reached it since it lost the others. Contact that begins late counts only after a
+//! delay, and none counts while this member has stepped aside (`readiness.rs`).
+//!
+//! In the table, the first row of a predicate gives its meaning, and further rows contrast it with
+//! its neighbours.
+//!
+//! | Predicate | Meaning and difference |
+//! |---|---|
+//! | `is_absent` | The member is gone or silent. |
+//! | | A path makes no difference, so this suits replication, which uses only direct links. |
+//! | `is_present` | The member is linked and not absent. |
+//! | | A member without a link is neither present nor absent until it is silent or gone. |
+//! | `is_cut_off` | The shard is silent and has no path. The view is not consulted. |
+//! | | It is false during the first search for a path, unless the member's port is closed. |
+//! | `is_unreachable` | The member is gone, or its shard is cut off. |
+//! | | It implies `is_absent`, but an absent member may still respond through a witness. |
+//! | `is_reachable` | The member is not unreachable, and is linked, has a path or is silent. |
+//! | | Unlike `is_present`, it includes a silent member whose path is in use or being sought. |
+//! | `may_reply` | The member is reachable, or is unconfirmed and not gone. |
+//! | | Unlike `is_reachable`, it includes a member whose link is not back after a local stall. |
+//! | `may_be_partitioned` | Its process is in the view, has not left and has no closed port. |
+//! | | It does not test for absence, so it is also true of a member that responds. |
+//! | `may_run_unseen` | Another node's member is absent, but not known to have restarted or left. |
+//! | | Like `may_be_partitioned`, it is false if the port is closed, but it tests for absence. |
+//! | | For a member in the view, `Cluster::may_run_unseen` also requires `is_unreachable`. |
+//! | `has_stopped` | The member's node has left, or is Down with its port closed. |
+//! | | A closed port alone is not enough, although it makes the previous two false. |
+//! | `holds_majority` | More than half of the settled view responds, or it has just two members. |
+//! | | Only the shards for the key count. Paths count, and unconfirmed shards do not. |
+//! | `is_in_minority` | At most half of the settled view responds, except for one of two. |
+//! | | Unlike in `holds_majority`, any shard of a member counts. `Cluster` exports this one. |
+//! | `Initiative::is_in_minority` | At most half responded at the last `update_initiative`. |
+//! | | Unlike the previous one, it is true for one of two, unless the other's port is closed. |
+//! | `Cluster::may_be_split` | This is the exported name of `Initiative::is_in_minority`. |
+//! | `may_act` | This member holds the majority, and may act without a message from an endpoint. |
+//! | | For a call, one of two also needs contact while `Initiative::is_in_minority` holds. |
+//! | | For a call, it is also false for 2 s after a heal in which others may have adopted calls. |
+//! | `may_act_for` | This member holds the majority, or the given owner has restarted or left. |
+//! | | Unlike `may_act`, it needs no contact and does not wait after a heal. |
+//! | `is_connected` | This member may act, or has contact. |
+//! | | Unlike `may_act`, it accepts contact in a minority of any size. It does not test a link. |
+//! | `seems_disconnected` | This member has no contact, and has lost all others or stepped aside. |
+//! | | Members that are about to become silent count as lost. It needs a shard that can probe. |
+//! | | It is not the negation of `is_connected`: two of five without contact satisfy neither. |
+//!
+//! A member that has lost the others may be the one whose network has failed, while they continue
+//! its calls. It therefore acts on its own *initiative*, for example to run a call's timers, only
+//! if `may_act` holds (PROTOCOL.md rule 36). The queries about that mutate the context, because
+//! they recount the members and may request a probe of the endpoints.
 
 mod ack_validity;
 mod clocks;
@@ -390,7 +443,8 @@ impl<H> ClusterContext<H> {
             || (!self.view().is_gone(member) && self.detector.is_unconfirmed(shard()))
     }
 
-    /// Returns whether a member that does not respond may be running behind a partition.
+    /// Returns whether the process of `member` may still be running. The caller must establish
+    /// separately that it does not respond.
     pub(crate) fn may_be_partitioned(&self, member: MemberId) -> bool {
         let is_closed = self.majority.port_closed.contains(&member);
         !is_closed && self.majority.may_be_running(self.view(), member)
@@ -456,7 +510,9 @@ impl<H> ClusterContext<H> {
         })
     }
 
-    /// Returns whether too few members respond to act for the cluster, regardless of the call.
+    /// Returns whether too few members respond to act for the cluster, regardless of the call. One
+    /// of two members is not in a minority in this sense, unlike in that of
+    /// `Initiative::is_in_minority`.
     pub(crate) fn is_in_minority(&self) -> bool {
         let responds = |member| self.responds(member);
         !self.majority.is_held(&self.topology, responds)
@@ -519,6 +575,7 @@ impl<H> ClusterContext<H> {
         if self.initiative.is_in_minority() && self.majority.is_of_two() {
             self.initiative.check_contact()
         } else {
+            // After a heal, an owner on the other side needs time to fence this member.
             !self.initiative.is_resuming(now)
         }
     }
@@ -711,8 +768,8 @@ impl<H> ClusterContext<H> {
         self.view().holders(position, self.policy.copies)
     }
 
-    /// Proposes a replica set (rule 3). Members of `keep` stay unless they are absent, and the ring
-    /// supplies the rest.
+    /// Proposes a replica set. Members of `keep` stay unless they are absent, and the ring supplies
+    /// the rest. The proposal takes effect only once a record lists it (rule 3).
     pub(crate) fn propose(&self, key: CallId, keep: &Members) -> Members {
         let count = self.policy.copies.saturating_sub(1);
         let mut members: Members = keep
@@ -737,8 +794,9 @@ impl<H> ClusterContext<H> {
         members
     }
 
-    /// Returns a candidate replica in another site if `members` has none (rule 32). Named records
-    /// are exempt, because their ring positions already span sites.
+    /// Returns a candidate replica in another site if `members` has none, so that the call can
+    /// survive the loss of this site (rule 32). Named records are exempt, because their ring
+    /// positions already span sites.
     pub(crate) fn missing_off_site(&self, key: CallId, members: &Members) -> Option<MemberId> {
         let is_off_site = |member: &MemberId| self.view().is_off_site(*member);
         if !self.view().has_sites() || key.is_name() || members.iter().any(is_off_site) {

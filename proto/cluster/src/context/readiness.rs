@@ -8,6 +8,8 @@
 //!
 //! The failure detector is not enough for this: its timeouts grow with the latency, and it does not
 //! watch the links of a shard without calls.
+//!
+//! The table in `context/mod.rs` defines `is_in_minority` and the related predicates.
 
 use super::{ClusterContext, ClusterTimer, MemberShard};
 use crate::sabotage::Revert;
@@ -153,6 +155,9 @@ impl<H> ClusterContext<H> {
     fn is_outnumbered(&self) -> bool {
         let total = self.majority.total();
         let is_replaceable = self.policy.copies > 1 || self.readiness.needs_majority;
+
+        // The other of two members is not more than half, and without replicas no member could
+        // continue this one's calls. Only `minority = "wait"` overrides the latter.
         if total <= 2 || !is_replaceable || self.sabotage.reverts(Revert::ActsWhileCutOff) {
             return false;
         }

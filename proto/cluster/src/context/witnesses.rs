@@ -88,7 +88,8 @@ impl<H> WitnessHandler<'_, H> {
             .filter(|(_, path)| path.due.is_some_and(|due| due <= now))
             .map(|(shard, _)| *shard)
             .collect();
-        // Rule 38: from the start of a search, every link is pinged.
+        // From the start of a search, every link is pinged, so that an isolated member finds all
+        // replies overdue together (rule 38).
         if paths.len() > paths_before {
             self.cx.ping_linked(now);
         }

@@ -16,6 +16,9 @@
 //!    endpoints (rule 36).
 //! 3. Under `ack = disk`, it limits the commit to what the local store has written.
 //! 4. It requests new acks in place of stale ones, and releases the committed outputs.
+//!
+//! The table in `context/mod.rs` defines `is_absent`, `may_act`, `is_connected` and
+//! `seems_disconnected`.
 
 use smallvec::SmallVec;
 
@@ -46,7 +49,8 @@ enum CommitCondition {
 }
 
 fn commit_condition<H>(stage: Stage, cx: &ClusterContext<H>) -> CommitCondition {
-    // Every live replica must have the first record of a new owner, whatever the policy (rule 14).
+    // Every live replica must have the first record of a new owner, whatever the policy, so that
+    // each has the new ballot before an output depends on it (rule 14).
     if stage == Stage::Activating {
         return if cx.breaks(Break::ActivateWithoutAcks) {
             CommitCondition::Immediate
@@ -238,7 +242,9 @@ impl<H> OwnedCall<H> {
         let by_old = self.acks.covered(cx, *key, old, condition, now, stale);
 
         CommitPoint {
-            // A list without a present member does not hold the version up (rule 7).
+            // A list whose members are all absent does not hold the version up, because the
+            // protocol favours availability (rule 7). A path through a witness is of no use here,
+            // since records travel only on direct links.
             version: by_members.unwrap_or(latest).min(by_old.unwrap_or(latest)),
             is_alone: by_members.is_none() && by_old.is_none(),
         }

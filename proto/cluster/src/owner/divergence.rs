@@ -18,9 +18,14 @@
 //! | stopped | Its node has left, or is down with its port closed, so it cannot run the call. |
 //! | returned | It was absent, and the current incarnation of its node responds. |
 //!
-//! The call's [`Lineage`] lists the absent holders that may still be running. The owner keeps even
-//! a tombstone until each has returned or stopped, for at most a day. Named records, whose keys
-//! satisfy `is_name`, list no absent holders: their states are merged instead (NAMES.md N3).
+//! The call's `Lineage` has the last version that the record contains of each earlier ballot. Two
+//! records form a *fork* if the owner's does not contain the other. The lineage also lists the
+//! absent holders that may still be running. The owner keeps even a tombstone until each has
+//! returned or stopped, for at most a day, because such a holder could otherwise resurrect the
+//! call. Named records, whose keys satisfy `is_name`, list no absent holders: their states are
+//! merged instead (NAMES.md N3).
+//!
+//! The table in `context/mod.rs` defines `may_run_unseen` and `has_stopped`.
 
 use std::cmp::Ordering;
 
@@ -213,6 +218,8 @@ impl<H> OwnedCall<H> {
             return;
         }
 
+        // A holder that has restarted, has left or has a closed port is taken not to be running the
+        // call, so no tombstone is kept for it.
         if cx.may_run_unseen(member, key) {
             let divergence = self.divergence();
             divergence.lineage.add_absent(member);

@@ -7,6 +7,8 @@
 //! to its caller, and no ballot fences this owner. The call is *tentative* until that record is
 //! committed. If the commit comes so late that the others may have found this member silent, it
 //! needs a new verdict. All outputs are held meanwhile, so a call that loses has had no effect.
+//!
+//! The table in `context/mod.rs` defines `may_act`.
 
 use super::OwnedCall;
 use crate::context::ClusterContext;
@@ -69,7 +71,8 @@ impl<H> OwnedCall<H> {
         let key = self.record.key;
         let has_output_of_input = !self.gate.is_empty() && !self.gate.has_by_timer();
         if is_alone && !has_output_of_input && !cx.may_act(key, now) {
-            // The commit would release nothing, so the call can still be given up.
+            // Without `may_act`, outputs of timers stay at the gate. The commit would release
+            // nothing, so it is postponed and the call can still be given up.
             cx.retry_initiative(key, now);
             return false;
         }

@@ -16,7 +16,8 @@ struct Held<H> {
     version: Version,
     /// When the output was held.
     since: Instant,
-    /// Only a timer caused the output, so it is not released without a majority.
+    /// Only a timer caused the output. It waits until this member may act on its own initiative,
+    /// because the other side of a partition may have taken the call over.
     by_timer: bool,
     output: H,
 }

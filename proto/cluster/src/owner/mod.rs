@@ -13,6 +13,8 @@
 //! the block of local CSeq numbers that the record reserves for this owner. The record of an ended
 //! call is a *tombstone*, which is *purged* once no retransmission can need it. A key for which
 //! `is_name` holds belongs to a named record (NAMES.md), such as a user's registrations.
+//!
+//! The table in `context/mod.rs` defines *gone* and `is_absent`.
 
 mod commit;
 mod divergence;
@@ -178,8 +180,8 @@ impl<H> OwnedCall<H> {
         } else {
             None
         };
-        // Rule 14: the new ballot begins with a change of replicas, in the version that `begin`
-        // writes.
+        // The new ballot begins with a change of replicas, in the version that `begin` writes. The
+        // previous replicas are listed as `old`, so they receive that ballot too (rule 14).
         let transient = TransientState {
             change: Some(won.record.version + 1),
             stray: won.stray,
@@ -302,7 +304,8 @@ impl<H> OwnedCall<H> {
         let ends_call = end > self.record.end;
         self.record.end = self.record.end.max(end);
 
-        // SIP.md S3.9: this is the first record, and its commit is timed from now.
+        // This is the first record, and its commit is timed from now. If that is late, another
+        // member may have started the call again, and the arbiters must be asked (SIP.md S3.9).
         if self.stage == Stage::Early && !self.awaits_replica_target {
             self.first_record = FirstRecord::Written;
             self.released_at = now;
@@ -563,6 +566,9 @@ impl<H> OwnedCall<H> {
 
         // Settling the absent holders may have postponed the purge.
         let purge_at = self.purge_at?;
+
+        // A replica that is only silent is still waited for. If it has missed the tombstone, it
+        // could later claim the call from its old record.
         let all_acked = self
             .record
             .listed()

@@ -9,6 +9,8 @@
 //! is *outdated* if its call may have changed since it was written. It is then restored only if an
 //! endpoint confirms the call in a probe. Messages for the call are *parked* here until the
 //! decision (PROTOCOL.md rule 31, c to f).
+//!
+//! The table in `context/mod.rs` defines `is_absent` and `may_act`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -290,7 +292,9 @@ impl<H> RecoveryHandler<'_, H> {
         }
 
         let key = record.key;
-        // A record that names other nodes shows that this node is part of a larger cluster.
+        // A record that names other nodes shows that this node is part of a larger cluster. If it
+        // has started alone, it then counts as one of two, and needs contact with endpoints before
+        // it acts for the call (rule 36).
         if holders(&record).any(|holder| holder.node != self.cx.me().node) {
             self.cx.majority.expect_others(&self.cx.topology);
             self.cx.update_initiative(now);
@@ -410,6 +414,8 @@ impl<H> RecoveryHandler<'_, H> {
             return Members::new();
         };
 
+        // An absent member may own the call or have a later version. It is waited for only until
+        // the deadline, so that a failed member cannot block the recovery.
         let awaits_absent = now < pending.wait_until;
         self.cx
             .topology
@@ -448,7 +454,8 @@ impl<H> RecoveryHandler<'_, H> {
         } else if self.cx.may_act(key, now) {
             self.start_probe(key);
         } else {
-            // Rule 36: the probe uses a CSeq number of a call that may be running elsewhere.
+            // The probe uses a CSeq number of a call that may be running on the other side of a
+            // partition, so it waits until this member may act on its own initiative (rule 36).
             self.pending
                 .restart(key, Stage::Querying, now + RETRY_DELAY);
         }

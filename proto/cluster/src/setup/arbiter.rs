@@ -10,6 +10,8 @@
 //!
 //! `ReservationResult::First` is the grant. A reservation's *fallback response* is the failure
 //! response that an arbiter sends if the owner fails before the call has a record (S3.3).
+//!
+//! The table in `context/mod.rs` defines `may_reply` and `is_unreachable`.
 
 use super::pending::{Arbiters, OwnReservation};
 use super::{AUTHENTICATED, SetupHandler};
@@ -128,7 +130,8 @@ impl<H> SetupHandler<'_, H> {
         now: Instant,
     ) {
         let wants_verdict = batch.asks;
-        // After a stall this member may object to a reservation, but not grant one (rule 27).
+        // After a stall this member may have missed a competing reservation. It may therefore
+        // object to this one, but not grant it (rule 27).
         let must_abstain = wants_verdict && self.cx.detector.must_abstain(now);
         // A request that has waited in the link may be from a member that has skipped this one.
         let silence = self.cx.policy.silence;
@@ -315,7 +318,8 @@ impl<H> SetupHandler<'_, H> {
             return false;
         };
 
-        // If the earlier attempt has failed, this one is the caller's failover (RFC 3263).
+        // If the earlier attempt has failed, this one is the caller's failover (RFC 3263). An owner
+        // that responds through a witness still serves that attempt, so its silence is not enough.
         let was_rejected =
             rival.outcome == Some(InviteOutcome::Refused) || rival.fallback_sent().is_some();
         !was_rejected && !self.cx.is_unreachable(rival.owner.member, rival.key)

@@ -4,6 +4,8 @@
 //! calls. Before it sends their callers a failure response (the *fallback response*), it therefore
 //! asks other members, the *witnesses*. They reply from their own failure detectors, and one that
 //! still receives from the owner prevents the fallback response.
+//!
+//! The table in `context/mod.rs` defines `may_act_for`, `is_cut_off` and `is_present`.
 
 use callring_base::sort::DynSort as _;
 use smallvec::SmallVec;
@@ -149,6 +151,9 @@ impl<H> SetupHandler<'_, H> {
     ) {
         let SilenceQuery { member, shard } = query;
         let subject = MemberShard { member, shard };
+
+        // An owner that this member reaches on an indirect path is running and may yet answer, so
+        // it is not reported as silent.
         let is_silent = self.cx.view().is_gone(member) || self.cx.is_cut_off(subject);
         let is_me = member == self.cx.me();
 

@@ -5,13 +5,26 @@
 //! the caller is still waiting, and starts a new call.
 //!
 //! Here a call is *held* while the *arbiters*, which ensure that only one member serves an INVITE,
-//! have given no verdict on its reservation. The predicates in this module are the cases that S3.8
-//! lists. Each compares the time for which the INVITE has been held with T1, after which the caller
-//! has retransmitted, or with [`HOLD_MAX`], after which it may have failed over.
+//! have given no verdict on its reservation. After T1 the caller has retransmitted, and after
+//! `HOLD_MAX` it may have failed over. This member gives the INVITE up in five cases:
+//!
+//! 1. It has held the INVITE for `HOLD_MAX`, and may have been cut off meanwhile
+//!    (`is_held_too_long`).
+//! 2. It has held the INVITE for T1, and would now grant it alone or without the majority, although
+//!    an arbiter that it has skipped may be running (`may_be_served_elsewhere`).
+//!    `await_retransmission` has the exceptions, in which it keeps the call for longer.
+//! 3. It reads the INVITE within T1 after a stall of `HOLD_MAX` or more, so the INVITE may have
+//!    waited in a buffer throughout (`give_up_backlog`).
+//! 4. It has forwarded the INVITE, was isolated T1 or more later, and is now in a minority
+//!    (`may_be_served_across_partition`).
+//! 5. It relayed the INVITE to a call at least `HOLD_MAX` ago, and is now in a minority that does
+//!    not find that call (`is_relayed_too_long_ago`).
 //!
 //! The *fallback response* is the failure response that the owner puts in its reservation, for the
 //! arbiters to send if the owner is lost. A reservation is *tentative* if its call's first record
 //! is overdue, so that another call of the same INVITE may have replaced it (S3.9).
+//!
+//! The table in `context/mod.rs` defines the predicates about members and the majority.
 
 use std::collections::BTreeSet;
 
@@ -55,6 +68,8 @@ impl<H> SetupHandler<'_, H> {
     /// replaced this one. Its caller must then get no fallback response (SIP.md S3.9).
     pub(super) fn needs_verdict(&self, key: CallId, own: &OwnReservation) -> bool {
         let cx = &*self.cx;
+
+        // The minority of `Initiative` is used, because it also covers one of two members.
         let was_cut_off =
             cx.initiative.is_in_minority() || cx.initiative.has_regained_since(own.open_since);
         let is_healed = cx.topology.others().any(|other| cx.is_present(other, key));
@@ -96,10 +111,16 @@ impl<H> SetupHandler<'_, H> {
                 .copied()
                 .filter(|arbiter| *arbiter != cx.me())
         };
+
+        // An arbiter that has restarted, has left or has a closed port is not taken to be across a
+        // partition, so it does not count as skipped.
         let is_skipped =
             |arbiter: MemberId| !cx.may_reply(arbiter, key) && cx.may_be_partitioned(arbiter);
         let is_alone = !others()
             .any(|arbiter| cx.is_present(arbiter, key) && !own.abstained.contains(&arbiter));
+
+        // In a grace period, unconfirmed members do not count towards the majority, so its lack is
+        // no evidence of a partition yet.
         let in_minority = !cx.detector.is_in_grace_period() && !cx.holds_majority(key);
 
         others().any(is_skipped) && (is_alone || in_minority) && !self.is_rule_reverted()
@@ -235,8 +256,13 @@ impl<H> SetupHandler<'_, H> {
             return self.ask_all_again(key, now);
         }
 
-        // The majority may have replaced a ringing call, whose caller must then get no fallback
-        // response. Otherwise its arbiters send one within 64*T1.
+        // Among three or more members, the others can be a majority without this one. They may have
+        // started a ringing call again, and its caller must then get no fallback response from
+        // here. If they have not, the arbiters send one. This member therefore responds itself only
+        // if it is connected, and cannot have lost its endpoints by stepping aside. Otherwise it
+        // keeps asking for 64*T1, and then ends the call without a response (SIP.md S3.3). In a
+        // cluster of two, the other member is not more than half, and this one gives the call up at
+        // once.
         let is_left_to_arbiters = own.was_granted
             && self.cx.majority.total() > 2
             && (!self.cx.is_connected(key, now) || self.cx.readiness.may_have_lost_endpoints());

@@ -17,6 +17,8 @@
 //! | `Seek`, `Sought` | The query for the owner of a transaction, and its reply. |
 //! | `Vouch`, `Vouched` | The query whether a member is silent, and its reply. |
 //! | `Submit` | A request for the member that was chosen to serve it. |
+//!
+//! The table in `context/mod.rs` defines the predicates about members and the majority.
 
 mod arbiter;
 mod confirm_silence;
@@ -319,7 +321,8 @@ impl<H> SetupHandler<'_, H> {
         if self.cx.detector.is_isolated() {
             self.setup.isolated_at = Some(now);
         }
-        // Outcomes that owners send in this time may be missed (S3.3).
+        // Outcomes that owners send in this time may be missed. The gap is noted, so that this
+        // member sends no fallback response for a call that was answered meanwhile (S3.3).
         if self.cx.detector.is_in_grace_period() || self.cx.is_in_minority() {
             let from = self.setup.ticked_at.unwrap_or(now);
             self.setup.gaps.add(from, now);

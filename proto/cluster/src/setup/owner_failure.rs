@@ -9,6 +9,8 @@
 //! A caller without any response retransmits, and a retransmission starts the call again on another
 //! member. The fallback response waits for that unless the owner has refreshed the reservation,
 //! which it does only after a provisional response.
+//!
+//! The table in `context/mod.rs` defines `is_cut_off`, `is_reachable` and `is_in_minority`.
 
 use std::collections::VecDeque;
 
@@ -322,7 +324,7 @@ impl<H> SetupHandler<'_, H> {
         entry.since + RETRANSMISSION_WAIT + RANK_DELAY * rank
     }
 
-    /// Returns how many present arbiters precede this member, or `None` if it is an arbiter in
+    /// Returns how many reachable arbiters precede this member, or `None` if it is an arbiter in
     /// neither the current nor the previous view.
     fn rank(&self, key: CallId) -> Option<u32> {
         let copies = self.cx.policy.copies;
@@ -381,6 +383,7 @@ impl<H> SetupHandler<'_, H> {
             return;
         }
 
+        // In a minority, the lookup has not reached most members, so the call may still exist.
         let cut_off = may_return || self.cx.is_in_minority();
         self.cx.effects.push(Effect::NotFound {
             key,

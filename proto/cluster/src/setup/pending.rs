@@ -5,6 +5,31 @@
 //! *undecided* until an arbiter's *verdict* grants it, and the call sends nothing with its To tag
 //! meanwhile. After a stall or a partition, a granted reservation is *reopened* and arbitrated
 //! again (SIP.md S3.1, PROTOCOL.md rule 27).
+//!
+//! Another arbiter must hold the reservation before it is granted, so that it survives the failure
+//! of its owner. That is waived only if no other arbiter is available. `reserve.rs` takes these
+//! steps:
+//!
+//! 1. The owner sends the reservation to the arbiters, and asks the first that may reply for a
+//!    verdict (`asked`). The others reply only to object. If that arbiter abstains, the owner asks
+//!    the next (`abstained`).
+//! 2. If the owner is itself the first arbiter, it consults its own table (`granted_locally`) and
+//!    then asks the second. It does not overrule a competing call that the second arbiter holds,
+//!    because that call's owner may have skipped this member.
+//! 3. A grant sets `is_granted`. Any other final result ends the call.
+//!
+//! Two flags each limit a delay in those steps to one occurrence. `has_asked_again` is set when a
+//! grant is discarded because it may have waited in the link. `postponed` is set when a grant in a
+//! grace period waits for objections, or an apparent merged request waits for the rejection of the
+//! earlier attempt.
+//!
+//! Three flags determine how an undecided reservation is treated after a fault:
+//!
+//! - With `in_doubt`, a new INVITE is given up once it has been held for 4 s (`held_invite.rs`).
+//! - With `was_granted`, the call is not new, and that limit does not apply. If the call is given
+//!   up, the local table records a rejection, because the caller gets the fallback response.
+//! - With `is_tentative`, the call gives way to a competing one. When it is arbitrated again
+//!   because of its overdue first record, `was_granted` is cleared, so that it counts as new.
 
 use smallvec::SmallVec;
 

@@ -11,6 +11,8 @@
 //!
 //! A member that has just stalled may have missed reservations. It *abstains* as an arbiter: it may
 //! object, but leaves a grant to the next one (PROTOCOL.md rule 27).
+//!
+//! The table in `context/mod.rs` defines `may_reply`, `is_reachable` and `is_unreachable`.
 
 use bytes::Bytes;
 
@@ -111,7 +113,8 @@ impl<H> SetupHandler<'_, H> {
             .push(reservation);
     }
 
-    /// Advances an undecided reservation. The first present arbiter decides.
+    /// Advances an undecided reservation. The first arbiter that may reply and has not abstained
+    /// decides.
     pub(crate) fn advance_reservation(&mut self, key: CallId, now: Instant) {
         let Some(own) = self.setup.own.get(&key) else {
             return;
@@ -131,7 +134,8 @@ impl<H> SetupHandler<'_, H> {
         let asked = own.asked;
         let reservation = own.reservation.clone();
 
-        // Rule 26: do not skip an arbiter that may be alive but has not responded yet.
+        // After a local stall, an arbiter may be running although its link is not back yet.
+        // Skipping it could grant the INVITE twice, so `may_reply` keeps it (rule 26).
         let mut arbiters: Arbiters = own
             .arbiters
             .iter()
@@ -141,7 +145,8 @@ impl<H> SetupHandler<'_, H> {
             .collect();
 
         if self.cx.detector.must_abstain(now) {
-            // Rule 27: the local table may reject this member's own call, but not grant it.
+            // The local table may lack reservations that were made during the stall. It can
+            // therefore reject this member's own call, but not grant it (rule 27).
             if arbiters.first() == Some(&self.cx.me())
                 && let Some(objection) = self.objection(&reservation)
             {

@@ -5,6 +5,8 @@
 //! therefore keeps a copy until the final response has passed through it. If the member that got
 //! the request becomes silent or is gone, the copy is routed to the call's next owner, or placed
 //! again as a new call.
+//!
+//! The table in `context/mod.rs` defines `is_present` and `is_unreachable`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -229,6 +231,8 @@ impl<H> SetupHandler<'_, H> {
         bytes: Bytes,
         now: Instant,
     ) {
+        // The copy guards against a later failure of the owner. If that is unreachable already, the
+        // lookup takes the request to a successor or reports that there is no record.
         if owner != self.cx.me() && !self.cx.is_unreachable(owner, key) {
             let kept = KeptRequest {
                 to: self.cx.topology.shard_of(owner, key),

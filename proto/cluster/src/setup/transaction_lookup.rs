@@ -3,6 +3,8 @@
 //!
 //! The arbiters at the position are queried. Such requests cost an attacker nothing, so queries are
 //! rate-limited and their queues are bounded.
+//!
+//! The table in `context/mod.rs` defines `may_reply`.
 
 use smallvec::SmallVec;
 
@@ -87,6 +89,9 @@ impl<H> SetupHandler<'_, H> {
         let mut waiting = Arbiters::new();
         for member in self.cx.topology.recent_holders(position, copies) {
             let is_new = member != self.cx.me() && !waiting.contains(&member);
+
+            // After a local stall, an arbiter whose link is not back yet may hold the reservation.
+            // Without it, the request could wrongly be reported as unroutable.
             if is_new && self.cx.may_reply(member, key) {
                 waiting.push(member);
             }
