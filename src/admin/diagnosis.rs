@@ -264,8 +264,8 @@ fn check_members(observed: &Observations<'_>, report: &mut Report) {
     // The node may have been issued another certificate since the revocation.
     report_down(
         &revoked,
-        "it cannot rejoin with its revoked certificate. Run `callring members forget NAME` if it \
-         is permanently gone",
+        "it cannot rejoin with its revoked certificate. Start it only if it has a new one, or run \
+         `callring members forget NAME` if it is permanently gone",
     );
 
     let suspect = in_state(State::Suspect);

@@ -53,7 +53,7 @@ struct PingTarget {
     last_response: Option<Instant>,
     /// This member's ID at the last reassignment. It changes when the member was declared down.
     member: MemberId,
-    /// Whether the address was found down under an earlier ID, and has no new result yet.
+    /// Whether the address has missed pings under an earlier ID, and has no new result yet.
     is_in_doubt: bool,
 }
 
@@ -157,7 +157,7 @@ impl OptionsPings {
                 ping.due = None;
                 ping.pending = None;
                 ping.is_in_doubt = false;
-            } else if ping.member != cx.node.me() && ping.is_down(cx) {
+            } else if ping.member != cx.node.me() && (ping.missed > 0 || ping.is_down(cx)) {
                 ping.due = Some(now);
                 ping.pending = None;
                 ping.missed = 0;
@@ -255,7 +255,7 @@ impl PingTarget {
         let is_down = status == 503;
         let address = self.destination.target.address;
         let was_down = self.is_down(cx) || cx.peers.is_overloaded(address);
-        let recovered = !is_down && (self.missed > 0 || was_down);
+        let recovered = !is_down && (self.missed > 0 || self.is_in_doubt || was_down);
 
         // The server may have restarted during its outage, or before it answered a retransmission.
         if recovered || self.last_sent.is_some_and(|at| now.since(at) >= T1) {

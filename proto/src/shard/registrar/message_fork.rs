@@ -67,6 +67,26 @@ impl ForwardedMessage {
     }
 
     /// Returns whether the request may have overtaken the REGISTER that creates its binding.
+    /// Returns whether this is the NOTIFY of a spare. The endpoint gets its notifications from the
+    /// active server, so a spare's end here (NAMES.md N27).
+    fn is_notify_of_spare(
+        &self,
+        cx: &ShardContext,
+        key: CallId,
+        request: &Message,
+        now: Instant,
+    ) -> bool {
+        if *request.method() != Method::Notify {
+            return false;
+        }
+
+        let Some(from_server) = ServerRequest::of(cx, &self.flow, self.instance.as_deref()) else {
+            return false;
+        };
+        let bindings = load_bindings(cx, key, now).unwrap_or_default();
+        from_server.is_from_spare(&cx.peers, bindings)
+    }
+
     /// Asterisk sends the state of the mailbox to a new Contact before its 200 to the REGISTER.
     pub(super) fn may_precede_binding(&self, request: &Message) -> bool {
         *request.method() == Method::Notify && self.is_for_token()
@@ -177,19 +197,6 @@ impl Fork {
     /// Returns whether this is a server's OPTIONS request to a Contact that it has got from us.
     fn is_qualify(&self) -> bool {
         *self.request.method() == Method::Options && self.message.is_for_token()
-    }
-
-    fn is_notify_of_spare(&self, cx: &ShardContext, key: CallId, now: Instant) -> bool {
-        if *self.request.method() != Method::Notify {
-            return false;
-        }
-
-        let instance = self.message.instance.as_deref();
-        let Some(request) = ServerRequest::of(cx, &self.message.flow, instance) else {
-            return false;
-        };
-        let bindings = load_bindings(cx, key, now).unwrap_or_default();
-        request.is_from_spare(&cx.peers, bindings)
     }
 
     fn is_delivered(&self) -> bool {
@@ -421,6 +428,11 @@ impl MessageForks {
             return;
         }
 
+        if forwarded.is_notify_of_spare(cx, key, &request, now) {
+            cx.sender().respond(&request, &forwarded.flow, 200);
+            return;
+        }
+
         let has_room = self.make_room(key) || self.displace(cx, key, &forwarded.flow);
         if !has_room {
             cx.stats.rejected.count("too_many_messages");
@@ -535,9 +547,13 @@ impl MessageForks {
             return;
         }
 
-        // The endpoint gets its notifications from the active server, so a spare's end here. One
-        // that has waited for the binding is only now recognised.
-        if is_owned && fork.branches.is_empty() && fork.is_notify_of_spare(cx, fork_id.user, now) {
+        // A spare's NOTIFY that has waited for the binding is only now recognised.
+        if is_owned
+            && fork.branches.is_empty()
+            && fork
+                .message
+                .is_notify_of_spare(cx, fork_id.user, &fork.request, now)
+        {
             cx.sender().respond(&fork.request, &fork.message.flow, 200);
             self.remove(fork_id);
             return;
