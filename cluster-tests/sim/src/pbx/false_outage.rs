@@ -1,6 +1,6 @@
 //! Detects that a fault of the cluster has hidden the running first server from the pings. With
-//! anycast, for example, its responses can reach the other side of a partition. A partition can also
-//! withhold the report that a stall has ended. The spare is then needed (NAMES.md N27).
+//! anycast, for example, its responses can reach the other side of a partition. A partition can
+//! also withhold the report that a stall has ended. The spare is then needed (NAMES.md N27).
 
 use std::collections::BTreeSet;
 
