@@ -15,7 +15,7 @@ const PROMPTS_MAX: usize = 128;
 /// One prompt, with the `voice` and the `language` of its `Say`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prompt {
-    /// Its name in a `play` command.
+    /// The prompt as a `play` command lists it, such as `say:TEXT` or a URL.
     pub name: String,
     /// Its voice, or empty.
     pub voice: String,
@@ -38,7 +38,7 @@ impl Announcement {
     /// Reads the response to a request for `target`.
     ///
     /// # Errors
-    /// If it has neither audio, a valid document nor a redirect.
+    /// If the response is neither a valid redirect nor a 2xx, or if its document is invalid.
     pub fn of(target: &Target, reply: &Reply) -> Result<Self, String> {
         let mut announcement = Self::default();
         if let Some(next) = reply.redirect(target) {

@@ -2,12 +2,15 @@
 //!
 //! The `conference` command puts the leg into a *room*, which is callring's conference
 //! (docs/conferences.md). The participants belong to different calls, so they coordinate through
-//! shared records: `room ID` has the callback URLs that all of them use, and `start ID` selects the
-//! one participant that reports the start.
+//! *shared records*, which are named values that all calls of the cluster can read and write. The
+//! record `room ID` has the callback URLs that all participants use, and `start ID` selects the one
+//! participant that reports the start. A write with `"if_version": null` succeeds only if the
+//! record does not exist yet. To *report* an event is to send its callback to the application.
 //!
-//! A participant can run a side document, from `waitUrl`, `HoldUrl` or `AnnounceUrl`. Its own verbs
-//! are kept in [`Room::suspended`] meanwhile. If `waitUrl` or `HoldUrl` names an audio file, the
-//! room plays it as music, and no document runs.
+//! While it is in the room, a participant can run a *side document*: the TwiML from `waitUrl`,
+//! `HoldUrl` or `AnnounceUrl`. The remaining verbs of its own document are kept in
+//! [`Room::suspended`] meanwhile. If `waitUrl` or `HoldUrl` names an audio file, the room plays it
+//! as music, and no document runs.
 
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -53,12 +56,13 @@ impl Room {
     }
 
     /// Returns the `CallSid` of the participant that this one coaches.
-    pub(crate) fn coach(&self) -> Option<&str> {
+    pub(crate) fn coached_sid(&self) -> Option<&str> {
         self.noun()?.get("coach")
     }
 
-    /// Returns the URL of what the participant gets while it is on hold or waits for the start.
-    fn background(&self) -> Option<&Target> {
+    /// Returns `HoldUrl` while the participant is on hold, and otherwise `waitUrl` until the
+    /// conference has started.
+    fn hold_or_wait_url(&self) -> Option<&Target> {
         if self.is_held {
             self.hold_url.as_ref()
         } else if self.has_started {
@@ -73,7 +77,7 @@ impl Room {
         let has_empty_url = self
             .noun()
             .is_some_and(|noun| noun.get("waitUrl") == Some(""));
-        match self.background() {
+        match self.hold_or_wait_url() {
             Some(target) if target.is_audio() => target.url.clone(),
             // An empty `waitUrl` turns the default music off, except during a hold.
             None if self.is_held || !has_empty_url => settings.hold.clone().unwrap_or_default(),
@@ -88,7 +92,7 @@ impl Room {
             "muted": self.flag("muted"),
             "hold": self.is_held,
             "end_on_exit": self.flag("endConferenceOnExit"),
-            "coach": self.coached(),
+            "coach": self.coach_option(),
             "music": self.music(settings),
         })
     }
@@ -176,7 +180,7 @@ impl Interpreter<'_> {
 
         self.mark_answered(leg_name);
         self.start_dial_limits(leg_name, &verb);
-        match self.record_call(leg_name, &verb, "DialVerb") {
+        match self.start_dial_recording(leg_name, &verb, "DialVerb") {
             Ok(recording) => {
                 if let Some(room) = &mut self.leg(leg_name).room {
                     room.recording = recording;
@@ -241,8 +245,8 @@ impl Interpreter<'_> {
 
     /// Replaces the current side document with that of `HoldUrl` or `waitUrl`, or stops it if
     /// neither applies. An audio file needs no document, because the room plays it as music.
-    fn play_background(&mut self, leg_name: &str, room: &mut Room) {
-        let document = room.background().filter(|target| !target.is_audio());
+    fn play_hold_or_wait_document(&mut self, leg_name: &str, room: &mut Room) {
+        let document = room.hold_or_wait_url().filter(|target| !target.is_audio());
         match document.cloned() {
             Some(target) => self.start_side_document(leg_name, room, target),
             None => self.stop_side_document(leg_name, room),
@@ -250,14 +254,14 @@ impl Interpreter<'_> {
     }
 
     /// Handles the end or the failure of a side document.
-    pub(crate) fn on_room_document_ended(&mut self, leg_name: &str) {
+    pub(crate) fn on_side_document_ended(&mut self, leg_name: &str) {
         let Some(mut room) = self.leg(leg_name).room.take() else {
             return;
         };
 
         self.leg(leg_name).activity = Activity::Passive;
         if room.is_announcing {
-            self.play_background(leg_name, &mut room);
+            self.play_hold_or_wait_document(leg_name, &mut room);
         } else {
             self.await_star(leg_name, &room.verb);
         }
@@ -279,12 +283,14 @@ impl Interpreter<'_> {
         self.leg(leg_name).room = Some(room);
     }
 
-    /// Handles the leg's entry. It is reported later, once the room's callbacks have been read.
+    /// Handles the leg's entry. [`Self::on_callbacks_read`] reports the entry later, once the
+    /// room's callback URLs have been read.
     fn on_room_joined(&mut self, leg_name: &str, room: &mut Room) {
         self.event_text("conference_id").clone_into(&mut room.id);
 
-        // A participant with callbacks stores them unless the record exists. Any other only
-        // reads it. The result goes to `on_callbacks_read` in both cases.
+        // A participant with callback URLs stores them, unless the record already exists. A
+        // participant without any only reads the record. The result goes to `on_callbacks_read` in
+        // both cases.
         let mut shared = json!({"name": format!("{CALLBACKS_RECORD} {}", room.id)});
         if room.callbacks != RoomCallbacks::default() {
             shared["value"] = json!(room.callbacks);
@@ -293,7 +299,7 @@ impl Interpreter<'_> {
         self.command(json!({"shared": shared}));
 
         self.publish_leg(leg_name);
-        self.find_coached(room);
+        self.read_coached_record(room);
         self.leg(leg_name).reset_loop_detection();
     }
 
@@ -360,7 +366,7 @@ impl Interpreter<'_> {
         self.report_participant(&room, &leg_name, RoomEvent::JOIN);
         self.claim_start(&room);
         if room.suspended.is_none() {
-            self.play_background(&leg_name, &mut room);
+            self.play_hold_or_wait_document(&leg_name, &mut room);
         }
         self.leg(&leg_name).room = Some(room);
     }
@@ -369,7 +375,7 @@ impl Interpreter<'_> {
     pub(crate) fn leave_room(&mut self, leg_name: &str, mut room: Room) -> Room {
         self.stop_side_document(leg_name, &mut room);
         self.stop_dial_limits(leg_name, &room.verb);
-        if recording_mode(&room.verb).is_some() && self.is_present(leg_name) {
+        if recording_mode(&room.verb).is_some() && self.has_dialog(leg_name) {
             let recording = room.recording.take();
             self.command_for(
                 leg_name,
@@ -389,7 +395,7 @@ impl Interpreter<'_> {
         }
         self.report_participant(&room, leg_name, RoomEvent::LEAVE);
 
-        self.note_exit(leg_name, &mut room);
+        self.store_ending_reason(leg_name, &mut room);
         self.session.last_room = Some(room.clone());
         room
     }
@@ -424,7 +430,7 @@ impl Interpreter<'_> {
             let sid = self.recording_sid(&owner, id);
             let extra_params =
                 params([("ConferenceSid", &owner), ("RecordingSource", "Conference")]);
-            self.recording_callback(callback, &sid, extra_params, event);
+            self.send_recording_callback(callback, &sid, extra_params, event);
         }
     }
 
@@ -447,16 +453,17 @@ impl Interpreter<'_> {
                 self.start_side_document(leg_name, &mut room, target);
                 room.is_announcing = true;
             }
-            // The document starts at the entry, or after the announcement.
+            // The hold or wait document starts later: when the entry is reported, or when the
+            // announcement ends.
             None if !room.is_entry_reported || room.is_announcing => {}
-            None if room.background() != before.background() => {
-                self.play_background(leg_name, &mut room);
+            None if room.hold_or_wait_url() != before.hold_or_wait_url() => {
+                self.play_hold_or_wait_document(leg_name, &mut room);
             }
             None => {}
         }
 
-        if room.coach() != before.coach() {
-            self.find_coached(&room);
+        if room.coached_sid() != before.coached_sid() {
+            self.read_coached_record(&room);
         }
         if room.is_entry_reported {
             self.report_changes(leg_name, &before, &room);
@@ -477,7 +484,8 @@ impl Interpreter<'_> {
         }
 
         let ends_on_exit = |room: &Room| room.flag("endConferenceOnExit");
-        if before.coach() != room.coach() || ends_on_exit(before) != ends_on_exit(room) {
+        if before.coached_sid() != room.coached_sid() || ends_on_exit(before) != ends_on_exit(room)
+        {
             self.report_participant(room, leg, RoomEvent::MODIFY);
         }
     }

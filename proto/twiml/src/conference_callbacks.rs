@@ -1,10 +1,10 @@
 //! Sends the status callbacks of a conference, and numbers them.
 //!
 //! Each callback has a `SequenceNumber` that counts across the whole conference. The participants
-//! belong to different calls, so the last number is kept in a shared record. A call queues its
-//! callbacks, and takes a number for the oldest with a conditional write (compare-and-swap). After
-//! a first conflict it retries at once. After further conflicts it waits for a random time, reads
-//! the record and writes again.
+//! belong to different calls, so the last number is kept in a *shared record*, a named value that
+//! all calls of the cluster can read and write. A call queues its callbacks, and takes a number for
+//! the oldest with a conditional write (compare-and-swap). After a first conflict it retries at
+//! once. After further conflicts it waits for a random time, reads the record and writes again.
 //!
 //! If the queue overflows or the record keeps failing, the callback is sent with a guessed number,
 //! which another call may use too.
@@ -36,13 +36,15 @@ const DOUBLINGS_MAX: u32 = 8;
 pub(crate) struct Sequencer {
     /// The queued callbacks, oldest first, each with the ID of its conference.
     waiting: VecDeque<(String, Request)>,
-    /// How many callbacks the call has sent. It distinguishes the call's writes.
+    /// How many callbacks the call has sent. It is written into the record, so that the call can
+    /// distinguish its write for one callback from its write for the previous one.
     sent: u32,
-    /// The conference whose record `number` and `version` come from.
+    /// The ID of the conference from whose record `number` and `version` were read.
     id: String,
     /// The highest `SequenceNumber` that is taken, as far as this call has seen.
     number: u64,
-    /// The record's version, which is the condition of the next write. `None` if it has none yet.
+    /// The record's version, which is the condition of the next write. `None` if the call has not
+    /// seen the record yet, so that the write succeeds only if no record exists.
     version: Option<String>,
     /// Whether the operation in progress is a read, whose result is never a conflict.
     is_reading: bool,
@@ -113,7 +115,7 @@ impl Interpreter<'_> {
             .get(leg)
             .is_some_and(|leg| !leg.program.verbs.is_empty());
         let continues = exit_reason.is_empty() || has_verbs || room.verb.get("action").is_some();
-        let status = if self.is_present(leg) && continues {
+        let status = if self.has_dialog(leg) && continues {
             "in-progress"
         } else {
             "completed"
@@ -132,7 +134,8 @@ impl Interpreter<'_> {
         all
     }
 
-    /// Sends a callback with these further parameters, if the room's callback subscribes to it.
+    /// Queues a callback with these further parameters, if the room's status callback subscribes to
+    /// the event. The callback is sent once it has a `SequenceNumber`.
     pub(crate) fn report_room(&mut self, room: &Room, event: RoomEvent<'_>, extra_params: Params) {
         let callback = room.callbacks.status.as_ref();
         let Some(callback) = callback.filter(|callback| callback.subscribes_to(event.kind)) else {
@@ -156,15 +159,17 @@ impl Interpreter<'_> {
         let sequencer = &mut self.session.sequencer;
         sequencer.waiting.push_back((room.id.clone(), request));
         match sequencer.waiting.len() {
-            1 => self.write_number(),
-            // The operation in progress then applies to the next callback in the queue.
+            1 => self.claim_next_number(),
+            // The oldest callback leaves the queue without waiting for the record. The result of
+            // the read or write in progress is then handled for the next callback.
             length if length > WAITING_MAX => self.send_with_guessed_number(),
             _ => {}
         }
     }
 
-    /// Returns the value that marks a write as this call's, for its oldest queued callback.
-    fn write_mark(&self) -> String {
+    /// Returns the record's field `writer` for this call's oldest queued callback. It consists of
+    /// the call's key and the number of callbacks that the call has sent.
+    fn writer_tag(&self) -> String {
         format!(
             "{} {}",
             self.event_text("call"),
@@ -173,8 +178,8 @@ impl Interpreter<'_> {
     }
 
     /// Tries to take the next number for the first waiting callback.
-    fn write_number(&mut self) {
-        let writer = self.write_mark();
+    fn claim_next_number(&mut self) {
+        let writer = self.writer_tag();
         let sequencer = &mut self.session.sequencer;
         let Some((id, _)) = sequencer.waiting.front() else {
             return;
@@ -195,7 +200,7 @@ impl Interpreter<'_> {
     }
 
     /// Reads the record after a wait, because its version has probably changed meanwhile.
-    pub(crate) fn read_number(&mut self) {
+    pub(crate) fn read_sequence_record(&mut self) {
         let sequencer = &mut self.session.sequencer;
         sequencer.is_reading = true;
         let name = format!("{SEQUENCE} {}", sequencer.id);
@@ -236,26 +241,28 @@ impl Interpreter<'_> {
         sequencer.number = event["value"]["number"].as_u64().unwrap_or(0);
         sequencer.version = event["version"].as_str().map(str::to_owned);
 
-        // The write has succeeded if the record has this call's mark. That also covers a successor
-        // that repeats the write after a takeover, and finds the result of the first attempt.
-        if event["value"]["writer"] == self.write_mark() {
+        // The write has succeeded if the record names this call and callback as its writer. That
+        // also covers a failover: the call's next owner repeats the write, which is rejected, and
+        // finds the result of the first attempt in the record.
+        if event["value"]["writer"] == self.writer_tag() {
             self.send_numbered(self.session.sequencer.number);
-            self.write_number();
+            self.claim_next_number();
         } else if self.session.sequencer.is_reading {
-            self.write_number();
+            self.claim_next_number();
         } else {
             self.on_sequence_conflict();
         }
     }
 
-    /// Retries after a failed operation. At [`ERRORS_MAX`], it goes on to the next callback.
+    /// Retries after a failed read or write. After [`ERRORS_MAX`] failures, sends the oldest
+    /// callback with a guessed number and continues with the next.
     fn on_sequence_error(&mut self) {
         self.session.sequencer.errors += 1;
         if self.session.sequencer.errors == ERRORS_MAX {
             self.warn("cannot number a conference's callback; it may repeat a number".into());
             self.send_with_guessed_number();
         }
-        self.write_number();
+        self.claim_next_number();
     }
 
     /// Retries a write that was rejected because the record had another version.
@@ -265,7 +272,7 @@ impl Interpreter<'_> {
 
         // The first attempt has only guessed the version, so its conflict is retried at once.
         if conflicts <= 1 {
-            return self.write_number();
+            return self.claim_next_number();
         }
 
         let jitter = digest(self.event_text("id"));

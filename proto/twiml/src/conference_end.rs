@@ -2,9 +2,10 @@
 //!
 //! The call of the last participant gets the event `conference_ended` and sends the callback. If
 //! that participant left by itself, its own exit is the reason. If it was removed because the
-//! conference ended, the reason lies outside its call. A participant with `endConferenceOnExit`
-//! therefore writes the reason into a shared record, which the last call reads after a short wait.
-//! If there is no such record, the REST API has ended the conference.
+//! conference ended, only another call knows the reason. A participant with `endConferenceOnExit`
+//! therefore writes the reason into a *shared record*, a named value that all calls of the cluster
+//! can read. The last participant's call reads that record after a short wait. If the record does
+//! not exist, the REST API has ended the conference.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -19,7 +20,8 @@ use crate::webhook::{Effect, Params, date, params};
 
 /// The first word in the name of the shared record with the reason, and of the timer that reads it.
 pub(crate) const ENDING: &str = "ending";
-/// For how many seconds the others can write that record and number their own last callbacks.
+/// The wait before the record is read, in seconds. It gives the other participants' calls time to
+/// write the record, and to take the sequence numbers of their own last callbacks.
 const WAIT_S: f64 = 0.5;
 const REASON: &str = "ReasonConferenceEnded";
 
@@ -33,7 +35,7 @@ pub(crate) struct EndedRoom {
     room: Room,
 }
 
-/// `note_exit` stores the reason in [`Room::ending`] first, and the `CallSid` second.
+/// `store_ending_reason` stores the reason in [`Room::ending`] first, and the `CallSid` second.
 impl Room {
     fn ending_reason(&self) -> Option<&str> {
         self.ending.first().map(|(_, reason)| reason.as_str())
@@ -46,8 +48,9 @@ impl Room {
 }
 
 impl Interpreter<'_> {
-    /// Notes why the conference has ended, in case this leg's exit ends it.
-    pub(crate) fn note_exit(&mut self, leg: &str, room: &mut Room) {
+    /// Stores the reason for the conference's end in `room`, in case this leg's exit ends the
+    /// conference. With `endConferenceOnExit`, also writes the reason into the shared record.
+    pub(crate) fn store_ending_reason(&mut self, leg: &str, room: &mut Room) {
         let ends_on_exit = room.flag("endConferenceOnExit");
         let reason = match self.event_text("why") {
             // The conference had already ended, so this exit is not the reason.
@@ -92,12 +95,13 @@ impl Interpreter<'_> {
         self.session.ended_rooms.push(ended);
     }
 
-    /// Reads the record whose name the timer has.
+    /// Reads the shared record with the reason when the wait has ended. The timer and the record
+    /// have the same `name`.
     pub(crate) fn read_ending(&mut self, name: &str) {
         self.command(json!({"shared": {"name": name}}));
     }
 
-    /// Handles the record of the room with this ID.
+    /// Takes the reason from the shared record, and reports the end of the conference with this ID.
     pub(crate) fn on_ending_read(&mut self, id: &str) {
         let waiting = &mut self.session.ended_rooms;
         let Some(index) = waiting.iter().position(|ended| ended.room.id == id) else {

@@ -12,7 +12,7 @@ struct Cookie {
     path: String,
     name: String,
     value: String,
-    /// When it expires, in ms since the Unix epoch.
+    /// When it expires, in ms since the Unix epoch. `None` if it lasts for the whole call.
     until: Option<u64>,
     /// Whether it is sent only with HTTPS.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -25,9 +25,10 @@ pub(crate) struct Cookies(Vec<Cookie>);
 /// Parses the Set-Cookie header of a response from `url`. Max-Age takes precedence over Expires,
 /// and the default path is the URL's directory.
 fn parse(url: &Url, header: &str, now: u64) -> Option<Cookie> {
-    // Servers also write the zone of Expires in these ways, and RFC 6265 5.1.1 ignores it.
     let (pair, attributes) = header.split_once(';').unwrap_or((header, ""));
     let mut attributes = attributes.to_owned();
+    // Some servers write the time zone of Expires as UTC, +0000 or -0000. RFC 6265 5.1.1 ignores
+    // the zone, so these forms are replaced with GMT before parsing.
     for zone in [" UTC", " +0000", " -0000"] {
         attributes = attributes.replace(zone, " GMT");
     }

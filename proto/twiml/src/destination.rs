@@ -11,12 +11,13 @@ use crate::document::Element;
 use crate::interpreter::Settings;
 use crate::webhook::Params;
 
-/// The host of a caller ID that is only a number. A route replaces it with its target's host.
+/// The placeholder host in the URI of a caller ID that is only a number. The route that sends the
+/// call replaces it with the host of the route's target.
 const NO_HOST: &str = "callring.invalid";
 /// The characters with which a user name could add a password, a host, parameters or headers.
 const URI_DELIMITERS: [char; 4] = [':', '@', ';', '?'];
 
-/// Returns the URI that presents a caller ID.
+/// Returns the From URI for a caller ID, which is a number, `client:NAME` or a SIP URI.
 pub(crate) fn caller_uri(settings: &Settings, id: &str) -> Result<String, String> {
     let user = settings
         .number(id)
@@ -39,12 +40,14 @@ pub(crate) fn caller_uri(settings: &Settings, id: &str) -> Result<String, String
     }
 }
 
+/// Returns whether the text has only characters that are safe between the angle brackets of a SIP
+/// header. The URI's syntax is not checked.
 pub(crate) fn is_uri(text: &str) -> bool {
     text.chars()
         .all(|character| character.is_ascii_graphic() && !"<>\"".contains(character))
 }
 
-/// Returns whether a header has only an application's own data.
+/// Returns whether this is an `X-` header or User-to-User, which carry only application data.
 pub(crate) fn is_custom_header(name: &str) -> bool {
     name.starts_with("x-") || name.starts_with("X-") || name.eq_ignore_ascii_case("user-to-user")
 }
@@ -124,7 +127,9 @@ impl Destination {
             }
         };
 
-        // The text selects its own kind, and a visitor may have typed it in place of a number.
+        // An application may pass on a visitor's input as `To`, expecting a number. The visitor
+        // could enter a SIP URI with headers instead, so only headers for application data are
+        // allowed.
         match destination
             .headers
             .keys()
@@ -135,7 +140,8 @@ impl Destination {
         }
     }
 
-    /// Reads a noun. Its name selects the kind, whatever its text looks like.
+    /// Reads a `Number`, `Sip` or `Client` element. The element's name selects the kind of
+    /// destination, whatever its text looks like.
     pub(crate) fn of(settings: &Settings, noun: &Element) -> Result<Self, String> {
         match &*noun.name {
             "Sip" => Self::sip(&noun.text),

@@ -10,10 +10,10 @@
 //!
 //! The `Dial` ends when its bridged callee ends, or when no callee is left. Its `action` is then
 //! requested with `DialCallStatus`. Four methods take part in that:
-//! - `end_dial` hangs the callees up, and the `Dial` continues until their events arrive.
-//! - `stop_dial` stops what the `Dial` has started, and does not request the `action`.
-//! - `finish_dial` calls `stop_dial`, and continues with the `action` or the next verb.
-//! - `abandon_dial` calls `finish_dial` when the parent itself has ended.
+//! - `request_dial_end` hangs the callees up, and the `Dial` continues until their events arrive.
+//! - `tear_down_dial` stops what the `Dial` has started, and does not request the `action`.
+//! - `finish_dial` calls `tear_down_dial`, and continues with the `action` or the next verb.
+//! - `on_parent_ended` calls `finish_dial` when the parent itself has ended.
 
 use serde_json::{Value, json};
 
@@ -50,7 +50,7 @@ struct Callee {
 }
 
 /// Returns how Twilio names the party with this URI: by its number, or else by the URI.
-fn party(settings: &Settings, uri: &str) -> String {
+fn party_name(settings: &Settings, uri: &str) -> String {
     let has_user = uri.contains('@') || uri.starts_with("tel:");
     if has_user
         && let Some((_, rest)) = uri.split_once(':')
@@ -97,7 +97,10 @@ fn incoming_params(settings: &Settings, event: &Value) -> Params {
         .and_then(|header| header.split(['<', '>']).nth(1));
     let optional = [
         ("CallerName", text(&event["from_name"])),
-        ("ForwardedFrom", diversion.map(|uri| party(settings, uri))),
+        (
+            "ForwardedFrom",
+            diversion.map(|uri| party_name(settings, uri)),
+        ),
         ("SipCallId", text(&event["call_id"])),
     ];
     let mut all: Params = optional
@@ -120,7 +123,7 @@ impl Interpreter<'_> {
     pub(crate) fn on_incoming(&mut self) {
         let settings = self.settings;
         let [from, uri, to] =
-            ["from", "uri", "to"].map(|field| party(settings, self.event_text(field)));
+            ["from", "uri", "to"].map(|field| party_name(settings, self.event_text(field)));
 
         // A trunk may put its account's name into the Request-URI, and the number into To. So one
         // of the application's numbers ranks first, any other number second, and the Request-URI
@@ -262,8 +265,8 @@ impl Interpreter<'_> {
 
     /// Ends a `Dial` that has nothing to dial.
     pub(crate) fn fail_dial(&mut self, leg_name: &str, verb: &Element) {
-        // The timer is not running. Cancelling it only serves to give this event a command,
-        // because `finish_verb` then defers what follows to an event of its own.
+        // The timer is not running. Cancelling it only adds a command to this event's response.
+        // `finish_verb` then defers the `action` or the next verb to a separate event.
         self.set_timer(&format!("{DIAL_LIMIT_TIMER}{leg_name}"), None);
         let extra_params = params([("DialCallStatus", "failed"), ("DialBridged", "false")]);
         self.finish_verb(leg_name, verb, extra_params, WithoutAction::NextVerb);
@@ -324,8 +327,9 @@ impl Interpreter<'_> {
         let callee_name = sid::leg_name(self.session.last_leg_number);
         arguments["as"] = json!(callee_name);
 
-        // Without `from`, the callee gets the caller's From, including its display name and its
-        // privacy. That works only if the command joins the callee to the incoming leg.
+        // If the `dial` command has no `from`, the callee gets the caller's From header, including
+        // its display name and its privacy. That works only if the same command joins the callee to
+        // the incoming leg.
         let parent = self.leg(parent_name);
         let inherits_from =
             !is_screened && parent.direction == "inbound" && leg.caller_id == parent.caller_id;
@@ -336,12 +340,13 @@ impl Interpreter<'_> {
 
         if !is_screened {
             arguments["join"] = json!(parent_name);
+            // `keep` lets the parent outlive the callee, so that it can run its next verbs.
             arguments["keep"] = json!(parent_name);
             arguments["early_media"] = json!(parent.answered_at.is_none());
         }
 
         self.command(json!({"dial": arguments}));
-        self.note(parent_name, &format!("dialled {} as {callee_name}", leg.to));
+        self.add_note(parent_name, &format!("dialled {} as {callee_name}", leg.to));
         *self.leg(&callee_name) = leg;
         self.update_status(&callee_name, "initiated", "initiated", Vec::new());
     }
@@ -354,7 +359,7 @@ impl Interpreter<'_> {
                 &format!("{LEG_LIMIT_TIMER}{leg_name}"),
                 options.number("timeLimit"),
             );
-            if let Err(reason) = self.record_call(leg_name, &options, OUTBOUND_API) {
+            if let Err(reason) = self.start_dial_recording(leg_name, &options, OUTBOUND_API) {
                 self.warn(reason);
             }
         }
@@ -404,7 +409,10 @@ impl Interpreter<'_> {
         self.leg(leg_name).reset_loop_detection();
         self.start_dial_limits(leg_name, &verb);
 
-        let recording = self.record_call(leg_name, &verb, "DialVerb").ok().flatten();
+        let recording = self
+            .start_dial_recording(leg_name, &verb, "DialVerb")
+            .ok()
+            .flatten();
         if let Some(dialling) = self.dialling(leg_name) {
             dialling.recording = recording;
         }
@@ -432,7 +440,7 @@ impl Interpreter<'_> {
         );
     }
 
-    /// Ends what [`Self::start_dial_limits`] has started.
+    /// Cancels the `timeLimit` timer and the digit collection of `hangupOnStar`.
     pub(crate) fn stop_dial_limits(&mut self, leg_name: &str, verb: &Element) {
         self.set_timer(&format!("{DIAL_LIMIT_TIMER}{leg_name}"), None);
         if verb.flag("hangupOnStar", false) {
@@ -448,14 +456,15 @@ impl Interpreter<'_> {
         }
 
         if self.event_text("digits") == "*" {
-            self.end_dial(leg_name);
+            self.request_dial_end(leg_name);
         } else {
             self.collect_one_digit(leg_name);
         }
     }
 
-    /// Hangs up the callees or leaves the room, which then ends the `Dial`.
-    pub(crate) fn end_dial(&mut self, leg_name: &str) {
+    /// Hangs up the callees, or makes the leg leave its conference. The `Dial` itself ends later,
+    /// when the resulting events arrive.
+    pub(crate) fn request_dial_end(&mut self, leg_name: &str) {
         if self.leg(leg_name).room.is_some() {
             self.command_for(leg_name, "stop", json!({"what": "conference"}));
         }
@@ -466,7 +475,7 @@ impl Interpreter<'_> {
 
     /// Hangs up the callees of the leg's `Dial`, and stops its time limit, ringback and recording.
     /// Returns the state of the `Dial`, or `None` if the leg is not running one.
-    pub(crate) fn stop_dial(&mut self, leg_name: &str) -> Option<Dialling> {
+    pub(crate) fn tear_down_dial(&mut self, leg_name: &str) -> Option<Dialling> {
         let dialling = self.dialling(leg_name)?.clone();
         for callee in self.session.callees(leg_name) {
             self.leg(&callee).is_callee = false;
@@ -478,7 +487,7 @@ impl Interpreter<'_> {
             self.command_for(leg_name, "stop", json!({"what": "play"}));
         }
         if let Some(recording) = &dialling.recording
-            && self.is_present(leg_name)
+            && self.has_dialog(leg_name)
         {
             self.command_for(
                 leg_name,
@@ -491,7 +500,7 @@ impl Interpreter<'_> {
 
     /// Ends the leg's `Dial` with the outcome of this callee.
     fn finish_dial(&mut self, leg_name: &str, callee: &str) {
-        let Some(dialling) = self.stop_dial(leg_name) else {
+        let Some(dialling) = self.tear_down_dial(leg_name) else {
             return;
         };
 
@@ -502,7 +511,8 @@ impl Interpreter<'_> {
 
         let status = match &*leg.status {
             _ if is_bridged => "completed",
-            // The callee has declined in its own document.
+            // The callee has answered, but has ended before the bridge, as when its screening
+            // document hangs up.
             "completed" => "no-answer",
             status if leg.ended_at.is_some() => status,
             _ => "canceled",
@@ -533,8 +543,9 @@ impl Interpreter<'_> {
         );
     }
 
-    /// Handles the end of a leg during its `Dial`.
-    pub(crate) fn abandon_dial(&mut self, leg_name: &str) {
+    /// Finishes the `Dial` of a leg that has itself ended, with the outcome of the bridged callee
+    /// or else of any remaining callee.
+    pub(crate) fn on_parent_ended(&mut self, leg_name: &str) {
         let bridged = self
             .dialling(leg_name)
             .and_then(|dialling| dialling.bridged.clone());
@@ -543,7 +554,8 @@ impl Interpreter<'_> {
         }
     }
 
-    /// Handles a leg that has ended, or that no longer belongs to its `Dial`.
+    /// Removes a callee from its parent's `Dial`, because the callee has ended or the REST API has
+    /// given it other verbs. The `Dial` then continues with other callees, or finishes.
     pub(crate) fn on_callee_ended(&mut self, callee: &str) {
         let leg = self.leg(callee);
         let Some(leg_name) = &leg.parent.clone() else {
@@ -562,7 +574,7 @@ impl Interpreter<'_> {
             // Another callee may still answer.
             None if !self.session.callees(leg_name).is_empty() => false,
             // The parent has hung up, so no further noun is dialled.
-            None if !self.is_present(leg_name) => true,
+            None if !self.has_dialog(leg_name) => true,
             // A sequential `Dial` continues with its next noun.
             None => self.dial_next(leg_name) != DialProgress::Dialled,
         };

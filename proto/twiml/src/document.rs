@@ -15,7 +15,7 @@ use crate::vocabulary::check;
 
 /// The size limit of a document.
 pub const DOCUMENT_MAX: usize = 64 * 1024;
-/// The size limit of its verbs in JSON, which is how a call's record has them.
+/// The size limit of a document's verbs in JSON, the form in which the call's record stores them.
 const STORED_MAX: usize = 24 * 1024;
 const DEPTH_MAX: usize = 16;
 
@@ -63,7 +63,7 @@ impl Element {
             .collect()
     }
 
-    /// Returns a message about it that starts with its line and its name.
+    /// Returns the text of a warning or an error: the element's line and name, and then `reason`.
     pub(crate) fn fault(&self, reason: &str) -> String {
         format!("line {}: <{}>: {reason}", self.line, self.name)
     }

@@ -78,7 +78,7 @@ impl Form {
     /// Returns a parameter that must have one of these values.
     ///
     /// # Errors
-    /// If it has another.
+    /// If the parameter has any other value.
     pub fn choice(&self, name: &str, choices: &[&str]) -> Result<Option<&str>, Invalid> {
         match self.get(name) {
             Some(value) if !choices.contains(&value) => Err((
@@ -89,7 +89,8 @@ impl Form {
         }
     }
 
-    /// Returns the URL in a parameter. `method` is the parameter with its method.
+    /// Returns the URL in a parameter, with its HTTP method. `url` and `method` are the names of
+    /// the two parameters.
     ///
     /// # Errors
     /// If it is not an HTTP URL.
@@ -133,7 +134,7 @@ impl Form {
 
     /// Returns a warning for each of the first eight parameters that `supported` does not list.
     /// `supported` has names that are separated by spaces.
-    pub(crate) fn ignored(&self, supported: &str) -> Vec<String> {
+    pub(crate) fn unsupported_warnings(&self, supported: &str) -> Vec<String> {
         self.0
             .iter()
             .filter(|(name, _)| supported.split_whitespace().all(|listed| listed != name))

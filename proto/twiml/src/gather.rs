@@ -16,8 +16,8 @@ use crate::webhook::params;
 /// The range of the pause that ends an utterance, in seconds.
 const PAUSE_MIN_S: f64 = 0.2;
 const PAUSE_MAX_S: f64 = 60.0;
-/// An internal attribute that marks a `Gather` as collecting only digits, because no recogniser is
-/// configured or recognition has failed.
+/// An internal attribute that marks a `Gather` as collecting only digits, because no speech
+/// recogniser is configured or recognition has failed.
 const WITHOUT_SPEECH: &str = "withoutSpeech";
 
 fn has_input(verb: &Element, kind: &str) -> bool {
@@ -43,7 +43,7 @@ fn phrases(verb: &Element) -> impl Iterator<Item = &str> {
         .filter(|phrase| !phrase.is_empty() && !phrase.starts_with('$'))
 }
 
-/// Returns the first phrases that fit into a command.
+/// Returns as many of the first phrases as fit into the `hints` of a `collect` command.
 fn hints(verb: &Element) -> Vec<&str> {
     let mut bytes = 0;
     let fits = |phrase: &&str| {
@@ -57,7 +57,7 @@ fn seconds(text: &str) -> Option<f64> {
     text.trim().parse().ok().filter(|seconds| *seconds >= 0.0)
 }
 
-fn is_pause(text: &str) -> bool {
+fn is_valid_speech_timeout(text: &str) -> bool {
     text.trim().eq_ignore_ascii_case("auto") || seconds(text).is_some()
 }
 
@@ -107,7 +107,10 @@ impl Interpreter<'_> {
             self.warn(verb.fault("`language` must be a tag such as en-US, and is ignored"));
             verb.attributes.remove("language");
         }
-        if !verb.get("speechTimeout").is_none_or(is_pause) {
+        if !verb
+            .get("speechTimeout")
+            .is_none_or(is_valid_speech_timeout)
+        {
             self.warn(verb.fault("`speechTimeout` must be seconds or auto, and is ignored"));
             verb.attributes.remove("speechTimeout");
         }
@@ -131,13 +134,14 @@ impl Interpreter<'_> {
         // If speech recognition has failed, the verb starts again and collects only digits.
         if reason == "failed" && has_input(&verb, "dtmf") {
             verb.attributes.insert(WITHOUT_SPEECH.into(), String::new());
-            return self.play(leg_name, verb, PromptCursor::START);
+            return self.play_next_batch(leg_name, verb, PromptCursor::START);
         }
 
         let is_empty = digits.is_empty() && text.is_empty();
-        // The timeout marks only the end of a batch of prompts.
+        // The `collect` after a batch other than the last times out at once. That timeout only
+        // starts the next batch of prompts.
         if is_empty && reason == "time" && next_prompt != PromptCursor::END {
-            return self.play(leg_name, verb, next_prompt);
+            return self.play_next_batch(leg_name, verb, next_prompt);
         }
         if is_empty && !verb.flag("actionOnEmptyResult", false) {
             return self.run_next_verb(leg_name);

@@ -1,9 +1,11 @@
 //! Handles one event of a call: finds the verb that the event ends, and starts the next verbs.
 //!
-//! An [`Interpreter`] lives for one event. It reads the [`Session`] from the event, collects
-//! commands and callbacks, and returns them with the new session. Each leg has its own verbs and an
-//! [`Activity`], which determines the event that the leg is waiting for. The other modules of this
-//! crate add the methods for the individual verbs.
+//! An [`Interpreter`] lives for one event of callring's JSON interface for applications
+//! (docs/applications.md). It reads the [`Session`] from the event, and returns the new session
+//! with *commands* for callring, such as `play`, and *callbacks*, which are HTTP notifications to
+//! the TwiML application. Each leg has its own verbs and an [`Activity`], which determines the
+//! event that the leg is waiting for. The other modules of this crate add the methods for the
+//! individual verbs.
 //!
 //! A step that must come after the events that are already queued is *deferred*: it is stored as
 //! the leg's activity, and a timer of zero seconds with the leg's name resumes it.
@@ -24,7 +26,8 @@ use crate::session::{Activity, Callback, Fetch, Leg, Program, Session};
 use crate::sid::{FIRST_LEG, call_sid, leg_number, room_name};
 use crate::webhook::{Effect, Params, Queued, Request, Target, date, params};
 
-/// The size limit of a call's state, which leaves room for its legs and callbacks in the record.
+/// The size limit of the session in JSON. It leaves room for the SIP legs and the queued callbacks
+/// in the call's replicated record.
 const STATE_BYTES_MAX: usize = 32 * 1024;
 /// The maximum number of legs that are kept after their end.
 const ENDED_LEGS_MAX: usize = 10;
@@ -41,9 +44,10 @@ enum Timer<'a> {
     DialLimit(&'a str),
     /// The `TimeLimit` of this leg.
     LegLimit(&'a str),
-    /// The wait after a conflict over the number of a conference's callback.
+    /// The wait after another call has taken the `SequenceNumber` for a conference callback.
     SequenceBackoff,
-    /// The wait before the reason for a conference's end is read from the record with this name.
+    /// The wait before the reason for a conference's end is read from the shared record with this
+    /// name.
     ConferenceEnding(&'a str),
     /// A `Pause` or a deferred step of this leg.
     Resume(&'a str),
@@ -87,7 +91,7 @@ impl DocumentKind {
         }
     }
 
-    /// Checks that such a document may have this verb. The error is the text of a warning.
+    /// Checks that this kind of document may have the verb. The error is the text of a warning.
     fn check_verb(self, verb: &Element) -> Result<(), String> {
         let allowed = match self {
             Self::Main => return Ok(()),
@@ -143,7 +147,7 @@ pub(crate) struct Output {
     /// The SID of the stream that the response starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stream_sid: Option<String>,
-    /// The ringing leg whose room gets its early media.
+    /// The leg that is still ringing, and whose early media its conference receives.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) early_media: Option<String>,
     /// The recording that this response pauses with `PauseBehavior=skip`.
@@ -154,7 +158,7 @@ pub(crate) struct Output {
 /// The handling of one event.
 pub struct Interpreter<'a> {
     pub(crate) settings: &'a Settings,
-    /// A hash that only the cluster can compute.
+    /// A hash function with the cluster's secret key. It makes the SIDs of recordings unguessable.
     pub(crate) keyed_hash: &'a (dyn Fn(&str) -> u64 + Sync),
     pub(crate) event: &'a Value,
     /// The time in ms since the Unix epoch.
@@ -252,7 +256,7 @@ impl<'a> Interpreter<'a> {
 
     /// Returns whether the leg's dialog still exists. The session keeps a leg for longer, and the
     /// leg's last events arrive after its end.
-    pub(crate) fn is_present(&self, leg: &str) -> bool {
+    pub(crate) fn has_dialog(&self, leg: &str) -> bool {
         self.event["legs"].get(leg).is_some()
     }
 
@@ -260,6 +264,7 @@ impl<'a> Interpreter<'a> {
         self.commands.push(command);
     }
 
+    /// Adds a command that applies to one leg.
     pub(crate) fn command_for(&mut self, leg: &str, verb: &str, arguments: Value) {
         self.command(json!({verb: arguments, "leg": leg}));
     }
@@ -269,7 +274,8 @@ impl<'a> Interpreter<'a> {
         self.command(json!({"timer": {name: seconds}}));
     }
 
-    pub(crate) fn note(&mut self, leg: &str, text: &str) {
+    /// Adds a line about a leg to the output of `callring why`.
+    pub(crate) fn add_note(&mut self, leg: &str, text: &str) {
         self.output.notes.push(format!("{leg}: {text}"));
     }
 
@@ -277,12 +283,14 @@ impl<'a> Interpreter<'a> {
         self.output.warnings.push(text);
     }
 
+    /// Queues background work of the call: a callback, or the storing of a REST resource.
     pub(crate) fn queue_effect(&mut self, effect: Effect) {
-        self.queue_effect_for(effect, None);
+        self.queue_effect_with_statuses(effect, None);
     }
 
-    /// Queues an effect. A recording's callback is sent only with one of these `statuses`.
-    pub(crate) fn queue_effect_for(&mut self, effect: Effect, statuses: Option<String>) {
+    /// Queues an effect. If `statuses` is set, the effect is a recording's callback, which is sent
+    /// only if the `RecordingStatus` is one of them.
+    pub(crate) fn queue_effect_with_statuses(&mut self, effect: Effect, statuses: Option<String>) {
         let queued = Queued {
             app: self.settings.name.clone(),
             token: format!("{}-{}", self.event_text("id"), self.output.callbacks.len()),
@@ -294,14 +302,16 @@ impl<'a> Interpreter<'a> {
         self.output.callbacks.push(json!(queued).to_string());
     }
 
-    /// Returns whether this event has produced no command, callback or request so far. Otherwise a
-    /// request must be deferred, because the outputs would have to wait for its response.
+    /// Returns whether this event has produced no command, callback or request so far. Only then
+    /// may the event request a document, because earlier outputs would have to wait for the
+    /// application's response to that request.
     pub(crate) fn has_no_output(&self) -> bool {
         self.commands.is_empty() && self.output.callbacks.is_empty() && !self.has_fetched
     }
 
-    /// Returns whether an update is queued that replaces the leg's verbs or ends it.
-    pub(crate) fn is_interrupted(&self, leg: &str) -> bool {
+    /// Returns whether an update from the REST API waits behind this event, and will replace the
+    /// leg's verbs or end the leg. No verb or request is started for such a leg.
+    pub(crate) fn has_interrupting_update(&self, leg: &str) -> bool {
         self.event["interrupted"]
             .as_array()
             .is_some_and(|legs| legs.iter().any(|interrupted| interrupted == leg))
@@ -356,7 +366,8 @@ impl<'a> Interpreter<'a> {
         self.target(leg, verb, "action", "method")
     }
 
-    /// Like [`Self::target`], for a URL without which the verb can run.
+    /// Like [`Self::target`], but an invalid URL only causes a warning and yields `None`. Use it
+    /// for a URL that the verb does not need in order to run.
     pub(crate) fn optional_target(
         &mut self,
         leg: &str,
@@ -394,7 +405,7 @@ impl<'a> Interpreter<'a> {
         })
     }
 
-    /// Changes a leg's status, and reports that as `event` if its callback subscribes to it.
+    /// Sets a leg's `CallStatus`. Sends the leg's status callback if that subscribes to `event`.
     pub(crate) fn update_status(
         &mut self,
         leg_name: &str,
@@ -425,7 +436,8 @@ impl<'a> Interpreter<'a> {
         self.queue_effect(Effect::Callback(request));
     }
 
-    /// Notes that a leg is answered, or that a command answers it.
+    /// Records the time of the leg's answer and updates its status, unless that was done before.
+    /// Also call it after adding a command that answers the leg.
     pub(crate) fn mark_answered(&mut self, leg_name: &str) {
         if self.leg(leg_name).answered_at.is_none() {
             self.leg(leg_name).answered_at = Some(self.now);
@@ -445,7 +457,7 @@ impl<'a> Interpreter<'a> {
             .any(|leg| matches!(leg.activity, Activity::Failed(_)));
         let completes_command = match kind {
             "played" | "digits" | "speech" | "recorded" | "done" | "failed" | "left" => true,
-            // Only the stream of a `Start` has a name, and that stream is not a fallback command.
+            // A stream with a name was started by a `Start` verb, and not by a `fallback` command.
             "streamed" => !self.event["name"].is_string(),
             _ => false,
         };
@@ -470,7 +482,7 @@ impl<'a> Interpreter<'a> {
             "shared" => return self.on_shared(),
             "conference_ended" => return self.on_conference_ended(),
             "transcribed" => return self.on_transcribed(),
-            "recorded" => self.report_recording(),
+            "recorded" => self.on_recording_ended(),
             _ => {}
         }
 
@@ -492,7 +504,8 @@ impl<'a> Interpreter<'a> {
         };
         match (kind, activity) {
             ("left" | "failed", _) => self.on_ended(leg_name),
-            // The `hangup` command crossed the answer and was skipped, so it is repeated.
+            // The leg answered while its `hangup` command was on the way, and that command was
+            // skipped. It is therefore sent again.
             ("answered", Activity::Ending) => self.hang_up(leg_name),
             ("answered", _) => self.on_answered(leg_name),
             ("ringing", _) => self.update_status(leg_name, "ringing", "ringing", Vec::new()),
@@ -501,23 +514,24 @@ impl<'a> Interpreter<'a> {
                 self.on_room_event(leg_name, kind);
             }
             ("played", Activity::Prompts(verb, next_prompt)) if verb.name != "Gather" => {
-                self.play(leg_name, verb, next_prompt);
+                self.play_next_batch(leg_name, verb, next_prompt);
             }
             ("digits" | "speech", Activity::Prompts(verb, next_prompt))
                 if verb.name == "Gather" =>
             {
                 self.on_gathered(leg_name, verb, next_prompt);
             }
-            // With `hangupOnStar`, this event ends a participant's prompts in place of `played`.
+            // With `hangupOnStar`, a `collect` command follows the prompts of a conference
+            // participant. Their end then arrives as `digits` instead of `played`.
             ("digits", Activity::Prompts(verb, next_prompt))
                 if self.event_text("digits") != "*" =>
             {
-                self.play(leg_name, verb, next_prompt);
+                self.play_next_batch(leg_name, verb, next_prompt);
             }
             ("recorded", Activity::Record(verb, recording))
                 if recording == self.event_text("name") =>
             {
-                self.on_recorded(leg_name, &verb);
+                self.finish_record_verb(leg_name, &verb);
             }
             ("done", Activity::Await(verb)) if verb.name == "Refer" => {
                 self.on_referred(leg_name, &verb);
@@ -533,9 +547,9 @@ impl<'a> Interpreter<'a> {
 
     fn on_timer(&mut self, name: &str) {
         match Timer::parse(name) {
-            Timer::DialLimit(leg) => self.end_dial(leg),
+            Timer::DialLimit(leg) => self.request_dial_end(leg),
             Timer::LegLimit(leg) => self.hang_up(leg),
-            Timer::SequenceBackoff => self.read_number(),
+            Timer::SequenceBackoff => self.read_sequence_record(),
             Timer::ConferenceEnding(record) => self.read_ending(record),
             Timer::Resume(leg) => self.resume(leg),
         }
@@ -549,8 +563,9 @@ impl<'a> Interpreter<'a> {
             .get(leg_name)
             .map(|leg| leg.activity.clone())
         {
-            // A queued update will replace the leg's verbs or end it, so the failure waits for it.
-            Some(Activity::Failed(_)) if self.is_interrupted(leg_name) => {
+            // A queued REST update will replace the leg's verbs or end the leg, so the `fallback`
+            // commands do not start yet. The timer is set again, to fire after that update.
+            Some(Activity::Failed(_)) if self.has_interrupting_update(leg_name) => {
                 self.set_timer(leg_name, Some(0));
             }
             Some(Activity::Next) => self.run_next_verb(leg_name),
@@ -574,11 +589,11 @@ impl<'a> Interpreter<'a> {
 
     /// Starts the leg's next verbs, up to the first that takes time.
     pub(crate) fn run_next_verb(&mut self, leg_name: &str) {
-        if !self.is_present(leg_name) {
+        if !self.has_dialog(leg_name) {
             self.leg(leg_name).activity = Activity::Ending;
             return;
         }
-        if self.is_interrupted(leg_name) {
+        if self.has_interrupting_update(leg_name) {
             return self.defer(leg_name, Activity::Next);
         }
 
@@ -587,14 +602,14 @@ impl<'a> Interpreter<'a> {
         let Some(mut verb) = leg.program.verbs.pop_front() else {
             return match document {
                 DocumentKind::Main => self.hang_up(leg_name),
-                DocumentKind::Side => self.on_room_document_ended(leg_name),
+                DocumentKind::Side => self.on_side_document_ended(leg_name),
                 DocumentKind::Screening => self.bridge(leg_name),
             };
         };
 
         // Line 0 marks a generated verb, such as the `Play` for `sendDigits`.
         if verb.line > 0 {
-            self.note(leg_name, &format!("<{}> in line {}", verb.name, verb.line));
+            self.add_note(leg_name, &format!("<{}> in line {}", verb.name, verb.line));
         }
 
         if let Err(warning) = document.check_verb(&verb) {
@@ -637,7 +652,8 @@ impl<'a> Interpreter<'a> {
             }
         };
 
-        // An error starts with the position and the name of the command, which the document lacks.
+        // An error starts with the index and the name of the command. They are removed, because
+        // they mean nothing to the author of the document.
         check_commands(&json!([command]).to_string())
             .map_err(|reason| reason.splitn(3, ": ").last().unwrap_or_default().to_owned())
     }
@@ -657,7 +673,7 @@ impl<'a> Interpreter<'a> {
                 self.fetch(leg_name, Fetch::of(target));
             }
             "Reject" if self.leg(leg_name).answered_at.is_none() => self.reject(leg_name, &verb),
-            "Record" => self.start_record(leg_name, verb)?,
+            "Record" => self.run_record_verb(leg_name, verb)?,
             "Dial" if verb.children[0].name == "Conference" => {
                 self.start_conference(leg_name, verb)?;
             }
@@ -665,7 +681,7 @@ impl<'a> Interpreter<'a> {
             "Refer" => self.start_refer(leg_name, verb)?,
             "Connect" => self.connect_stream(leg_name, verb)?,
             "Start" => self.start_listener(leg_name, &verb),
-            "Stop" => self.stop_stream(leg_name, &verb),
+            "Stop" => self.run_stop_verb(leg_name, &verb),
             // This is `Hangup`, or `Reject` after the answer.
             _ => self.hang_up(leg_name),
         }
@@ -720,7 +736,7 @@ impl<'a> Interpreter<'a> {
         match self.leg(leg_name).activity.clone() {
             // The leg is gone, so `fetch` turns a deferred `action` request into a callback.
             Activity::Fetch(fetch) => self.fetch(leg_name, fetch),
-            Activity::Dial(_) => self.abandon_dial(leg_name),
+            Activity::Dial(_) => self.on_parent_ended(leg_name),
             _ => {}
         }
 
@@ -738,7 +754,8 @@ impl<'a> Interpreter<'a> {
         self.report_leg_end(leg_name, status, code);
         self.on_callee_ended(leg_name);
 
-        // The leg is kept only for the REST API, which needs none of these.
+        // The ended leg stays in the session only for the REST API, which does not read these
+        // fields.
         let leg = self.leg(leg_name);
         leg.callback = None;
         leg.fallback = None;
@@ -767,7 +784,7 @@ impl<'a> Interpreter<'a> {
         }
     }
 
-    /// Removes the dialled leg that has ended first, if too many are kept.
+    /// Removes the dialled leg that ended longest ago, if more than [`ENDED_LEGS_MAX`] have ended.
     fn forget_oldest_ended_leg(&mut self) {
         let ended = self
             .session

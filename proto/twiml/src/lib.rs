@@ -1,9 +1,13 @@
 //! Runs applications that were written for Twilio's voice API (docs/twiml.md).
 //!
-//! An [`Interpreter`] handles one event of a webhook application's call. It takes the position in
-//! the documents from that event's state, and returns the next state with ordinary commands. It
-//! does no IO and has no clock: its driver makes at most one [`Request`] per event, so the record
-//! has the result of each request before the next is sent.
+//! callring's own interface for remote applications (docs/applications.md) sends each *event* of a
+//! call, such as `answered`, as JSON together with the application's `state`. The response has the
+//! next state and a list of *commands*, such as `play` or `dial`.
+//!
+//! An [`Interpreter`] computes that response from TwiML documents. It reads its place in the
+//! documents from the event's state. It does no IO and has no clock: its caller sends at most one
+//! [`Request`] per event, so the call's replicated record has the result of each request before the
+//! next is sent.
 
 mod announcement;
 mod coaching;

@@ -24,7 +24,7 @@ const NULL_FIELDS: &str = "address_sid bundle_sid date_created date_updated emer
 /// Returns a telephone number without its punctuation, or `None` for any other text.
 #[must_use]
 pub fn plain_number(text: &str) -> Option<String> {
-    // Programs add a plus to numbers that have one.
+    // Some applications prepend a plus to a number that already has one.
     let plain = text
         .replace([' ', '-', '.', '(', ')'], "")
         .replacen("++", "+", 1);
@@ -44,8 +44,8 @@ pub struct NumberingPlan {
 }
 
 impl NumberingPlan {
-    /// Returns the plan of North America for the code 1, and otherwise the one that E.164
-    /// recommends.
+    /// Returns the North American plan for the country code 1. For any other code, returns the
+    /// prefixes that E.164 recommends: 0 for national and 00 for international numbers.
     #[must_use]
     pub fn usual(country_code: &str) -> Self {
         let (national, international) = match country_code {
@@ -59,7 +59,8 @@ impl NumberingPlan {
         }
     }
 
-    /// Returns a plain number in E.164, unless it already is or its form is unknown.
+    /// Converts a number without punctuation to E.164. Returns `None` if it is already in that
+    /// form, is too short or too long, or has an unknown form.
     fn convert(&self, number: &str) -> Option<String> {
         if number.starts_with('+') || number.len() < SUBSCRIBER_DIGITS_MIN {
             return None;
@@ -75,7 +76,8 @@ impl NumberingPlan {
         {
             format!("{code}{rest}")
         } else if !has_national_prefix && (is_short || number.starts_with('0')) {
-            // It is too short to have a country code, or starts with 0 as no country code does.
+            // The number is national: it is too short to include a country code, or it starts with
+            // 0, which no country code does.
             format!("{code}{number}")
         } else if !is_short || number.starts_with(code) {
             // It already starts with a country code.
@@ -160,7 +162,8 @@ impl PhoneNumber {
 }
 
 impl Settings {
-    /// Returns a telephone number as the application gets it, or `None` for any other text.
+    /// Returns a telephone number without punctuation, and in E.164 if the numbering plan can
+    /// convert it. Returns `None` for text that is not a number.
     #[must_use]
     pub fn number(&self, text: &str) -> Option<String> {
         let plain = plain_number(text)?;

@@ -72,7 +72,7 @@ pub fn new_call(settings: &Settings, form: &Form, now: u64) -> Result<Value, Inv
     let caller_id = caller_uri(settings, form.get("CallerId").unwrap_or(from))
         .map_err(|reason| (INVALID_FROM, format!("From: {reason}")))?;
 
-    let mut warnings = form.ignored(CALL_PARAMS);
+    let mut warnings = form.unsupported_warnings(CALL_PARAMS);
     let application_verbs = form
         .get("ApplicationSid")
         .map(|_| vec![redirect_to(&settings.voice)]);
@@ -171,8 +171,9 @@ pub fn new_participant(
 }
 
 impl Interpreter<'_> {
-    /// Handles the first event of a call that the REST API has created. A participant waits in its
-    /// room while it rings.
+    /// Handles the first event of a call that the REST API has created. A new conference
+    /// participant runs its `<Dial><Conference>` at once, so that it waits in the room while its
+    /// endpoint rings.
     pub(crate) fn on_created(&mut self) {
         self.update_status(FIRST_LEG, "initiated", "initiated", Vec::new());
         if let Some(has_early_media) = self.session.early_media.take() {

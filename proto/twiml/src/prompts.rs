@@ -40,7 +40,8 @@ impl PromptCursor {
     }
 }
 
-/// Splits a text into parts that a speech server gets at once, if possible after a sentence.
+/// Splits a text into `say:` prompts of at most [`TEXT_BYTES_MAX`] bytes of text, if possible at
+/// the end of a sentence.
 fn speech_prompts(mut text: &str) -> Vec<String> {
     let mut parts = Vec::new();
     while !text.is_empty() {
@@ -112,26 +113,26 @@ fn next_prompts<'e>(
     verb: &'e Element,
     cursor: PromptCursor,
 ) -> Result<PromptList<'e>, String> {
-    let parts = if verb.name == "Gather" {
+    let elements = if verb.name == "Gather" {
         &verb.children[..]
     } else {
         std::slice::from_ref(verb)
     };
 
-    // The number of prompts, from the current part on, that earlier batches have played.
+    // The number of prompts, from the current element on, that earlier batches have played.
     let PromptCursor(mut skipped) = cursor;
     let mut list = PromptList::default();
     let mut bytes = 0;
-    for part in parts {
-        let prompts = prompts_of(document_url, part)?;
-        let loops = part
+    for element in elements {
+        let prompts = prompts_of(document_url, element)?;
+        let loops = element
             .number("loop")
             .map_or(1, |count| if count == 0 { LOOPS_MAX } else { count });
         let count = prompts.len() * loops as usize;
-        let is_say = part.name == "Say";
+        let is_say = element.name == "Say";
         let voice = Voice {
-            name: part.get("voice"),
-            language: part.get("language"),
+            name: element.get("voice"),
+            language: element.get("language"),
         };
 
         for prompt in (skipped..count).map(|index| &prompts[index % prompts.len()]) {
@@ -156,17 +157,18 @@ fn next_prompts<'e>(
 }
 
 impl Interpreter<'_> {
-    /// Runs a `Say`, `Play` or `Gather`. A part with an invalid URL is skipped with a warning.
+    /// Runs a `Say`, `Play` or `Gather`. A `Play` with an invalid URL is skipped with a warning,
+    /// also inside a `Gather`.
     pub(crate) fn start_prompts(
         &mut self,
         leg_name: &str,
         mut verb: Element,
     ) -> Result<(), String> {
         let document_url = self.leg(leg_name).program.url.clone();
-        let mut is_playable = |part: &Element| match prompts_of(&document_url, part) {
+        let mut is_playable = |element: &Element| match prompts_of(&document_url, element) {
             Ok(_) => true,
             Err(reason) => {
-                self.warn(part.fault(&format!("{reason}; skipping it")));
+                self.warn(element.fault(&format!("{reason}; skipping it")));
                 false
             }
         };
@@ -179,14 +181,16 @@ impl Interpreter<'_> {
 
         self.action(leg_name, &verb)?;
         self.check_speech(&mut verb)?;
-        self.play(leg_name, verb, PromptCursor::START);
+        self.play_next_batch(leg_name, verb, PromptCursor::START);
         Ok(())
     }
 
-    /// Plays the verb's prompts from `cursor` on. After the last, the verb has ended.
-    pub(crate) fn play(&mut self, leg_name: &str, verb: Element, cursor: PromptCursor) {
+    /// Plays the next batch of the verb's prompts, starting at `cursor`. If no prompt is left, a
+    /// `Gather` collects its input, and any other verb ends.
+    pub(crate) fn play_next_batch(&mut self, leg_name: &str, verb: Element, cursor: PromptCursor) {
         let is_first_batch = cursor == PromptCursor::START;
-        // The rest of a verb whose prompt has failed would fail in the same way.
+        // If a prompt of the previous batch has failed, the remaining prompts are skipped, because
+        // they would fail in the same way.
         let has_failed = !is_first_batch && self.event.get("prompt_failed").is_some();
         let from = if has_failed {
             PromptCursor::END
@@ -202,7 +206,8 @@ impl Interpreter<'_> {
         let count = prompts.len();
         let is_gather = verb.name == "Gather";
         if count == 0 && !is_gather {
-            // A verb without any prompt has taken no time, so the next gets an event of its own.
+            // A verb without any prompt has taken no time, so the next verb is deferred to a
+            // separate event.
             if is_first_batch {
                 self.defer(leg_name, Activity::Next);
             } else {

@@ -1,9 +1,9 @@
 //! Runs `Record`, and the recordings of a leg that `Dial` and the REST API start.
 //!
-//! All of them become a `record` command, and take their options from the attributes of an
-//! [`Element`]. A REST form is converted to such an element first. The command's name is a
-//! [`RecordingName`], so the `recorded` event and the upload can identify the recording's SID, leg
-//! and source from the name alone.
+//! Each recording becomes a `record` command, and takes its options from the attributes of an
+//! [`Element`]. The parameters of a REST request are first converted to the attributes of a `Dial`.
+//! The command's name is a [`RecordingName`], so the `recorded` event and the upload can identify
+//! the recording's SID, leg and `RecordingSource` from the name alone.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ const LENGTH_MAX_S: u64 = 14_400;
 pub(crate) const OUTBOUND_API: &str = "OutboundAPI";
 /// The `RecordingSource` of a recording that the REST API has started during a call.
 const REST_API: &str = "StartCallRecordingAPI";
-/// The parameters of such a recording that have an effect.
+/// The supported parameters of the REST request that starts a recording during a call.
 const START_PARAMS: &str = "RecordingChannels RecordingTrack RecordingStatusCallback \
                      RecordingStatusCallbackMethod RecordingStatusCallbackEvent";
 
@@ -73,14 +73,14 @@ impl RunningRecording {
 }
 
 /// Returns the attributes of a `Dial` that would start the recording of this form.
-fn options_of(form: &Form) -> Result<Element, Invalid> {
+fn recording_options(form: &Form) -> Result<Element, Invalid> {
     let mut form = form.clone();
     form.0.insert(0, ("Record".to_owned(), "true".to_owned()));
     form.call_options()
 }
 
 /// Returns the name and the channels of the recording that the attributes of `verb` request.
-fn describe(sid: &str, leg: &str, verb: &Element, source: &str) -> (RecordingName, u64) {
+fn name_and_channels(sid: &str, leg: &str, verb: &Element, source: &str) -> (RecordingName, u64) {
     let track = Track::of(verb.get("recordingTrack").unwrap_or_default());
     let is_dual = verb
         .get("record")
@@ -125,7 +125,12 @@ pub fn new_recording(
         ));
     }
 
-    let (name, channels) = describe(&recording.sid, leg, &options_of(&recording.form)?, REST_API);
+    let (name, channels) = name_and_channels(
+        &recording.sid,
+        leg,
+        &recording_options(&recording.form)?,
+        REST_API,
+    );
     let running = RunningRecording {
         name: name.to_string(),
         started_at: now,
@@ -141,8 +146,8 @@ pub(crate) fn recording_mode(verb: &Element) -> Option<&str> {
         .filter(|mode| !matches!(*mode, "do-not-record" | "false"))
 }
 
-/// Returns the arguments of the `record` command that end the recording of a `Record` verb, and
-/// that request its transcription.
+/// Returns the arguments of the `record` command that are specific to the `Record` verb: the
+/// conditions that end the recording, and the request for a transcription.
 fn record_arguments(verb: &Element, is_transcribed: bool) -> Value {
     // A `timeout` of zero means that silence does not end the recording.
     let silence =
@@ -181,8 +186,9 @@ impl Interpreter<'_> {
         params([("RecordingSid", sid), ("RecordingUrl", &url)])
     }
 
-    /// Sends a recording's callback if that subscribes to the event.
-    pub(crate) fn recording_callback(
+    /// Sends a recording's callback, if `callback` subscribes to the event. The callback for the
+    /// completion waits until the recording is stored.
+    pub(crate) fn send_recording_callback(
         &mut self,
         callback: &Callback,
         sid: &str,
@@ -213,7 +219,7 @@ impl Interpreter<'_> {
                 if callback.subscribes_to("completed") || callback.subscribes_to("absent") =>
             {
                 let effect = Effect::RecordingCallback(sid.to_owned(), request);
-                self.queue_effect_for(effect, Some(callback.events.clone()));
+                self.queue_effect_with_statuses(effect, Some(callback.events.clone()));
             }
             _ => {}
         }
@@ -239,9 +245,9 @@ impl Interpreter<'_> {
         )
     }
 
-    /// Records a leg as the attributes of `verb` and the `arguments` request. Returns the
-    /// recording's name.
-    fn record(
+    /// Adds the `record` command for a leg, with options from the attributes of `verb` and from
+    /// `arguments`, and sends the callback for the start. Returns the recording's name.
+    fn record_leg(
         &mut self,
         leg: &str,
         sid: &str,
@@ -250,7 +256,7 @@ impl Interpreter<'_> {
         mut arguments: Value,
     ) -> Result<String, String> {
         let callback = self.check_recording(leg, verb)?;
-        let (recording, channels) = describe(sid, leg, verb, source);
+        let (recording, channels) = name_and_channels(sid, leg, verb, source);
         let name = recording.to_string();
 
         arguments["name"] = json!(name);
@@ -270,7 +276,7 @@ impl Interpreter<'_> {
         if let Some(callback) = callback {
             let mut extra_params = self.owner_params(&recording);
             extra_params.extend(params([("RecordingChannels", &channels.to_string())]));
-            self.recording_callback(&callback, sid, extra_params, RecordingEvent::Started);
+            self.send_recording_callback(&callback, sid, extra_params, RecordingEvent::Started);
             self.session
                 .recording_callbacks
                 .insert(name.clone(), callback);
@@ -289,18 +295,19 @@ impl Interpreter<'_> {
 
     /// Starts the recording that the attribute `record` of a `Dial` requests, and returns its name.
     /// Returns `Ok(None)` if the verb requests none, or if the leg has ended.
-    pub(crate) fn record_call(
+    pub(crate) fn start_dial_recording(
         &mut self,
         leg_name: &str,
         verb: &Element,
         source: &str,
     ) -> Result<Option<String>, String> {
-        if recording_mode(verb).is_none() || !self.is_present(leg_name) {
+        if recording_mode(verb).is_none() || !self.has_dialog(leg_name) {
             return Ok(None);
         }
 
         let sid = self.new_recording_sid(leg_name, source);
-        let recording = self.record(leg_name, &sid, verb, source, json!({"max_s": LENGTH_MAX_S}));
+        let recording =
+            self.record_leg(leg_name, &sid, verb, source, json!({"max_s": LENGTH_MAX_S}));
         recording.map(Some)
     }
 
@@ -336,12 +343,12 @@ impl Interpreter<'_> {
 
     /// Starts the recording that a REST form requests. A failure becomes a warning.
     fn start_rest_recording(&mut self, leg: &str, sid: &str, form: &Form) {
-        let started = match options_of(form) {
-            Ok(verb) => self.record(leg, sid, &verb, REST_API, json!({"max_s": LENGTH_MAX_S})),
+        let started = match recording_options(form) {
+            Ok(verb) => self.record_leg(leg, sid, &verb, REST_API, json!({"max_s": LENGTH_MAX_S})),
             Err((_, reason)) => Err(reason),
         };
 
-        for warning in form.ignored(START_PARAMS) {
+        for warning in form.unsupported_warnings(START_PARAMS) {
             self.warn(warning);
         }
         if let Err(reason) = started {
@@ -358,8 +365,9 @@ impl Interpreter<'_> {
         }
     }
 
-    /// Handles `recorded`, whichever verb has started the recording.
-    pub(crate) fn report_recording(&mut self) {
+    /// Handles `recorded` for a recording from any source: removes the recording from the session,
+    /// and queues the callback for its completion.
+    pub(crate) fn on_recording_ended(&mut self) {
         let ended = self.event_text("name");
         self.session
             .running_recordings
@@ -381,7 +389,7 @@ impl Interpreter<'_> {
             self.leg(leg).recording_params = recording;
         }
         if let Some(callback) = callback {
-            self.recording_callback(
+            self.send_recording_callback(
                 &callback,
                 &name.sid,
                 self.owner_params(&name),
@@ -391,7 +399,7 @@ impl Interpreter<'_> {
     }
 
     /// Runs a `Record` verb.
-    pub(crate) fn start_record(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
+    pub(crate) fn run_record_verb(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
         // An invalid `action` or missing storage fails the verb now, before the beep.
         self.action(leg_name, &verb)?;
         self.check_recording(leg_name, &verb)?;
@@ -402,7 +410,7 @@ impl Interpreter<'_> {
         let is_transcribed = transcription::is_requested(&verb);
         let arguments = record_arguments(&verb, is_transcribed);
         let sid = self.new_recording_sid(leg_name, "RecordVerb");
-        let recording = self.record(leg_name, &sid, &verb, "RecordVerb", arguments)?;
+        let recording = self.record_leg(leg_name, &sid, &verb, "RecordVerb", arguments)?;
         if is_transcribed {
             self.await_transcription(leg_name, &verb, &recording);
         }
@@ -415,7 +423,7 @@ impl Interpreter<'_> {
     }
 
     /// Ends a `Record` verb, and requests its `action` with the recording's URL.
-    pub(crate) fn on_recorded(&mut self, leg_name: &str, verb: &Element) {
+    pub(crate) fn finish_record_verb(&mut self, leg_name: &str, verb: &Element) {
         let reason = self.event_text("why");
         let recording = match RecordingName::parse(self.event_text("name")) {
             Some(recording) if reason != "failed" => recording,

@@ -7,8 +7,9 @@
 //! - One request follows at most [`HTTP_REDIRECTS_MAX`] HTTP redirects.
 //! - An *instant* document requests the next without waiting for anything, for example by a lone
 //!   `Redirect`. After [`INSTANT_DOCUMENTS_MAX`] of them in a row, the request fails.
-//! - A verb that should take time can fail at once, which the previous limit does not catch. So
-//!   the first request after such a verb is paced, to one a second after a burst of ten.
+//! - A verb that should take time resets the count of instant documents, even if the verb then
+//!   fails at once. The first request after each verb that should take time is therefore *paced*:
+//!   it is limited to one a second, after a burst of ten.
 
 use serde_json::json;
 
@@ -66,7 +67,8 @@ pub(crate) fn verbs_of(target: &Target, reply: &Reply) -> Result<Document, Strin
 /// The rate limit of a leg's requests. It is a leaky bucket: each paced request moves
 /// `paced_until` one interval ahead, and a request waits while that is too far in the future.
 impl Leg {
-    /// Bounds `paced_until`, because the clock of a previous owner may have been ahead.
+    /// Bounds `paced_until`. It may have been set by a node that owned the call before a failover,
+    /// and whose clock was ahead.
     fn clamp_pacing(&mut self, now: u64) {
         let latest = now + BURST_ALLOWANCE_MS + REQUEST_INTERVAL_MS;
         self.paced_until = self.paced_until.min(latest);
@@ -74,7 +76,8 @@ impl Leg {
 
     /// Returns for how many ms this request must wait.
     fn request_delay_ms(&self, fetch: &Fetch, now: u64) -> u64 {
-        // A caller's digits never wait, and instant documents have a limit of their own.
+        // A request with a caller's digits is never delayed. Neither is one from an instant
+        // document, because `INSTANT_DOCUMENTS_MAX` limits those.
         let has_digits = fetch
             .params
             .iter()
@@ -86,7 +89,7 @@ impl Leg {
         self.paced_until.saturating_sub(now + BURST_ALLOWANCE_MS)
     }
 
-    /// Counts a document that has arrived against both limits.
+    /// Counts a received document towards the rate limit and the limit on instant documents.
     fn count_document(&mut self, now: u64) {
         if self.instant_documents == 0 {
             self.paced_until = self.paced_until.max(now) + REQUEST_INTERVAL_MS;
@@ -97,8 +100,8 @@ impl Leg {
 
 impl Interpreter<'_> {
     /// Returns the request whose result [`Self::on_reply`] needs, if there is one, and its
-    /// idempotency token. Two sides of a partition that continue from the same verb compute the
-    /// same token.
+    /// idempotency token. If both sides of a network partition continue the call from the same
+    /// verb, they compute the same token, so the application can detect the duplicate.
     #[must_use]
     pub fn request(&self) -> Option<(Request, String)> {
         let (leg, fetch) = self.fetching.as_ref()?;
@@ -112,7 +115,7 @@ impl Interpreter<'_> {
 
     /// Requests the leg's next document: now if possible, and otherwise from the leg's timer.
     pub(crate) fn fetch(&mut self, leg_name: &str, mut fetch: Fetch) {
-        if !self.is_present(leg_name) {
+        if !self.has_dialog(leg_name) {
             self.leg(leg_name).activity = Activity::Ending;
             // A request with parameters reports the end of a verb, which the application gets even
             // after the hang-up. It becomes a callback, because no document can run any more.
@@ -129,7 +132,7 @@ impl Interpreter<'_> {
         leg.clamp_pacing(now);
         let delay_ms = leg.request_delay_ms(&fetch, now);
 
-        if delay_ms == 0 && self.has_no_output() && !self.is_interrupted(leg_name) {
+        if delay_ms == 0 && self.has_no_output() && !self.has_interrupting_update(leg_name) {
             self.fetching = Some((leg_name.to_owned(), fetch));
             self.has_fetched = true;
         } else {
@@ -138,7 +141,8 @@ impl Interpreter<'_> {
         }
     }
 
-    /// Requests the `action` of a verb that has ended, with these parameters.
+    /// Requests the `action` of a verb that has ended, with these parameters. If the verb has no
+    /// `action`, `without_action` determines how the leg continues.
     pub(crate) fn finish_verb(
         &mut self,
         leg_name: &str,
@@ -159,7 +163,9 @@ impl Interpreter<'_> {
                 url: document_url.clone(),
                 is_get: verb.get("method") == Some("GET"),
             },
-            // The next verb must not receive the events of commands that this verb has stopped.
+            // This event has already produced output, such as commands that stop what the verb has
+            // started. The next verb is deferred, so that it does not receive the events that those
+            // commands cause.
             None if !self.has_no_output() => return self.defer(leg_name, Activity::Next),
             None => return self.run_next_verb(leg_name),
         };
@@ -190,7 +196,7 @@ impl Interpreter<'_> {
 
         let method = fetch.target.method();
         let status = reply.status;
-        self.note(leg_name, &format!("{method} {shown_url} returned {status}"));
+        self.add_note(leg_name, &format!("{method} {shown_url} returned {status}"));
         for cookie in &reply.cookies {
             if !self.session.cookies.set(&fetch.target.url, cookie, now) {
                 self.warn(format!(
@@ -201,7 +207,7 @@ impl Interpreter<'_> {
 
         match reply.redirect(&fetch.target) {
             Some(location) => self.follow_redirect(leg_name, fetch, location),
-            None if (200..300).contains(&status) => self.load(leg_name, &fetch, &reply),
+            None if (200..300).contains(&status) => self.run_document(leg_name, &fetch, &reply),
             None => {
                 let reason = format!("the status is {status}");
                 self.fail(leg_name, &fetch, ErrorCode::RetrievalFailed, &reason);
@@ -231,8 +237,8 @@ impl Interpreter<'_> {
         }
     }
 
-    /// Runs a successful response.
-    fn load(&mut self, leg_name: &str, fetch: &Fetch, reply: &Reply) {
+    /// Parses a 2xx response into the leg's new document, and starts its first verb.
+    fn run_document(&mut self, leg_name: &str, fetch: &Fetch, reply: &Reply) {
         let now = self.now;
         let leg = self.leg(leg_name);
         leg.count_document(now);
@@ -265,7 +271,7 @@ impl Interpreter<'_> {
         self.run_next_verb(leg_name);
     }
 
-    /// Continues after a verb that cannot be run, and without which the document makes no sense.
+    /// Fails the leg's whole document because one of its verbs cannot run.
     pub(crate) fn fail_verb(&mut self, leg_name: &str, verb: &Element, reason: &str) {
         let target = Target {
             url: self.leg(leg_name).program.url.clone(),
@@ -279,7 +285,9 @@ impl Interpreter<'_> {
         );
     }
 
-    /// Continues after the failure of a request or of its document.
+    /// Handles the failure of a request or of its document. A conference participant stays in its
+    /// room. Any other leg continues with its fallback URL if possible. Otherwise the leg is hung
+    /// up or, if it is the call's only leg, the `fallback` commands from the settings run.
     fn fail(&mut self, leg_name: &str, fetch: &Fetch, code: ErrorCode, reason: &str) {
         let reason = match fetch.target.shown() {
             // A document without a URL was passed to the REST API in the parameter `Twiml`.
@@ -298,8 +306,9 @@ impl Interpreter<'_> {
             fallback.filter(|target| !fetch.is_fallback && target.url != fetch.target.url);
 
         if leg.room.is_some() {
-            // Only a side document has failed, so the participant stays in its conference.
-            self.on_room_document_ended(leg_name);
+            // Only the document of `waitUrl`, `HoldUrl` or `AnnounceUrl` has failed, so the
+            // participant stays in its conference.
+            self.on_side_document_ended(leg_name);
         } else if let Some(target) = fallback {
             // The fallback URL gets the failed request's parameters and supplies a new document.
             let mut extra_params = fetch.params.clone();

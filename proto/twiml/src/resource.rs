@@ -36,7 +36,7 @@ pub fn complete_resource(account_sid: &str, mut base_fields: Value) -> Value {
         Some(SidKind::Call) => json!({
             "from_formatted": base_fields["from"],
             "to_formatted": base_fields["to"],
-            // A call that has ended without an answer has started when it was created.
+            // An ended call that was never answered gets its creation time as `start_time`.
             "start_time": match base_fields["end_time"] {
                 Value::Null => None,
                 _ => first_date(&["start_time", "date_created"]),
@@ -186,7 +186,9 @@ impl CallState {
         noun.filter(|noun| noun.name == "Conference" && room_name(&noun.text) == room_name(room))
     }
 
-    /// Returns the name that the application has given to this room of a leg.
+    /// Returns the conference's name as the leg's `Conference` element spells it. `room` may be a
+    /// shortened form of that name. Returns `None` if the leg is neither in that room nor about to
+    /// enter it.
     #[must_use]
     pub fn friendly_name(&self, leg: &str, room: &str) -> Option<&str> {
         Some(&self.conference_of(leg, room)?.text)

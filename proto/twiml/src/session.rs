@@ -1,8 +1,9 @@
 //! The state of a TwiML call, which is the application state in the call's replicated record.
 //!
-//! The state is read from JSON for each event and written back afterwards, so a successor can
-//! continue in the same verb. Nodes of other releases read it too, which fixes the JSON names.
-//! Most fields are omitted at their default value, because the state's size is limited.
+//! The state is read from JSON for each event and written back afterwards, so that after a failover
+//! the call's next owner continues in the same verb. Nodes of other releases read the state too, so
+//! the JSON names must not change. Most fields are omitted at their default value, because the
+//! state's size is limited.
 //!
 //! A [`Session`] has a [`Leg`] for each party. A leg has a [`Program`], the verbs of its document
 //! that have not started, and an [`Activity`], which is the verb or step that it is in. While it is
@@ -45,12 +46,15 @@ pub(crate) struct Session {
     /// The unfinished transcriptions, by the name of their recording.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) transcriptions: BTreeMap<String, Transcription>,
+    /// The conference callbacks that wait for their `SequenceNumber`.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) sequencer: Sequencer,
-    /// Set until the first event of a new participant: whether its room gets its early media.
+    /// Whether the conference receives the early media of a participant that the REST API has
+    /// created. It is `None` for other calls, and after the participant's first event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) early_media: Option<bool>,
-    /// The room that a leg has left last, for the callbacks at its end.
+    /// The conference that a leg has most recently left. The call may still have to send callbacks
+    /// for that conference, such as `conference-end`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_room: Option<Room>,
     /// The conferences whose end is reported once its reason has been read.
@@ -102,7 +106,8 @@ pub(crate) struct Program {
 #[serde(default)]
 pub(crate) struct Fetch {
     pub(crate) target: Target,
-    /// The parameters besides those of the leg. If there are any, it reports the end of a verb.
+    /// The parameters in addition to the leg's own. If there are any, the request reports the end
+    /// of a verb.
     pub(crate) params: Params,
     /// Whether it requests the fallback URL, after another request has failed.
     pub(crate) is_fallback: bool,
@@ -124,7 +129,8 @@ impl Fetch {
 pub(crate) struct Dialling {
     /// The verb, with the nouns that are still to be dialled.
     pub(crate) verb: Element,
-    /// Whether a callee is bridged only after its own verbs.
+    /// Whether a noun has `url` or `sendDigits`, so that a callee runs those verbs before it is
+    /// bridged.
     pub(crate) is_screened: bool,
     /// The leg that is bridged.
     pub(crate) bridged: Option<String>,
@@ -163,8 +169,9 @@ pub(crate) struct Stream {
     pub(crate) callback: Option<Target>,
 }
 
-/// The callbacks of a conference. The first participant that has any stores them in a shared
-/// record, and all later participants use those.
+/// The callback URLs of a conference. The first participant that has any stores them in a *shared
+/// record*, a named value that all calls of the cluster can read. All later participants use the
+/// stored URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RoomCallbacks {
     pub(crate) status: Option<Callback>,
@@ -180,7 +187,8 @@ pub(crate) struct Room {
     /// The `conference_id`. It is empty until the leg has entered.
     pub(crate) id: String,
     pub(crate) callbacks: RoomCallbacks,
-    /// Whether the callbacks of the room have been read, and the entry was reported.
+    /// Whether the shared [`RoomCallbacks`] have been read, and the leg's entry has been reported
+    /// to them.
     #[serde(rename = "is_reported")]
     pub(crate) is_entry_reported: bool,
     pub(crate) has_started: bool,
@@ -192,8 +200,8 @@ pub(crate) struct Room {
     /// The leg's own document, while a *side document* runs: that of `waitUrl`, `HoldUrl` or
     /// `AnnounceUrl`.
     pub(crate) suspended: Option<Program>,
-    /// Whether the running side document is that of `AnnounceUrl`. The one of `waitUrl` or
-    /// `HoldUrl` starts again after it.
+    /// Whether the running side document came from `AnnounceUrl`. When it ends, the document from
+    /// `waitUrl` or `HoldUrl` starts again.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_announcing: bool,
     /// The parameters for `conference-end`, in case the leg's exit has ended the conference: the
@@ -204,7 +212,8 @@ pub(crate) struct Room {
     /// `None` if there is no record, as for a call's first leg.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) coached: Option<(String, serde_json::Value)>,
-    /// The name of the `Dial`'s own recording. A state of 0.1.1 lacks it.
+    /// The name of the recording that the attribute `record` of the `Dial` has started. A state
+    /// that release 0.1.1 has written lacks this field.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) recording: Option<String>,
 }
@@ -232,7 +241,7 @@ pub(crate) struct Leg {
     /// The leg that has dialled it.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) parent: Option<String>,
-    /// Whether it still belongs to that leg's `Dial`.
+    /// Whether it still belongs to the `Dial` of its `parent`.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_callee: bool,
     /// Whether the REST API has replaced its verbs before its answer.
@@ -263,16 +272,19 @@ pub(crate) struct Leg {
     /// been complete at the steady rate.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) paced_until: u64,
-    /// A `Dial` whose `record` and `timeLimit` apply from the answer of an outbound call.
+    /// The recording options and the time limit of a call that the REST API has created, as the
+    /// attributes of a `Dial`. They are applied when the leg answers.
     #[serde(rename = "on_answer", skip_serializing_if = "is_default")]
     pub(crate) options_at_answer: Option<Element>,
-    /// The parameters of that recording for its last status callback, once the recording has ended.
+    /// The parameters of the recording that `options_at_answer` has started, once that recording
+    /// has ended. The leg's last status callback includes them.
     #[serde(rename = "recording", skip_serializing_if = "is_default")]
     pub(crate) recording_params: Params,
-    /// Its unnamed stream: that of a `Connect`, or of a `Start` that 0.1.1 has run.
+    /// The stream whose commands and events have no name. A `Connect` starts it, and so does a
+    /// `Start` in release 0.1.1.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) stream: Option<Stream>,
-    /// The streams of its `Start` verbs, oldest first.
+    /// The listen-only streams that its `Start` verbs have opened, oldest first.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) listeners: Vec<Stream>,
     #[serde(skip_serializing_if = "is_default")]

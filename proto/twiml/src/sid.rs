@@ -1,6 +1,8 @@
 //! Twilio's identifiers (SIDs), which are two letters and 32 hexadecimal digits.
 //!
-//! No table maps SIDs to objects. The digits encode the object, so any member can resolve a SID:
+//! No table maps SIDs to objects. The digits encode the object, so any node can resolve a SID. In
+//! the table, the *call key* is callring's 128-bit identifier for a call, and a *room* is
+//! callring's conference.
 //!
 //! | Prefix | Digits |
 //! |---|---|
@@ -85,7 +87,8 @@ pub fn call_sid(key: &str, leg: u16) -> String {
     )
 }
 
-/// Returns the name of the room of a conference. A name that is too long for that ends with a hash.
+/// Returns the name of the room for a conference's `FriendlyName`. A name that exceeds the 64 bytes
+/// of a room name is shortened, and ends with a hash of the full name.
 #[must_use]
 pub fn room_name(friendly_name: &str) -> String {
     if friendly_name.len() <= ROOM_BYTES_MAX {
@@ -116,7 +119,7 @@ pub(crate) fn conference_id_of(sid: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-/// Returns how the SIDs of the recordings of a call or a conference begin.
+/// Returns the prefix that the SIDs of all recordings of the call or conference `owner_sid` share.
 #[must_use]
 pub fn recording_prefix(owner_sid: &str) -> String {
     format!("RE{:016x}", digest(owner_sid))

@@ -28,7 +28,7 @@ impl Interpreter<'_> {
             ("StreamEvent", event),
             ("Timestamp", &date(self.now)),
         ]);
-        if !self.is_present(leg_name) {
+        if !self.has_dialog(leg_name) {
             extra_params.extend(params([("CallStatus", "completed")]));
         }
         extra_params.extend(error.map(|error| ("StreamError".to_owned(), error.to_owned())));
@@ -39,14 +39,15 @@ impl Interpreter<'_> {
         )));
     }
 
-    /// Returns whether the leg has an unnamed stream when it starts a verb. That is so only in a
-    /// call from release 0.1.1, which runs a `Start` as an unnamed stream.
+    /// Returns whether the leg has an unnamed stream. At the start of a verb, that happens only in
+    /// a call that was taken over from release 0.1.1, which runs a `Start` as an unnamed stream.
     pub(crate) fn has_legacy_stream(&self, leg_name: &str) -> bool {
         let leg = self.session.legs.get(leg_name);
         leg.is_some_and(|leg| leg.stream.is_some())
     }
 
-    /// Ends that stream for a verb that needs its place, and then runs the verb again.
+    /// Stops the unnamed stream that release 0.1.1 has started, to make way for `verb`. The verb is
+    /// queued again, and runs in a later event.
     pub(crate) fn stop_legacy_stream(&mut self, leg_name: &str, verb: &Element) {
         self.warn(format!(
             "line {}: <{}> ends the <Stream> that an earlier release has started",
@@ -57,7 +58,8 @@ impl Interpreter<'_> {
         self.defer(leg_name, Activity::Next);
     }
 
-    /// Reads a `Stream` noun. An event starts at most one, so its ID makes the SID unique.
+    /// Reads a `Stream` noun. An event starts at most one stream, so the event's ID makes the SID
+    /// unique.
     fn new_stream(&mut self, leg_name: &str, noun: &Element) -> Stream {
         let callback =
             self.optional_target(leg_name, noun, "statusCallback", "statusCallbackMethod");
@@ -106,7 +108,7 @@ impl Interpreter<'_> {
             self.mark_answered(leg_name);
         }
 
-        self.stop_streams(leg_name, |running| running.name == stream.name);
+        self.stop_matching_streams(leg_name, |running| running.name == stream.name);
         let others = self
             .leg(leg_name)
             .listeners
@@ -133,7 +135,11 @@ impl Interpreter<'_> {
     }
 
     /// Stops the leg's streams that match. Returns whether there are any.
-    fn stop_streams(&mut self, leg_name: &str, matches: impl Fn(&&Stream) -> bool) -> bool {
+    fn stop_matching_streams(
+        &mut self,
+        leg_name: &str,
+        matches: impl Fn(&&Stream) -> bool,
+    ) -> bool {
         let leg = self.leg(leg_name);
         let unnamed = leg
             .stream
@@ -155,19 +161,19 @@ impl Interpreter<'_> {
     }
 
     /// Runs `Stop`. Without a name, it stops all streams of the leg.
-    pub(crate) fn stop_stream(&mut self, leg_name: &str, verb: &Element) {
+    pub(crate) fn run_stop_verb(&mut self, leg_name: &str, verb: &Element) {
         let wanted = verb.children[0].get("name");
         let is_wanted = |stream: &&Stream| {
             wanted.is_none_or(|wanted| wanted == stream.name || wanted == stream.sid)
         };
-        if !self.stop_streams(leg_name, is_wanted) {
+        if !self.stop_matching_streams(leg_name, is_wanted) {
             let line = verb.line;
             self.warn(format!("line {line}: <Stop> names no running stream"));
         }
         self.defer(leg_name, Activity::Next);
     }
 
-    /// Handles the end of a stream. That of the unnamed stream also ends the leg's `Connect`.
+    /// Handles the end of a stream. If it is the unnamed stream, the leg's `Connect` ends too.
     pub(crate) fn on_streamed(&mut self, leg_name: &str) {
         let error = self.event["error"].as_str();
         let listener = self.event["name"].as_str();

@@ -30,7 +30,8 @@ pub(crate) fn is_requested(verb: &Element) -> bool {
 }
 
 impl Interpreter<'_> {
-    /// Expects the transcription of the recording with this name.
+    /// Adds an empty transcription for the recording with this name, to which later `transcribed`
+    /// events append their text.
     pub(crate) fn await_transcription(&mut self, leg: &str, verb: &Element, recording: &str) {
         let transcription = Transcription {
             callback: self.optional_target(leg, verb, "transcribeCallback", ""),

@@ -29,12 +29,12 @@ pub struct Update {
     pub leg: String,
     /// The parameters for the call or the participant.
     pub form: Form,
-    /// The legs whose pending requests to the application this update aborts. The call reads this
-    /// field before the interpreter gets the signal.
+    /// The legs whose pending requests to the application this update aborts. The call's event
+    /// queue reads this field as soon as the signal arrives, before the interpreter gets it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub interrupts: Vec<String>,
-    /// An update of a recording. It has a form of its own, because release 0.1.1 would take a
-    /// `Status` in `form` for a hang-up.
+    /// An update of a recording. It has a separate form, because a node of release 0.1.1 would
+    /// interpret a `Status` in `form` as a request to hang up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recording: Option<RecordingUpdate>,
 }
@@ -61,7 +61,8 @@ impl Update {
         json!({"twilio": self})
     }
 
-    /// Returns whether it changes more than a participant, which needs the right to place calls.
+    /// Returns whether the update changes more than the options of a conference participant. Its
+    /// sender then needs the right to place calls.
     #[must_use]
     pub fn changes_call(&self) -> bool {
         self.form.updates_call() || self.recording.is_some() || !self.interrupts.is_empty()
@@ -69,8 +70,8 @@ impl Update {
 }
 
 impl Form {
-    /// Returns whether this update changes more than a participant. It can then give the call a
-    /// document, which can dial.
+    /// Returns whether this form has a parameter that updates the call itself, as opposed to a
+    /// conference participant. Such an update can give the call a new document, which can dial.
     #[must_use]
     pub fn updates_call(&self) -> bool {
         UPDATE_CALL
@@ -78,7 +79,8 @@ impl Form {
             .any(|name| self.get(name).is_some())
     }
 
-    /// Returns whether this update ends the leg's verb.
+    /// Returns whether this update ends the leg's current verb, by hanging the leg up or by giving
+    /// it a new document.
     #[must_use]
     pub fn interrupts(&self, is_answered: bool) -> bool {
         match self.get("Status") {
@@ -105,7 +107,7 @@ pub fn check_update(form: &Form) -> Result<(), Invalid> {
 impl Interpreter<'_> {
     /// Applies an update from the REST API.
     pub(crate) fn on_signal(&mut self, body: &Value) {
-        let exists = |leg: &str| self.is_present(leg) && self.session.legs.contains_key(leg);
+        let exists = |leg: &str| self.has_dialog(leg) && self.session.legs.contains_key(leg);
         let Some(update) = Update::of_signal(body).filter(|update| exists(&update.leg)) else {
             let warning = "a signal is not an update of a leg that exists, and is ignored";
             return self.warn(warning.to_owned());
@@ -113,12 +115,13 @@ impl Interpreter<'_> {
 
         let leg_name = &*update.leg;
         let form = &update.form;
-        self.note(leg_name, "updated through the REST API");
+        self.add_note(leg_name, "updated through the REST API");
         if let Some(recording) = &update.recording {
             return self.update_recording(leg_name, recording);
         }
 
-        let mut warnings = form.ignored(&format!("{UPDATE_CALL} {UPDATE_PARTICIPANT}"));
+        let mut warnings =
+            form.unsupported_warnings(&format!("{UPDATE_CALL} {UPDATE_PARTICIPANT}"));
         let verbs = form.verbs(&mut warnings).unwrap_or_default();
         for warning in warnings {
             self.warn(warning);
@@ -126,7 +129,7 @@ impl Interpreter<'_> {
         self.update_leg_options(leg_name, form);
 
         match (form.get("Status"), verbs) {
-            (Some(status), _) => self.end_leg(leg_name, status),
+            (Some(status), _) => self.hang_up_for_status(leg_name, status),
             (None, Some(verbs)) => {
                 self.reseed_tokens(leg_name);
                 self.replace_verbs(leg_name, verbs);
@@ -152,7 +155,7 @@ impl Interpreter<'_> {
     }
 
     /// Hangs a leg up for an update with this `Status`.
-    fn end_leg(&mut self, leg_name: &str, status: &str) {
+    fn hang_up_for_status(&mut self, leg_name: &str, status: &str) {
         let leg = self.leg(leg_name);
         let is_answered = leg.answered_at.is_some();
         let is_between_verbs = matches!(leg.activity, Activity::Next | Activity::Fetch(_));
@@ -172,11 +175,12 @@ impl Interpreter<'_> {
 
     /// Restarts the numbers in the leg's idempotency tokens from the update's ID.
     ///
-    /// The sides of a partition can apply the update after different numbers of documents. This
-    /// gives both the same tokens afterwards.
+    /// During a network partition, two nodes may run the same call, and may apply the update after
+    /// different numbers of requests. Restarting the count gives both nodes the same tokens
+    /// afterwards.
     fn reseed_tokens(&mut self, leg_name: &str) {
         if let Some(id) = self.event["signal_id"].as_str() {
-            // Only 31 bits are used, which leaves room to count on.
+            // Only 31 bits are used, so that later increments do not overflow the `u32`.
             self.leg(leg_name).token_number = (digest(id) >> 33) as u32;
         }
     }
@@ -195,9 +199,10 @@ impl Interpreter<'_> {
         }
     }
 
-    /// Interrupts a leg's verb, whose action is not requested, and runs these instead.
+    /// Stops the leg's current verb without requesting its `action`, and runs `verbs` instead.
     pub(crate) fn replace_verbs(&mut self, leg_name: &str, verbs: Vec<Element>) {
-        // The leg's answer may be queued behind this update, and then starts the verbs.
+        // A dialled leg that is still ringing only stores the verbs. Its `answered` event, which
+        // may already be queued behind this update, starts them.
         let leg = self.leg(leg_name);
         let is_ringing = leg.direction != "inbound" && leg.answered_at.is_none();
         if leg.is_callee && !is_ringing {
@@ -206,7 +211,7 @@ impl Interpreter<'_> {
             self.on_callee_ended(leg_name);
         }
 
-        self.stop_dial(leg_name);
+        self.tear_down_dial(leg_name);
         if let Some(room) = self.leg(leg_name).room.take() {
             self.leave_room(leg_name, room);
             self.command_for(leg_name, "stop", json!({"what": "conference"}));

@@ -160,8 +160,9 @@ fn check_value(attribute_rules: &str, name: &str, value: &str) -> Result<String,
     }
 }
 
-/// Returns why an element whose parts are valid must be skipped.
-fn fault(element: &Element) -> Option<&'static str> {
+/// Returns why an element must be skipped although its attributes and children have been checked,
+/// or `None` if it can run.
+fn skip_reason(element: &Element) -> Option<&'static str> {
     let has_text = !element.text.is_empty();
     Some(match &*element.name {
         "Play" if !has_text && element.get("digits").is_none() => "needs a URL or digits",
@@ -222,7 +223,7 @@ fn check_children(
         }
 
         check(&mut child, warnings)?;
-        match fault(&child) {
+        match skip_reason(&child) {
             Some(fault) => warnings.push(format!("{start} {fault}, and is skipped")),
             None => element.children.push(child),
         }

@@ -77,8 +77,8 @@ impl Target {
         if self.is_get { "GET" } else { "POST" }
     }
 
-    /// Returns whether its name is that of an audio file, which is played without a request for a
-    /// document.
+    /// Returns whether the URL's path ends in `.mp3` or `.wav`. Such a URL is played as audio, and
+    /// is not requested as a document.
     #[must_use]
     pub fn is_audio(&self) -> bool {
         let path = self.shown().to_ascii_lowercase();
@@ -125,7 +125,8 @@ pub struct Request {
 }
 
 impl Request {
-    /// Returns its URL, which has the parameters of a GET, and `USER:PASSWORD` if that had any.
+    /// Returns the URL to request, and `USER:PASSWORD` if the target's URL had credentials. For a
+    /// GET, the URL includes the parameters.
     #[must_use]
     pub fn url(&self) -> (String, Option<String>) {
         let (text, login) = self.target.split_login();
@@ -178,7 +179,7 @@ pub struct Reply {
     pub location: Option<String>,
     /// The values of its Set-Cookie headers.
     pub cookies: Vec<String>,
-    /// Its body. That of audio is not needed.
+    /// Its body, which may be left empty for an audio response.
     pub body: Vec<u8>,
 }
 
@@ -209,7 +210,7 @@ pub struct Queued {
     pub token: String,
     /// When it was queued, in ms since the Unix epoch.
     pub at: u64,
-    /// Whether the call holds it back while it has recordings to upload.
+    /// Whether the effect waits until the call has uploaded its recordings.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_uploads: bool,
     /// The values of `RecordingStatus` that a recording's callback subscribes to. `None` means all.
@@ -225,8 +226,9 @@ pub struct Queued {
 pub enum Effect {
     /// Sends a request whose response is not used.
     Callback(Request),
-    /// Does the same once the recording with this SID is stored, with its status and duration.
+    /// Sends a callback once the recording with this SID is stored, and adds the recording's status
+    /// and duration to it.
     RecordingCallback(String, Request),
-    /// Stores the resource of a leg or a conference that has ended.
+    /// Stores the REST resource of an ended leg, an ended conference or a finished transcription.
     Archive(Value),
 }
