@@ -1,20 +1,22 @@
-//! Selects the channels of a room that receive some audio.
+//! Selects the channels of a conference room that receive some audio. A *channel* is the RTP of one
+//! participant.
 
 /// The channels that receive a prompt or a channel's audio. A channel never receives its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Audience {
-    /// All others, and the recording.
+    /// All channels other than the sender, and the room's recording.
     Room,
     /// Only the channel with this ID.
     One(u64),
     /// Only the channels with these IDs.
     Two(u64, u64),
-    /// None.
+    /// No channel.
     Nobody,
 }
 
 impl Audience {
-    /// Returns the IDs of a private audience, each once and in ascending order.
+    /// Returns the channel IDs of `One` or `Two`, each once and in ascending order. The other
+    /// audiences have none.
     pub(crate) fn targets(self) -> impl Iterator<Item = u64> {
         let targets = match self {
             Self::One(id) => [Some(id), None],

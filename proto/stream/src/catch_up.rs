@@ -1,15 +1,17 @@
 //! Decides which of a bot's audio is dropped to remove the delay that a pause has caused.
 //!
-//! A *pause* is a time in which the bot's audio stays queued, as during an application's prompt. A
-//! bot that sends in real time never lets its queue drain, so each pause would delay it for good.
-//! Silence and continuous background noise are therefore dropped from the end of the queue as they
-//! arrive, until the queue is as long as it would be without pauses. That length is the bot's
-//! *lead*: how far it has sent ahead of real time.
+//! A *bot* is the WebSocket server that sends audio for a call. A *pause* is a time in which the
+//! bot's audio stays queued, as during an application's prompt. A bot that sends in real time never
+//! lets its queue drain, so each pause would delay its audio permanently. Silence and continuous
+//! background noise are therefore dropped from the end of the queue as they arrive, until the queue
+//! is as long as it would be without pauses. That length is the bot's *lead*: how far it has sent
+//! ahead of real time.
 //!
 //! A bot with a short lead is *paced*. One with a long lead has sent a *burst*, such as a whole
 //! sentence at once, and more of its silence is kept.
 //!
-//! All lengths are in samples, and positions are those of [`crate::playout::Playout`].
+//! All lengths are in samples. A *position* counts the samples of the bot's audio from its start,
+//! as in [`crate::playout::Playout`]. A *slot* is a numbered 20 ms interval of the clock.
 
 use std::ops::Range;
 
@@ -33,7 +35,7 @@ const UNDERRUN_MAX: u64 = 200 * SAMPLES_PER_MS;
 struct UnbrokenSound {
     /// The position of its first sample.
     start: u64,
-    /// Includes what has been dropped.
+    /// Its length, including the samples that have been dropped.
     length: u64,
 }
 
@@ -52,7 +54,7 @@ pub(crate) struct CatchUp {
     protected_until: u64,
     /// The position after the last audio that is not quiet.
     sound_end: u64,
-    /// The length of the quiet audio that has arrived since then.
+    /// The length of the quiet audio that has arrived since `sound_end`.
     quiet_length: u64,
     /// The unbroken sound at the end of the queue, if there is one.
     unbroken: Option<UnbrokenSound>,
@@ -109,8 +111,9 @@ impl CatchUp {
             return 0;
         }
 
-        // The queue keeps its lead, unless silence arrives during a pause. Such silence can come
-        // early, as after a stall, and would remain as a delay.
+        // Normally the queue stays at least as long as `lead`. That minimum does not apply to
+        // silence that arrives during a pause: it can arrive early, as after a stall, and would
+        // then remain in the queue as a delay.
         let is_silent_in_pause = self.is_paused && self.quiet_length >= FRAME;
         let min_length = if is_silent_in_pause { 0 } else { self.lead };
         let min_end = self.protected_until.max(queue.start + min_length);
@@ -160,8 +163,8 @@ impl CatchUp {
         }
     }
 
-    /// Returns whether only the end of a finished sentence is queued. A gap behind it would delay
-    /// the bot's next response.
+    /// Returns whether the bot has finished a sentence, and at most [`GAP_KEPT`] of it is still
+    /// queued. Silence that is kept after that sentence would only delay the bot's next response.
     const fn is_finishing(&self, queue: &Range<u64>) -> bool {
         self.quiet_length > GAP_KEPT && self.sound_end <= queue.start + GAP_KEPT
     }

@@ -3,6 +3,9 @@
 //! Received audio passes through a jitter buffer, from which the mixer takes one frame per 20 ms
 //! slot. In the other direction, the channel encodes the participant's mix, or sends a queued DTMF
 //! digit in its place. It sends to the address from which its audio arrives.
+//!
+//! The RTP is exchanged with a *media engine*, the relay between callring and the participant's
+//! endpoint. A [`Route`] has the engine's address and payload types.
 
 use std::net::SocketAddr;
 
@@ -40,7 +43,8 @@ impl Channel {
 
     /// Returns the channels that receive the result of [`Self::pop`].
     pub(crate) fn audience(&self) -> Audience {
-        // An endpoint that has put the call on hold may send its own music.
+        // A channel that is paused or muted in either direction contributes nothing, because an
+        // endpoint that has put the call on hold may send its own music.
         let is_silent = self.route.is_paused || self.route.muted.contains(&true);
         if is_silent && self.ringback.is_none() {
             Audience::Nobody
@@ -49,7 +53,8 @@ impl Channel {
         }
     }
 
-    /// Returns where its packets go, unless it receives no audio.
+    /// Returns the address to which the channel sends, or `None` while the participant is to
+    /// receive no audio.
     fn destination(&self) -> Option<SocketAddr> {
         if self.route.is_paused || self.route.muted[OUTBOUND] {
             return None;
@@ -98,8 +103,9 @@ impl Channel {
         let buffer = &mut self.buffer;
         let codes = packet.payload.iter().copied();
         match packet.payload_type {
-            // A digit has started. An engine passes on the start of an in-band digit before it has
-            // detected it, so the buffered audio is discarded.
+            // A digit has started. If the endpoint has sent it as a tone, the engine has forwarded
+            // the start of that tone as audio before detecting the digit. The buffered audio is
+            // discarded, so that the tone does not reach the room.
             events if events == self.route.event_payload_type => buffer.clear(),
             PCMU => buffer.push(packet.ssrc, packet.timestamp, codes.map(from_ulaw)),
             PCMA => buffer.push(packet.ssrc, packet.timestamp, codes.map(from_alaw)),

@@ -138,7 +138,8 @@ impl Concealer {
         }
     }
 
-    /// Cross-fades to the next frame, because the audio before it has been dropped.
+    /// Makes the next frame start with a cross-fade. Call it when the audio before that frame has
+    /// been dropped.
     pub(crate) fn splice(&mut self) {
         if self.repetition.is_none() {
             self.repetition = Some(Repetition::new(&self.history));
@@ -147,7 +148,8 @@ impl Concealer {
 
     /// Fills in the missing samples of the next frame.
     pub(crate) fn conceal(&mut self, received: &Received) -> Samples {
-        // Counting is vectorised, whereas the search for a gap is not.
+        // This is a fast path for a frame without gaps: the compiler vectorises the count, but not
+        // the search for a gap below.
         let is_complete = received.iter().flatten().count() == FRAME_SAMPLES;
 
         let mut frame = [0; FRAME_SAMPLES];

@@ -1,4 +1,5 @@
-//! Builds and numbers the messages of one connection to a bot, in Twilio's Media Streams format.
+//! Builds and numbers the messages of one WebSocket connection to a *bot*, the server that receives
+//! a call's audio, in Twilio's Media Streams format.
 //!
 //! A `media` message is sent for every frame, so messages are written directly into a string.
 
@@ -68,8 +69,8 @@ impl Encoder {
         encoder
     }
 
-    /// Starts the next message. It ends with a field that is named after the `event`, whose value
-    /// and the closing brace the caller appends.
+    /// Returns the start of the next message, up to the key of its last field, which equals
+    /// `event`. The caller appends that field's value and the closing brace.
     fn begin(&mut self, event: &str) -> String {
         self.sequence += 1;
 

@@ -22,13 +22,13 @@ const fn blocks(ms: u64) -> usize {
     ms.div_ceil(BLOCK_MS) as usize
 }
 
-/// An endpoint that has sent no packet after this many ms suppresses silence.
+/// An endpoint that has sent no packet within this many ms is assumed to suppress silence.
 const FIRST_PACKET_MAX_MS: u64 = 400;
 /// Packet loss of this many ms can hide a word.
 const OUTAGE_MIN_MS: u64 = 300;
 /// Sound that is weaker than the speaker's mean by this factor, which is 11 dB, is background.
 const BELOW_SPEAKER: f32 = 12.5;
-/// The mean follows about this many voiced blocks.
+/// The speaker's mean power is a moving average over about this many voiced blocks.
 const SPEAKER_BLOCKS: f32 = 60.0;
 /// Speech starts with this many voiced blocks in a row. The edges of tones make shorter runs.
 const ONSET_BLOCKS: usize = 5;
@@ -36,7 +36,7 @@ const ONSET_BLOCKS: usize = 5;
 const CONTINUATION_BLOCKS: usize = 3;
 /// An utterance begins this long before it is detected, so that it has its first syllable.
 const PRE_ROLL: usize = blocks(1_000);
-/// It ends with at most this much of its closing pause.
+/// An utterance includes at most this much of its closing pause.
 const POST_ROLL: usize = blocks(500);
 /// Unvoiced sound continues speech for at most this long.
 const CONSONANTS_MAX: usize = blocks(300);
@@ -68,14 +68,15 @@ pub enum Turn {
 pub struct Endpointer {
     receiver: Receiver,
     detector: VoiceDetector,
-    turn: Turn,
+    state: Turn,
     is_suspended: bool,
     /// The blocks since the end of the last suspension.
     since_suspended: usize,
     is_prompted: bool,
     /// The blocks since the end of the last prompt.
     since_prompted: usize,
-    /// The time of the first packet, and at most [`FIRST_PACKET_MAX_MS`].
+    /// The time from which audio goes to the voice detector: the arrival of the first packet, or
+    /// [`FIRST_PACKET_MAX_MS`] if that is earlier.
     audio_from: u64,
     /// The samples that do not fill a block yet.
     partial_block: Vec<i16>,
@@ -102,7 +103,7 @@ impl Endpointer {
         Self {
             receiver: Receiver::default(),
             detector: VoiceDetector::new(),
-            turn: Turn::Waiting,
+            state: Turn::Waiting,
             is_suspended: false,
             since_suspended: ECHO_MAX,
             is_prompted: false,
@@ -122,7 +123,7 @@ impl Endpointer {
     /// Returns what it is doing.
     #[must_use]
     pub const fn turn(&self) -> Turn {
-        self.turn
+        self.state
     }
 
     /// Changes the length of the closing pause.
@@ -132,7 +133,7 @@ impl Endpointer {
 
     /// Discards the speech until the next pause. Call it when audio has been lost.
     pub fn settle(&mut self) {
-        self.turn = Turn::Settling;
+        self.state = Turn::Settling;
         self.since_speech = 0;
         self.finished = None;
         self.audio.clear();
@@ -142,7 +143,7 @@ impl Endpointer {
     pub fn set_suspended(&mut self, is_suspended: bool) {
         self.is_suspended = is_suspended;
         if is_suspended {
-            self.turn = Turn::Waiting;
+            self.state = Turn::Waiting;
             self.finished = None;
             self.since_suspended = 0;
         }
@@ -202,16 +203,16 @@ impl Endpointer {
         self.measure_pause();
 
         let is_full = self.audio.len() >= UTTERANCE_MAX;
-        match self.turn {
+        match self.state {
             Turn::Waiting if self.is_suspended => self.keep_latest(SUSPENDED_PRE_ROLL),
             Turn::Waiting if self.has_onset() => {
-                self.turn = Turn::Speaking;
+                self.state = Turn::Speaking;
                 self.since_speech = 0;
             }
             Turn::Waiting => self.keep_latest(PRE_ROLL),
             Turn::Speaking if is_full || self.since_speech >= self.pause_blocks => self.finish(),
             Turn::Settling if is_full || self.since_speech >= SETTLING_PAUSE => {
-                self.turn = Turn::Waiting;
+                self.state = Turn::Waiting;
                 self.keep_latest(SUSPENDED_PRE_ROLL);
             }
             Turn::Speaking | Turn::Settling => {}
@@ -228,7 +229,7 @@ impl Endpointer {
         let is_voiced =
             latest().filter(|sound| *sound >= Sound::Voiced).count() == CONTINUATION_BLOCKS;
         let power = self.detector.latest_power();
-        if self.turn == Turn::Waiting {
+        if self.state == Turn::Waiting {
             self.speaker_power = 0.0;
             self.speaker_blocks = 0.0;
         }
@@ -250,8 +251,9 @@ impl Endpointer {
         };
     }
 
-    /// Returns whether speech starts in the kept audio. That can show late, when the noise floor
-    /// is first measured after a word.
+    /// Returns whether speech starts anywhere in the kept audio. Earlier blocks are examined again,
+    /// because they are judged by the current noise floor. If the audio begins with a word, that
+    /// floor is measured only after the word.
     fn has_onset(&self) -> bool {
         // Blocks from before or just after the end of a suspension are not examined.
         let count = self
@@ -281,7 +283,7 @@ impl Endpointer {
     fn finish(&mut self) {
         let mut audio = Vec::from(std::mem::take(&mut self.audio));
         audio.truncate(audio.len() - self.since_speech.saturating_sub(POST_ROLL));
-        self.turn = Turn::Waiting;
+        self.state = Turn::Waiting;
         self.finished = Some(audio.into_flattened());
     }
 }

@@ -33,7 +33,8 @@ pub fn from_ulaw(byte: u8) -> i16 {
     ULAW_LEVELS[usize::from(byte)]
 }
 
-/// Returns the three bits of the segment and the four of the step, for an amplitude from 128.
+/// Returns the three bits of the segment and the four of the step, for an amplitude of at least
+/// 128.
 ///
 /// They are the exponent and the leading mantissa bits of the amplitude as a float. The compiler
 /// vectorises that conversion, but not a logarithm and a variable shift.

@@ -6,9 +6,9 @@
 //! arrives, in samples. A packet with negative headroom is late, and moves the cursor back, which
 //! lengthens the delay.
 //!
-//! The smallest headroom is measured over windows of one second. What it has beyond [`DELAY_MIN`]
-//! is excess delay, which is removed by skipping frames: quiet ones if possible, and any frame if
-//! the excess has outlasted a further window.
+//! The smallest headroom is measured over windows of one second. The amount by which it exceeds
+//! [`DELAY_MIN`] is *excess delay*, which is removed by skipping frames: quiet ones if possible,
+//! and any frame if the excess has outlasted a further window.
 
 use crate::concealer::{Concealer, Received};
 use crate::timeline::is_quiet_linear;

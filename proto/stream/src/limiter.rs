@@ -9,7 +9,7 @@ use crate::{FRAME_SAMPLES, Samples, Sum};
 const THRESHOLD: f32 = 32_256.0;
 /// The peak of limited audio.
 const CEILING: f32 = 31_000.0;
-/// The factor by which the gain recovers per slot: 13 dB per second.
+/// The factor by which the gain recovers per 20 ms frame: 13 dB per second.
 const RELEASE: f32 = 1.03;
 
 pub(crate) struct Limiter {

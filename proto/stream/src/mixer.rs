@@ -1,9 +1,12 @@
 //! Mixes the audio of one conference room: each participant receives the sum of the others.
 //!
-//! To keep the cost linear, the public audio is summed once per 20 ms slot. Each participant then
-//! gets that sum plus a correction of its own, which subtracts its own voice and adds any private
-//! audio for it, such as a coach's. A noise gate keeps idle participants out of the sum, and a
-//! limiter prevents clipping.
+//! A participant's RTP is its *channel*. Audio is *public* if it is for the whole room, and
+//! *private* if it is for one or two channels, as a coach's is.
+//!
+//! To keep the cost linear, the public audio is summed once per *slot*, the 20 ms interval of one
+//! frame. Each participant then gets that sum plus a correction of its own, which subtracts its own
+//! voice and adds any private audio for it. A noise gate keeps idle participants out of the sum,
+//! and a limiter prevents clipping.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,7 +18,7 @@ use crate::noise_gate::{LoudestIdle, NoiseGate};
 use crate::prompts::Prompts;
 use crate::{Audience, Frame, Route, Samples, Sum};
 
-/// A channel, and its part in the mix.
+/// A channel and its state in the mix.
 struct Participant {
     channel: Channel,
     gate: NoiseGate,
@@ -79,8 +82,8 @@ impl Mixer {
         }
     }
 
-    /// Queues a digit for a channel, which takes 300 ms. Returns false if it is no DTMF digit, if
-    /// 64 are queued, or if the channel receives no audio or no telephone events.
+    /// Queues a digit for a channel. Sending a digit takes 300 ms. Returns false if it is no DTMF
+    /// digit, if 64 are queued, or if the channel receives no audio or no telephone events.
     pub fn send_digit(&mut self, id: u64, digit: char) -> bool {
         self.channel(id)
             .is_some_and(|channel| channel.push_digit(digit))

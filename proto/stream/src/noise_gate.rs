@@ -11,13 +11,14 @@ const FLOOR_FACTOR: f32 = 3.0;
 /// The range of that threshold: -48 to -33 dBFS.
 const THRESHOLD_MIN: f32 = 130.0;
 const THRESHOLD_MAX: f32 = 733.0;
-/// The slots for which a line stays active after an active frame: 300 ms.
+/// The number of 20 ms slots for which a line stays active after an active frame: 300 ms.
 const HANGOVER_SLOTS: u8 = 15;
 /// The noise floor is the lowest level in the current and the previous window of this many slots.
 const WINDOW_SLOTS: u8 = 50;
 /// The weight of a frame in the smoothed level.
 const SMOOTHING: f32 = 0.1;
-/// The advantage of an idle line that is being mixed, so that similar lines do not alternate.
+/// The factor on the level of an idle line that is already being mixed, so that lines of similar
+/// level do not alternate.
 const HYSTERESIS: f32 = 1.25;
 
 #[derive(Default)]

@@ -1,13 +1,15 @@
 //! Queues a bot's audio and marks, and releases one frame per 20 ms slot.
 //!
-//! A *mark* is a name that the bot places in its audio. It is returned to the bot once the audio
-//! before it has been played. A *position* counts the samples of the bot's audio from its start.
+//! A *bot* is the WebSocket server that sends audio for a call. A *mark* is a name that the bot
+//! places in its audio. It is returned to the bot once the audio before it has been played. A
+//! *position* counts the samples of the bot's audio from its start.
 //!
 //! Silence in place of a late frame would delay all audio behind it. A frame may therefore be sent
 //! a few slots late, which the endpoint's jitter buffer absorbs.
 //!
-//! Only a later packet from the engine shows that it was alive to receive a frame. Until then the
-//! frame is unconfirmed, and is kept to be sent again.
+//! Frames go to the endpoint through a media relay, the *engine*, which can fail. Only a later
+//! packet from the engine shows that it was alive to receive a frame. Until then the frame is
+//! *unconfirmed*, and is kept so that a *rewind* can queue it again.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -18,7 +20,8 @@ use crate::{FRAME_SAMPLES, Frame};
 
 /// The number of slots for which a late frame is awaited.
 const WAIT_SLOTS: u8 = 3;
-/// The slots after which an endpoint has played a frame: its own, and a jitter buffer of 100 ms.
+/// The number of slots after which an endpoint has played a frame: one for the frame itself, and
+/// 100 ms for the endpoint's jitter buffer.
 const PLAYED_AFTER_SLOTS: u64 = 6;
 /// The maximum number of frames that are sent at once after the node has stalled.
 const BURST_FRAMES_MAX: u64 = 10;
@@ -72,7 +75,7 @@ pub(crate) struct Playout {
     /// The first slot for which no frame has been sent.
     next_slot: u64,
     /// Whether the last frame was filled with the bot's audio.
-    is_active: bool,
+    was_last_frame_full: bool,
     /// The number of slots in which the next frame was missing. Slots that the node has missed
     /// itself do not count.
     waited_slots: u8,
@@ -116,7 +119,7 @@ impl Playout {
     pub(crate) fn clear(&mut self) {
         self.position += std::mem::take(&mut self.audio).len() as u64;
         self.played = self.position;
-        self.is_active = false;
+        self.was_last_frame_full = false;
         self.in_flight.clear();
         self.unconfirmed.clear();
         self.catch_up.on_clear();
@@ -172,7 +175,8 @@ impl Playout {
         };
         let Mark { position, name } = self.marks.pop_front_if(|mark| mark.position <= due_until)?;
 
-        // The bot takes the audio before a returned mark as played, so it is never repeated.
+        // The bot assumes that the audio before a returned mark was played, so a rewind must not
+        // repeat that audio.
         self.unconfirmed
             .drain(..position.saturating_sub(confirmed) as usize);
         self.mark_bytes -= MARK_BYTES + name.len();
@@ -198,7 +202,7 @@ impl Playout {
         let length = self.audio.len().min(FRAME_SAMPLES);
 
         // The bot is speaking but its next frame is incomplete, so wait a few slots for the rest.
-        let is_speaking = self.is_active || length > 0;
+        let is_speaking = self.was_last_frame_full || length > 0;
         if is_speaking && length < FRAME_SAMPLES {
             if self.last_waited_slot != Some(slot) {
                 self.last_waited_slot = Some(slot);
@@ -209,7 +213,8 @@ impl Playout {
             }
         }
 
-        // Audio also fills the slots that were missed, up to a limit. Silence does not.
+        // If slots have passed without a frame, queued audio is sent for them too, in a burst of at
+        // most `BURST_FRAMES_MAX` frames. Silence is sent only for the current slot.
         let late_max = if length == 0 { 0 } else { BURST_FRAMES_MAX - 1 };
         let frame_slot = self.next_slot.max(slot.saturating_sub(late_max));
         let frame = take_frame(&mut self.audio);
@@ -227,7 +232,7 @@ impl Playout {
         }
 
         self.next_slot = frame_slot + 1;
-        self.is_active = length == FRAME_SAMPLES;
+        self.was_last_frame_full = length == FRAME_SAMPLES;
         self.waited_slots = 0;
         self.last_waited_slot = None;
         Some((frame_slot, frame))

@@ -1,4 +1,5 @@
-//! Queues the prompts and tones of a room, separately for each audience.
+//! Queues the prompts and tones of a conference room, separately for each [`Audience`], which is
+//! the set of participants that receives them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,7 +8,7 @@ use crate::{Audience, FRAME_SAMPLES, Samples};
 /// The samples of the prompts that may be queued for all audiences together: ten minutes.
 const PROMPTS_MAX: usize = 4_800_000;
 
-/// The samples that wait, by audience. No queue is empty after a slot.
+/// The samples that wait, by audience. [`Prompts::pop`] removes the queues that are empty.
 type Queues = BTreeMap<Audience, VecDeque<i16>>;
 
 #[derive(Default)]

@@ -1,4 +1,5 @@
-//! Puts the RTP packets of one track in order, and extracts their audio and DTMF digits.
+//! Puts the RTP packets of one *track* (one direction of an endpoint's audio) in order, and
+//! extracts their audio and DTMF digits.
 //!
 //! A packet that follows a gap in the sequence numbers is held briefly, in case the missing one is
 //! only late. Audio then goes to the [`Timeline`] as PCMU. A digit is reported without that wait,
@@ -15,8 +16,8 @@ const HELD_PACKETS_MAX: usize = 8;
 /// A packet that is further behind or ahead than this starts a new sequence (RFC 3550 A.1).
 const MISORDER_MAX: u16 = 100;
 const DROPOUT_MAX: u16 = 3_000;
-/// An end packet that follows another within this many ms is a retransmission. An engine that
-/// transcodes may give it another timestamp.
+/// An end packet that follows another for the same digit within this many ms is a retransmission.
+/// Timestamps alone cannot show that, because a media relay that transcodes may change them.
 const REPEAT_WITHIN_MS: u64 = 200;
 
 /// A packet that waits for an earlier one.
@@ -91,8 +92,9 @@ impl Receiver {
         }
     }
 
-    /// Returns for how many ms all packets before this one were lost.
-    /// Suppressed silence leaves no gap in the sequence.
+    /// Returns the length in ms of the packet loss that directly precedes this packet, or `None` if
+    /// the packet does not continue the current sequence. Suppressed silence does not count as
+    /// loss, because it leaves no gap in the sequence numbers.
     pub(crate) fn outage_before(&self, bytes: &[u8], now: u64) -> Option<u64> {
         let packet = Packet::parse(bytes)?;
         let expected = self.expected?;
@@ -146,8 +148,9 @@ impl Receiver {
             // The packet is a duplicate, or too late.
             Some(next) if (1..=MISORDER_MAX).contains(&next.wrapping_sub(sequence)) => return,
             Some(next) if sequence.wrapping_sub(next) < DROPOUT_MAX => next,
-            // Digits and comfort noise may have their own source.
-            _ if audio.is_none() => return self.timeline.on_pause(),
+            // Digits and comfort noise may have their own SSRC, so they do not restart the
+            // sequence.
+            _ if audio.is_none() => return self.timeline.on_non_audio_packet(),
             // A new source or a jump restarts the sequence, after all held packets.
             _ => {
                 self.release(u64::MAX, now);
@@ -193,7 +196,7 @@ impl Receiver {
             expected.sequence = first.sequence.wrapping_add(1);
             match &first.audio {
                 Some(audio) => self.timeline.push(first.timestamp, audio, is_next, now),
-                None => self.timeline.on_pause(),
+                None => self.timeline.on_non_audio_packet(),
             }
         }
     }

@@ -11,7 +11,7 @@ const CYCLE_FRAMES: usize = 5 * TONE_FRAMES;
 
 #[derive(Default)]
 pub(crate) struct Ringback {
-    /// The position in the cycle.
+    /// The index of the next frame in the cycle of tone and silence.
     frame: usize,
 }
 

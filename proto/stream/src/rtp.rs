@@ -1,4 +1,5 @@
-//! Parses and builds the RTP packets (RFC 3550) that are exchanged with a media engine.
+//! Parses and builds the RTP packets (RFC 3550) that are exchanged with a media *engine*, the relay
+//! between callring and an endpoint.
 //!
 //! An outgoing packet has one frame of G.711 or a telephone event (RFC 4733). Its timestamp is
 //! derived from its *slot*, the number of the 20 ms interval that it belongs to.
@@ -76,7 +77,7 @@ pub(crate) struct Event {
     pub(crate) is_end: bool,
 }
 
-/// The header state of the packets to one line.
+/// The header state of one outgoing RTP stream.
 #[derive(Default)]
 pub(crate) struct Sender {
     destination: Option<SocketAddr>,
@@ -94,7 +95,8 @@ impl Sender {
     }
 
     pub(crate) fn set_destination(&mut self, destination: Option<SocketAddr>) {
-        // Another engine must not encrypt the same SSRC with the same SRTP key (RFC 3711 9.1).
+        // A new destination may be another engine that has the same SRTP key. It must not encrypt a
+        // second stream with the same key and SSRC (RFC 3711 9.1), so the SSRC changes.
         if self.destination != destination {
             self.destination = destination;
             self.ssrc = self.ssrc.wrapping_add(1);

@@ -1,12 +1,17 @@
 //! The audio of one stream, across all its connections to bots.
 //!
+//! A *stream* connects a call's audio to a *bot*, a WebSocket server that implements Twilio's Media
+//! Streams protocol. The RTP comes from the call's media *engine*, the relay between callring and
+//! the endpoint. A *track* is one direction of the endpoint's audio.
+//!
 //! Towards the bot, each track's RTP is put in order, cut into frames and encoded as messages. What
 //! the endpoint sends before the first bot connects is kept in a backlog. Towards the endpoint, the
 //! bot's audio is queued in a [`Playout`] and sent as RTP.
 //!
-//! The media engine can fail, and the audio that was sent to it is then lost. So while it is
-//! unclear whether the engine is alive, a *mark*, by which the bot learns that its audio has been
-//! played, is returned only for audio that the engine has confirmed.
+//! The engine can fail, and the audio that was sent to it is then lost. A bot places *marks* in its
+//! audio, and each is returned to the bot when the audio before it has been played. While it is
+//! unclear whether the engine is alive, a mark is returned only if a packet from the engine has
+//! arrived after that audio was sent.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -27,8 +32,9 @@ use crate::{FRAME_MS, Frame, INBOUND, OUTBOUND, SILENCE};
 const MARKS_PER_TICK: usize = 64;
 /// The maximum number of frames and digits kept for the first bot: 10 s of one track.
 const BACKLOG_MAX: usize = 500;
-/// The ages of the engine's last packet at which the engine may have failed without that being
-/// detected yet, which takes up to 800 ms. Beyond them, the endpoint is taken to suppress silence.
+/// While the age of the engine's last packet is in this range, the engine may have failed without
+/// that being detected yet, which takes up to 800 ms. At a greater age, the endpoint is assumed to
+/// suppress silence.
 const ENGINE_IN_DOUBT_MS: Range<u64> = 100..1_500;
 
 /// What an endpoint has sent.
@@ -112,7 +118,9 @@ impl Session {
         self.playout.rewind();
     }
 
-    /// Sets whether the bot's audio and marks stay queued. A packet from the engine also ends that.
+    /// Suspends or resumes playback, as while the call has no engine. During a suspension, the
+    /// bot's audio stays queued, and so do the marks behind unconfirmed audio. An inbound packet
+    /// from the engine also ends the suspension.
     pub fn set_suspended(&mut self, is_suspended: bool) {
         self.is_suspended = is_suspended;
     }
@@ -203,7 +211,7 @@ impl Session {
         {
             self.on_digit(digit);
         }
-        self.forward(track);
+        self.deliver_frames(track);
         true
     }
 
@@ -219,7 +227,7 @@ impl Session {
     }
 
     /// Passes on the complete frames of a track.
-    fn forward(&mut self, track: usize) {
+    fn deliver_frames(&mut self, track: usize) {
         while let Some((time, mut frame)) = self.receivers[track].timeline.pop_frame() {
             if self.route.muted[track] {
                 frame.fill(SILENCE);
@@ -261,11 +269,12 @@ impl Session {
         Ok(())
     }
 
-    /// Fills the tracks that have no packets, and returns the marks that are due to the bot.
+    /// Generates silence for the tracks that receive no packets, and queues the marks that are due
+    /// as messages to the bot.
     pub fn on_tick(&mut self, now: u64) {
         for track in 0..self.receivers.len() {
             self.receivers[track].on_tick(now);
-            self.forward(track);
+            self.deliver_frames(track);
         }
 
         self.playout.on_slot(now / FRAME_MS);

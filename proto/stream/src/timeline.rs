@@ -1,7 +1,9 @@
-//! Turns the RTP packets of one track into a continuous series of 20 ms frames.
+//! Turns the RTP packets of one *track* (one direction of an endpoint's audio) into a continuous
+//! series of 20 ms frames.
 //!
-//! A bot needs audio without gaps, because it detects the end of speech by silence. Each packet is
-//! therefore placed in time by its RTP timestamp, and a gap in the timestamps becomes silence.
+//! The consumer, such as a voice bot, needs audio without gaps, because it detects the end of
+//! speech by silence. Each packet is therefore placed in time by its RTP timestamp, and a gap in
+//! the timestamps becomes silence.
 //!
 //! If no packet arrives, either the sender suppresses silence or its network has stalled. In the
 //! first case silence is generated soon. In the second the audio is still to come, so the timeline
@@ -29,7 +31,8 @@ const STALL_MAX: i64 = 1_000 * MS;
 const JITTER: i64 = 60 * MS;
 /// If all packets are later than `SILENCE_AFTER` for this long, the sender's clock has slipped.
 const SLIP_AFTER: i64 = 300 * MS;
-/// A longer gap is skipped. It follows a stall of this node.
+/// The most silence that is generated for one gap. A longer gap follows a stall of this node, and
+/// its rest is skipped.
 const GAP_MAX: i64 = 2_000 * MS;
 /// Audio is quiet if its mean amplitude is at most this, which is about -42 dBFS.
 const QUIET_MAX: usize = 256;
@@ -99,7 +102,7 @@ impl Timeline {
     }
 
     /// Notes a packet that replaces audio, such as a digit or comfort noise.
-    pub(crate) const fn on_pause(&mut self) {
+    pub(crate) const fn on_non_audio_packet(&mut self) {
         self.is_speaking = false;
     }
 
@@ -147,7 +150,7 @@ impl Timeline {
         start_by_arrival
     }
 
-    /// Adds the audio of a packet. It `is_next` if no packet before it is missing.
+    /// Adds the audio of a packet. `is_next` is true if no packet before it is missing.
     pub(crate) fn push(&mut self, timestamp: u32, audio: &[u8], is_next: bool, now: u64) {
         let now = now as i64 * MS;
         let length = audio.len() as i64;

@@ -23,7 +23,7 @@ const FLOOR_BLOCKS: usize = 160;
 /// Speech exceeds the floor by this factor, which is 5 dB, and this power, which is -54 dBFS.
 const ABOVE_FLOOR: f32 = 3.2;
 const POWER_MIN: f32 = 4_300.0;
-/// A voice below this power, which is -46 dBFS, is not at the phone.
+/// A voice below this power, which is -46 dBFS, is assumed to be in the background.
 const VOICED_POWER_MIN: f32 = 27_000.0;
 /// Loud speech exceeds this power, which is -33 dBFS.
 const LOUD_POWER_MIN: f32 = 540_000.0;
@@ -33,11 +33,12 @@ const ABOVE_NOISE: f32 = 8.0;
 const BELOW_STRONGEST: f32 = 2_000.0;
 /// A DTMF digit or a ringback tone has at most this many harmonics.
 const TONE_HARMONICS_MAX: usize = 2;
-/// The neural detector reports a voice from this score.
+/// The lowest score of the neural detector that counts as a voice.
 const SCORE_MIN: f32 = 0.5;
 /// The noise's spectrum is the mean of about this many quiet blocks.
 const NOISE_BLOCKS: u32 = 32;
-/// After the first of them, one in this many is used.
+/// After the first [`NOISE_BLOCKS`] quiet blocks, only one in this many updates the noise's
+/// spectrum.
 const NOISE_STRIDE: u32 = 3;
 
 type Spectrum = [f32; BINS];
