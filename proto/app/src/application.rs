@@ -1,4 +1,8 @@
 //! The [`App`] trait, which every call-handling application implements.
+//!
+//! A call runs on one *member* of the cluster, its *owner*. The call's state is replicated to other
+//! members as its *record*, so that one of them can take the call over. A *leg* is one SIP dialog
+//! of the call. In the names of this API, an *order* is a request to originate a call.
 
 use std::fmt::Debug;
 
@@ -47,8 +51,9 @@ pub trait App: Send + Sync + 'static {
         &[]
     }
 
-    /// Returns the peers whose calls are counted cluster-wide and whose addresses are monitored
-    /// with OPTIONS. It is called once and must return the same on every member.
+    /// Returns the peers: the trunks and other configured endpoints whose calls are counted
+    /// cluster-wide, and whose addresses are monitored with OPTIONS. It is called once and must
+    /// return the same on every member.
     fn peers(&self) -> Vec<PeerRules> {
         Vec::new()
     }
@@ -99,15 +104,17 @@ pub trait App: Send + Sync + 'static {
         None
     }
 
-    /// Discards what the state assumes about outside services, because another owner of the call
-    /// may have used them during a partition.
+    /// Called on the surviving state when a call has had two owners, as during a network partition,
+    /// and their records are merged. The other owner may have changed external services, such as a
+    /// media relay, so discard what `state` assumes about them.
     #[doc(hidden)]
     fn on_reconciled(&self, state: &mut Self::State) {
         let _ = state;
     }
 
-    /// Returns the targets that the application would dial if the outgoing leg `leg` were lost.
-    /// Unless it is `None`, callring probes the leg's server, and ends the leg if that fails.
+    /// Returns the targets that the application would dial if the outgoing leg `leg` were lost. If
+    /// the result is not `None`, callring probes the server at the leg's remote end, and ends the
+    /// leg if the probe fails.
     fn redial_targets<'s>(
         &self,
         state: &'s Self::State,

@@ -1,8 +1,14 @@
 //! [`Call`], through which an application queries its call, and the commands that it queues.
 //!
-//! A handle exists for one event. Its queries read a [`CallContext`], and its actions only append a
-//! [`Command`], which the shard executes after the event. An application therefore does no IO, and
-//! never sees the effect of its own commands within the same event.
+//! A `Call` exists for one event. Its queries read a [`CallContext`], and its actions only append a
+//! [`Command`], which the *shard* (the worker thread that runs the call) executes after the event.
+//! An application therefore does no IO, and never sees the effect of its own commands within the
+//! same event.
+//!
+//! A *leg* is one SIP dialog of the call. The call's *owner* is the cluster member that runs it,
+//! and a *takeover* is a change of owner after a failure. A *peer* is a trunk or another configured
+//! endpoint, and a *server* is one address of a peer. A *redial* replaces an outgoing leg whose
+//! server was lost.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -82,11 +88,12 @@ pub enum Command {
     Signal(CallId, Bytes),
     /// Rejects the signal that is being handled.
     RefuseSignal(SignalRejection),
-    /// Counts the leg as a call of this peer.
+    /// Counts the leg towards the call limits of the peer with this name.
     Enter(String),
     /// Records a call attempt that exceeded this peer's limit.
     TurnedAway(String, PeerLimitExceeded),
-    /// Gives the reason for a rejection with this status, or without a status for any end.
+    /// Gives the reason for the call's end. With a status, the reason applies only if the call is
+    /// rejected with that status.
     Explain(Option<u16>, Outcome),
     /// Names the call's route in its CDR.
     NameRoute(String),
@@ -94,27 +101,32 @@ pub enum Command {
     InvalidResponse(String),
     /// Adds a problem that the application has logged to `callring why`.
     Warning(String),
-    /// Reports the stage that the redial with this number has reached.
+    /// Reports the stage that a redial has reached. The number counts the call's redials.
     Redial(u8, RedialStage),
     /// Reports a change of an audio stream to the log and the trace.
     StreamChanged(String),
     /// Adds a step of the application to the trace.
     Note(String),
-    /// Keeps new calls from this peer, because a redial waits for its limits.
+    /// Briefly rejects new calls with this peer, so that a redial that waits for the peer's limits
+    /// gets the next free capacity.
     AwaitPeer(String),
-    /// Counts a call of this round-robin route.
+    /// Advances the cluster-wide counter of the round-robin route with this index.
     TakeTurn(usize),
-    /// Makes the end of this leg the end of the call in its CDR, whichever other legs have ended.
+    /// Makes the CDR record the end of this leg as the end of the call, even if other legs have
+    /// ended before it, as in a transfer.
     ContinueCall,
     /// Adds the outcome of a transfer to the CDR.
     Transfer(Box<CdrTransfer>),
-    /// Reports whether a server has rejected this login of the leg's endpoint.
+    /// Reports a server's verdict on the credentials of the leg's endpoint: a hash of the claimed
+    /// identity, and whether the server has rejected the credentials.
     #[doc(hidden)]
     ServerLogin(u64, bool),
-    /// Adds a key and a server to the shard's recent challenges.
+    /// Records which server has sent a digest challenge that is forwarded to the caller: a hash
+    /// that identifies the expected retry, and the server's ID.
     #[doc(hidden)]
     ServerChallenge(u64, u32),
-    /// Reports a server's response to this login in the leg's open INVITE.
+    /// Reports a server's response to the credentials in the leg's pending INVITE. The number is a
+    /// hash of the claimed identity.
     #[doc(hidden)]
     LoginOutcome(u64, callring_sip::digest::relay::LoginOutcome),
 }
@@ -125,7 +137,7 @@ pub enum Command {
 pub enum RedialStage {
     /// The current leg was lost.
     Started,
-    /// The current leg replaces it.
+    /// The current leg replaces the lost one.
     Connected,
     /// No server has answered within the limits.
     Failed,
@@ -495,7 +507,8 @@ impl<'a, S> Call<'a, S> {
         self.peer_table().is_target_down(target)
     }
 
-    /// Returns whether `address` is a peer's address that does not respond to OPTIONS pings.
+    /// Returns whether new calls should avoid this address of a peer, because it does not respond
+    /// to OPTIONS pings, is in the Retry-After period of a 503, or is drained.
     #[must_use]
     pub fn is_down(&self, address: SocketAddr) -> bool {
         self.peer_table().is_down(address)

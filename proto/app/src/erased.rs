@@ -1,7 +1,9 @@
 //! Type-erased applications, as the shard runs them, and the versioned encoding of their state.
 //!
-//! A node runs several applications with different state types. [`AnyApp`] lets the shard hold each
-//! call's state as a `dyn Any`, and its blanket implementation downcasts the state again.
+//! A node runs several applications with different state types. [`AnyApp`] lets the *shard*, the
+//! worker thread that runs a call, hold each call's state as a `dyn Any`. The blanket
+//! implementation downcasts the state again. The state is encoded into the call's *record*, which
+//! is replicated to other nodes.
 
 use std::any::Any;
 
@@ -52,12 +54,16 @@ pub trait AnyApp: Send + Sync {
     /// See [`App::version`].
     fn version(&self, state: &(dyn Any + Send)) -> Option<String>;
     /// See [`App::redial_targets`].
-    fn redial_targets<'s>(&self, _: &'s (dyn Any + Send), _: LegId) -> Option<&'s [String]> {
+    fn redial_targets<'s>(
+        &self,
+        _state: &'s (dyn Any + Send),
+        _leg: LegId,
+    ) -> Option<&'s [String]> {
         None
     }
     /// See [`App::on_reconciled`].
     #[doc(hidden)]
-    fn on_reconciled(&self, _: &mut (dyn Any + Send)) {}
+    fn on_reconciled(&self, _state: &mut (dyn Any + Send)) {}
     /// See [`App::peers`].
     fn peers(&self) -> Vec<PeerRules>;
     /// See [`App::STATE_VERSION`].

@@ -1,4 +1,7 @@
 //! The events that an application receives.
+//!
+//! A call's *owner* is the cluster member that currently runs it, and a *leg* is one of the call's
+//! SIP dialogs.
 
 use bytes::Bytes;
 use callring_base::task::{TaskError, TaskId, TaskOutcome};
@@ -73,7 +76,8 @@ pub enum Event {
     /// A timer set with [`Call::set_timer`] expired. Each timer fires once, on the call's owner at
     /// that time.
     Timer(TimerId),
-    /// A signal that was sent to this call through any node.
+    /// A message from outside the call, such as one from [`Call::signal`]. It may have been sent
+    /// through any node.
     Signal(Bytes),
     /// The originate request that created this call, which has no leg yet. See
     /// [`App::check_order`].
@@ -108,7 +112,8 @@ pub enum Event {
 }
 
 impl Event {
-    /// Builds the event that delivers the outcome of a task that ran `function`.
+    /// Builds the event that delivers the outcome of a task that ran `function`. An operation on a
+    /// shared record is also a task, and its outcome becomes [`Event::Shared`].
     #[doc(hidden)]
     pub fn of_task(id: TaskId, function: &str, outcome: TaskOutcome) -> Self {
         if function != FUNCTION {

@@ -9,8 +9,8 @@ use callring_base::flow::Flow;
 use callring_base::ids::{CallId, NodeId};
 use callring_sip::Uri;
 
-/// No endpoint and no listener has the broadcast address, and the kernel refuses a datagram that a
-/// member of an earlier release sends there.
+/// The marker address. No endpoint and no listener has the broadcast address. If a member of an
+/// earlier release, which lacks internal dialogs, sends a datagram there, the kernel refuses it.
 const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::BROADCAST), 5060);
 const ADVERTISED: &str = "255.255.255.255:5060";
 
@@ -27,7 +27,7 @@ pub fn flow(node: NodeId) -> Flow {
 }
 
 /// Returns whether this is the flow of an internal dialog. A message from the network cannot have
-/// it, because its flow advertises a listener.
+/// that flow, because the `advertise` of its flow is the address of a real listener.
 #[must_use]
 pub fn is_internal(flow: &Flow) -> bool {
     flow.remote == ADDRESS && &*flow.advertise == ADVERTISED
@@ -39,7 +39,7 @@ pub fn uri_for(call: CallId) -> String {
     format!("sip:{call}@{}", ADDRESS.ip())
 }
 
-/// Returns the call that such a Request-URI names.
+/// Returns the call that a Request-URI from [`uri_for`] names.
 #[must_use]
 pub fn call_in(uri: &str) -> Option<CallId> {
     Uri::parse(uri).ok()?.user?.parse().ok()

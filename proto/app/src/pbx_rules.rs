@@ -47,8 +47,9 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Returns a user that `request` names as its sender, and whose first rule excludes `source`.
-    /// A server may identify the sender by From or by the credentials, so both are checked.
+    /// Returns a user that `request` names as its sender, and that may not send from `source`. Only
+    /// the first rule that matches the user applies. A server may identify the sender by From or by
+    /// the credentials, so both are checked.
     #[must_use]
     pub fn denied_user(rules: &[Self], request: &Message, source: IpAddr) -> Option<String> {
         if rules.is_empty() {
@@ -85,7 +86,7 @@ pub struct TlsServer {
     pub port: u16,
 }
 
-/// The settings of one peer.
+/// The settings of one PBX, which is configured as a peer and may have several servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PbxRules {
     /// The networks that reach the servers at their own addresses.
@@ -99,7 +100,8 @@ pub struct PbxRules {
 }
 
 impl PbxRules {
-    /// Returns whether SDP for `recipient` must have the external addresses.
+    /// Returns whether SDP for `recipient` must have the servers' `external_media` addresses. That
+    /// is the case if the recipient is neither in a local network nor one of those servers.
     #[must_use]
     pub fn is_external(&self, recipient: IpAddr) -> bool {
         !self.external_media.is_empty()

@@ -6,9 +6,11 @@
 //! cluster. The shards therefore exchange reports: [`PeerTable::tell`] produces this shard's, and
 //! [`PeerTable::on_news`] takes the merged reports of the others.
 //!
-//! Counts cannot drift. The local count covers the calls that this shard runs, whose records name
-//! their peers. The remote count is the sum of the live members' latest reports. `max_cps` is
-//! divided among the shards according to their reported demand.
+//! Counts cannot drift, because no shard keeps a running total for the others. The local count
+//! covers the calls that this shard runs, and a call's replicated record names its peers, so its
+//! next owner counts it again. The remote count is the sum of the live members' latest reports.
+//! `max_cps` is divided among the shards according to the call attempts per second that they
+//! report.
 //!
 //! One shard pings each peer with OPTIONS, and the others adopt its list of down addresses.
 //!
@@ -73,12 +75,15 @@ pub struct PeerTable {
     unconfigured_calls: BTreeMap<String, u32>,
     /// The servers that have responded with 503 and Retry-After (RFC 3261 21.5.4).
     overloaded: TimedAddresses,
+    /// The call counts, drain settings and recent failures of the peers' individual addresses.
     servers: Servers,
+    /// The state from which the active server of a PBX is selected.
     outages: Outages,
-    /// The challenges of servers that the shard has passed on.
+    /// The digest challenges from peers' servers that this shard has recently forwarded.
     #[doc(hidden)]
     pub challenges: RecentChallenges,
-    /// Whether every live member can continue an internal dialog (SIP.md S7.2).
+    /// Whether every live member runs a release that supports internal dialogs, which connect two
+    /// calls inside the cluster (SIP.md S7.2).
     #[doc(hidden)]
     pub allows_internal_dialogs: bool,
     /// The registrar's domains, in lower case.
@@ -133,7 +138,7 @@ fn has_egress_rules(rules: &PeerRules) -> bool {
     rules.identity.is_some() || rules.udp_max.is_some() || rules.outbound_proxy().is_some()
 }
 
-/// If several peers have one name, the first counts.
+/// Maps each peer's name to its index. If several peers have the same name, the first wins.
 fn index_by_name(rules: &[PeerRules]) -> BTreeMap<String, usize> {
     rules
         .iter()
@@ -223,8 +228,8 @@ impl PeerEntry {
         Ok(())
     }
 
-    /// Returns the peer's destinations, both configured and resolved, or else those of its outbound
-    /// proxy.
+    /// Returns the peer's configured and resolved destinations. If the peer has an outbound proxy,
+    /// returns only the proxy's destinations.
     fn addresses(&self) -> Vec<PeerTarget> {
         let by_udp = |address: &SocketAddr| PeerTarget {
             target: Target {
@@ -360,7 +365,7 @@ impl PeerTable {
             .map_or(Ok(()), |entry| entry.check_limits(pending, now))
     }
 
-    /// Returns whether `address` is a peer's address that does not respond to OPTIONS, is
+    /// Returns whether new calls should avoid `address`, because it does not respond to OPTIONS, is
     /// overloaded or is drained.
     #[must_use]
     pub fn is_down(&self, address: SocketAddr) -> bool {
@@ -439,8 +444,9 @@ impl PeerTable {
             .outbound_proxy()
     }
 
-    /// Returns whether `host` is a peer's host name and all its resolved addresses are down. A
-    /// `port` that is not pinged may be another server, so it is never down.
+    /// Returns whether `host` is a peer's host name, and each of its resolved addresses fails pings
+    /// or is drained. If `port` is not the port of any of those addresses, it may belong to another
+    /// server that is not pinged, so the result is false.
     fn is_host_down(&self, host: &str, port: Option<u16>) -> bool {
         let is_on_port = |target: &Target| port.is_none_or(|port| port == target.address.port());
 
@@ -456,13 +462,14 @@ impl PeerTable {
         })
     }
 
-    /// Returns the host part of our identity towards the peer with this host name or address.
+    /// Returns the host that callring advertises to the peer with this host name or address, if the
+    /// peer has [`PeerRules::identity`].
     #[must_use]
     pub fn identity(&self, host: &str, address: SocketAddr) -> Option<&str> {
         self.called(host, address)?.identity.as_deref()
     }
 
-    /// Returns the peer that is called at this host name or address.
+    /// Returns the peer to which a request for this host name or address goes.
     #[must_use]
     pub fn called(&self, host: &str, address: SocketAddr) -> Option<&PeerRules> {
         self.peers
@@ -629,7 +636,8 @@ impl PeerTable {
         self.schedule_report(now);
     }
 
-    /// Records a call attempt with `peer`, and whether it was admitted.
+    /// Records a call attempt with `peer` for `max_cps`. Every attempt raises this shard's reported
+    /// demand, and an admitted one also uses up part of the shard's share of the rate.
     pub fn wanted(&mut self, peer: &str, admitted: bool, now: Instant) {
         self.schedule_report(now);
         let Some(entry) = self.entry_mut(peer) else {
@@ -652,8 +660,8 @@ impl PeerTable {
         }
     }
 
-    /// Sets whether this shard pings the peer at this index of [`PeerTable::all`]. The shard starts
-    /// from the health that the previous pinger reported.
+    /// Sets whether this shard pings the peer at this index of [`PeerTable::all`]. A shard that
+    /// starts pinging begins with the down addresses that the previous pinging shard has reported.
     pub fn set_asks(&mut self, index: usize, pings: bool, now: Instant) {
         if let Some(entry) = self
             .peers
@@ -713,7 +721,8 @@ impl PeerTable {
             reports.insert(OVERLOAD_REPORT.to_owned(), report);
         }
 
-        // Rates decay and periods end without an input, so they set the time of the next report.
+        // Call rates decay, and Retry-After and similar periods expire, without any input that
+        // would schedule a report. The earliest such change sets the time of the next report.
         let is_decaying = reports.values().any(|report| !report.rates.is_empty());
         let servers_deadline = self.servers.report(&mut reports, now);
 

@@ -1,5 +1,9 @@
-//! The registry of a node's applications. It selects the application for a new call and looks one
-//! up by name at a takeover. A call keeps its application when its owner changes.
+//! The registry of a node's applications. It selects the application for a new call, and looks one
+//! up by name when this node takes a call over from another. A call keeps its application when its
+//! *owner*, the cluster member that runs it, changes.
+//!
+//! A *peer* is a trunk or another configured endpoint, never a node. A *server* is one address of a
+//! peer, such as one machine of a PBX.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -87,8 +91,9 @@ pub trait Choose: Send + Sync + 'static {
         false
     }
 
-    /// Routes a request that a route passes on by its method, or returns the status with which to
-    /// reject it. `None` leaves the request to callring itself.
+    /// Returns the route of a request that is proxied because a route lists its method, or the
+    /// status with which to reject the request. `None` means that callring handles the request
+    /// itself.
     #[doc(hidden)]
     fn proxy_route(
         &self,
@@ -99,7 +104,8 @@ pub trait Choose: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether only the server that gets this request authenticates its sender.
+    /// Returns whether callring forwards this request without authenticating its sender, and leaves
+    /// that to the server that receives the request.
     #[doc(hidden)]
     fn is_unverified(&self, request: &Message, source: Source<'_>) -> bool {
         let _ = (request, source);
@@ -128,7 +134,8 @@ pub struct ProxyRoute {
     pub peer: Option<String>,
     /// See [`Choose::is_unverified`].
     pub is_unverified: bool,
-    /// Whether all calls of the sender go to one target, so that the others are spares.
+    /// Whether all calls of the sender go to one target. The other targets are then *spares*, which
+    /// take over if that target fails.
     pub has_spares: bool,
 }
 
@@ -255,9 +262,10 @@ impl Apps {
         self
     }
 
-    /// Sets the minimum time that a call waits for a registered UA whose connection was lost,
-    /// before it tries a binding that has replaced the UA's. If that UA does not know the dialog,
-    /// the call ends. The search lasts three minutes.
+    /// Sets the minimum time that a call waits for a registered UA to reconnect after its
+    /// connection was lost. After that time, the call tries a binding that has replaced the UA's
+    /// binding. If the UA at that binding does not know the dialog, the call ends. The search for
+    /// the UA lasts three minutes.
     #[must_use]
     pub fn flow_wait(mut self, span: Duration) -> Self {
         self.flow_wait = span;
@@ -278,8 +286,8 @@ impl Apps {
         self.needs_majority
     }
 
-    /// Sets the per-source quotas. Without this call a node uses the default quotas, and a bare
-    /// shard enforces none.
+    /// Sets the per-source quotas. By default a node uses [`Quotas::default`], and a shard that
+    /// runs outside a node enforces no quotas.
     #[must_use]
     pub fn shares(mut self, quotas: Quotas) -> Self {
         self.quotas = Some(quotas.into());
@@ -352,8 +360,8 @@ impl Apps {
         self
     }
 
-    /// Returns whether [`Apps::hide_refer_from`] selects a party, which is looked up only if
-    /// necessary.
+    /// Returns whether [`Apps::hide_refer_from`] selects the party that `source` returns. `source`
+    /// is called only if a filter is set.
     #[doc(hidden)]
     pub fn hides_refer<'a>(&self, source: impl FnOnce() -> Source<'a>) -> bool {
         self.refer_hidden
@@ -517,7 +525,8 @@ impl Apps {
             .filter(|router| router.proxies(method))
     }
 
-    /// Returns whether endpoints register with callring, or through it at a server.
+    /// Returns whether callring keeps bindings: either as the registrar, or as a proxy for REGISTER
+    /// requests to a server.
     #[doc(hidden)]
     pub fn has_bindings(&self) -> bool {
         self.registers().is_some() || self.proxying(&Method::Register).is_some()

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::Event;
 use crate::call::Call;
 
-/// The task function name under which an operation is stored in the call's record. The core
-/// executes it itself.
+/// The task function name under which an operation is stored in the call's record. The protocol
+/// core executes such a task itself, instead of passing it to the runtime.
 pub const FUNCTION: &str = "callring-shared";
 
 /// Uniquely identifies one write to a shared record. Versions are not ordered.
@@ -44,10 +44,12 @@ impl SharedRecord {
     }
 }
 
-/// The precondition of a write: none, or an expected version (`None` for no value).
+/// The precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Precondition {
+    /// The write is unconditional.
     Always,
+    /// The record must be at this version or, with `None`, have no value.
     At(Option<SharedVersion>),
 }
 

@@ -11,7 +11,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// A parsed signal body. The core handles JSON objects whose only field is `hangup`,
-/// `ended_elsewhere`, `flow_lost` or `phones`. Any other body goes to the application.
+/// `ended_elsewhere`, `flow_lost` or `phones`. Any other body is parsed as [`Signal::App`], and
+/// goes to the application unless it is [`Signal::MEDIA_STOPPED`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Signal {
     /// Ends the call: `{"hangup":{}}`.
@@ -30,14 +31,16 @@ pub enum Signal {
 impl Signal {
     /// The body that ends a call.
     pub const HANG_UP: &'static [u8] = br#"{"hangup":{}}"#;
-    /// The prefix of a body that a node sends only if it reaches a majority. The node removes it.
+    /// A prefix that makes a signal conditional. The node removes the prefix and sends the signal
+    /// only while that node is in contact with the cluster's majority.
     #[doc(hidden)]
     pub const WITH_MAJORITY: &'static [u8] = b"\0majority";
 
     /// The body that reports that the UA ended the call at another member.
     pub const ENDED_ELSEWHERE: &'static [u8] = br#"{"ended_elsewhere":{}}"#;
 
-    /// The body that makes the call probe its servers, because their media has stopped.
+    /// The body that reports that the call's media has stopped. The core then probes the servers at
+    /// the remote ends of the call's legs.
     pub const MEDIA_STOPPED: &'static [u8] = br#"{"callring_media_stopped":{}}"#;
 
     /// Parses a signal's body.
@@ -65,8 +68,9 @@ impl Signal {
 pub struct FlowLost {
     /// The connection.
     pub flow: FlowId,
-    /// The owner hint last seen for the call, which helps to route the signal. While the call
-    /// rings, it may exist only at its owner.
+    /// The low 16 bits of the ID of the node that was last seen to own the call. This helps to
+    /// route the signal, because a ringing call may not be replicated yet, and then exists only at
+    /// its owner.
     pub hint: u16,
     /// The branch of a request that could not be sent on the connection, if any.
     pub unsaid: Option<String>,

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 pub struct Source<'b> {
     /// The source IP address, as seen by the node that received the request.
     pub address: IpAddr,
-    /// The peer with a host name that resolves to this address (see
+    /// The configured peer, such as a trunk, with a host name that resolves to this address (see
     /// [`PeerRules::names`](super::PeerRules::names)).
     pub peer: Option<&'b str>,
     /// The DNS names in the sender's verified TLS certificate. Empty if it presented none.

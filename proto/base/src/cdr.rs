@@ -1,5 +1,5 @@
-//! Call detail records (CDRs), and the tasks by which the core passes them to the runtime
-//! (PROTOCOL.md rule 33).
+//! Call detail records (CDRs). The protocol core does no IO, so it passes them to the runtime as
+//! tasks, which write them to a file or post them to a URL (PROTOCOL.md rule 33).
 
 use std::net::SocketAddr;
 
@@ -130,9 +130,10 @@ pub struct Cdr {
     pub answered_ms: Option<u32>,
     /// Milliseconds from the start to the end.
     pub ended_ms: u32,
-    /// Whether an earlier owner kept no CDR data, so that fields are missing or estimated.
+    /// Whether a node that ran the call earlier kept no CDR data, so that fields are missing or
+    /// estimated.
     pub partial: bool,
-    /// The number of changes of owner before the end.
+    /// How often the call moved to another node before its end.
     pub takeovers: u32,
     /// The member that owned the call at its end.
     pub node: String,
@@ -152,7 +153,8 @@ pub struct AgedCdr {
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisedCdr {
-    /// 0, or more if this CDR corrects one that the other side of a partition has delivered.
+    /// 0 for a call's first CDR. It is higher if this CDR corrects one that the other side of a
+    /// network partition has delivered.
     #[serde(default)]
     pub revision: u32,
     /// The call's transfers, oldest first.
@@ -168,6 +170,6 @@ pub struct RevisedCdr {
 pub struct CdrReceipt {
     /// The indexes of the CDRs that were not delivered.
     pub failed: Vec<usize>,
-    /// Why the first of them was not.
+    /// Why the first of those CDRs was not delivered.
     pub error: Option<String>,
 }

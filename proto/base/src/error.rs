@@ -1,4 +1,7 @@
 //! Errors from originating a call and from sending a signal to a call.
+//!
+//! A *signal* is a message from outside to a call's application. It is delivered on the call's
+//! *owner*, the cluster member that runs the call. A *shard* is a worker thread of a node.
 
 use std::net::SocketAddr;
 
@@ -18,7 +21,8 @@ pub enum OriginateError {
     /// The application panicked while handling the request.
     #[error("the application panicked (a bug in the application)")]
     Panicked,
-    /// The node is draining or is an edge. Another member may accept the request.
+    /// The node is draining, or is an edge node, which only relays SIP and owns no calls. Another
+    /// member may accept the request.
     #[error("this node takes no calls: it drains, or is an edge")]
     NoCalls,
     /// The node is overloaded.

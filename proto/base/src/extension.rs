@@ -1,10 +1,13 @@
 //! Adds fields to postcard layouts that a release has frozen.
 //!
-//! postcard is not self-describing, but its readers ignore trailing bytes. [`Suffix`] reads the
-//! positional sections that earlier releases appended to a layout, and [`last_section`] does so
-//! within a `Deserialize` implementation. New fields are not positional: they go into the
-//! [`Extensions`] that follow the last section. Only the end of the input means that something is
-//! absent. Bytes that do not decode are an error.
+//! A *layout* is the postcard encoding of a type, and it is *frozen* once released nodes read it.
+//! postcard is not self-describing, but its readers ignore trailing bytes. Earlier releases
+//! therefore appended optional values in a fixed order, called *sections*. [`Suffix`] reads those
+//! sections, and [`last_section`] does so within a `Deserialize` implementation.
+//!
+//! New fields have tags instead of a fixed position: they go into the [`Extensions`] that follow
+//! the last section. Only the end of the input means that something is absent. Bytes that do not
+//! decode are an error.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -2,12 +2,13 @@
 //! can take the same path whichever member owns the call. Flows are plain data: members exchange
 //! them and store them in records.
 //!
-//! A UDP flow is a socket and a remote address, and is valid in any incarnation of its member. A
-//! connection cannot be restored once closed, so it is identified by its member, that member's
+//! A UDP flow is a socket and a remote address, and is valid in any *incarnation* (run) of its
+//! node. A connection cannot be restored once closed, so it is identified by its node, that node's
 //! incarnation and a number that is never reused (FLOWS.md F2). User agents never see this ID.
 //!
-//! Outbound connections are the exception, because they can be reopened (F6). Their flow holds
-//! everything needed to connect, and refers to whichever such connection is currently open.
+//! Outbound connections are the exception, because they can be reopened (FLOWS.md F6). Their flow
+//! holds everything needed to connect, and refers to whichever connection with those parameters is
+//! currently open. In the names of this module, *ours* means outbound.
 
 use std::hash::{Hash, Hasher};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -101,7 +102,8 @@ pub struct Flow {
     /// The connection, or `None` for UDP. This field comes first so that a UDP flow is serialised
     /// in the format that protocol version 2 reads.
     pub connection: Option<Arc<Connection>>,
-    /// The node that owns the socket. For UDP, any incarnation of it can send.
+    /// The node that owns the socket, called the *ingress*. For UDP, any incarnation of it can
+    /// send.
     pub ingress: NodeId,
     /// Index of the listener in the ingress member's list.
     pub listener: u16,
@@ -146,9 +148,10 @@ pub struct FlowId {
 }
 
 impl Connection {
-    /// Computes the number of the `count`-th connection of a shard. `shard` is its index and the
-    /// number of shards. Accepted connections (numbered by the runtime) are even and outbound ones
-    /// (numbered by the core) are odd, so the two never collide.
+    /// Computes the number of the `count`-th connection of a *shard*, a worker thread of the node.
+    /// `shard` is its index and the number of shards. Accepted connections (numbered by the
+    /// runtime) are even and outbound ones (numbered by the core) are odd, so the two never
+    /// collide.
     #[must_use]
     pub const fn number(count: u64, shard: (u16, u16), accepted: bool) -> u64 {
         let (shard, shards) = shard;
@@ -231,8 +234,9 @@ impl Flow {
             .is_some_and(|connection| connection.is_ours())
     }
 
-    /// Returns this flow with another remote address. An inbound connection still leads to its
-    /// client.
+    /// Returns this flow with another remote address. For an outbound connection, the result is a
+    /// connection to that address. For an inbound connection only the field `remote` changes, and
+    /// messages still go to the connected client.
     #[must_use]
     pub fn toward(&self, remote: SocketAddr) -> Self {
         match &self.connection {
@@ -294,24 +298,55 @@ mod tests {
             node: NodeId::of(name),
             incarnation: Incarnation::default(),
         };
-        let [one, other] = ["192.0.2.1:5061", "192.0.2.2:5061"].map(|text| text.parse().unwrap());
+        let [server_a, server_b] =
+            ["192.0.2.1:5061", "192.0.2.2:5061"].map(|text| text.parse().unwrap());
         let by = |transport, advertise: &str| (0, transport, Arc::from(advertise));
-        let flow = Flow::ours(member("n1"), by(Transport::Tls, "a"), one, "Example.com");
+        let flow = Flow::ours(
+            member("n1"),
+            by(Transport::Tls, "a"),
+            server_a,
+            "Example.com",
+        );
         let number = |flow: &Flow| flow.id().unwrap().number;
         assert!(flow.is_ours() && flow.id().unwrap().is_ours());
-        let same = Flow::ours(member("n2"), by(Transport::Tls, "a"), one, "example.com");
+        let same = Flow::ours(
+            member("n2"),
+            by(Transport::Tls, "a"),
+            server_a,
+            "example.com",
+        );
         assert_eq!(number(&flow), number(&same));
-        let tcp = Flow::ours(member("n1"), by(Transport::Tcp, "a"), one, "example.com");
+        let tcp = Flow::ours(
+            member("n1"),
+            by(Transport::Tcp, "a"),
+            server_a,
+            "example.com",
+        );
         for differs in [
-            Flow::ours(member("n1"), by(Transport::Tls, "b"), one, "example.com"),
-            Flow::ours(member("n1"), by(Transport::Tls, "a"), one, "example.org"),
-            flow.toward(other),
+            Flow::ours(
+                member("n1"),
+                by(Transport::Tls, "b"),
+                server_a,
+                "example.com",
+            ),
+            Flow::ours(
+                member("n1"),
+                by(Transport::Tls, "a"),
+                server_a,
+                "example.org",
+            ),
+            flow.toward(server_b),
             tcp.clone(),
         ] {
             assert_ne!(number(&flow), number(&differs));
         }
-        assert_eq!(flow.toward(other).toward(one), flow);
-        let unnamed = Flow::ours(member("n1"), by(Transport::Tcp, "a"), one, "example.org");
+        assert_eq!(flow.toward(server_b).toward(server_a), flow);
+        let unnamed = Flow::ours(
+            member("n1"),
+            by(Transport::Tcp, "a"),
+            server_a,
+            "example.org",
+        );
         assert_eq!(tcp, unnamed, "TCP has no server name");
     }
 

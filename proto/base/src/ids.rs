@@ -1,8 +1,10 @@
 //! Identifiers of nodes, members, calls and ballots. Each is a small `Copy` value with a total
 //! order.
 //!
-//! These types implement PROTOCOL.md rules 1 and 2: a member is a node name *and* an incarnation,
-//! and record states are ordered by (epoch, owner, version).
+//! A member is a node name *and* an incarnation, so that a restarted node is not mistaken for its
+//! earlier run (PROTOCOL.md rule 1). Two copies of a call's replicated state, its *record*, are
+//! ordered by (epoch, owner, version), so that all members select the same copy as the newer one
+//! (rule 2).
 
 use std::fmt;
 use std::hash::Hasher as _;
@@ -61,8 +63,9 @@ pub struct MemberId {
 }
 
 impl MemberId {
-    /// The placeholder owner of records restored from a store after a whole-cluster restart. It
-    /// counts as down in every view (PROTOCOL.md rule 31).
+    /// The placeholder owner of records that were restored from disk or Redis after a restart of
+    /// the whole cluster. Every member regards it as down, so that a live member takes those calls
+    /// over (PROTOCOL.md rule 31).
     pub const DARK: Self = Self {
         node: NodeId(1),
         incarnation: Incarnation { number: 0, boot: 0 },
@@ -150,7 +153,7 @@ impl CallId {
         self.kind().is_some()
     }
 
-    /// The key's 16 bytes, as stored in a locator.
+    /// The key's 16 bytes, as they are embedded in callring's tags and Via branches.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 16] {
         ((u128::from(self.position) << 64) | u128::from(self.nonce)).to_be_bytes()
@@ -167,7 +170,8 @@ impl CallId {
         }
     }
 
-    /// The shard that this call always maps to on a node with `shards` shards.
+    /// The index of the *shard* (worker thread) that handles this call on a node with `shards`
+    /// shards.
     #[must_use]
     pub fn shard(self, shards: u16) -> u16 {
         shard_of(self.position, shards)

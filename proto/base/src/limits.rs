@@ -1,5 +1,9 @@
 //! The limits and timer values of the protocol core, each with its unit and what happens when it is
 //! exceeded.
+//!
+//! A *shard* is a worker thread of a node, with calls of its own. A call's *owner* is the cluster
+//! member that runs it, and its *record* is the state that the owner sends to the *replicas*. A
+//! *frame* is a message between members.
 
 use std::time::Duration;
 
@@ -75,8 +79,8 @@ pub const SUBSCRIPTIONS_PER_CALL_MAX: usize = 8;
 /// counted.
 pub const PEERS_PER_CALL_MAX: usize = 8;
 
-/// The maximum number of undelivered CDRs per sink and shard. Each takes about 3 kB with its
-/// tombstone. Further CDRs are written to the log instead, and counted.
+/// The maximum number of undelivered CDRs per sink and shard. Each takes about 3 kB, including the
+/// marker (tombstone) of its ended call. Further CDRs are written to the log instead, and counted.
 pub const CDRS_PENDING_MAX: usize = 100_000;
 
 /// The maximum number of concurrent legs per call. Further legs are not created (SIP.md S2.4).
@@ -91,7 +95,8 @@ pub const TASKS_PER_CALL_MAX: usize = 16;
 /// The maximum size in bytes of a durable task's name and payload, and of its result. A larger task
 /// fails.
 pub const TASK_BYTES_MAX: usize = 16 * 1_024;
-/// The corresponding limit for a task whose payload is not stored in the record.
+/// The limit that replaces [`TASK_BYTES_MAX`] for a task whose payload is built from the
+/// application's state, and is not stored in the record.
 pub const STATE_TASK_BYTES_MAX: usize = 64 * 1_024;
 
 /// The maximum size in bytes of an originate request with an idempotency key. Larger ones are
@@ -99,7 +104,8 @@ pub const STATE_TASK_BYTES_MAX: usize = 64 * 1_024;
 pub const ORIGINATE_BYTES_MAX: usize = 64 * 1_024;
 /// How long after its call has ended an idempotency key still prevents a second call.
 pub const IDEMPOTENCY_WINDOW: Duration = Duration::from_hours(1);
-/// The maximum number of such ended calls that a shard keeps as owner. The oldest is evicted.
+/// The maximum number of ended calls with an idempotency key that a shard keeps as their owner. The
+/// oldest is evicted.
 pub const IDEMPOTENCY_KEYS_MAX: usize = 65_536;
 
 /// The maximum number of dialogs that one outgoing INVITE can fork into. Beyond it, a provisional
@@ -112,8 +118,8 @@ pub const ORPHAN_BYES_MAX: usize = 1_024;
 pub const SETUPS_PER_SOURCE_MAX: u32 = 8_192;
 /// The maximum number of calls in setup per shard. Further calls get 503.
 pub const SETUPS_MAX: u32 = 65_536;
-/// The maximum number of outputs held per call until replicas acknowledge. Further requests
-/// get 500.
+/// The maximum number of outputs (mostly SIP messages) that a call holds back until its replicas
+/// have acknowledged the state behind them. Further requests get 500.
 pub const HELD_OUTPUTS_PER_CALL_MAX: usize = 32;
 /// The maximum number of outputs held per shard until replicas acknowledge, enough for several
 /// seconds without acknowledgements. Beyond it, new calls get 503.
@@ -121,7 +127,8 @@ pub const HELD_OUTPUTS_MAX: usize = 16_384;
 /// The maximum number of messages queued per call during an owner lookup or change. Further ones
 /// are dropped.
 pub const QUEUED_INPUTS_PER_CALL_MAX: usize = 16;
-/// The number of local CSeq numbers leased at a time (PROTOCOL.md rule 23).
+/// The number of local CSeq numbers that an owner reserves in the record at a time. The next owner
+/// starts above the reserved block, so that it repeats no CSeq (PROTOCOL.md rule 23).
 pub const CSEQ_LEASE: u32 = 16;
 /// The maximum number of transactions of the last 32 s that a shard tracks for connections. Beyond
 /// it, a message is forwarded only once, and can be lost where UDP would retransmit.
@@ -129,7 +136,8 @@ pub const STREAM_TRANSACTIONS_MAX: usize = 131_072;
 /// The maximum number of a dialog's requests queued for ordering on a connection. Further ones
 /// bypass the queue.
 pub const ORDERED_REQUESTS_MAX: usize = 16;
-/// The pacing interval of the dialog probes that a shard sends for records from a store.
+/// The pacing interval of the in-dialog requests with which a shard checks whether calls that were
+/// restored from disk or Redis still exist.
 pub const REFRESH_PACE: Duration = Duration::from_millis(10);
 /// The number of unacknowledged records per replication stream at which the next batch waits.
 pub const REPLICATION_WINDOW_RECORDS: usize = 4_096;
@@ -139,12 +147,13 @@ pub const BATCH_RECORDS_MAX: usize = 256;
 pub const BATCH_BYTES_MAX: usize = 256 * 1_024;
 /// The maximum size of a frame body in bytes. A larger frame closes the link.
 pub const FRAME_BYTES_MAX: usize = 4 * 1_024 * 1_024;
-/// The maximum number of INVITE reservations per shard, including its own. The oldest is evicted.
+/// The maximum number of INVITE reservations per shard, including its own. A reservation names the
+/// one member that may start a call for an initial INVITE. The oldest is evicted.
 pub const RESERVATIONS_MAX: usize = 65_536;
 /// The maximum number of concurrent transaction lookups per shard. Further requests are dropped.
 pub const TRANSACTION_LOOKUPS_MAX: usize = 4_096;
-/// The maximum number of pending requests that an ingress keeps for resubmission. The oldest is
-/// evicted.
+/// The maximum number of unanswered requests that a node keeps after relaying them to a call's
+/// owner, in order to submit them again if the owner fails. The oldest is evicted.
 pub const RESUBMITTABLE_MAX: usize = 16_384;
 
 /// The highest configurable number of bindings per user, since they share one record. A higher

@@ -1,8 +1,9 @@
 //! Deterministic hash tables that resize incrementally. Hashes are keyed to resist hash flooding,
 //! and the key comes from the node's seed so that iteration order is reproducible.
 //!
-//! Resizing a large table would stall its shard, so a table is split into partitions that grow and
-//! shrink independently.
+//! Resizing a large table would stall the worker thread that owns it, so a table is split into
+//! partitions that grow and shrink independently. The names in this module call a partition a
+//! *part*.
 
 use std::hash::{BuildHasher, Hash};
 use std::marker::PhantomData;
@@ -83,13 +84,13 @@ impl Key for CallId {
     }
 
     /// Keys that are adjacent on the ring share a partition.
-    fn part(&self, _: u64) -> usize {
+    fn part(&self, _hash: u64) -> usize {
         // The highest six bits select one of the 64 partitions.
         usize::try_from(self.position >> 58).unwrap_or_default()
     }
 }
 
-/// Fingerprints, which are hashes under the cluster key.
+/// Fingerprints, which are hashes with the cluster's secret key.
 impl Key for u128 {
     fn hash_in(&self, state: &KeyedState) -> u64 {
         let CallId { position, nonce } = CallId::from_bytes(self.to_be_bytes());
@@ -97,7 +98,7 @@ impl Key for u128 {
     }
 }
 
-/// Ring positions, which are keyed hashes.
+/// Positions on the cluster's hash ring, which are keyed hashes.
 impl Key for u64 {
     fn hash_in(&self, state: &KeyedState) -> u64 {
         state.spread(*self, 0)
@@ -199,7 +200,7 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
     pub fn get(&self, key: &K) -> Option<&V> {
         let hash = key.hash_in(&self.state);
         let part = self.parts.get(key.part(hash))?;
-        let (_, stored) = part.find(hash, |(other, _)| other == key)?;
+        let (_, stored) = part.find(hash, |(stored_key, _)| stored_key == key)?;
         Some(stored.value())
     }
 
@@ -207,7 +208,7 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let hash = key.hash_in(&self.state);
         let part = self.parts.get_mut(key.part(hash))?;
-        let (_, stored) = part.find_mut(hash, |(other, _)| other == key)?;
+        let (_, stored) = part.find_mut(hash, |(stored_key, _)| stored_key == key)?;
         Some(stored.value_mut())
     }
 
@@ -235,8 +236,8 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
 
         let entry = part.entry(
             hash,
-            |(other, _)| *other == key,
-            |(other, _)| other.hash_in(&state),
+            |(stored_key, _)| *stored_key == key,
+            |(stored_key, _)| stored_key.hash_in(&state),
         );
         let entry = match entry {
             Entry::Occupied(entry) => entry,
@@ -254,14 +255,16 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
         let state = self.state;
         let hash = key.hash_in(&state);
         let part = self.parts.get_mut(key.part(hash))?;
-        let found = part.find_entry(hash, |(other, _)| other == key).ok()?;
+        let found = part
+            .find_entry(hash, |(stored_key, _)| stored_key == key)
+            .ok()?;
         let ((_, stored), _) = found.remove();
         self.len = self.len.saturating_sub(1);
 
         let capacity = part.capacity();
         if capacity > SHRINK_FLOOR && part.len().saturating_mul(SHRINK_FACTOR) < capacity {
             let new_capacity = part.len().saturating_mul(2);
-            part.shrink_to(new_capacity, |(other, _)| other.hash_in(&state));
+            part.shrink_to(new_capacity, |(stored_key, _)| stored_key.hash_in(&state));
         }
 
         Some(stored.take())
@@ -340,7 +343,7 @@ mod tests {
     #[test]
     fn behaves_like_btree_map() {
         let mut map: BoxMap<CallId, u64> = Map::with_hasher(KeyedState::new(3, 4));
-        let mut other = std::collections::BTreeMap::new();
+        let mut reference = std::collections::BTreeMap::new();
         let mut random = 1_u64;
         for _ in 0..200_000 {
             random = random
@@ -348,18 +351,21 @@ mod tests {
                 .wrapping_add(1);
             let key = id((random >> 33) % 5_000);
             match random >> 62 {
-                0 | 1 => assert_eq!(map.insert(key, random), other.insert(key, random)),
-                2 => assert_eq!(map.remove(&key), other.remove(&key)),
+                0 | 1 => assert_eq!(map.insert(key, random), reference.insert(key, random)),
+                2 => assert_eq!(map.remove(&key), reference.remove(&key)),
                 _ => {
                     *map.get_or_insert_with(key, || 1) += 1;
-                    *other.entry(key).or_insert(1) += 1;
+                    *reference.entry(key).or_insert(1) += 1;
                 }
             }
-            assert_eq!((map.len(), map.get(&key)), (other.len(), other.get(&key)));
+            assert_eq!(
+                (map.len(), map.get(&key)),
+                (reference.len(), reference.get(&key))
+            );
         }
         let all: std::collections::BTreeMap<CallId, u64> =
             map.iter().map(|(key, value)| (*key, *value)).collect();
-        assert_eq!(all, other);
+        assert_eq!(all, reference);
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! Configured peers (mostly trunks), and the reports that members exchange about them.
 //!
-//! [`PeerRules`] is a peer's configuration. A *server* is one address of a peer. A
-//! [`PeerReportMap`] carries the load and health of peers and servers between shards and members,
-//! and [`merge_reports`] combines several of them.
+//! A *peer* is never a node of the cluster. [`PeerRules`] is a peer's configuration, and a *server*
+//! is one address of a peer. A [`PeerReportMap`] carries the load and health of peers and servers
+//! between the *shards* (worker threads) of all members, and [`merge_reports`] combines several of
+//! those maps.
 
 mod drain;
 mod keys;
@@ -21,8 +22,8 @@ pub use self::port_check::PORT_CHECK_TASK;
 pub use self::port_check::TCP_PORT_CHECK_TASK;
 pub use self::report::{PeerReport, PeerReportMap, merge_reports};
 
-/// How long a silent server that nothing replaces keeps its calls. A request to it would time out
-/// 2 s later.
+/// How long the calls of an unresponsive server are kept if no other server can replace it. It is 2
+/// s less than the timeout of a request to that server (64*T1).
 #[doc(hidden)]
 pub const STALL_MAX: Duration = Duration::from_secs(30);
 

@@ -17,7 +17,8 @@ pub enum SourcePinning {
     None,
 }
 
-/// The resource quotas of a node. Large call limits are divided evenly among its shards.
+/// The resource quotas of a node. Large call limits are divided evenly among its *shards* (worker
+/// threads). A *peer* is a trunk or another configured endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Quotas {
@@ -27,8 +28,8 @@ pub struct Quotas {
     /// The maximum number of calls per source that is not a peer. `None` means
     /// [`Quotas::CALLS_PER_SOURCE`], with no limit for loopback.
     pub calls_per_source: Option<u32>,
-    /// The maximum number of calls that linger without a leg. Further calls that could linger
-    /// get 503.
+    /// The maximum number of calls that continue without any leg, such as those that wait for a
+    /// timer. At this limit, new calls of an application that allows such calls get 503.
     pub legless_calls: u32,
     /// The maximum size of an SDP body in bytes. Larger ones get 413.
     pub sdp_bytes: usize,
@@ -45,7 +46,8 @@ pub struct Quotas {
     pub unpinned: Vec<usize>,
     /// The [`SourcePinning`] of peers, by name. Other peers may send from any of their addresses.
     pub pins: Vec<(String, SourcePinning)>,
-    /// The requests per second that an unknown source may send to servers that authenticate it.
+    /// The requests per second that an unknown source may send through callring to a server, such
+    /// as a PBX, that does the authentication in callring's place.
     pub unverified_per_s: u32,
 }
 

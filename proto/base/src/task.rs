@@ -1,5 +1,6 @@
-//! Durable tasks: work that the runtime executes outside the core. The payload is stored in the
-//! call's record, so the next owner restarts the task after a failover.
+//! Durable tasks: work that the runtime executes outside the sans-IO protocol core. The payload is
+//! stored in the call's replicated *record*. After a failover, the call's next *owner* (the member
+//! that runs it) therefore restarts the task.
 
 use std::fmt;
 use std::sync::Arc;
@@ -128,7 +129,8 @@ pub struct TaskRun {
     pub key: CallId,
     /// The task's number within its call. It is the same at every owner and is never reused.
     pub number: u32,
-    /// The owner's epoch. Of two runs of a task, the one with the higher epoch wins.
+    /// A number that increases with each change of the call's owner. Of two runs of a task, the one
+    /// with the higher epoch wins.
     pub epoch: u32,
     /// What to run.
     pub task: Task,
@@ -179,8 +181,8 @@ impl fmt::Debug for Periodic {
 pub struct PeriodicRun<'a> {
     /// The task's name.
     pub name: &'a str,
-    /// A random value, chosen when no reachable member has a record of the task. `epoch` and
-    /// `number` then restart.
+    /// Identifies a sequence of runs. A new random value is chosen when no reachable member has a
+    /// record of the task, and `epoch` and `number` then restart.
     pub series: u32,
     /// Increases whenever a different member takes over the task.
     pub epoch: u32,

@@ -1,5 +1,6 @@
 //! Enforces a peer's cluster-wide `max_cps` on one shard.
 //!
+//! A *peer* is a trunk or another configured endpoint, and a *shard* is a worker thread of a node.
 //! Each shard reports its *demand*: its call attempts per second, including rejected ones. From the
 //! demand of the others, a shard computes its fair share of the limit. It enforces that share with
 //! a sliding window over the start times of the calls that it has admitted.
@@ -47,8 +48,8 @@ impl CallRate {
             return false;
         }
 
-        // At most `available - 1` admitted calls may be within the window, so the one before those
-        // must have left it.
+        // The new call fits only if fewer than `available` admitted calls are within the window. So
+        // the `available`-th most recent call must be older than the window.
         let available = burst - pending;
         let oldest = self.admitted.iter().rev().nth(available as usize - 1);
         oldest.is_none_or(|started| now.since(*started) >= window)

@@ -1,8 +1,9 @@
 //! Cluster-wide counters that travel in peer reports.
 //!
-//! Each shard reports its own value of a counter, and the cluster's value is the sum. A counter is
-//! stored under the key of its report, which begins with a tab, as no peer's name does. The rest of
-//! the peer table names it by a [`Counter`].
+//! The *shards* (worker threads) of all nodes exchange reports about the configured peers, in a map
+//! by the peer's name. A counter is a further entry of that map, whose key begins with a tab so
+//! that it cannot be a peer's name. Each shard reports its own value, and the cluster's value is
+//! the sum. The rest of the peer table identifies a counter by a [`Counter`] instead of its key.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,12 +16,12 @@ const SUBSTITUTION_PREFIX: &str = "\tsubstitute ";
 
 #[derive(Clone, Copy)]
 pub(super) enum Counter {
-    /// The legs with a server.
+    /// The incoming and outgoing legs with a *server*, which is one address of a peer.
     Legs(SocketAddr),
-    /// Those of the legs that the server has placed.
-    PlacedLegs(SocketAddr),
+    /// The incoming legs from a server.
+    IncomingLegs(SocketAddr),
     /// The calls that were sent over the round-robin route with this index.
-    Turns(usize),
+    RoundRobinCalls(usize),
     /// The users that are registered at the substitute but not at the preferred server.
     Substitution(Substitution),
 }
@@ -29,14 +30,15 @@ impl Counter {
     fn key(self) -> String {
         match self {
             Self::Legs(server) => calls_report(server),
-            Self::PlacedLegs(server) => placed_report(server),
-            Self::Turns(route) => format!("\tturn {route}"),
+            Self::IncomingLegs(server) => placed_report(server),
+            Self::RoundRobinCalls(route) => format!("\tturn {route}"),
             Self::Substitution(substitution) => substitution.key(),
         }
     }
 }
 
-/// A server that lacks a registration, and a less preferred one that has it, as their `server_id`.
+/// A pair of servers of one PBX, each as its `server_id`. The less preferred `substitute` has a
+/// user's registration that the `preferred` server lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Substitution {
     preferred: u32,
@@ -89,8 +91,8 @@ impl Counters {
         self.local.entry(counter.key()).or_default()
     }
 
-    /// Returns the substitutions whose counter is above zero. One that both this shard and another
-    /// count is returned twice.
+    /// Returns the substitutions whose counter is above zero. A substitution is returned twice if
+    /// both its local and its remote value are above zero.
     pub(super) fn needed_substitutions(&self) -> impl Iterator<Item = Substitution> {
         [&self.local, &self.remote]
             .into_iter()

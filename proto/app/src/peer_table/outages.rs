@@ -1,8 +1,9 @@
 //! Selects the active server of a PBX from the outages of its servers (NAMES.md N27).
 //!
 //! A route lists the servers in order of preference. The *active* one is the first that is not
-//! *lost*, and the others are *spares*. A server that stops responding is at first only *stalled*,
-//! and keeps its endpoints. It is lost after [`STALL_PERIOD`], or at once if its port is closed.
+//! *lost*, and the others are *spares*. A server that stops responding to OPTIONS pings is at first
+//! only *stalled*, and *keeps its endpoints*: their requests still go to that server. It is lost
+//! after [`STALL_PERIOD`], or at once if its port is closed.
 //!
 //! A server that returns may have restarted without its registrations. While a later server has a
 //! registration that it lacks, that later server stays active as its *substitute*.
@@ -19,20 +20,22 @@ use super::counters::{Counter, Substitution};
 const STALL_PERIOD: Duration = Duration::from_secs(4);
 /// A server that is down for this long, while another of its peer is up, may have restarted.
 const RESTART_PERIOD: Duration = Duration::from_secs(10);
-/// How long the substitutions that a failed member has reported still apply. Other members take
-/// its records over meanwhile.
+/// How long substitutions stay in force after a cluster member has failed. The failed member's
+/// counts disappear from the reports, and return only when other members have taken over its users'
+/// registrations.
 const TAKEOVER_PERIOD: Duration = Duration::from_secs(15);
-/// A PBX *qualifies* its endpoints by pinging them. While it is cut off it marks them unreachable,
-/// and a refresh of their registration does not change that. This is FreePBX's default interval
-/// plus its timeout, after which it has qualified them all again.
+/// A PBX *qualifies* its endpoints by pinging them. While the PBX is cut off, it marks them
+/// unreachable, and a refresh of their registration does not clear that mark. This period is
+/// FreePBX's default ping interval plus its timeout, after which the PBX has pinged every endpoint
+/// again.
 const REQUALIFY_PERIOD: Duration = Duration::from_secs(63);
 
 /// Whether a server that is down still keeps its endpoints.
 #[derive(Clone, Copy, Debug)]
 enum Phase {
-    /// It may keep them until the end of its [`STALL_PERIOD`].
+    /// The server may keep its endpoints until the end of its [`STALL_PERIOD`].
     Stalled { until: Instant },
-    /// It has lost them for the rest of this outage.
+    /// The server does not keep its endpoints for the rest of this outage.
     Lost,
 }
 
@@ -48,9 +51,11 @@ impl Phase {
 /// Why a substitution is in force.
 #[derive(Clone, Copy, Debug)]
 enum SubstitutionState {
-    /// A shard counts users that need it.
+    /// A shard (a worker thread of any node) reports users that are registered at the substitute
+    /// but not at the preferred server.
     Needed,
-    /// No shard counts such users, but a member has failed and its records are being taken over.
+    /// No shard reports users that need the substitution, but a member has failed recently. See
+    /// [`TAKEOVER_PERIOD`].
     Expiring { at: Instant },
 }
 
@@ -69,7 +74,8 @@ struct Outage {
     phase: Phase,
     /// When [`RESTART_PERIOD`] ends. It is `None` while all servers of the peer are down.
     restart_assumed_at: Option<Instant>,
-    /// Whether its port was found closed, so that it returns as a new process.
+    /// Whether its port was found closed. Its process has then exited, and it will return as a new
+    /// process.
     was_closed: bool,
 }
 
@@ -159,8 +165,9 @@ impl PeerTable {
                     .copied()
                     .unwrap_or_else(|| Outage::new(now));
 
-                // A stalled server is given up only if a spare is available, so its stall period
-                // restarts until an update has found another server up.
+                // A stalled server becomes lost only if a spare can replace it. Its stall period
+                // therefore restarts at each update, until an update has found another server of
+                // the peer up.
                 let was_another_up = outage.restart_assumed_at.is_some();
                 if !was_another_up && self.is_stalled(server) {
                     outage.extend_stall(now);
@@ -270,7 +277,7 @@ impl PeerTable {
             && !self.is_overloaded(server)
     }
 
-    /// Returns whether `target` is down, and its endpoints no longer wait for it.
+    /// Returns whether the SIP URI `target` is down, and none of its servers keeps its endpoints.
     #[must_use]
     pub fn is_target_lost(&self, target: &str) -> bool {
         self.is_target_down(target)

@@ -1,14 +1,17 @@
 //! The cluster-wide state of the individual servers of peers: call counts, drains, missed pings and
 //! waiting redials.
 //!
-//! A *server* is one address of a peer. A *redial* replaces a leg whose server was lost. This state
-//! travels in peer reports, as [`Counters`], drain settings and [`TimedAddresses`].
+//! A *peer* is a trunk or another configured endpoint, and a *server* is one of its addresses. A
+//! *redial* replaces a call's outgoing leg whose server was lost. The *shards* (worker threads) of
+//! all nodes exchange this state in their peer reports, as [`Counters`], drain settings and
+//! [`TimedAddresses`].
 //!
 //! The terms for a server that does not respond are:
-//! - It has *missed* a ping, and may have restarted. This lasts for [`MISSED_PERIOD`].
-//! - It *fails pings* while the pings have it marked down.
+//! - It has *missed* an OPTIONS ping, and may have restarted. This lasts for [`MISSED_PERIOD`].
+//! - It *fails pings* while it is marked down for not responding to them.
 //! - It is *stalled* while it fails pings and may only be slow, for at most [`STALL_MAX`].
-//! - It is *replaced* for [`STALL_MAX`] after one of its calls was redialled for its silence.
+//! - It is *replaced* for [`STALL_MAX`] after one of its calls was redialled because the server did
+//!   not respond.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -30,7 +33,7 @@ const MISSED_PERIOD: Duration = Duration::from_secs(3);
 /// How long a peer takes no new calls after its limit has delayed a redial.
 const REDIAL_PRIORITY: Duration = Duration::from_millis(750);
 /// Round-robin counters wrap here, so that the sum of 4,096 shards fits in a report.
-const TURNS_MAX: u32 = 1 << 20;
+const ROUND_ROBIN_MODULUS: u32 = 1 << 20;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Servers {
@@ -45,7 +48,8 @@ pub(super) struct Servers {
     replaced: TimedAddresses,
     /// The servers whose port has just been found closed.
     pub(super) closed: TimedAddresses,
-    /// One address of each peer whose limits delay redials.
+    /// The peers whose `max_calls` or `max_cps` delays a redial. Each is represented by its lowest
+    /// address.
     redials: TimedAddresses,
 }
 
@@ -64,7 +68,7 @@ impl Servers {
         self.redials.on_report(reports.get(REDIALS_REPORT));
     }
 
-    /// Adds this shard's reports, and returns when they next change by themselves.
+    /// Adds this shard's reports, and returns when the next of its timed addresses expires.
     pub(super) fn report(&mut self, reports: &mut PeerReportMap, now: Instant) -> Option<Instant> {
         self.counters.report(reports);
 
@@ -123,23 +127,28 @@ impl PeerTable {
         self.schedule_report(now);
     }
 
-    /// Sets how many of those legs the server has placed.
+    /// Sets the number of this shard's incoming legs from a server.
     #[doc(hidden)]
     pub fn set_placed_calls(&mut self, server: SocketAddr, calls: u32, now: Instant) {
-        *self.servers.counters.local_mut(Counter::PlacedLegs(server)) = calls;
+        *self
+            .servers
+            .counters
+            .local_mut(Counter::IncomingLegs(server)) = calls;
         self.schedule_report(now);
     }
 
-    /// Returns whether a server at the SIP URI `target` has placed calls and is not drained.
+    /// Returns whether the cluster has incoming legs from a server at the SIP URI `target` that is
+    /// not drained.
     #[doc(hidden)]
     #[must_use]
     pub fn has_placed_calls(&self, target: &str) -> bool {
         self.any_server(target, |server| {
-            !self.is_drained(server) && self.servers.counters.total(Counter::PlacedLegs(server)) > 0
+            !self.is_drained(server)
+                && self.servers.counters.total(Counter::IncomingLegs(server)) > 0
         })
     }
 
-    /// Returns the cluster's legs with the servers of the SIP URI `target`.
+    /// Returns the number of the cluster's legs with the servers of the SIP URI `target`.
     #[must_use]
     pub fn calls_to(&self, target: &str) -> u32 {
         self.sum_over(target, |address| {
@@ -177,13 +186,16 @@ impl PeerTable {
     /// Returns the number of calls that the cluster has sent over a round-robin route.
     #[must_use]
     pub fn turn(&self, route: usize) -> u32 {
-        self.servers.counters.total(Counter::Turns(route))
+        self.servers.counters.total(Counter::RoundRobinCalls(route))
     }
 
-    /// Counts a call of a round-robin route.
+    /// Counts a call that this shard sends over the round-robin route with this index.
     pub fn take_turn(&mut self, route: usize, now: Instant) {
-        let turn = self.servers.counters.local_mut(Counter::Turns(route));
-        *turn = (*turn + 1) % TURNS_MAX;
+        let turn = self
+            .servers
+            .counters
+            .local_mut(Counter::RoundRobinCalls(route));
+        *turn = (*turn + 1) % ROUND_ROBIN_MODULUS;
         self.schedule_report(now);
     }
 
@@ -266,21 +278,23 @@ impl PeerTable {
         !self.is_target_down(target) && (!has_lost || has_other)
     }
 
-    /// Records that a call of a silent server is redialled.
+    /// Records that a call is being redialled because this server does not respond.
     #[doc(hidden)]
     pub fn set_replaced(&mut self, server: SocketAddr, now: Instant) {
         self.servers.replaced.insert(server, now + STALL_MAX);
         self.schedule_report(now);
     }
 
-    /// Returns whether any member has recently redialled a call for this server's silence.
+    /// Returns whether any member has recently redialled a call because this server did not
+    /// respond.
     #[doc(hidden)]
     #[must_use]
     pub fn is_replaced(&self, server: SocketAddr) -> bool {
         self.servers.replaced.contains(server)
     }
 
-    /// Keeps new calls from `peer` for a moment, because a redial waits for its limits.
+    /// Makes all shards briefly reject new calls with `peer`, so that a redial that waits for the
+    /// peer's limits gets the next free capacity.
     pub fn reserve_for_redials(&mut self, peer: &str, now: Instant) {
         // The redial counts as demand, which raises this shard's share of `max_cps`.
         let is_admitted = false;

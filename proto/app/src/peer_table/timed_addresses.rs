@@ -1,7 +1,7 @@
 //! A cluster-wide set of addresses, each of which stays in it for a period.
 //!
-//! The shard that has added an address reports it until the period ends, so clocks need not agree.
-//! If its member fails, the period ends early.
+//! The *shard* (worker thread) that has added an address reports it to all other shards until the
+//! period ends, so clocks need not agree. If that shard's node fails, the period ends early.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,8 +18,9 @@ pub(super) struct TimedAddresses {
     local: BTreeMap<SocketAddr, Instant>,
     /// The addresses that other shards and members report.
     remote: Vec<SocketAddr>,
-    /// Whether there has been a report. Gossip keeps it until an empty one replaces it.
-    reported: bool,
+    /// Whether this shard has ever added an address. From then on it also reports an empty set,
+    /// because the other members keep its last report until a new one replaces it.
+    has_ever_added: bool,
 }
 
 impl TimedAddresses {
@@ -33,7 +34,7 @@ impl TimedAddresses {
             *until = end.max(*until);
         } else if self.local.len() < ADDRESSES_MAX {
             self.local.insert(address, end);
-            self.reported = true;
+            self.has_ever_added = true;
         } else {
             tracing::warn!(%address, "too many peer addresses have problems; ignoring this one");
         }
@@ -53,7 +54,7 @@ impl TimedAddresses {
     /// Removes the periods that have ended, and reports the rest.
     pub(super) fn report(&mut self, now: Instant) -> Option<PeerReport> {
         self.local.retain(|_, until| *until > now);
-        self.reported.then(|| PeerReport {
+        self.has_ever_added.then(|| PeerReport {
             down: Some(self.local.keys().copied().collect()),
             ..PeerReport::default()
         })

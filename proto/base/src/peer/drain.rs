@@ -1,4 +1,5 @@
-//! The operator's drain setting of a server, and its encoding as a report.
+//! The operator's drain setting of a *server* (one address of a configured peer), and its encoding
+//! in the [`PeerReport`] that cluster members exchange.
 //!
 //! A report has no field for the setting, so it is packed into `calls`: the mode in the low bits
 //! and the version above them. The greater of two encoded settings is therefore the newer one, and

@@ -1,8 +1,10 @@
 //! The keys of a report map that do not name a peer.
 //!
-//! A report map also carries cluster-wide state about servers, under keys that begin with a tab. No
-//! peer has such a name, so a member of an older release ignores them. The key determines which
-//! field of the report is used, and how two reports are merged: see [`ReportKind`].
+//! Cluster members exchange a map of reports about the configured peers, by the peer's name. That
+//! map also carries cluster-wide state about *servers*, the individual addresses of peers, under
+//! keys that begin with a tab. No peer has such a name, so a member of an older release ignores
+//! those keys. The key determines which field of the report is used, and how two reports are
+//! merged: see [`ReportKind`].
 
 use std::net::SocketAddr;
 
@@ -10,12 +12,13 @@ use std::net::SocketAddr;
 pub const OVERLOAD_REPORT: &str = "\toverloaded";
 /// The key of the addresses that have just missed a ping.
 pub const MISSED_REPORT: &str = "\tmissed";
-/// The key of the set with one address of each peer whose limits delay redials.
+/// The key of the peers whose call limits delay a *redial*, the replacement of a leg whose server
+/// was lost. Each peer is represented by one of its addresses.
 pub const REDIALS_REPORT: &str = "\tredials";
 /// The key of the addresses that stopped responding less than `STALL_MAX` ago.
 #[doc(hidden)]
 pub const STALLED_REPORT: &str = "\tstalled";
-/// The key of the silent addresses whose calls are being redialled.
+/// The key of the unresponsive addresses whose calls are being redialled to other servers.
 #[doc(hidden)]
 pub const REPLACED_REPORT: &str = "\treplaced";
 /// The key of the addresses whose port has just been found closed.
@@ -57,13 +60,13 @@ impl ReportKind {
     }
 }
 
-/// Returns the key of the report whose `calls` counts the outgoing legs to a server.
+/// Returns the key of the report whose `calls` counts the incoming and outgoing legs with a server.
 #[must_use]
 pub fn calls_report(server: SocketAddr) -> String {
     format!("\tcalls {server}")
 }
 
-/// Returns the key of the report whose `calls` counts the calls that a server has placed.
+/// Returns the key of the report whose `calls` counts the incoming legs from a server.
 #[doc(hidden)]
 #[must_use]
 pub fn placed_report(server: SocketAddr) -> String {

@@ -1,4 +1,5 @@
-//! The reports that shards and members exchange about peers, and the rules for merging them.
+//! The reports about peers (trunks and other configured endpoints), and the rules for merging them.
+//! Reports are exchanged between the *shards* (worker threads) of a node, and between members.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -32,8 +33,8 @@ impl PeerReport {
         }
     }
 
-    /// Merges another report into this one. Two members may both report while pinging moves between
-    /// them; an address is then down only if both list it.
+    /// Merges another report into this one. While the task of pinging a peer moves from one member
+    /// to another, both may report `down`. An address is then down only if both list it.
     pub fn add(&mut self, other: &Self) {
         self.calls = self.calls.saturating_add(other.calls);
         self.rates.extend(&other.rates);
@@ -56,9 +57,9 @@ impl PeerReport {
 
 /// Merges the reports of several shards or members.
 #[must_use]
-pub fn merge_reports<'n>(parts: impl IntoIterator<Item = &'n PeerReportMap>) -> PeerReportMap {
+pub fn merge_reports<'n>(maps: impl IntoIterator<Item = &'n PeerReportMap>) -> PeerReportMap {
     let mut all = PeerReportMap::new();
-    for (key, report) in parts.into_iter().flatten() {
+    for (key, report) in maps.into_iter().flatten() {
         let Some(merged) = all.get_mut(key) else {
             all.insert(key.clone(), report.clone());
             continue;
