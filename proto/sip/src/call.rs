@@ -1,4 +1,9 @@
-//! `SipCall`: all legs of a call as one value, which an owner runs and a record stores.
+//! `SipCall`: all legs of a call as one value.
+//!
+//! A *leg* is one dialog with its transactions, and its *peer* is the user agent at the other end.
+//! One cluster member runs the call, and replicates snapshots of the legs in the call's *record*,
+//! from which another member can take over. To *dial* is to send the initial INVITE of an outgoing
+//! leg.
 //!
 //! The call matches each message to a leg by transaction, tags and branch; the leg processes it. A
 //! forked outgoing INVITE may create several dialogs, each a leg (RFC 3261 12.1.2), and the first
@@ -59,9 +64,9 @@ pub struct SipCall {
 /// How many removed legs a call remembers.
 const REMOVED_DIALOGS_MAX: usize = 4;
 
-/// The [`dialog_hash`] of the latest answered legs that have been removed, newest first. They
-/// identify a late duplicate of a 2xx. An unused element is 0, which no hash is. Snapshots omit
-/// them.
+/// The [`dialog_hash`] of the latest legs that have been removed, newest first, except for outgoing
+/// legs that had no 2xx. With these hashes, a late duplicate of a 2xx is not mistaken for a new
+/// dialog. An unused element is 0, which no hash is. Snapshots omit the list.
 #[derive(Clone, Copy, Debug, Default)]
 struct RemovedDialogs([u32; REMOVED_DIALOGS_MAX]);
 
@@ -136,7 +141,8 @@ impl SipCall {
         Self::with_first_leg(Leg::incoming(invite, flow, local_tag, now))
     }
 
-    /// Creates a call by sending an INVITE; see [`Leg::outgoing`].
+    /// Creates a call by sending an INVITE; see [`Leg::outgoing`]. `names` are the Call-ID and our
+    /// tag, here and in the other methods that create an outgoing leg.
     ///
     /// # Errors
     /// [`CallError::Write`] if the INVITE cannot be built.
@@ -155,8 +161,8 @@ impl SipCall {
         )?))
     }
 
-    /// Creates a call without legs. An ended placeholder leg stores `flow` as the egress for later
-    /// legs.
+    /// Creates a call without legs. An ended placeholder leg stores `flow`, from which later legs
+    /// can be sent.
     #[must_use]
     pub fn legless(flow: &Flow) -> Self {
         Self::with_first_leg(Leg::placeholder(flow))
@@ -167,7 +173,7 @@ impl SipCall {
         self.kept_open = open;
     }
 
-    /// Returns the value set by [`SipCall::keep_open`].
+    /// Whether the call stays alive after all its legs have ended; see [`SipCall::keep_open`].
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.kept_open
@@ -187,7 +193,7 @@ impl SipCall {
             .map(|entry| entry.id)
     }
 
-    /// Adds an outgoing leg; see [`Leg::outgoing`].
+    /// Adds an outgoing leg and queues its INVITE; see [`Leg::outgoing`].
     ///
     /// # Errors
     /// [`CallError::TooMany`] if the leg limit is reached, [`CallError::Ended`] if the call has
@@ -202,7 +208,7 @@ impl SipCall {
         self.add(id, || Leg::outgoing(dial, names, egress))
     }
 
-    /// Adds an outgoing leg whose next hop must first be resolved; see
+    /// Adds an outgoing leg whose INVITE waits until DNS has resolved its next hop; see
     /// [`Leg::outgoing_unresolved`].
     ///
     /// # Errors
@@ -389,11 +395,15 @@ impl SipCall {
         }
     }
 
-    /// Handles a BYE that another member accepted (PROTOCOL.md rule 22). The notification does not
-    /// identify the leg, so with several legs all are hung up: the other peers are still in the
-    /// call, and a redundant BYE is harmless.
+    /// Ends the call because a peer has hung up at another member that was also running the call,
+    /// as during a network partition (PROTOCOL.md rule 22).
+    ///
+    /// That member's notification does not identify the leg. A call with a single leg ends without
+    /// a message. With several legs, all are hung up: the other peers are still in the call, and a
+    /// redundant BYE is harmless.
     pub fn ended_elsewhere(&mut self) {
-        // Even if only one leg is still up: the BYE may have come on another.
+        // This applies even if only one leg is still up, because the BYE may have been for a leg
+        // that has already ended here.
         if !self.others.is_empty() {
             self.hang_up_all();
         } else {
@@ -401,7 +411,7 @@ impl SipCall {
         }
     }
 
-    /// See [`Leg::abandon`].
+    /// Ends all legs without any message or event; see [`Leg::abandon`].
     pub fn abandon(&mut self) {
         self.legs_mut().for_each(Leg::abandon);
     }
@@ -479,8 +489,8 @@ impl SipCall {
         self.all().all(|entry| entry.leg.is_quiescent())
     }
 
-    /// Whether all further retransmissions can be answered without the call; see
-    /// [`Leg::can_be_dropped`].
+    /// Whether the call has ended and can be dropped, because all further retransmissions can be
+    /// answered without it; see [`Leg::can_be_dropped`].
     #[must_use]
     pub fn is_forgettable(&self) -> bool {
         !self.kept_open && self.all().all(|entry| entry.leg.can_be_dropped())
@@ -502,7 +512,7 @@ impl SipCall {
             .max()
     }
 
-    /// Whether a BYE of ours is due.
+    /// Whether a leg's BYE is ready to be sent; see [`Leg::owes_bye`].
     #[must_use]
     pub fn owes_bye(&self) -> bool {
         self.all().any(|entry| entry.leg.owes_bye())
@@ -522,19 +532,20 @@ impl SipCall {
         self.all().map(|entry| entry.leg.transactions()).sum()
     }
 
-    /// See [`Leg::outcome_of`].
+    /// Whether a 2xx has been sent in a leg's initial transaction `key`, or `None` if no leg has
+    /// that transaction; see [`Leg::outcome_of`].
     #[must_use]
     pub fn outcome_of(&self, key: &TransactionKey) -> Option<bool> {
         self.all().find_map(|entry| entry.leg.outcome_of(key))
     }
 
-    /// See [`Leg::is_invite_answered`].
+    /// Whether a final response, 2xx or not, has been sent in the server transaction `key`.
     #[must_use]
     pub fn is_invite_answered(&self, key: &TransactionKey) -> bool {
         self.all().any(|entry| entry.leg.is_invite_answered(key))
     }
 
-    /// See [`Leg::invite_key`].
+    /// The key of the first leg's initial INVITE or SUBSCRIBE server transaction, while it lives.
     #[must_use]
     pub fn invite_key(&self) -> Option<&TransactionKey> {
         self.first().invite_key()
@@ -556,7 +567,8 @@ impl SipCall {
 
         if !self.others.is_empty() {
             self.propagate_cancel();
-            // A timeout rejects the INVITE in one fork, but applies to all of them.
+            // A timeout of the INVITE ends only the fork whose timer fired, as `Rejected`. The
+            // other forks of that INVITE must end too.
             let is_rejected = |entry: &&LegEntry| entry.leg.ended() == Some(EndCause::Rejected);
             let roots: Vec<_> = self
                 .all()
@@ -580,18 +592,18 @@ impl SipCall {
         self.transfer_dial_timers();
 
         let is_finished = |entry: &LegEntry| entry.leg.is_terminated() && entry.leg.is_drained();
-        let mut remember = |entry: LegEntry| {
+        let mut keep_hash = |entry: LegEntry| {
             if !entry.leg.has_dial_failed() {
                 self.removed.push(entry.dialog_hash());
             }
         };
 
         for entry in self.others.extract_if(.., |entry| is_finished(entry)) {
-            remember(entry);
+            keep_hash(entry);
         }
         if is_finished(&self.first) && !self.others.is_empty() {
             let oldest = self.others.remove(0);
-            remember(std::mem::replace(&mut self.first, oldest));
+            keep_hash(std::mem::replace(&mut self.first, oldest));
         }
     }
 

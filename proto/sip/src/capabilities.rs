@@ -7,7 +7,8 @@ pub const ALLOW: &str =
     "INVITE, ACK, BYE, CANCEL, OPTIONS, INFO, UPDATE, PRACK, REFER, SUBSCRIBE, NOTIFY, MESSAGE";
 /// Option tags that a request may require (RFC 3261 20.32).
 pub const SUPPORTED: &[&str] = &["timer", "100rel", "replaces"];
-/// The Supported value that a call sends. It is also stored in records, so it must not change.
+/// The Supported value that a call sends. It is also stored in the replicated state of calls, so it
+/// must not change.
 pub const SUPPORTED_VALUE: &str = "timer, 100rel";
 /// The Allow-Events value inside a call, where this is the only event package.
 pub const EVENTS: &str = "refer";

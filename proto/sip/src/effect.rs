@@ -17,7 +17,7 @@ use super::method::Method;
 use callring_base::flow::Flow;
 
 /// Identifies a server transaction of a leg. The application uses it to respond, and it remains
-/// valid after a change of owner.
+/// valid when another cluster member takes the call over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RequestId(pub(crate) u32);
 
@@ -52,7 +52,8 @@ impl LegId {
 pub enum Class {
     /// A provisional response that nothing depends on.
     Provisional,
-    /// A reliable provisional response (RFC 3262), which a successor must know about.
+    /// A reliable provisional response (RFC 3262). A member that takes the call over must know
+    /// about it.
     Reliable,
     /// A final response that creates or changes no state that must survive a failover.
     Refusal,
@@ -73,7 +74,8 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Returns the flow and bytes of a stateless message, or `None` if the leg keeps state for it.
+    /// Returns the flow and bytes of a response that no transaction stores, which can be sent
+    /// without the leg. Returns `None` for any other message.
     #[must_use]
     pub fn into_bare(self) -> Option<(Flow, Bytes)> {
         match self.kind {
@@ -102,7 +104,7 @@ pub(super) enum OutgoingKind {
 
 /// Why a leg ended. `Refused` is our rejection of the peer's INVITE, and `Rejected` is the failure
 /// of ours.
-// Records store the index of the variant, so append new ones.
+// The replicated state of a call stores the index of the variant, so append new ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum EndCause {
@@ -116,8 +118,9 @@ pub enum EndCause {
     Refused,
     /// The 2xx was never acknowledged.
     NoAck,
-    /// An in-dialog request got 481 or timed out (408). For a ringing outbound leg: the owner that
-    /// would have received the response has failed, and the callee may be dialled again.
+    /// An in-dialog request got 481 or timed out (408). For a ringing outgoing leg, the callee's
+    /// response can no longer arrive, as when the member that sent the INVITE has failed. The
+    /// callee may then be called again.
     Lost,
     /// Our INVITE was rejected, was cancelled or timed out.
     Rejected,

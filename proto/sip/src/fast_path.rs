@@ -4,9 +4,10 @@
 //! A fast path never rejects a value. If it does not match, the general parsers in `header` and
 //! `uri` decide.
 //!
-//! The results are spans of the message head. The cursor may read past the end of its value, which
-//! lets it load 16 bytes at a time and saves a bounds check in each step. It checks only once, at
-//! the end, that it has stopped exactly where the value does.
+//! The results are *spans*: offset ranges in the message's *head*, which is the start line with the
+//! header fields. The cursor may read past the end of its value, which lets it load 16 bytes at a
+//! time and saves a bounds check in each step. It checks only once, at the end, that it has stopped
+//! exactly where the value does.
 
 use super::header;
 use super::message::TopVia;
@@ -78,9 +79,9 @@ impl<'a> FastParser<'a> {
         clippy::cast_possible_truncation,
         reason = "a head has at most 65,535 bytes"
     )]
-    const fn value(&self) -> Span {
+    const fn remaining(&self) -> Span {
         let end = self.head_len.wrapping_sub(self.trailing);
-        Span::between(self.at(), end as u16)
+        Span::between(self.offset(), end as u16)
     }
 
     /// The cursor's offset in the head.
@@ -89,7 +90,7 @@ impl<'a> FastParser<'a> {
         clippy::cast_possible_truncation,
         reason = "a head has at most 65,535 bytes"
     )]
-    const fn at(&self) -> u16 {
+    const fn offset(&self) -> u16 {
         self.head_len.wrapping_sub(self.rest.len()) as u16
     }
 
@@ -134,7 +135,7 @@ impl<'a> FastParser<'a> {
         reason = "a head has at most 65,535 bytes"
     )]
     const fn span_of(&self, run: &[u8]) -> Span {
-        let end = self.at();
+        let end = self.offset();
         Span::between(end.wrapping_sub(run.len() as u16), end)
     }
 
@@ -214,7 +215,7 @@ impl<'a> FastParser<'a> {
             raw,
             transport,
             host,
-            params: parser.value(),
+            params: parser.remaining(),
             branch: None,
             received: None,
             maddr: None,

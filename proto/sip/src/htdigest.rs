@@ -22,8 +22,8 @@ pub struct Users {
     /// The realms, in configuration order.
     domains: Vec<String>,
     /// The hashes, keyed by `user:realm`.
-    known: BTreeMap<String, UserHashes>,
-    /// Whether at least half of the users have an MD5 hash, and a SHA-256 hash.
+    by_name: BTreeMap<String, UserHashes>,
+    /// The result of [`Users::most_have`]: one flag for MD5 and one for SHA-256.
     common_algorithms: [bool; 2],
     fingerprint: u64,
     warnings: Vec<BadUsers>,
@@ -51,7 +51,7 @@ pub struct BadUsers {
 impl fmt::Debug for Users {
     /// Omits the hashes.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} users of {:?}", self.known.len(), self.domains)
+        write!(f, "{} users of {:?}", self.by_name.len(), self.domains)
     }
 }
 
@@ -93,7 +93,7 @@ impl Users {
 
     fn compute_fingerprint(&self) -> u64 {
         let mut hasher = SipHasher13::new();
-        for (name, hashes) in &self.known {
+        for (name, hashes) in &self.by_name {
             (name, &hashes.md5, &hashes.sha256).hash(&mut hasher);
         }
         hasher.finish()
@@ -124,7 +124,7 @@ impl Users {
         }
 
         let is_hash = secret.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let hashes = self.known.entry(format!("{user}:{realm}")).or_default();
+        let hashes = self.by_name.entry(format!("{user}:{realm}")).or_default();
         let slot = match secret.len() {
             32 if is_hash => &mut hashes.md5,
             64 if is_hash => &mut hashes.sha256,
@@ -155,7 +155,7 @@ impl Users {
     /// The number of users.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.known.len()
+        self.by_name.len()
     }
 
     /// A hash of all users and HA1s, for checking that members have the same table.
@@ -173,25 +173,25 @@ impl Users {
     /// The hashes of `user` in `realm`.
     #[must_use]
     pub fn get(&self, user: &str, realm: &str) -> Option<&UserHashes> {
-        self.known.get(&format!("{user}:{realm}"))
+        self.by_name.get(&format!("{user}:{realm}"))
     }
 
-    /// Whether at least half of the users have an MD5 hash, and a SHA-256 hash. At least one of the
-    /// two is always true.
+    /// For MD5 and SHA-256, in this order, whether at least half of the users have a hash of that
+    /// algorithm. If neither is that common, the flag for MD5 is set.
     #[must_use]
     pub const fn most_have(&self) -> [bool; 2] {
         self.common_algorithms
     }
 
     fn find_common_algorithms(&self) -> [bool; 2] {
-        let half = self.known.len().div_ceil(2);
+        let half = self.by_name.len().div_ceil(2);
         let md5_users = self
-            .known
+            .by_name
             .values()
             .filter(|hashes| hashes.md5.is_some())
             .count();
         let sha256_users = self
-            .known
+            .by_name
             .values()
             .filter(|hashes| hashes.sha256.is_some())
             .count();

@@ -1,8 +1,9 @@
 //! A sans-IO SIP stack (RFC 3261 and extensions): message parsing and building, transactions,
 //! dialogs, digest authentication, a registrar and DNS resolution.
 //!
-//! A `leg` is one dialog with its transactions, and a `call` is the set of legs that an owner runs
-//! and a record stores. The lints below ensure that no network input can cause a panic.
+//! A `leg` is one dialog with its transactions, and a `call` is a set of legs. One cluster member,
+//! the *owner*, runs a call. It replicates the call's state as a *record*, from which another
+//! member can take the call over. The lints below ensure that no network input can cause a panic.
 #![cfg_attr(
     not(test),
     deny(

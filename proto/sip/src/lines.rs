@@ -27,7 +27,7 @@ pub(super) enum Line {
 /// other head, or an incomplete one, it stops without [`Line::End`]. The caller must detect
 /// folding.
 pub(super) struct PlainLines<'a> {
-    /// The input in which the head must end. It may include the body.
+    /// The input that is searched for the end of the head. It may include the body.
     scope: &'a [u8],
     /// The offset of the next line.
     begin: usize,

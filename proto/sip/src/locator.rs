@@ -1,9 +1,12 @@
 //! Locators: the encrypted routing information in local tags and Via branches (SIP.md S2.2, S2.3).
 //!
-//! Every local tag and branch is a *sealed* token: the call key and an owner hint, encrypted and
-//! authenticated with the cluster key and bound to the leg's Call-ID. Any member can open a token
-//! without a lookup. An observer can neither identify a node nor correlate the two legs of a B2BUA
-//! call. A token that is forged, or was made for another dialog or purpose, fails to open.
+//! Any node of the cluster may receive a message, and must find its call. Every local tag and
+//! branch is therefore a *sealed* token: it is encrypted and authenticated with the cluster key,
+//! and bound to the Call-ID of its dialog (*leg*). It contains the *call key*, which is the
+//! cluster's own ID for the call ([`CallId`], "call id" below, not the SIP Call-ID), and a hint at
+//! the *owner*, the node that runs the call. Any member can open a token without a lookup. An
+//! observer can neither identify a node nor correlate the two legs of a B2BUA call. A token that is
+//! forged, or was made for another dialog or purpose, fails to open.
 //!
 //! ```text
 //! plaintext   call id 16 | owner hint 2 | nonce 5                  big-endian, 23 bytes
@@ -15,8 +18,8 @@
 //! branch      "z9hG4bK" text                                       71 characters
 //! ```
 //!
-//! A digest nonce uses the same format, with its scope and epoch in place of the call id. No
-//! Call-ID is in its associated data, so it is still recognised as ours in another call.
+//! A digest nonce uses the same format, with the two fields of [`Nonce`] in place of the call id.
+//! No Call-ID is in its associated data, so it is still recognised as ours in another call.
 //!
 //! [`Sealer::seal_secret`] encrypts data of any length with the same key, in a layout of its own.
 //!
@@ -78,9 +81,10 @@ pub struct Locator {
 /// The contents of a sealed digest nonce (RFC 7616 3.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Nonce {
-    /// The nonce epoch in which it was issued.
+    /// The nonce epoch in which it was issued: a counter that all members advance together.
     pub era: u32,
-    /// The scope in which it is valid, derived from a [`Sealer::fingerprint`].
+    /// A [`Sealer::fingerprint`] of the Call-ID and source IP for which it is valid, shortened to
+    /// 64 bits.
     pub place: u64,
 }
 
@@ -140,8 +144,8 @@ pub struct SealKeys {
     /// A key that only opens tokens. To rotate keys, first set the new key here on every member,
     /// then swap the two everywhere, and drop the old key once its last dialog has ended.
     pub previous: Option<SealKey>,
-    /// The key that hashes a Call-ID to a ring position. It never rotates, since live calls would
-    /// move.
+    /// The key that hashes a Call-ID to a position on the cluster's consistent hash ring. It never
+    /// rotates, since live calls would move.
     pub position_secret: [u8; 16],
     /// The key for the To tags of stateless responses. It can be changed at any time.
     pub stateless_secret: [u8; 16],
@@ -213,7 +217,8 @@ impl Sealer {
         Ok(Self { keys })
     }
 
-    /// The ring position of a call whose first leg has this Call-ID (SIP.md S2.1).
+    /// The position on the consistent hash ring of a call whose first leg has this Call-ID. It
+    /// determines which members store the call (SIP.md S2.1).
     #[must_use]
     pub fn position(&self, call_id: &[u8]) -> u64 {
         let mut hash = SipHasher24::new_with_key(&self.keys.position_secret);

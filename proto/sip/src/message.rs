@@ -225,7 +225,8 @@ impl Message {
         self.headers(name).next()
     }
 
-    /// The values of all fields called `name`, one per line, in order.
+    /// The values of all fields called `name`, one per line, in order. Unlike [`Message::values`],
+    /// this does not split comma-separated lists.
     pub fn headers(&self, name: HeaderName) -> impl Iterator<Item = &str> + Clone {
         self.fields
             .iter()

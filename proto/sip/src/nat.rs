@@ -1,5 +1,5 @@
 //! Decides whether an endpoint on UDP is reached at its Contact or at its source address (SIP.md
-//! S6). Dialogs, bindings and the expiry of bindings all use this decision.
+//! S6). Dialogs, registrar bindings and the expiry of those bindings all use this decision.
 //!
 //! An endpoint behind a NAT advertises an address that nobody else can reach, but a Contact that
 //! differs from the source can also be legitimate, as with a virtual IP or a separate listening
@@ -94,9 +94,12 @@ pub(crate) fn endpoint_via(request: &Message) -> Option<Via<'_>> {
     request.top_via().ok()
 }
 
-/// Whether a callee must be reached at the `dialled` address instead of the Contact of its
-/// response. A response has no Via of the callee, so the decision for its binding is kept:
-/// `registered` is the Contact for which `dialled` was chosen, if any.
+/// Whether a callee must be reached at `dialled`, the address to which we sent the INVITE, instead
+/// of the Contact of its response.
+///
+/// A response has no Via of the callee to compare with. If the callee was called at a registered
+/// binding, the decision for that binding is therefore kept. `registered` is then the binding's
+/// Contact.
 pub(crate) fn is_callee_behind_nat(
     contact: &Uri<'_>,
     registered: Option<&Uri<'_>>,
@@ -108,9 +111,10 @@ pub(crate) fn is_callee_behind_nat(
 
     let dialled_ip = dialled.ip().to_canonical();
     let Some(registered) = registered else {
-        // A private address that was dialled may be a proxy that does not record-route.
+        // If we dialled a private address, that may be a proxy that does not record-route, so a
+        // private Contact in another subnet may well be reachable.
         let is_hidden = is_unroutable(ip, dialled_ip) && !is_private(dialled_ip);
-        return is_hidden || is_placeholder(ip);
+        return is_hidden || is_never_routed(ip);
     };
 
     if ip == dialled_ip {
@@ -134,17 +138,17 @@ fn udp_port(uri: &Uri<'_>) -> Option<u16> {
 fn is_unroutable(address: IpAddr, source: IpAddr) -> bool {
     // The subnet's size is unknown, so assume a /24 or a /64.
     let same_subnet = match (address, source) {
-        (IpAddr::V4(one), IpAddr::V4(other)) => one.to_bits() >> 8 == other.to_bits() >> 8,
-        (IpAddr::V6(one), IpAddr::V6(other)) => one.to_bits() >> 64 == other.to_bits() >> 64,
+        (IpAddr::V4(left), IpAddr::V4(right)) => left.to_bits() >> 8 == right.to_bits() >> 8,
+        (IpAddr::V6(left), IpAddr::V6(right)) => left.to_bits() >> 64 == right.to_bits() >> 64,
         _ => false,
     };
     let documentation = matches!(address, IpAddr::V4(ip) if ip.is_documentation());
-    (!same_subnet && (is_private(address) || documentation)) || is_placeholder(address)
+    (!same_subnet && (is_private(address) || documentation)) || is_never_routed(address)
 }
 
 /// Whether no network routes `address`: it is unspecified, or belongs to 464XLAT or DS-Lite (RFC
 /// 7335).
-fn is_placeholder(address: IpAddr) -> bool {
+fn is_never_routed(address: IpAddr) -> bool {
     address.is_unspecified()
         || matches!(address, IpAddr::V4(ip) if matches!(ip.octets(), [192, 0, 0, 0..8]))
 }

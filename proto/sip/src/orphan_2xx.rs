@@ -1,7 +1,13 @@
-//! Stateless cleanup of dialogs and INVITE transactions whose call no longer exists (SIP.md S3.4).
+//! Builds the requests that end a dialog or an INVITE transaction for which no call has state
+//! (SIP.md S3.4).
 //!
-//! An orphaned 2xx gets an ACK and a BYE built from the response alone, again for each
-//! retransmission (RFC 3261 13.2.2.4, 15.1.1). Other late responses get an ACK or a CANCEL.
+//! A response to our INVITE can arrive after its call has ended or has been lost with a failed
+//! node. The requests are then built from the response alone:
+//!
+//! - A 2xx that creates a dialog which no call wants is *orphaned*. [`ack_and_bye`] confirms that
+//!   dialog and ends it (RFC 3261 13.2.2.4, 15.1.1).
+//! - A rejection, or a 2xx in a dialog that has already ended, needs only the ACK of [`late_ack`].
+//! - A provisional response shows that the callee is still ringing. [`late_cancel`] stops that.
 
 use std::net::SocketAddr;
 
@@ -28,8 +34,10 @@ pub struct AckAndBye {
 }
 
 /// Builds the ACK for a final response to an INVITE that was still pending when its call ended. The
-/// response is retransmitted until it gets one (RFC 3261 17.1.1.3). Returns `None` for any other
-/// message.
+/// UAS retransmits the response until it gets an ACK (RFC 3261 17.1.1.3). Returns `None` for any
+/// other message.
+///
+/// This does not end a dialog. A 2xx whose dialog still needs a BYE gets [`ack_and_bye`] instead.
 #[must_use]
 pub fn late_ack(response: &Message) -> Option<Bytes> {
     if response.status()? < 200 || response.cseq().method != Method::Invite {
@@ -46,9 +54,11 @@ pub fn late_ack(response: &Message) -> Option<Bytes> {
 
 /// Marks the Route value that holds the INVITE's Request-URI in a synthesised 180.
 ///
-/// A member builds such a 180 to pass a pending INVITE to another member, which can then cancel it.
-/// Its Route values are the INVITE's route set, followed by the Request-URI with this parameter. No
-/// application forwards Route, so the caller never sees them.
+/// A cluster member makes up a 180 to pass a pending INVITE to another member, which can then
+/// cancel it. A CANCEL must repeat the INVITE's Request-URI and routes, and a real response has
+/// neither. The Route values of the synthesised 180 are therefore the INVITE's route set, followed
+/// by the Request-URI with this parameter. No application forwards Route, so the caller never sees
+/// them.
 pub(crate) const TARGET_PARAMETER: &str = ";request-uri";
 
 /// Builds the CANCEL for an orphaned INVITE that is still ringing (RFC 3261 9.1). Returns `None`
@@ -86,8 +96,8 @@ fn request_for_response<'a>(response: &'a Message, request: RequestBuilder<'a>) 
         .ok()
 }
 
-/// Builds the BYE for a dialog without a call. Returns it with the flow to send it on, derived from
-/// `base_flow`.
+/// Builds the BYE for a dialog that no leg runs. Returns it with the flow to send it on, which is
+/// `base_flow` directed to the dialog's next hop.
 #[must_use]
 pub fn bye_in(dialog: &Dialog, base_flow: &Flow, branch: &str) -> Option<(Flow, Bytes)> {
     request_in(dialog, Method::Bye, base_flow, branch)
@@ -113,6 +123,7 @@ pub fn request_in(
 }
 
 /// Rebuilds the BYE of an [`AckAndBye`] with credentials after a challenge (RFC 3261 22.2).
+/// `client` must already have processed that challenge.
 #[must_use]
 pub fn bye_with_credentials(
     bye: &Message,
@@ -125,6 +136,7 @@ pub fn bye_with_credentials(
         uri: bye.request_uri(),
         body: b"",
     };
+    // `show` computes the Authorization and Proxy-Authorization header fields.
     let credentials = client.show(&signed, branch);
 
     RequestBuilder::new(Method::Bye, bye.request_uri())

@@ -6,8 +6,9 @@
 //!
 //! An *attempt* is the series of requests that starts when [`RegisterClient::due`] is reached. A
 //! challenge, a 423 or a stale contact adds a request to it. It ends with a scheduled refresh or a
-//! backoff. The caller chooses the flow and sends each request, then reports the result and follows
-//! the returned [`RegisterAction`]: retry (`Again`), fail over (`Elsewhere`) or wait (`Rest`).
+//! backoff. The caller chooses the flow (the transport path to the registrar) and sends each
+//! request, then reports the result and follows the returned [`RegisterAction`]: retry (`Again`),
+//! fail over (`Elsewhere`) or wait (`Rest`).
 
 use std::sync::Arc;
 
@@ -69,7 +70,7 @@ pub enum RegisterAction {
 /// The state of an outbound registration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegistrationState {
-    /// The first attempt has not completed yet.
+    /// The first attempt has not completed yet, so there is no result.
     Tried,
     /// Registered until this time.
     Registered(Instant),
@@ -97,7 +98,7 @@ pub struct RegisterClient {
     call_id: String,
     /// The CSeq of the latest request; 0 before the first.
     cseq: u32,
-    /// `None` if the trunk has no login.
+    /// The digest authentication state; `None` if the trunk has no user name and password.
     digest: Option<DigestClient>,
     /// Contacts of members that are no longer responsible for this registration.
     stale: Vec<String>,
@@ -138,11 +139,12 @@ const fn is_transient(status: u16) -> bool {
     matches!(status, NO_RESPONSE | 408 | 430 | 500..)
 }
 
-/// Returns the expiry of our binding in seconds (RFC 3261 10.2.4), given those of the listed
-/// Contacts that match ours and of the `others`, and the Expires `header`.
+/// Returns the expiry of our binding in seconds (RFC 3261 10.2.4), from a 2xx. `own` are the
+/// expiries of the listed Contacts that match ours, `others` are those of the Contacts that belong
+/// to no member, and `header` is the Expires header.
 ///
-/// If ours is missing or expired, a NAT or SBC may have rewritten any part of it. The shortest time
-/// then applies, because an early refresh is harmless.
+/// If our Contact is missing or expired, a NAT or SBC may have rewritten it, so that it is among
+/// the others. The shortest time then applies, because an early refresh is harmless.
 fn granted_expiry(own: &[u32], others: &[u32], header: Option<u32>, requested: u32) -> u32 {
     let shortest = |all: &[u32]| all.iter().copied().filter(|seconds| *seconds > 0).min();
     if let Some(seconds) = shortest(own) {
@@ -195,8 +197,8 @@ impl RegisterClient {
     }
 
     /// Hands the registration over to another member, and schedules removal of this member's
-    /// binding for `at`. The other member may not see that binding if both registered at the same
-    /// time.
+    /// binding for `at`. This member must remove the binding itself: if both registered at the same
+    /// time, the other member may not have seen it.
     pub fn leave(&mut self, at: Instant) {
         if self.handover == Handover::NotStarted {
             self.handover = Handover::Pending;
@@ -297,6 +299,7 @@ impl RegisterClient {
             uri: &uri,
             body: b"",
         };
+        // `show` computes the Authorization and Proxy-Authorization header fields.
         let credentials = self
             .digest
             .as_mut()
@@ -372,6 +375,7 @@ impl RegisterClient {
 
     /// Handles a 401 or 407: retries with credentials, unless there are none or they were rejected.
     fn on_challenge(&mut self, response: &Message, now: Instant) -> RegisterAction {
+        // `hear` stores the challenge, and returns `Asked` if a retry may succeed.
         match self.digest.as_mut().map(|digest| digest.hear(response)) {
             Some(ChallengeOutcome::Asked) => RegisterAction::Again,
             _ => self.on_rejection(response, REJECTED_BACKOFF, now),
@@ -448,7 +452,7 @@ impl RegisterClient {
             return RegisterAction::Again; // remove another member's binding
         }
 
-        // Refresh after 75 to 90 % of the granted time (N24).
+        // Refresh after a random 75 to 90 % of the granted time (NAMES.md N24).
         let permille = u32::try_from(random % 151).unwrap_or(0).saturating_add(750);
         // Seconds times thousandths gives milliseconds.
         let refresh_in = Duration::from_millis(u64::from(granted_s.saturating_mul(permille)));
@@ -493,7 +497,7 @@ impl RegisterClient {
         listed
     }
 
-    /// Handles a timeout or an unreachable registrar.
+    /// Handles a request that got no response, because of a timeout or an unreachable registrar.
     pub fn on_silence(&mut self, now: Instant) -> RegisterAction {
         // The next request may go to another server.
         self.reset_digest();

@@ -2,7 +2,8 @@
 //!
 //! A request can be rejected with 400, so only repeated identical fields are removed from it. A
 //! response cannot be rejected, and a dropped 2xx leaves the callee without an ACK. The result has
-//! new bytes, so that records and other members see only well-formed messages.
+//! new bytes, so that replicated call state and other cluster members see only well-formed
+//! messages.
 
 use std::borrow::Cow;
 

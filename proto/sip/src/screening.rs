@@ -29,7 +29,7 @@ pub enum ScreenResult {
 }
 
 impl ScreenResult {
-    fn bare(status: u16) -> Self {
+    fn status(status: u16) -> Self {
         Self::Answer {
             status,
             headers: Vec::new(),
@@ -45,13 +45,14 @@ impl ScreenResult {
 }
 
 /// Screens a request without a To tag. `events` lists the event packages that allow out-of-dialog
-/// subscriptions. If `forwarded` is true, the next hop checks extensions and body types instead.
+/// subscriptions. `forwarded` is true if the request will be passed on to another user agent, which
+/// then checks extensions and body types instead.
 #[must_use]
 pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResult {
     // RFC 3261 8.2.1.
     match request.method() {
         Method::Invite | Method::Options | Method::Subscribe => {}
-        Method::Notify if is_keep_alive(request) => return ScreenResult::bare(200),
+        Method::Notify if is_keep_alive(request) => return ScreenResult::status(200),
         // An unknown method.
         Method::Ext(_) => return ScreenResult::with(501, "Allow", ALLOW),
         // These need a dialog or transaction, and the request has matched none.
@@ -61,10 +62,10 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
         | Method::Prack
         | Method::Notify
         | Method::Cancel => {
-            return ScreenResult::bare(481);
+            return ScreenResult::status(481);
         }
         // Out-of-dialog REFER is not supported (RFC 3515 2.4.2).
-        Method::Refer => return ScreenResult::bare(403),
+        Method::Refer => return ScreenResult::status(403),
         _ => return ScreenResult::with(405, "Allow", ALLOW),
     }
 
@@ -74,7 +75,7 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
         scheme,
         Ok(Scheme::Sip | Scheme::Sips | Scheme::Tel | Scheme::Urn)
     ) {
-        return ScreenResult::bare(416);
+        return ScreenResult::status(416);
     }
 
     // An unsupported extension in Require (RFC 3261 8.2.2.3).
@@ -84,7 +85,7 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
 
     // Without a Contact, there would be no remote target for a BYE (RFC 3261 8.1.1.8).
     if request.method().may_begin() && request.contact().is_none() {
-        return ScreenResult::bare(400);
+        return ScreenResult::status(400);
     }
     if *request.method() == Method::Subscribe {
         return screen_subscribe(request, events);
@@ -109,7 +110,8 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
     screen_content(request, forwarded)
 }
 
-/// Whether a NOTIFY only keeps a NAT mapping open. Some phones register again if it fails.
+/// Whether a NOTIFY only keeps a NAT mapping open. Some phones register again if such a NOTIFY is
+/// rejected.
 #[doc(hidden)]
 #[must_use]
 pub fn is_keep_alive(notify: &Message) -> bool {
@@ -176,7 +178,7 @@ fn screen_content(invite: &Message, forwarded: bool) -> ScreenResult {
             matches!(range.as_str(), "application/sdp" | "application/*" | "*/*")
         });
     if !sdp_accepted && !forwarded {
-        return ScreenResult::bare(406);
+        return ScreenResult::status(406);
     }
 
     ScreenResult::Call

@@ -2,7 +2,8 @@
 //! 3264).
 //!
 //! A [`Media`] describes the local side. It builds an offer, answers the peer's offer, and computes
-//! the stream that both have agreed on. It keeps no state, and leaves the `o=` version to the leg.
+//! the stream that both have agreed on. It keeps no state, and leaves the `o=` version to the
+//! [`Leg`](super::leg::Leg) that sends the SDP.
 //!
 //! SDP that is relayed between user agents or to a media server is edited with `description`.
 

@@ -35,7 +35,8 @@ pub fn forward_request(
     source: SocketAddr,
     forwarding: &Forwarding<'_>,
 ) -> Result<Bytes, BuildError> {
-    // Reuse the response builder to add `received` and `rport` to the top Via.
+    // Only the response builder adds `received` and `rport` to the top Via. Build a throwaway
+    // response, whose status does not matter, and read the Via values from it.
     let echo = ResponseBuilder::new(request, 100).source(source).build()?;
     let echo = Message::parse(echo).map_err(|_| BuildError::Missing("Via"))?;
 
@@ -71,7 +72,7 @@ pub fn forward_request(
     builder.build()
 }
 
-/// Returns `request` with one header field prepended, to pass information between members.
+/// Returns `request` with one header field prepended, to pass information between cluster members.
 #[must_use]
 pub fn with_field(request: &Message, name: &str, value: &str) -> Bytes {
     let mut parts = request

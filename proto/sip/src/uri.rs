@@ -529,7 +529,7 @@ impl<'de> serde::Deserialize<'de> for UriBuf {
 const PARTS_MAX: usize = 32;
 
 /// URIs differ if only one of them has one of these parameters (RFC 3261 19.1.4).
-const NEVER_ONE_SIDED: [&str; 5] = ["user", "ttl", "method", "maddr", "transport"];
+const MUST_BE_IN_BOTH: [&str; 5] = ["user", "ttl", "method", "maddr", "transport"];
 
 impl Uri<'_> {
     /// Whether the URIs are equivalent under RFC 3261 19.1.4, or RFC 3966 4 for `tel:`. `==`
@@ -615,13 +615,13 @@ fn same_params(mine: &Uri<'_>, theirs: &Uri<'_>) -> bool {
     params_match(mine, theirs) && params_match(theirs, mine)
 }
 
-/// Whether each parameter of `one` has the same value in `other`, or may be missing from it.
-fn params_match(one: &Uri<'_>, other: &Uri<'_>) -> bool {
-    one.params().all(|(name, value)| {
+/// Whether each parameter of `uri` has the same value in `other`, or may be missing from it.
+fn params_match(uri: &Uri<'_>, other: &Uri<'_>) -> bool {
+    uri.params().all(|(name, value)| {
         let value = value.unwrap_or_default();
         match other.params().find(|(found, _)| same_text(found, name)) {
             Some((_, found)) => same_text(found.unwrap_or_default(), value),
-            None => !NEVER_ONE_SIDED.iter().any(|never| same_text(name, never)),
+            None => !MUST_BE_IN_BOTH.iter().any(|never| same_text(name, never)),
         }
     })
 }

@@ -27,8 +27,9 @@ pub(super) enum DeclaredLength {
     Bytes(usize),
 }
 
-/// Validates a message's fields, caching their key values and the first fault. It continues after a
-/// fault, so that an error response can use every field that parses.
+/// Validates a message's fields, caching their key values and the first *fault*, which is a reason
+/// to reject the message. It continues after a fault, so that an error response can use every field
+/// that parses.
 pub(super) struct Validator<'a> {
     head: &'a str,
     start: StartLine,
@@ -289,8 +290,8 @@ impl<'a> Validator<'a> {
         Ok(())
     }
 
-    /// Validates and caches the CSeq. Its method must be that of a request, and becomes that of a
-    /// response (RFC 3261 8.1.1.5, 20.16).
+    /// Validates and caches the CSeq. In a request, its method must match the request line. In a
+    /// response, it becomes the message's method (RFC 3261 8.1.1.5, 20.16).
     fn check_cseq(&mut self, value: Span) -> Result<(), SyntaxError> {
         if let Some(number) = FastParser::cseq(self.head(), value, self.method.as_str().as_bytes())
         {

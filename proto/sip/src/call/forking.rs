@@ -5,8 +5,10 @@
 //! that sent the INVITE is their *root*. The first 2xx ends the other forks, and a failure response
 //! ends them all. One fork holds the INVITE's timer and sends the CANCEL for all.
 //!
-//! A response that no leg takes may still need an ACK, a BYE or a CANCEL. The caller sends those,
-//! as the returned [`ResponseDisposition`] directs.
+//! A response that no leg takes may still need an ACK, a BYE or a CANCEL. The code that calls
+//! [`SipCall::on_response`] sends those, as the returned [`ResponseDisposition`] directs.
+//!
+//! In the names below, a *dial* is the initial INVITE of an outgoing leg.
 
 use super::{LegEntry, ResponseDisposition, SipCall, dialog_hash};
 use crate::effect::{EndCause, LegId};
@@ -17,7 +19,7 @@ use callring_base::flow::Flow;
 use callring_base::limits::FORKS_PER_LEG_MAX;
 use callring_base::time::Instant;
 
-/// The legs to which [`SipCall::revise_dials`] applies.
+/// The legs to which [`SipCall::adopt_selected`] applies.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DialSelection {
     All,
@@ -50,7 +52,7 @@ impl SipCall {
         let sender = self.all().find(|entry| entry.leg.dialled_with(branch));
         let disposition = match sender.map(|entry| entry.root) {
             Some(root) if *response.method() == Method::Invite => {
-                self.on_dial_response(root, branch, response, now)
+                self.on_invite_response(root, branch, response, now)
             }
             _ => self.on_other_response(response, now),
         };
@@ -82,8 +84,8 @@ impl SipCall {
                 .filter(|leg| leg.dialog().call_id == response.call_id())
         };
 
-        // Our CANCEL may have overtaken the INVITE, if a member unaware of the CANCEL retransmitted
-        // it.
+        // The callee may ring although we have cancelled. This happens if another cluster member,
+        // which did not know of the CANCEL, has retransmitted the INVITE after it.
         let ended_by_cancel = |leg: &Leg| leg.is_cancelled() && leg.ended().is_some();
         if !is_final && same_call_id().any(ended_by_cancel) {
             return ResponseDisposition::Late;
@@ -94,8 +96,9 @@ impl SipCall {
             return ResponseDisposition::Late;
         }
 
-        // A 2xx in an answered dialog has already been acknowledged. A dialog that was rejected, or
-        // lost to another fork, may still receive a 2xx (RFC 3261 16.7).
+        // A 2xx in an answered dialog has already been acknowledged, and is never classified as
+        // unwanted. A leg that was rejected, or lost to another fork, does not count as the 2xx's
+        // dialog. A proxy may still forward a 2xx for it (RFC 3261 16.7), which is then unwanted.
         let tag = response.to_tag().unwrap_or_default();
         let same_dialog = same_call_id().find(|leg| {
             !leg.has_dial_failed() && leg.dialog().remote_tag.eq_ignore_ascii_case(tag)
@@ -113,7 +116,7 @@ impl SipCall {
     }
 
     /// Handles a response to the initial INVITE of `root`, for one fork or for all.
-    fn on_dial_response(
+    fn on_invite_response(
         &mut self,
         root: LegId,
         branch: &str,
@@ -161,8 +164,9 @@ impl SipCall {
 
         let same_dialog = forks().find(|fork| {
             let dialog = fork.leg.dialog();
-            // A 2xx after a rejection (RFC 3261 16.7) belongs to no leg, even if the retry that the
-            // rejection triggered has not been sent yet.
+            // Once the INVITE has a final response, only a fork that has received a 2xx can match.
+            // A proxy may forward a 2xx after a rejection (RFC 3261 16.7). That 2xx belongs to no
+            // leg, even if the leg is still up because it is about to retry the INVITE.
             let has_dialog = if has_final {
                 fork.leg.has_received_2xx()
             } else {
@@ -237,21 +241,23 @@ impl SipCall {
         }
     }
 
-    /// Calls [`Leg::adopt_dial`] on every leg after a takeover. The closure returns the replacement
-    /// flow for a leg.
+    /// Resumes the pending initial INVITEs of all legs after this member has taken the call over;
+    /// see [`Leg::adopt_dial`]. The closure returns a replacement flow for a leg whose responses
+    /// can no longer arrive. That leg's INVITE is cancelled over the replacement.
     pub fn adopt_dials(&mut self, flow: impl Fn(&Leg) -> Option<Flow>) {
-        self.revise_dials(flow, DialSelection::All);
+        self.adopt_selected(flow, DialSelection::All);
     }
 
-    /// Cancels the pending INVITEs of those legs for which the closure returns a replacement flow.
-    /// For calls that this member already owns.
+    /// Cancels the pending initial INVITEs of those legs for which the closure returns a
+    /// replacement flow. Unlike [`SipCall::adopt_dials`], it leaves the other legs alone, and is
+    /// for calls that this member already runs.
     pub fn take_back_dials(&mut self, flow: impl Fn(&Leg) -> Option<Flow>) {
-        self.revise_dials(flow, DialSelection::WithReplacementFlow);
+        self.adopt_selected(flow, DialSelection::WithReplacementFlow);
     }
 
     /// Calls [`Leg::adopt_dial`] on the selected legs. If that ends a leg as rejected, its later
     /// forks end too.
-    fn revise_dials(&mut self, flow: impl Fn(&Leg) -> Option<Flow>, selection: DialSelection) {
+    fn adopt_selected(&mut self, flow: impl Fn(&Leg) -> Option<Flow>, selection: DialSelection) {
         let mut rejected_roots = Vec::new();
         for entry in self.all_mut() {
             if rejected_roots.contains(&entry.root) {

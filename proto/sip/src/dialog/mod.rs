@@ -3,10 +3,11 @@
 //! Matches requests to a dialog and supplies the fields of our next request. Sending,
 //! retransmission and replication happen elsewhere.
 //!
-//! [`Dialog`] is stored in records, so its fields are fixed, and two of them carry extra facts. A
-//! route set that consists of one pseudo route marks a peer behind a NAT; see
-//! [`Dialog::is_behind_nat`]. Suffixes of `peer_supported` record the extensions that the peer
-//! required, and whether only a re-INVITE changes its remote target.
+//! [`Dialog`] is stored in a call's replicated record, whose format must not change. Its fields are
+//! therefore fixed, and two of them carry extra facts. A route set that consists of one pseudo
+//! route marks a peer behind a NAT; see [`Dialog::is_behind_nat`]. Suffixes of `peer_supported`
+//! record the extensions that the peer required, and whether only a re-INVITE changes its remote
+//! target.
 
 pub mod body;
 pub mod offer;
@@ -53,8 +54,8 @@ pub enum DialogState {
     Ended,
 }
 
-/// The SDP of both sides. It is stored because a successor must refresh the session with the same
-/// SDP.
+/// The SDP of both sides. It is stored because a cluster member that takes the call over must
+/// refresh the session with the same SDP.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     /// The last SDP that we sent.
@@ -105,16 +106,17 @@ pub struct Dialog {
     pub route_set: Vec<String>,
     /// The peer's Contact URI.
     pub remote_target: String,
-    /// The INVITE came over TLS to a sips URI (RFC 3261 12.1.1).
+    /// The INVITE's target was a sips URI (RFC 3261 12.1.1).
     pub secure: bool,
-    /// The flow on which the peer's latest request arrived.
+    /// The transport path (a connection, or a pair of UDP addresses) on which the peer's latest
+    /// request arrived.
     pub flow: Flow,
     /// The Contact that we last sent.
     pub contact: String,
     /// The peer's Allow.
     pub peer_allow: Option<String>,
     /// The peer's Supported value, followed by `+tag` for each unknown extension that it required,
-    /// and by [`NEEDS_REINVITE`] if that applies.
+    /// and by `-target-by-update` if it applies target refreshes only from re-INVITEs.
     pub peer_supported: Option<String>,
     /// The local and remote SDP.
     pub session: Session,
@@ -161,15 +163,16 @@ impl Dialog {
         target::is_nat_route(&self.route_set)
     }
 
-    /// Ignores the peer's Contact and route set from here on and uses the existing flow, as for a
-    /// NAT.
+    /// Sends all further requests on the dialog's existing flow, as for a peer behind a NAT. The
+    /// address in the peer's Contact and the route set are no longer used for routing.
     pub fn go_as_before(&mut self) {
         self.route_set = vec![NAT_ROUTE.to_owned()];
     }
 
     /// Detects a NAT from a request that passed no proxy. Once a remote target has been found to be
-    /// behind a NAT, it stays so until it changes or a request shows a listening port, even if the
-    /// peer has since corrected its Via (SIP.md S6).
+    /// behind a NAT, that result is kept even if the peer has since corrected its Via. It is
+    /// revoked only if the remote target changes, or if a request shows that the peer listens on
+    /// another port than it sends from (SIP.md S6).
     fn detect_nat(&mut self, request: &Message, remote_target: RemoteTarget) {
         // A connection or a route set is used whether or not there is a NAT.
         let has_proxy = !self.route_set.is_empty() && !self.is_behind_nat();
@@ -332,8 +335,9 @@ impl Dialog {
         self.take_remote_session(response);
     }
 
-    /// Whether the peer required all these option tags at call setup. If so, the application that
-    /// accepted the call handles them.
+    /// Whether the peer required all these comma-separated option tags at call setup, although this
+    /// stack does not support them. The application has accepted the call, so it handles those
+    /// extensions.
     #[must_use]
     pub fn has_required(&self, tags: &str) -> bool {
         let capabilities = self.peer_supported.as_deref().unwrap_or_default();
@@ -345,7 +349,8 @@ impl Dialog {
         tags.split(", ").all(was_required)
     }
 
-    /// Removes a method that the peer rejected from its Allow list (RFC 3261 21.4.6).
+    /// Handles a 405 or 501 to our request: removes its method from the peer's Allow list (RFC 3261
+    /// 21.4.6).
     pub fn on_unknown(&mut self, method: &Method, response: &Message) {
         let listed = response.joined(HeaderName::Allow);
         let Some(allow) = listed.as_deref().or(self.peer_allow.as_deref()) else {
@@ -369,7 +374,8 @@ impl Dialog {
         }
     }
 
-    /// Whether the peer applies a target refresh from an UPDATE, as RFC 3311 5.2 requires.
+    /// Whether the peer takes our new Contact from an UPDATE, as RFC 3311 5.2 requires. Otherwise
+    /// only a re-INVITE changes its remote target.
     #[must_use]
     pub fn is_moved_by_update(&self) -> bool {
         let supported = self.peer_supported.as_deref();
@@ -411,7 +417,7 @@ impl Dialog {
     /// Whether the Contact that we last sent matches this transport and advertised address.
     #[must_use]
     pub fn names(&self, transport: &str, advertise: &str) -> bool {
-        // This compares the Contact with its parts, to avoid allocating.
+        // This compares the Contact piece by piece, to avoid allocating.
         let rest = contact_parts(transport, advertise, self.secure)
             .into_iter()
             .try_fold(self.contact.as_str(), str::strip_prefix);
@@ -426,7 +432,8 @@ impl Dialog {
         }
     }
 
-    /// Allocates our next CSeq number, above `floor` (PROTOCOL.md rule 23).
+    /// Allocates our next CSeq number, above `floor`. The floor skips the numbers that a member
+    /// which ran the call earlier may have used without replicating them (PROTOCOL.md rule 23).
     pub fn next_seq(&mut self, floor: u32) -> u32 {
         self.local_seq = self.local_seq.max(floor).saturating_add(1);
         self.local_seq

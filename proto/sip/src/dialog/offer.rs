@@ -6,7 +6,9 @@
 //! messages.
 //!
 //! It also keeps our last SDP until that is agreed. A rejected offer has still used its `o=`
-//! version, and an offer whose outcome a takeover has hidden must be repeated unchanged.
+//! version, which a different offer must not reuse. If the cluster member that sent an offer dies
+//! before the response arrives, the member that takes the call over must repeat that offer
+//! unchanged.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -48,7 +50,7 @@ pub struct Negotiation {
     agreed: bool,
     /// The SDP that we last sent, if it differs from the agreed one.
     sent: Bytes,
-    /// The outcome of `sent` is unknown because the owner that offered it died.
+    /// The outcome of `sent` is unknown because the cluster member that offered it died.
     unsettled: bool,
 }
 
@@ -176,7 +178,7 @@ impl Negotiation {
         }
     }
 
-    /// Abandons the exchange in our own request, as a successor does after a takeover.
+    /// Abandons the exchange in our own request, as a member does that has taken the call over.
     pub fn forget_ours(&mut self) {
         if matches!(
             self.open,
@@ -188,7 +190,8 @@ impl Negotiation {
     }
 
     /// An offer with unknown outcome, which must be re-sent byte for byte. The peer may or may not
-    /// have it, so different SDP with either the same or the next version could violate RFC 3264 8.
+    /// have received it. Different SDP would violate RFC 3264 8 in one of those cases: with the
+    /// same version if the peer has the offer, and with the next version if it does not.
     #[must_use]
     pub fn unsettled(&self) -> Option<&Bytes> {
         self.unsettled.then_some(&self.sent)
@@ -209,7 +212,8 @@ impl Negotiation {
         needs_answer
     }
 
-    /// Completes the pending exchange. `invite` is the CSeq of the peer's INVITE, if it had one.
+    /// Completes the pending exchange. `invite` is the CSeq of the peer's INVITE, if the exchange
+    /// belonged to one.
     fn close(&mut self, invite: Option<u32>) {
         self.open = None;
         self.agreed = true;

@@ -63,10 +63,10 @@ pub fn version(sdp: &[u8]) -> Option<u64> {
 
 /// Whether two SDP bodies are equal apart from their `o=` lines.
 #[must_use]
-pub fn same_except_origin(one: &[u8], other: &[u8]) -> bool {
-    match (SplitSdp::parse(one), SplitSdp::parse(other)) {
-        (Some(one), Some(other)) => one.eq_ignoring_origin(&other),
-        _ => one == other,
+pub fn same_except_origin(left: &[u8], right: &[u8]) -> bool {
+    match (SplitSdp::parse(left), SplitSdp::parse(right)) {
+        (Some(left), Some(right)) => left.eq_ignoring_origin(&right),
+        _ => left == right,
     }
 }
 

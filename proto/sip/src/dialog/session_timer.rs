@@ -16,19 +16,20 @@ use callring_base::time::{Duration, Instant};
 pub const MIN_SE: u32 = 90;
 /// The maximum interval in seconds for a UA registered over a connection.
 pub const REGISTERED_SE: u32 = 600;
-/// The maximum interval in seconds for any other inbound connection.
+/// The maximum interval in seconds for any other UA that has opened a connection to us.
 const CONNECTED_SE: u32 = 180;
 /// The longest time in seconds by which the BYE precedes the expiry (RFC 4028 10).
 const BYE_MARGIN_MAX_S: u64 = 32;
 
-/// A negotiated session timer. `T` is [`Instant`] in memory and [`Remaining`] in a record.
+/// A negotiated session timer. `T` is [`Instant`] in memory and [`Remaining`] in the call's
+/// replicated state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionTimer<T = Instant> {
     /// The session interval in seconds.
     pub interval: u32,
-    /// True if we are the refresher. A successor inherits the role.
+    /// True if we are the refresher. A cluster member that takes the call over inherits the role.
     pub ours: bool,
-    /// When the session expires; `None` until the 2xx has been released.
+    /// When the session expires; `None` until our 2xx has been sent.
     ends: Option<T>,
 }
 
@@ -63,8 +64,8 @@ pub(crate) fn parse_session_expires(message: &Message) -> Option<SessionExpires>
     })
 }
 
-/// Whether the request came over a WebSocket. A browser ends the call if its refresh hits a dead
-/// connection (FLOWS.md F3.4).
+/// Whether the request came over a WebSocket. We then prefer to be the refresher, because a browser
+/// ends the call if its own refresh hits a dead connection (FLOWS.md F3.4).
 fn is_from_browser(request: &Message) -> bool {
     let transport = request.top_via().map_or("", |via| via.transport);
     transport.eq_ignore_ascii_case("WS") || transport.eq_ignore_ascii_case("WSS")
@@ -111,7 +112,7 @@ impl SessionTimer {
         })
     }
 
-    /// A timer that only we want, with us as the refresher.
+    /// A timer for a session in which the peer has requested none. We are the refresher.
     #[must_use]
     pub fn wanted(seconds: u32) -> Self {
         Self {
@@ -121,9 +122,10 @@ impl SessionTimer {
         }
     }
 
-    /// Adjusts the timer for a request that arrived on a connection, which may fail (FLOWS.md
-    /// F3.4). We can reach a registered UA again, so we refresh; any other UA reconnects by sending
-    /// its own refresh.
+    /// Shortens the timer for a request that arrived on a connection, which may fail (FLOWS.md
+    /// F3.4). If the request leaves the choice to us, it also selects the refresher. We refresh for
+    /// a browser, and for a registered UA, which we can reach again through its next registration.
+    /// Any other UA refreshes, because sending the refresh makes it reconnect.
     #[must_use]
     pub fn over_connection(self, request: &Message, registered: bool) -> Self {
         let min_se = min_se(request).unwrap_or(MIN_SE);
@@ -149,7 +151,7 @@ impl SessionTimer {
         }
     }
 
-    /// The timer requested in one of our own requests.
+    /// The timer that one of our own requests has asked for, with us as the refresher.
     #[must_use]
     pub fn asked(request: &Message) -> Option<Self> {
         parse_session_expires(request).map(|expires| Self::wanted(expires.seconds))
@@ -199,7 +201,8 @@ impl SessionTimer {
         Duration::from_secs(u64::from(self.interval / 3).min(BYE_MARGIN_MAX_S))
     }
 
-    /// Postpones the BYE to the actual expiry time.
+    /// Postpones the BYE of [`Self::gives_up`] to the actual expiry time, by extending the session
+    /// by that margin.
     pub fn run_out(&mut self) {
         self.ends = self.ends.map(|ends| after(ends, self.margin()));
     }

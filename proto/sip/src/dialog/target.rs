@@ -1,9 +1,9 @@
 //! Next-hop selection for in-dialog requests: RFC 3261 12.2.1.1, and RFC 3263 4 for IP literals.
 //!
 //! RFC 3261 sends a request to the first route, or else to the remote target. That address is often
-//! unusable, so the dialog's current flow is kept if the peer is behind a NAT, opened the
-//! connection itself or uses TLS. It is also kept if the next hop is a host name, because this
-//! module performs no DNS lookups.
+//! unusable, so the dialog's current *flow* (its connection, or pair of UDP addresses) is kept if
+//! the peer is behind a NAT, opened the connection itself or uses TLS. It is also kept if the next
+//! hop is a host name, because this module performs no DNS lookups.
 
 use std::net::SocketAddr;
 
@@ -20,12 +20,13 @@ pub struct NextHop {
     pub uri: String,
     /// Route values, in order.
     pub routes: Vec<String>,
-    /// The next hop, if its host is an IP address.
+    /// The transport and address to send to. [`next_hop_of`] gives `None` unless the next hop's
+    /// host is an IP address, and [`next_hop`] then uses the dialog's flow.
     pub target: Option<Target>,
 }
 
 impl NextHop {
-    /// The socket address of the next hop, if its host is an IP address.
+    /// The socket address of [`NextHop::target`].
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         self.target.map(|target| target.address)
@@ -61,15 +62,16 @@ pub fn next_hop(dialog: &Dialog) -> NextHop {
 /// if it has one (SIP.md S6), otherwise those in the first route or remote target.
 #[must_use]
 pub fn dialog_target(dialog: &Dialog) -> Target {
-    let named = match first_route(&dialog.route_set) {
+    let uri_target = match first_route(&dialog.route_set) {
         Some(route) => target_of(&route.uri),
         None => target_at(&dialog.remote_target),
     };
-    choose_target(dialog, named)
+    choose_target(dialog, uri_target)
 }
 
-/// Directs the egress flow to the next hop. An outbound connection that replaces a peer's lost one
-/// is used unchanged.
+/// Returns the flow for a request: `egress`, on which it leaves, directed to the next hop. If the
+/// peer had opened the dialog's connection and we have opened `egress` (`is_ours`) to replace it,
+/// `egress` already leads to the peer and is used unchanged.
 pub(crate) fn request_flow(egress: &Flow, dialog: &Dialog, hop: &NextHop) -> Flow {
     let reconnected = egress.is_ours() && dialog.flow.is_stream() && !dialog.flow.is_ours();
     if reconnected {
@@ -79,9 +81,10 @@ pub(crate) fn request_flow(egress: &Flow, dialog: &Dialog, hop: &NextHop) -> Flo
     egress.toward(hop.address().unwrap_or(dialog.flow.remote))
 }
 
-/// Chooses between the current flow and the target `named` by the peer. An IP address has no
-/// certificate to verify, so we never switch to or from TLS. We never open a WebSocket either.
-fn choose_target(dialog: &Dialog, named: Option<Target>) -> Target {
+/// Chooses between the current flow and `uri_target`, the address in the first route or remote
+/// target. An IP address has no certificate to verify, so we never switch to or from TLS. We never
+/// open a WebSocket either.
+fn choose_target(dialog: &Dialog, uri_target: Option<Target>) -> Target {
     let flow = &dialog.flow;
     let current = Target {
         transport: flow.transport(),
@@ -93,11 +96,13 @@ fn choose_target(dialog: &Dialog, named: Option<Target>) -> Target {
         return current;
     }
 
-    match named {
-        Some(named) if named.transport == Transport::Tcp => named,
+    match uri_target {
+        Some(uri_target) if uri_target.transport == Transport::Tcp => uri_target,
         // The same address without a transport parameter keeps the current transport.
-        Some(named) if named.transport == Transport::Udp && named.address != current.address => {
-            named
+        Some(uri_target)
+            if uri_target.transport == Transport::Udp && uri_target.address != current.address =>
+        {
+            uri_target
         }
         _ => current,
     }

@@ -74,7 +74,7 @@ impl fmt::Debug for Login {
 /// The client's next step after a 401 or 407.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChallengeOutcome {
-    /// Retry the request with credentials.
+    /// The server has asked for credentials: retry the request with them.
     Asked,
     /// The server rejected credentials that were already sent.
     Refused,
@@ -106,9 +106,10 @@ struct RealmState {
 }
 
 impl RealmState {
-    /// Whether `challenge` rejects only the nonce. Some servers with single-use nonces omit
-    /// `stale`, so a nonce that was sent more than once also counts: it must have been accepted the
-    /// first time.
+    /// Whether `challenge` rejects only the nonce, and not the password. This holds if it has
+    /// `stale`, unless the previous nonce was stale at its first use too. Some servers with
+    /// single-use nonces omit `stale`, so it also holds if the nonce was sent more than once: the
+    /// server must have accepted it the first time.
     fn is_outdated_by(&self, challenge: &Challenge) -> bool {
         let was_accepted = self.count > 1;
         let is_first_stale = challenge.stale && !self.renewed;
@@ -133,7 +134,8 @@ impl DigestClient {
         *self = Self::new(Arc::clone(&self.login));
     }
 
-    /// Records that the request succeeded. The next one reuses the nonces under a new limit.
+    /// Records that the request succeeded. The next request reuses the nonces, and its count of
+    /// challenges starts at zero.
     pub(crate) fn on_accepted(&mut self) {
         self.challenges = 0;
     }
@@ -188,8 +190,8 @@ impl DigestClient {
         self.needs_retry
     }
 
-    /// Returns the credentials headers for the next request. The `cnonce` is a hash of `branch`,
-    /// which is unpredictable.
+    /// Builds the Authorization and Proxy-Authorization header fields for the next request, and
+    /// counts a use of each nonce. The `cnonce` is a hash of `branch`, which is unpredictable.
     pub fn show(&mut self, request: &SignedRequest<'_>, branch: &str) -> Vec<(String, String)> {
         self.needs_retry = false;
         let cnonce = Hash::Md5.of(&[branch.as_bytes()]);
@@ -259,13 +261,13 @@ fn challenges(response: &Message) -> Vec<(HeaderName, Challenge)> {
         {
             // With more realms than the maximum, the request already fails.
             let is_full = found.len() > REALMS_MAX;
-            let same_realm = found.iter_mut().find(|(field, known)| {
-                *field == credentials_header && known.realm == challenge.realm
+            let same_realm = found.iter_mut().find(|(field, chosen)| {
+                *field == credentials_header && chosen.realm == challenge.realm
             });
 
             match same_realm {
-                Some((_, known)) if known.algorithm.hash < challenge.algorithm.hash => {
-                    *known = challenge;
+                Some((_, chosen)) if chosen.algorithm.hash < challenge.algorithm.hash => {
+                    *chosen = challenge;
                 }
                 None if !is_full => found.push((credentials_header, challenge)),
                 _ => {}

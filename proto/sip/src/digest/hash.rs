@@ -45,8 +45,8 @@ impl Hash {
     }
 }
 
-fn hash_joined<H: Digest>(parts: &[&[u8]]) -> String {
-    let mut hash = H::new();
+fn hash_joined<Hasher: Digest>(parts: &[&[u8]]) -> String {
+    let mut hash = Hasher::new();
     for (at, part) in parts.iter().enumerate() {
         if at > 0 {
             hash.update(b":");

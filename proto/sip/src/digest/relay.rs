@@ -1,10 +1,12 @@
 //! Passes a server's digest challenges to an endpoint, and the endpoint's credentials back (SIP.md
 //! S14).
 //!
-//! Each challenge gets a *mark* in its `opaque` parameter, which the endpoint echoes (RFC 7616
-//! 3.3). From it, any member learns which server has issued the nonce, and that the sender has
-//! received the challenge at its source address. The digest does not cover `opaque`. For an
-//! endpoint that omits it, the shard remembers its recent challenges.
+//! callring acts as a proxy here, and the endpoint's retry may arrive at any member of the cluster.
+//! Each challenge therefore gets a *mark*, an authenticated prefix in its `opaque` parameter, which
+//! the endpoint echoes (RFC 7616 3.3). From the mark, any member learns which server has issued the
+//! nonce, and that the sender has received the challenge at its source address. The digest does not
+//! cover `opaque`, so the mark can be removed again. For an endpoint that omits `opaque`, each
+//! *shard* (worker thread) remembers the challenges that it has recently forwarded.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash as _, Hasher as _};
@@ -59,7 +61,7 @@ impl RecentChallenges {
     }
 }
 
-/// Identifies the server at a SIP URI, alike on all members.
+/// Identifies the server at a SIP URI, with the same result on all members.
 #[must_use]
 pub fn server_id(target: &str) -> u32 {
     let mut hasher = SipHasher13::new();
@@ -159,7 +161,7 @@ pub struct MarkedCredentials {
     pub server: u32,
     /// Whether the request directly follows the one that was challenged.
     pub is_retry: bool,
-    /// A hash of the claimed identity.
+    /// A keyed hash of the claimed identity: the From user and the user name in the credentials.
     pub login: u64,
 }
 
@@ -302,7 +304,7 @@ impl DigestRelay<'_> {
             .min_by_key(|credentials| !credentials.is_retry)
     }
 
-    /// Returns the login of each of the request's marked credentials.
+    /// Returns the [`MarkedCredentials::login`] hash of each of the request's marked credentials.
     pub fn logins(&self) -> impl Iterator<Item = u64> {
         self.all_marked().map(|credentials| credentials.login)
     }
@@ -315,8 +317,9 @@ impl DigestRelay<'_> {
     }
 
     /// Prepares the header fields that go to `server`. It removes the marks, and the credentials
-    /// for other servers. If `is_strict`, it also removes credentials without a mark, whose
-    /// rejection would not count as a failed login.
+    /// for other servers. If `is_strict`, it also removes credentials without a mark. Their
+    /// rejection would not count as a failed login, so an attacker's guesses of a password would go
+    /// uncounted.
     pub fn unmark(&self, fields: &mut Vec<(String, String)>, server: u32, is_strict: bool) {
         fields.retain_mut(|(name, value)| {
             if !is_credentials(HeaderName::from_bytes(name.as_bytes())) {

@@ -4,8 +4,8 @@
 //! Challenges are stateless. A nonce is encrypted and authenticated with the cluster key by a
 //! [`Sealer`]. It is bound to a Call-ID, a source IP and the *nonce epoch* (`era` in the code), a
 //! counter that all members advance together. Any member can verify it, and an eavesdropper cannot
-//! use it for another call or address. The caller must enforce single use, with the nonce ID in
-//! [`AuthResult::Known`].
+//! use it for another call or address. The caller must enforce single use, with the nonce ID that
+//! an authenticated request gets in [`AuthResult::Known`].
 //!
 //! Password hashes are looked up through a callback and never stored here.
 
@@ -27,7 +27,7 @@ pub struct DigestServer<'a> {
     pub realm: &'a str,
     /// The current nonce epoch, as known to this member.
     pub era: u32,
-    /// Seals nonces.
+    /// Encrypts and authenticates nonces with the cluster key.
     pub sealer: &'a Sealer,
 }
 
@@ -49,7 +49,8 @@ pub struct ClaimedIdentity {
     pub hash: Hash,
     /// The nonce in the credentials.
     pub nonce: String,
-    /// Whether the nonce is valid, which shows that the source address is not spoofed.
+    /// Whether the cluster recently issued the nonce to this source and Call-ID, which shows that
+    /// the source address is not spoofed.
     pub was_asked: bool,
 }
 
@@ -77,7 +78,8 @@ pub enum AuthResult {
 }
 
 impl Nonce {
-    /// The nonce contents for this request's Call-ID and source in the current epoch.
+    /// The nonce contents for this request in the current epoch. `place` is a hash of the request's
+    /// Call-ID and source IP.
     fn of(server: &DigestServer<'_>, source: &Source<'_>) -> Self {
         let address = source.address.to_canonical().to_string();
         let parts = [source.request.call_id().as_bytes(), address.as_bytes()];
@@ -149,7 +151,8 @@ impl DigestServer<'_> {
     }
 
     /// The credentials for our realm. A field with an empty nonce or response only names the user
-    /// (3GPP TS 24.229 5.1.1.2). It is ignored, so it cannot be used to test a password either.
+    /// (3GPP TS 24.229 5.1.1.2). Such a field is ignored: it is no failed login, and it reveals
+    /// nothing about the password.
     fn credentials_in<'m>(
         &self,
         request: &'m Message,

@@ -63,6 +63,7 @@ impl Users {
 
         [Hash::Md5, Hash::Sha256]
             .into_iter()
+            // `most_have` has one flag per algorithm, in this order.
             .zip(self.most_have())
             .filter(|(_, is_common)| *is_common)
             .map(|(hash, _)| hash)

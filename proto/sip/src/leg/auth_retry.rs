@@ -1,8 +1,9 @@
 //! Retries our requests with credentials after a 401 or 407 (RFC 3261 22.2, 22.3).
 //!
-//! [`DigestClient`] computes the credentials from a login that the caller supplies. [`AuthRetries`]
-//! queues the retries. Like nonces, the queue is not replicated (SIP.md S4): a retry is decided in
-//! the same step as the challenge, and is then recorded like any other request.
+//! [`DigestClient`] computes the credentials from a user name and password. [`AuthRetries`] queues
+//! the retries. Like nonces, the queue is not replicated to other cluster members (SIP.md S4). A
+//! retry is decided in the same step as the challenge, and is then replicated like any other
+//! request.
 
 use super::client_transaction::{ClientTx, RequestPurpose};
 use super::dialler::DialState;
@@ -43,7 +44,8 @@ impl AuthRetries {
     }
 
     /// Queues a challenged request for retry. Returns true if it did, in which case the challenge
-    /// is not the request's outcome.
+    /// is not the request's outcome. The initial INVITE is stored in `dialing` instead of the
+    /// queue.
     pub(super) fn try_schedule(
         &mut self,
         client: &ClientTx,
@@ -63,7 +65,7 @@ impl AuthRetries {
         let Some(request) = PendingRequest::from_transaction(client) else {
             return false;
         };
-        if client.is_dial() {
+        if client.is_initial_invite() {
             return dialing.is_some_and(|dialing| dialing.try_schedule_retry(request));
         }
 
@@ -118,8 +120,9 @@ impl AuthRetries {
     }
 }
 
-/// Turns a challenge to our own credentials into a 500 for the application. No other party
-/// could answer it, and if it were forwarded, a caller would respond with its own credentials.
+/// Replaces a 401 or 407 with a 500 for the application, if we have credentials for the request.
+/// The challenge is meant for us. If the application forwarded it, the caller would respond with
+/// its own credentials.
 pub(super) fn without_challenge(client: &ClientTx, rejection: Message) -> Message {
     let Some(status @ (401 | 407)) = rejection.status() else {
         return rejection;

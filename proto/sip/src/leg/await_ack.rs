@@ -1,13 +1,14 @@
 //! Retransmits our 2xx to an INVITE until its ACK arrives, allowing for ACKs sent to a dead member.
 //!
-//! A UA sends its ACK to the Contact that it was given, which may have died (SIP.md S1.1), and RFC
-//! 3261 13.3.1.4 would then end the call after 64*T1. So a successor puts its own Contact in each
-//! retransmission, and probes the UA with a refresh before it ends the call. The shard detects dead
-//! addresses. Whether the ACK may have been misrouted is not replicated: the next successor
-//! determines it again.
+//! A UA sends its ACK to the Contact in our 2xx. If that is the address of a cluster member that
+//! has since died (SIP.md S1.1), the ACK is lost, and RFC 3261 13.3.1.4 would end a working call
+//! after 64*T1. The *successor*, which is the member that takes the call over, therefore puts its
+//! own Contact in each retransmission, and probes the UA before it ends the call. Dead addresses
+//! are detected outside this file. Whether the ACK may have been misrouted is not replicated: the
+//! next successor determines it again.
 //!
-//! A *probe* is a target refresh whose outcome shows whether the UA has the session. A UA is also
-//! probed if it has reconnected, or if the call was not running when the ACK was due.
+//! A *probe* is an UPDATE or re-INVITE whose outcome shows whether the UA has the session. A UA is
+//! also probed if it has reconnected, or if the call was not running when the ACK was due.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -55,14 +56,16 @@ pub(super) struct Pending2xx {
     misrouted: AckMisrouted,
     /// Set if the peer has reconnected, which shortens the wait.
     reconnect: Option<ReconnectStep>,
-    /// An earlier owner sent the 2xx, and may have received its ACK.
+    /// This state was restored from a snapshot. The member that sent the 2xx may have received its
+    /// ACK after that snapshot was taken.
     is_inherited: bool,
 }
 
 impl Pending2xx {
     /// Retransmits the 2xx if that is due. Returns true if the wait for the ACK has timed out.
     fn fire_timers(&mut self, now: Instant, out: &mut Outbox) -> bool {
-        // If the call was not running, as during a power cut, an ACK could not be received.
+        // A timer that fires this late shows that the call was not running, as during a power cut.
+        // An ACK that was sent in that time could not be received.
         let deadline = self.machine.next_deadline();
         let was_suspended = deadline.is_some_and(|at| now.since(at) > PROBE_AFTER);
 
@@ -90,7 +93,7 @@ impl Pending2xx {
     }
 }
 
-/// A [`Pending2xx`] in a record. The format is frozen.
+/// A [`Pending2xx`] in the call's replicated state. The format is frozen.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct UnackedTxSnapshot {
     cseq: u32,
@@ -140,7 +143,7 @@ pub(super) enum AckTimeout {
 }
 
 impl AckWait {
-    /// Starts waiting when a 2xx to an INVITE is released.
+    /// Starts waiting when a 2xx to an INVITE has been sent for the first time.
     pub(super) fn begin(&mut self, sent: SentResponse, now: Instant) {
         *self = Self::Waiting(Pending2xx {
             cseq: sent.cseq,
@@ -201,7 +204,7 @@ impl AckWait {
     }
 
     /// Replaces the dead Contact address in the waiting 2xx.
-    pub(super) fn on_moved(&mut self, contact: &str) {
+    pub(super) fn replace_contact(&mut self, contact: &str) {
         if let Self::Waiting(pending) = self {
             pending
                 .machine
@@ -302,7 +305,7 @@ impl AckWait {
 
     // ---- snapshots ----
 
-    /// Takes a snapshot. A 2xx that is queued in `servers` is stored as sent.
+    /// Takes a snapshot. A 2xx that still waits in `servers` for replication is stored as sent.
     pub(super) fn snapshot(
         &self,
         servers: &ServerTransactions,
@@ -324,6 +327,7 @@ impl AckWait {
         })
     }
 
+    /// Restores the wait. `written` is the time of the snapshot on this node's clock.
     pub(super) fn restore(snapshot: Option<UnackedTxSnapshot>, written: Instant) -> Self {
         snapshot.map_or(Self::Idle, |snapshot| {
             Self::Waiting(Pending2xx {

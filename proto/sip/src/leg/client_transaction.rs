@@ -1,9 +1,9 @@
 //! One client transaction of a leg, including the ACK for an INVITE's 2xx (RFC 3261 13.2.2.4,
 //! 17.1).
 //!
-//! A transaction exists before its request is sent, because the request must first be *released*
-//! by the [gate](crate::effect). Only then does its RFC 3261 state machine start. The queries
-//! distinguish these stages:
+//! A transaction exists before its request is sent, because the request must first be *released* by
+//! the [gate](crate::effect), which can hold it until the call's state is replicated. Only then
+//! does its RFC 3261 state machine start. The queries distinguish these stages:
 //!
 //! - *sent*: the request has been released.
 //! - *unanswered*: there is no final response yet, whether or not the request has been sent.
@@ -11,6 +11,10 @@
 //! - *complete*: it has a final response, and no ACK or CANCEL remains to be built.
 //!
 //! Only `ClientTransactions` modifies these transactions. The leg interprets their outcomes.
+//!
+//! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end. A *record*
+//! is the call's replicated state, from which another cluster member, the *successor*, can take the
+//! call over.
 
 use std::hash::Hasher as _;
 use std::sync::Arc;
@@ -39,14 +43,16 @@ use callring_base::time::Instant;
 /// 100 after 3.5 s (RFC 4320 4.1).
 const RETRANSMITS_MAX: u8 = 4;
 
-/// The number of retransmissions after which a BYE stops waiting for a connection: three times
-/// 64*T1, within which a UA refreshes its session (FLOWS.md F3.4).
+/// The number of retransmissions after which a BYE stops waiting for a new connection. They take
+/// three times 64*T1, or 96 s. A UA that refreshes a 180 s session reconnects within that time to
+/// send its refresh (FLOWS.md F3.4).
 const BYE_RETRANSMITS_MAX: u8 = 30;
 
 /// Why a request was sent, which determines what handles its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum RequestPurpose {
-    /// An application request, or our BYE. The application receives the outcome, except of a BYE.
+    /// An application request, or our BYE. The application receives the outcome, unless the request
+    /// is a BYE.
     App,
     /// A target refresh or session refresh.
     Refresh,
@@ -74,7 +80,7 @@ pub(super) enum AckState {
     Absent,
     /// The ACK is owed, but waits for an SDP answer or a route.
     Due,
-    /// Built and recorded, but not yet released.
+    /// Built and included in snapshots, but not yet released.
     Queued(StoredAck),
     /// Sent; a retransmitted 2xx triggers it again.
     Sent(StoredAck),
@@ -223,8 +229,8 @@ impl ClientTx {
         !may_have_run && self.method != Method::Cancel
     }
 
-    /// Whether the request may wait for a new connection. If the leg has `ended`, only the BYE
-    /// waits, for a limited time.
+    /// Whether the request may wait for the replacement of a lost connection instead of timing out.
+    /// If the leg has `ended`, only the BYE waits, for a limited time.
     pub(super) fn may_wait(&self, ended: bool) -> bool {
         match self.method {
             Method::Bye => self.retransmits < BYE_RETRANSMITS_MAX,
@@ -232,8 +238,9 @@ impl ClientTx {
         }
     }
 
-    /// Stops retransmitting a cancelled INVITE on a stream, where it has either arrived or never
-    /// will. Over UDP, the INVITE or its response may have been lost (RFC 3261 9.1).
+    /// Stops retransmitting a cancelled INVITE on a connection, where it has either arrived or
+    /// never will. Over UDP, retransmission continues, because the INVITE or its response may have
+    /// been lost (RFC 3261 9.1).
     pub(super) fn stop_on_stream(&mut self) {
         if let ClientKind::Invite(invite) = &mut self.kind
             && self.flow.is_stream()
@@ -318,7 +325,7 @@ impl ClientTx {
         }
     }
 
-    /// Whether there is no final response yet, even if the request is still unreleased.
+    /// Whether there is no final response yet, even if the request is still unreleased or given up.
     pub(super) fn is_unanswered(&self) -> bool {
         match &self.kind {
             ClientKind::Invite(invite) => invite.machine.as_ref().is_none_or(ClientInvite::is_open),
@@ -328,7 +335,7 @@ impl ClientTx {
         }
     }
 
-    /// Whether a final response is still awaited.
+    /// Whether there is no final response yet, and the leg has not given up on it.
     pub(super) fn is_open(&self) -> bool {
         !self.is_given_up() && self.is_unanswered()
     }
@@ -339,7 +346,7 @@ impl ClientTx {
     }
 
     /// Whether this is the leg's initial INVITE.
-    pub(super) fn is_dial(&self) -> bool {
+    pub(super) fn is_initial_invite(&self) -> bool {
         self.purpose == RequestPurpose::Dial
     }
 
@@ -350,7 +357,7 @@ impl ClientTx {
 
     /// Whether this is a re-INVITE that was given up and has had no final response.
     pub(super) fn is_abandoned_reinvite(&self) -> bool {
-        self.is_given_up() && !self.is_dial() && self.is_unanswered()
+        self.is_given_up() && !self.is_initial_invite() && self.is_unanswered()
     }
 
     /// Whether the ACK for the 2xx is still to be built.
@@ -415,8 +422,9 @@ impl ClientTx {
         }
     }
 
-    /// Changes the egress flow but keeps the destination address.
-    pub(super) fn reroute(&mut self, egress: &Flow) {
+    /// Sends the request from the member and listener of `egress`, but keeps its destination
+    /// address.
+    pub(super) fn change_egress(&mut self, egress: &Flow) {
         self.flow = egress.toward(self.flow.remote);
     }
 
@@ -428,8 +436,9 @@ impl ClientTx {
     }
 
     /// Moves the request to the peer's new flow (FLOWS.md F5.2). The Via of an INVITE stays,
-    /// because its CANCEL and its ACK must match a copy that has arrived.
-    pub(super) fn move_to(&mut self, flow: &Flow) {
+    /// because the peer may already have received the INVITE, and matches its CANCEL and ACK by
+    /// that Via.
+    pub(super) fn move_to_flow(&mut self, flow: &Flow) {
         let keeps_via = matches!(self.method, Method::Invite | Method::Cancel);
         if !keeps_via && flow.is_stream() && self.flow.advertise != flow.advertise {
             self.change_transport(flow.clone());
@@ -447,6 +456,7 @@ impl ClientTx {
         if self.digest.is_none() {
             self.digest = Some(Box::new(DigestClient::new(login(&self.flow)?)));
         }
+        // `hear` stores the challenge and decides whether the request is retried.
         Some(self.digest.as_mut()?.hear(rejection))
     }
 
@@ -564,7 +574,8 @@ impl ClientTx {
     pub(super) fn restore_invite(snapshot: InviteTxSnapshot, written: Instant) -> Self {
         let machine = ClientInvite::restore(&snapshot.machine, written);
 
-        // A terminated transaction is only kept because it owes an ACK.
+        // A terminated transaction is in a snapshot only if it has had a 2xx whose ACK is still
+        // due.
         let accepted = machine.is_accepted() || machine.is_terminated();
         let kind = ClientKind::Invite(InviteState {
             machine: Some(machine),

@@ -1,12 +1,14 @@
 //! The client transactions of a leg (RFC 3261 9.1, 13.2.2.4, 17.1).
 //!
-//! A request is *queued* for the [gate](crate::effect) when its transaction begins, and is sent
-//! when the gate *releases* it. It is *open* while the leg awaits its final response. A *dial* is
-//! the initial INVITE of an outgoing leg.
+//! A request is *queued* at the [gate](crate::effect) when its transaction begins. The gate can
+//! hold it until the call's state is replicated, and it is sent when the gate *releases* it. It is
+//! *open* while the leg awaits its final response. A *dial* is the initial INVITE of an outgoing
+//! leg, and a *mark* is the application's label for one of its requests.
 //!
-//! The list also stores the ACK for each 2xx, and moves requests to another flow when a connection
-//! is lost or the call changes its owner. The methods change only the list and the outbox. They
-//! return outcomes for the leg to interpret.
+//! The list also stores the ACK for each 2xx, and moves requests to another flow (transport path)
+//! when a connection is lost, or when another cluster member, the *successor*, takes the call over
+//! from its previous *owner*. The methods change only the list and the outbox. They return outcomes
+//! for the leg to interpret.
 
 use bytes::Bytes;
 
@@ -89,8 +91,9 @@ impl ClientTransactions {
         let is_success = matches!(response.status(), Some(200..=299));
 
         self.iter().any(|client| {
-            // An initial INVITE is retired when it is retried; see `retire_dial`. A 2xx that
-            // follows its rejection does not belong to this leg (RFC 3261 16.7).
+            // When a rejected initial INVITE is retried, `retire_dial` gives its old transaction
+            // the purpose `Cancel`. A proxy may still forward a 2xx for that attempt (RFC 3261
+            // 16.7), which does not belong to this leg.
             let is_retired =
                 client.method == Method::Invite && client.purpose == RequestPurpose::Cancel;
             client.key == key && !(is_success && is_retired)
@@ -108,20 +111,20 @@ impl ClientTransactions {
 
     /// The leg's initial INVITE.
     pub(super) fn dial(&self) -> Option<&ClientTx> {
-        self.iter().find(|client| client.is_dial())
+        self.iter().find(|client| client.is_initial_invite())
     }
 
     /// The initial INVITE, while it has no final response.
     pub(super) fn open_dial(&self) -> Option<&ClientTx> {
         self.iter()
-            .find(|client| client.is_dial() && client.is_unanswered())
+            .find(|client| client.is_initial_invite() && client.is_unanswered())
     }
 
     /// Whether the initial INVITE has this branch.
     pub(super) fn has_dial_with(&self, branch: &str) -> bool {
         let key = ClientKey::new(branch, "INVITE");
         self.iter()
-            .any(|client| client.is_dial() && client.key == key)
+            .any(|client| client.is_initial_invite() && client.key == key)
     }
 
     /// The flow of the pending initial INVITE, if `response` belongs to it.
@@ -163,8 +166,8 @@ impl ClientTransactions {
             .any(|client| client.is_open() && client.purpose == RequestPurpose::Refresh)
     }
 
-    /// Whether the ACK of a 2xx is due.
-    pub(super) fn owe_ack(&self) -> bool {
+    /// Whether the ACK for any 2xx has yet to be built.
+    pub(super) fn is_ack_due(&self) -> bool {
         self.list.iter().any(ClientTx::owes_ack)
     }
 
@@ -193,7 +196,7 @@ impl ClientTransactions {
     }
 
     /// Sets the application's label for a request.
-    pub(super) fn mark(&mut self, id: ClientRequestId, mark: u32) {
+    pub(super) fn set_mark(&mut self, id: ClientRequestId, mark: u32) {
         if let Some(client) = self.find_mut(id) {
             client.mark = mark;
         }
@@ -383,7 +386,8 @@ impl ClientTransactions {
         }
     }
 
-    /// Records that `request` could not leave this member, if it is non-idempotent.
+    /// Records that `request` could not leave this member. Only a non-idempotent request needs
+    /// this: it may be re-sent on another connection only if the peer cannot have received it.
     pub(super) fn on_unsent(&mut self, request: &Bytes) {
         let branch = self
             .iter()
@@ -404,7 +408,7 @@ impl ClientTransactions {
         let mut terminated = Vec::new();
         let moves = |client: &&mut ClientTx| client.is_unanswered() && predicate(client);
         for client in self.list.iter_mut().filter(moves) {
-            client.move_to(flow);
+            client.move_to_flow(flow);
             if !client.is_sent() {
                 continue; // sent when released
             }
@@ -454,7 +458,7 @@ impl ClientTransactions {
 
     /// Removes all transactions but re-INVITEs.
     pub(super) fn retain_reinvites(&mut self) {
-        self.remove_if(|client| client.is_dial() || client.method != Method::Invite);
+        self.remove_if(|client| client.is_initial_invite() || client.method != Method::Invite);
     }
 
     /// Removes the requests that must not be sent after the leg's end.
@@ -463,7 +467,8 @@ impl ClientTransactions {
         self.remove_if(|client| client.method == Method::Invite && client.is_unanswered());
 
         if cause == EndCause::PeerBye {
-            // A refresh that leaves through another node could arrive after the 200 to the BYE.
+            // Drop an unreleased UPDATE refresh. If it left through another node, it could reach
+            // the peer after our 200 to the BYE.
             self.remove_if(|client| {
                 client.purpose == RequestPurpose::Refresh
                     && client.method == Method::Update
@@ -476,7 +481,11 @@ impl ClientTransactions {
 
     /// Stops retransmitting the cancelled initial INVITE on a stream.
     pub(super) fn stop_dial_on_stream(&mut self) {
-        for invite in self.list.iter_mut().filter(|client| client.is_dial()) {
+        for invite in self
+            .list
+            .iter_mut()
+            .filter(|client| client.is_initial_invite())
+        {
             invite.stop_on_stream();
         }
     }
@@ -498,7 +507,7 @@ impl ClientTransactions {
     }
 
     /// Marks the ACK for this INVITE's 2xx as due.
-    pub(super) fn owe_ack_of(&mut self, id: ClientRequestId) {
+    pub(super) fn mark_ack_due(&mut self, id: ClientRequestId) {
         if let Some(invite) = self.invite_mut(id) {
             invite.ack = AckState::Due;
         }
@@ -567,7 +576,8 @@ impl ClientTransactions {
         }
     }
 
-    /// Marks the INVITE with this application label for cancellation.
+    /// Records that the INVITE with this application label is to be cancelled. The CANCEL itself is
+    /// queued by [`Self::queue_wanted_cancel`].
     pub(super) fn request_cancel(&mut self, mark: u32) {
         let found = self
             .list
@@ -578,9 +588,8 @@ impl ClientTransactions {
         }
     }
 
-    /// Queues the CANCEL for an INVITE that is marked for cancellation and has a provisional
-    /// response.
-    pub(super) fn cancel_marked(&mut self, headers: &[(String, String)], out: &mut Outbox) {
+    /// Queues the CANCEL for an INVITE that is to be cancelled and has a provisional response.
+    pub(super) fn queue_wanted_cancel(&mut self, headers: &[(String, String)], out: &mut Outbox) {
         for client in self.list.iter_mut().filter(|client| client.is_proceeding()) {
             if let Some(invite) = client.invite_mut()
                 && invite.cancel_wanted
@@ -643,7 +652,11 @@ impl ClientTransactions {
     /// Retires the initial INVITE before a retry. It gets the purpose `Cancel`, whose outcome is
     /// ignored, and then only absorbs retransmissions of its rejection.
     pub(super) fn retire_dial(&mut self) {
-        for client in self.list.iter_mut().filter(|client| client.is_dial()) {
+        for client in self
+            .list
+            .iter_mut()
+            .filter(|client| client.is_initial_invite())
+        {
             client.purpose = RequestPurpose::Cancel;
         }
     }
@@ -664,14 +677,16 @@ impl ClientTransactions {
 
     // ---- after a takeover ----
 
-    /// Changes the egress of matching requests but keeps their destinations.
-    pub(super) fn reroute(&mut self, flow: &Flow, predicate: impl Fn(&ClientTx) -> bool) {
+    /// Sends the matching requests from the member and listener of `flow`, but keeps their
+    /// destination addresses. Nothing is re-sent now.
+    pub(super) fn change_egress(&mut self, flow: &Flow, predicate: impl Fn(&ClientTx) -> bool) {
         for client in self.list.iter_mut().filter(|client| predicate(client)) {
-            client.reroute(flow);
+            client.change_egress(flow);
         }
     }
 
-    /// Replaces the flow of matching requests.
+    /// Replaces the whole flow of the matching requests, including the destination. Nothing is
+    /// re-sent now.
     pub(super) fn set_flow(&mut self, flow: &Flow, predicate: impl Fn(&ClientTx) -> bool) {
         for client in self.list.iter_mut().filter(|client| predicate(client)) {
             client.flow = flow.clone();
@@ -710,13 +725,13 @@ impl ClientTransactions {
         }
     }
 
-    /// Queues a CANCEL that the record shows as unreleased, on the new flow if one is given. It may
-    /// already have been sent, but a retransmission is harmless.
+    /// Queues a CANCEL that the restored snapshot shows as unreleased, on the new flow if one is
+    /// given. It may already have been sent, but a retransmission is harmless.
     pub(super) fn send_unsent_cancel(&mut self, flow: Option<&Flow>, out: &mut Outbox) {
         let unsent = |client: &&mut ClientTx| client.method == Method::Cancel && !client.is_sent();
         for client in self.list.iter_mut().filter(unsent) {
             if let Some(flow) = flow {
-                client.reroute(flow);
+                client.change_egress(flow);
             }
             out.queue(Class::Request, OutgoingKind::Request(client.id));
         }
@@ -725,12 +740,13 @@ impl ClientTransactions {
     /// Gives up on pending re-INVITEs and returns them.
     pub(super) fn give_up_reinvites(&mut self, out: &mut Outbox) -> Vec<AbandonedReinvite> {
         let is_open_reinvite =
-            |client: &&mut ClientTx| client.is_open_invite() && !client.is_dial();
+            |client: &&mut ClientTx| client.is_open_invite() && !client.is_initial_invite();
 
         let mut abandoned = Vec::new();
         for client in self.list.iter_mut().filter(is_open_reinvite) {
             let machine = client.invite().and_then(|invite| invite.machine.as_ref());
-            // It may never have been sent, and no request with a higher CSeq may overtake it.
+            // The previous owner may never have sent this re-INVITE. Send it now, so that it
+            // reaches the peer before any request with a higher CSeq.
             if machine.is_some_and(ClientInvite::is_calling) {
                 out.send(client.flow.clone(), client.request.clone());
             }

@@ -32,12 +32,13 @@ pub struct Dial {
     pub max_forwards: u8,
     /// The INVITE is cancelled if unanswered for this long.
     pub ring_timeout: Duration,
-    /// True if the application has an alternative destination. A silent target is then given up
-    /// after 4 seconds.
+    /// True if the application has an alternative destination. A target that sends no response at
+    /// all is then given up after 4 seconds.
     pub others: bool,
     /// The session interval to request, in seconds (RFC 4028 7.1). `None` requests no timer.
     pub session_expires: Option<u32>,
-    /// The flow on which the UA registered. If set, it is used instead of the Contact address.
+    /// The flow (connection or UDP address pair) on which the UA registered. If set, it is used
+    /// instead of the Contact address.
     pub way: Option<Box<Flow>>,
 }
 
@@ -98,7 +99,9 @@ impl Dial {
             return fields;
         };
 
-        // Over a registered connection, we refresh, and at a shorter interval (FLOWS.md F3.4).
+        // A connection can fail unnoticed, so the interval is shorter for a UA that has registered
+        // over one. We are the refresher, because we can reach that UA again through its next
+        // registration (FLOWS.md F3.4).
         let is_connected = self.way.as_ref().is_some_and(|flow| flow.is_stream());
         let session_expires = if is_connected {
             format!("{};refresher=uac", seconds.clamp(MIN_SE, REGISTERED_SE))

@@ -5,9 +5,14 @@
 //! [`Dialler`] applies it to the INVITE's transaction.
 //!
 //! If the next hop is a host name, the leg waits for resolution and then tries each target in turn
-//! with the same INVITE. It moves on after a 503 or silence. A late 2xx from an earlier target
-//! creates an unwanted dialog, and a late provisional response triggers a CANCEL
-//! (`SipCall::on_response`).
+//! with the same INVITE. It moves on after a 503, or if a target is *silent*: it has sent no
+//! response at all in time. A late 2xx from an earlier target creates an unwanted dialog, and a
+//! late provisional response triggers a CANCEL (`SipCall::on_response`).
+//!
+//! An outgoing message is *queued* at the [gate](crate::effect), which can hold it until the state
+//! that it depends on is replicated. It is sent when the gate *releases* it. A *record* is the
+//! call's replicated state, from which another cluster member, the *successor*, can take the call
+//! over.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -56,10 +61,11 @@ pub(super) struct DialState<T = Instant> {
     answered: bool,
     /// The INVITE was retried after a 422.
     retried: bool,
-    /// The INVITE to send or retry. Recorded in [`PendingInviteSnapshot`].
+    /// The INVITE to send or retry. A record stores it separately, in [`PendingInviteSnapshot`].
     #[serde(skip)]
     unsent: Option<UnsentInvite>,
-    /// The resolved targets, if the next hop is a host name. Also recorded separately.
+    /// The resolved targets, if the next hop is a host name. A record stores them in
+    /// [`PendingInviteSnapshot`] too.
     #[serde(skip)]
     target_set: Option<TargetSet>,
     /// Whether the application has an alternative destination. Not replicated.
@@ -108,7 +114,8 @@ impl DialState {
         }
     }
 
-    /// Copies the state for a new fork, without the ring deadline, which one fork holds for all.
+    /// Copies the state for a new fork, which is another dialog of the same INVITE. The ring
+    /// deadline is not copied, because only one of the forks runs that timer.
     pub(super) fn fork(&self) -> Self {
         Self {
             rings_until: None,
@@ -345,9 +352,11 @@ impl DialState {
         self.targets().is_some_and(TargetSet::has_advanced)
     }
 
-    /// Returns the unsent INVITE and targets for the record, or `None` if there are none. An
-    /// answered leg needs neither, unless its dialog has since moved to another IP address: the
-    /// dialled target then still selects its credentials.
+    /// Returns the unsent INVITE and targets for the record, or `None` if there are none.
+    ///
+    /// An answered leg normally needs neither. If its dialog has moved to another IP address, the
+    /// targets are kept, because the target that received the INVITE still determines which
+    /// credentials the leg uses.
     pub(super) fn pending_snapshot(&self, dialog: &Dialog) -> Option<PendingInviteSnapshot> {
         if self.answered {
             let dialled = self.target()?.address.ip();
@@ -420,7 +429,7 @@ impl<T: Copy> DialState<T> {
     }
 }
 
-/// The parts of a leg that are borrowed to cancel, retry or give up on its initial INVITE.
+/// Borrows the fields of a leg that are needed to cancel, retry or give up on its initial INVITE.
 pub(super) struct Dialler<'a> {
     pub(super) state: &'a mut DialState,
     pub(super) clients: &'a mut ClientTransactions,
@@ -446,6 +455,8 @@ impl Dialler<'_> {
 
         // An INVITE that was given up has already been reported as timed out.
         let is_reported = self.clients.find(id).is_some_and(ClientTx::is_given_up);
+        // A 2xx that has crossed our CANCEL is not reported, because that dialog is ended with a
+        // BYE.
         let crossed_cancel = accepted && self.state.is_cancelled();
         if !is_reported && !crossed_cancel {
             self.out.report(Event::Response {
@@ -516,12 +527,13 @@ impl Dialler<'_> {
     pub(super) fn send_wanted_cancel(&mut self) {
         let invite = self.clients.open_dial();
         if invite.is_some_and(ClientTx::is_proceeding) && self.state.cancel == CancelState::Wanted {
-            self.write_cancel();
+            self.force_cancel();
         }
     }
 
-    /// Queues a CANCEL for the INVITE, unless that was already done.
-    pub(super) fn write_cancel(&mut self) {
+    /// Queues a CANCEL for the INVITE, even without a provisional response, unless one was already
+    /// queued.
+    pub(super) fn force_cancel(&mut self) {
         if matches!(self.state.cancel, CancelState::Sent(_)) {
             return;
         }

@@ -1,8 +1,12 @@
 //! Flow failure and recovery: a leg whose peer has lost its connection (FLOWS.md F4.4, F5).
 //!
 //! The call stays up and our requests wait for a new connection. A timeout caused by the missing
-//! connection does not end the call; only the session timer does. The shard reports lost
-//! connections. This state is not replicated: a successor detects the loss itself.
+//! connection does not end the call; only the session timer does. The shard, which is the worker
+//! thread that runs the call, reports lost connections. This state is not replicated: a cluster
+//! member that takes the call over detects the loss itself.
+//!
+//! A *flow* is the transport path to the peer: a connection, or a pair of UDP addresses. An
+//! *outbound* connection is one that we open to the peer in place of the lost one.
 
 use crate::dialog::Dialog;
 use crate::transaction::timer::after;
@@ -40,12 +44,12 @@ struct FlowLost {
     attempts: u32,
     /// The session has already been extended once; see [`FlowRecovery::take_grace`].
     grace_used: bool,
-    /// The connection was not reported as closed. The member that holds it was declared down, and
-    /// may yet return.
+    /// The connection was not reported as closed. It only counts as lost because the cluster member
+    /// that holds it was declared down, and that member may yet return.
     is_presumed: bool,
 }
 
-/// Tracks the loss of the peer's connection. It is empty while there is one.
+/// Tracks the loss of the peer's connection. `lost` is `None` while no connection is lost.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FlowRecovery {
     lost: Option<Box<FlowLost>>,
@@ -56,7 +60,7 @@ impl FlowRecovery {
         self.lost.is_some()
     }
 
-    /// The connection of `dialog`, if it is lost.
+    /// The ID of the connection of `dialog`, if it is lost.
     pub(super) fn lost_connection(&self, dialog: &Dialog) -> Option<FlowId> {
         if self.is_lost() {
             dialog.flow.id()

@@ -1,8 +1,10 @@
 //! Moves a leg's transactions from a lost connection to another flow (FLOWS.md F2.3, F5).
 //!
-//! A connection is *inbound* if the peer opened it, and *outbound* if we did. While an inbound
-//! connection is lost, an outbound one may stand in for it. When the peer reconnects, the pending
-//! requests, the responses, our ACKs and our unacknowledged 2xx all move to the new connection.
+//! A *flow* is the transport path to the peer: a connection, or a pair of UDP addresses. A
+//! connection is *inbound* if the peer opened it, and *outbound* if we did (`is_ours`). While an
+//! inbound connection is lost, an outbound one may stand in for it. When the peer reconnects, the
+//! pending requests, the responses, our ACKs and our unacknowledged 2xx all move to the new
+//! connection.
 //!
 //! A request that may have been delivered, and must not be executed twice, cannot move. The methods
 //! terminate such requests and return their IDs, and the leg completes them as timed out.
@@ -18,7 +20,7 @@ use crate::effect::ClientRequestId;
 use callring_base::flow::{Flow, FlowId};
 use callring_base::time::Instant;
 
-/// The parts of a leg that are borrowed to change its flow.
+/// Borrows the fields of a leg that are needed to change its flow.
 pub(super) struct FlowSwitcher<'a> {
     pub(super) dialog: &'a mut Dialog,
     pub(super) servers: &'a mut ServerTransactions,
@@ -39,11 +41,11 @@ impl FlowSwitcher<'_> {
         let has_reconnected = self.recovery.is_lost() && is_inbound(&flow);
         if self.recovery.is_lost() && flow.is_stream() {
             self.servers.replace_connection(previous, &flow);
-            self.servers.leave_outbound(&flow);
+            self.servers.return_to_inbound(&flow);
         }
 
-        // The leg stays in the flow-lost state meanwhile, so that a request with unknown outcome
-        // does not end the call.
+        // Mark the connection as lost until the leg has completed the terminated requests. They
+        // count as timed out, and a timeout would otherwise end the call.
         self.recovery.on_lost(now);
         let moves = |client: &ClientTx| {
             client.flow.id() == Some(previous) || (has_reconnected && waits_on_outbound(client))
@@ -51,10 +53,11 @@ impl FlowSwitcher<'_> {
         self.move_to_flow(&flow, moves, now)
     }
 
-    /// Moves the transactions back to the dialog's connection, which was only presumed lost.
+    /// Moves the transactions back to the dialog's connection, which counted as lost only because
+    /// the cluster member that holds it was declared down.
     pub(super) fn return_to_connection(&mut self, now: Instant) -> Vec<ClientRequestId> {
         let flow = self.dialog.flow.clone();
-        self.servers.leave_outbound(&flow);
+        self.servers.return_to_inbound(&flow);
         self.servers.retransmit_invite_responses(self.out);
 
         self.move_to_flow(&flow, waits_on_outbound, now)
@@ -80,7 +83,8 @@ impl FlowSwitcher<'_> {
         self.move_to_flow(&outbound, |client| client.flow.id() == lost, now)
     }
 
-    /// Moves all pending requests to `flow`, in the flow-lost state as for [`Self::follow_peer`].
+    /// Moves all pending requests to `flow`. Like [`Self::follow_peer`], it marks the connection as
+    /// lost, so that a terminated request does not end the call.
     pub(super) fn move_all(&mut self, flow: &Flow, now: Instant) -> Vec<ClientRequestId> {
         self.recovery.on_lost(now);
         self.move_to_flow(flow, |_| true, now)
@@ -120,8 +124,8 @@ impl FlowSwitcher<'_> {
         self.out.mark_changed();
     }
 
-    /// Repeats our recent ACKs on another connection. They may have been lost with the last one,
-    /// and not every UA retransmits its 2xx on a connection.
+    /// Repeats our recent ACKs on another connection. They may have been lost with the previous
+    /// connection, and not every UA retransmits its 2xx on a connection.
     fn move_acks(&mut self, flow: &Flow) {
         let is_replaced = |previous: &Flow| {
             previous.transport() == flow.transport() && previous.id() != flow.id()

@@ -7,9 +7,12 @@
 //!   +----+  timeout, ...            +-------+
 //! ```
 //!
-//! [`ActiveState`] holds the parts that exist only while the leg is up, so ending the leg drops
-//! their timers together. Its methods coordinate those parts: a missing ACK may trigger a refresh
-//! as a probe, and a failed probe or an expired session requests a BYE.
+//! [`ActiveState`] holds the components that exist only while the leg is up, so ending the leg
+//! drops their timers together. Its methods coordinate those components. A missing ACK may trigger
+//! a *probe*, which is a refresh (an UPDATE or re-INVITE) that tests whether the peer has the
+//! session. A failed probe or an expired session requests a BYE.
+//!
+//! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end.
 
 use super::await_ack::{AckTimeout, AckWait, MissingAck, ProbePolicy};
 use super::client_transaction::{ClientOutcome, ClientTx, branch_hash};
@@ -59,7 +62,7 @@ pub(super) struct ActiveState {
 pub(super) struct EndState {
     cause: EndCause,
     /// The peer ended the leg or responded to our BYE. Not in the leg's snapshot, because the
-    /// record has its own flag.
+    /// call's replicated state has its own flag for this.
     known_to_peer: bool,
 }
 
@@ -120,6 +123,8 @@ impl Lifecycle {
 
     /// Handles the final response to our BYE, or `None` on a timeout.
     pub(super) fn on_bye_outcome(&mut self, response: Option<&Message>) {
+        // A leg with one of these causes was not the dialog that the call wanted, so a response to
+        // its BYE does not show that the call has ended.
         let was_unwanted = matches!(
             self.end_cause(),
             Some(EndCause::Rejected | EndCause::Elsewhere)
@@ -166,11 +171,13 @@ impl ActiveState {
 
     /// How the peer may be probed if the ACK for our 2xx times out.
     pub(super) fn probe_policy(&self, recovery: &FlowRecovery, dialog: &Dialog) -> ProbePolicy {
-        // The member that holds the connection may rejoin with a caller that is still waiting for
-        // the 2xx (FLOWS.md F5.1).
+        // The caller's connection may only be presumed lost, because the cluster member that holds
+        // it was declared down. If that member rejoins, the caller may still be waiting for the
+        // 2xx, so the 2xx is kept (FLOWS.md F5.1).
         let caller_may_wait = recovery.is_presumed() && recovery.response_flow().is_none();
         // An unacknowledged 2xx would block a probe by re-INVITE over our outbound connection.
-        let blocks_probe = || recovery.outbound().is_some() && !self.refresher.may_update(dialog);
+        let blocks_probe =
+            || recovery.outbound().is_some() && !self.refresher.allows_update(dialog);
 
         ProbePolicy {
             may_probe: !self.teardown.is_wanted(),
@@ -215,9 +222,11 @@ impl ActiveState {
         let is_pending = |client: &ClientTx| client.is_open() || client.owes_ack();
         let busy = servers.owes_response() || clients.iter().any(is_pending);
 
-        // The peer keeps sending its ACK to the dead address until it gets a new target, so an
-        // UPDATE need not wait for that ACK.
-        let may_precede_ack = self.unacked.may_be_misrouted() && self.refresher.may_update(dialog);
+        // If our Contact was the address of a member that has died, the peer keeps sending its ACK
+        // there until it gets a new target. The UPDATE supplies that target, so it must not wait
+        // for the ACK.
+        let may_precede_ack =
+            self.unacked.may_be_misrouted() && self.refresher.allows_update(dialog);
         let must_await_ack = self.is_unacked(servers) && !may_precede_ack;
 
         dialog.stage == DialogState::Confirmed && !must_await_ack && !busy
@@ -260,7 +269,8 @@ impl ActiveState {
         out: &mut Outbox,
     ) -> RefreshOutcome {
         if outcome.status == 491 && self.refresher.has_refresh() {
-            // The peer may be waiting for an ACK and retransmitting its 2xx to a dead address.
+            // A 491 may mean that the peer still waits for our ACK, and is retransmitting its 2xx
+            // to the address of a dead member.
             clients.retransmit_last_ack(out);
         }
 

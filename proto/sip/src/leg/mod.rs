@@ -2,22 +2,24 @@
 //!
 //! This is the sans-IO UA core of RFC 3261 8 and 12 to 15. It takes messages, application commands
 //! and the time, and produces effects. It is independent of the cluster, but flags every change
-//! that must be replicated. A new message is first *queued* for the [gate](crate::effect), and is
-//! sent when the gate *releases* it through [`Leg::emit`].
+//! that must be replicated. A new message is first *queued* at the [gate](crate::effect), which can
+//! hold it until that change is replicated. It is sent when the gate *releases* it through
+//! [`Leg::emit`].
 //!
-//! A [`Leg`] dispatches each input to its parts. A part keeps its state private, changes only that
-//! and what it borrows, and returns results instead of calling back into the leg. Logic that spans
-//! several parts is in handlers that borrow them: `RequestHandler` and `Responder` on the UAS side,
-//! `RequestWriter`, `ResponseHandler` and `Dialler` on the UAC side, and `FlowSwitcher` for both.
-//! Only the leg ends itself.
+//! A [`Leg`] dispatches each input to its *parts*, which are the values in its fields. A part keeps
+//! its state private, changes only that and what it borrows, and returns results instead of calling
+//! back into the leg. Logic that spans several parts is in handlers that borrow them:
+//! `RequestHandler` and `Responder` on the UAS side, `RequestWriter`, `ResponseHandler` and
+//! `Dialler` on the UAC side, and `FlowSwitcher` for both. Only the leg ends itself.
 //!
 //! These terms are used throughout the module:
 //!
 //! - The *shard* is the worker thread that runs the call. It drives the leg, and supplies flows,
 //!   branches and DNS results.
-//! - A *record* is the call's replicated state, and a *successor* is the cluster member that takes
-//!   the call over from its record.
-//! - The *peer* is the other user agent of the dialog.
+//! - A *record* is the call's replicated state, and the *owner* is the cluster member that runs the
+//!   call. A *successor* is a member that takes the call over from its record.
+//! - The *peer* is the other user agent of the dialog, and a *flow* is the transport path to it: a
+//!   connection, or a pair of UDP addresses.
 //! - A *dial* is the initial INVITE of an outgoing leg.
 //! - A *mark* is the application's label for one of its requests, or 0 if it has none.
 //!
@@ -123,13 +125,14 @@ pub struct Leg {
     answer: HeldAnswer,
     /// The standalone subscription that this leg is, or the REFER subscriptions in its dialog.
     subscriptions: Subscriptions,
-    /// Requests to retry with credentials. They outlive the leg's end, because one may be its BYE.
+    /// Requests to retry with credentials. The queue is also used after the leg has ended, because
+    /// the peer may challenge our BYE.
     auth_retries: AuthRetries,
     /// Whether the peer's connection is lost. A BYE may wait for a new one.
     recovery: FlowRecovery,
     /// The DNS lookup of the callee's remote target.
     target_lookup: TargetLookup,
-    /// The effects that the caller has yet to drain.
+    /// The effects that the shard has yet to drain.
     out: Outbox,
 }
 
@@ -259,8 +262,9 @@ impl Leg {
         match handler.handle(request) {
             Handled::Done => {}
             Handled::Absorbed => {
-                // The member that held a lost connection still retransmits the peer's request
-                // (FLOWS.md F1.2). Such a copy moves the responses back to that connection.
+                // The member that held a lost connection keeps retransmitting the peer's request
+                // within the cluster (FLOWS.md F1.2). Absorbing such a copy has just directed the
+                // responses to the lost connection, so direct them to its replacement again.
                 if let Some(responses) = self.recovery.response_flow() {
                     self.servers.replace_flow(&self.dialog.flow, responses);
                 }
@@ -287,7 +291,7 @@ impl Leg {
                 dialler.send_wanted_cancel();
             }
             let headers = self.lifecycle.cancel_headers();
-            self.clients.cancel_marked(headers, &mut self.out);
+            self.clients.queue_wanted_cancel(headers, &mut self.out);
         }
 
         let mut handler = ResponseHandler {
@@ -358,7 +362,7 @@ impl Leg {
         }
 
         self.sweep();
-        self.responder().release_success();
+        self.responder().queue_held_2xx();
     }
 
     /// Retransmits what the transactions have due, and completes our requests that have timed out.
@@ -420,7 +424,7 @@ impl Leg {
 
         match outgoing.kind {
             OutgoingKind::Stateless(flow, bytes) => out.send(*flow, bytes),
-            OutgoingKind::Provisional(id, bytes) => servers.provisional(id, bytes, out),
+            OutgoingKind::Provisional(id, bytes) => servers.send_provisional(id, bytes, out),
             OutgoingKind::Reliable(rseq) => self.provisionals.emit(rseq, servers, now, out),
             OutgoingKind::Final(id) => {
                 if self.responder().emit_final(id, now) {
@@ -459,13 +463,14 @@ impl Leg {
         let method = client.method.clone();
 
         if let Some(cseq) = client.cseq() {
-            // An answer would have closed the offer already, so one that is still open has failed.
+            // An SDP answer would already have closed our offer. An offer that is still open at the
+            // end of its transaction has therefore failed.
             let agreed = false;
             self.negotiation.on_our_request_done(cseq, agreed);
         }
         self.out.mark_changed();
         // The leg no longer awaits the outcome of an abandoned re-INVITE.
-        if client.is_given_up() && !client.is_dial() {
+        if client.is_given_up() && !client.is_initial_invite() {
             return;
         }
 
@@ -558,10 +563,13 @@ impl Leg {
             self.dialog.on_unknown(&method, response);
         }
 
-        // A timeout without a connection does not end the dialog (FLOWS.md F4.4).
+        // While the peer's connection is lost, the request may never have reached it. A timeout
+        // then does not end the dialog (FLOWS.md F4.4).
         let failed = status == 481 || (status == 408 && !self.is_disconnected());
         // The failure of a subscription does not end the call in its dialog (RFC 5057 5.1).
         let is_event = matches!(method, Method::Notify | Method::Subscribe);
+        // An OPTIONS request tests whether the peer still has the call. If it fails, the leg ends
+        // without waiting for a pending ACK or final response.
         let is_probe = method == Method::Options;
 
         self.out.report(Event::Response {
@@ -625,7 +633,8 @@ impl Leg {
         writer
     }
 
-    /// Borrows a writer together with the parts that decide what it sends.
+    /// Borrows a writer together with the lifecycle, which sends BYE, PRACK and refreshes, and the
+    /// subscriptions, which send NOTIFY.
     fn writer_with_senders(&mut self) -> (RequestWriter<'_>, &mut Lifecycle, &mut Subscriptions) {
         let writer = RequestWriter {
             dial_max_forwards: self

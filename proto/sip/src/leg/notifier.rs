@@ -4,6 +4,10 @@
 //! The application supplies the state. Each NOTIFY carries the full state (RFC 6665 4.2.2) and only
 //! one is in flight at a time, so the next one covers any changes in between. [`Notifier`] returns
 //! a rejection for a request that it cannot accept.
+//!
+//! A 2xx to a SUBSCRIBE takes effect when it is sent. Before that, it is *queued* at the
+//! [gate](crate::effect) until the gate *releases* it. A *record* is the call's replicated state,
+//! from which another cluster member, the *successor*, can take the call over.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -164,7 +168,7 @@ impl Notifier {
             .iter()
             .find(is_expires)
             .and_then(|(_, value)| value.trim().parse().ok());
-        let limit = granted(subscribe);
+        let limit = grantable_seconds(subscribe);
         self.granted = requested.map_or(limit, |requested: u32| requested.min(limit));
 
         reply.headers.retain(|field| !is_expires(&field));
@@ -200,7 +204,7 @@ impl Notifier {
             return Err(Reply::new(481));
         }
 
-        let seconds = granted(subscribe);
+        let seconds = grantable_seconds(subscribe);
         self.granted = seconds;
         self.ends = Some(expiry(now, seconds));
         self.owed = true;
@@ -239,12 +243,12 @@ impl Notifier {
     }
 
     /// Schedules another NOTIFY, for example because the last one, or our Contact address, was lost
-    /// with the previous owner.
+    /// with the member that ran the subscription before.
     pub(super) fn request_notify(&mut self) {
         self.owed = true;
     }
 
-    /// Whether a NOTIFY is owed, regardless of pacing.
+    /// Whether a NOTIFY is to be sent, even if a delay or a NOTIFY in flight still holds it back.
     pub(super) fn owes_notify(&self) -> bool {
         self.owed && self.ends.is_some()
     }
@@ -283,7 +287,7 @@ fn event_id(event: &str) -> Option<&str> {
 }
 
 /// The duration to grant, never more than requested (RFC 6665 4.2.1.1).
-fn granted(subscribe: &Message) -> u32 {
+fn grantable_seconds(subscribe: &Message) -> u32 {
     subscribe.expires().unwrap_or(EXPIRES_S).min(EXPIRES_S)
 }
 

@@ -4,6 +4,9 @@
 //! or a call that may have [`ReferSubscriptions`] in its dialog. Those two supply the content of
 //! each NOTIFY. [`Subscriptions`] dispatches to whichever applies, and holds what they share: the
 //! earliest time for the next NOTIFY, and the retries after transient failures.
+//!
+//! A NOTIFY is *owed* from when it is needed until it is built. A 2xx is *released* when it is
+//! sent, which may be only after the call's state has been replicated.
 
 use std::borrow::Cow;
 
@@ -43,11 +46,12 @@ pub(super) struct Subscriptions {
     notify_at: Option<Instant>,
     /// The number of consecutive transient failures.
     tries: u8,
-    /// See [`super::Leg::forward_events`]. Not replicated.
+    /// Whether the application receives NOTIFY and SUBSCRIBE of packages other than `refer`; see
+    /// [`super::Leg::forward_events`]. Not replicated.
     forwards_events: bool,
 }
 
-/// The replicated state of [`Subscriptions`]. A record stores these fields separately.
+/// The replicated state of [`Subscriptions`]. A leg's snapshot stores these fields separately.
 pub(super) struct SubscriptionsSnapshot {
     pub(super) standalone: Option<Notifier<Remaining>>,
     pub(super) referrals: Vec<Subscription<Remaining>>,
@@ -141,7 +145,7 @@ impl Subscriptions {
         self.forwards_events = true;
     }
 
-    /// See [`ReferSubscriptions::notify`].
+    /// Reports the progress of a transfer; see [`ReferSubscriptions::notify`].
     pub(super) fn notify_referrer(&mut self, refer: u32, line: &str, last: bool, out: &mut Outbox) {
         self.referrals.notify(refer, line, last, out);
     }
@@ -201,7 +205,8 @@ impl Subscriptions {
 
     // ---- requests from the peer ----
 
-    /// See [`ReferSubscriptions::admit`].
+    /// Returns the rejection for a REFER that cannot be accepted; see
+    /// [`ReferSubscriptions::admit`].
     pub(super) fn admit_refer(&self, refer: &Message) -> Result<(), Reply> {
         self.referrals.admit(refer)
     }

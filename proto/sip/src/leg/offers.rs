@@ -57,15 +57,16 @@ impl HeldAnswer {
         out.mark_changed();
     }
 
-    /// Stops waiting when the leg ends. The 2xx is still acknowledged, or the peer would retransmit
-    /// it for 64*T1 (RFC 3261 13.3.1.4).
+    /// Stops waiting when the leg ends, and stores an empty answer so that no SDP is sent. The 2xx
+    /// is still acknowledged, or the peer would retransmit it for 64*T1 (RFC 3261 13.3.1.4).
     pub(super) fn give_up(&mut self, out: &mut Outbox) {
         if self.awaited {
             self.set(Bytes::new(), out);
         }
     }
 
-    /// Allows sending the ACK without the application's answer.
+    /// Stops waiting without storing an answer. An ACK that needs one then carries the previous
+    /// local SDP.
     pub(super) fn stop_waiting(&mut self) {
         self.awaited = false;
     }

@@ -11,11 +11,11 @@ use crate::method::Method;
 use crate::transaction::Action;
 use callring_base::flow::Flow;
 
-/// The effects that a leg has produced and the caller has not yet drained.
+/// The effects that a leg has produced and that have not been drained yet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outbox {
     effects: Vec<Effect>,
-    /// The leg's state has changed since the caller last took this flag.
+    /// The leg's state has changed since [`Outbox::take_changed`] was last called.
     changed: bool,
 }
 

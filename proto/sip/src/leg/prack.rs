@@ -1,8 +1,9 @@
 //! The pending PRACKs for the peer's reliable provisional responses (RFC 3262 4, 5).
 //!
-//! A PRACK is not built when its response arrives, because it needs an [`Egress`] from the shard
-//! and may have to carry the application's SDP answer. The RAck values wait here in order of
-//! arrival. They are part of the snapshot, so a successor can send them.
+//! A PRACK is not built when its response arrives. It needs an [`Egress`] (transport path, Via
+//! branch and CSeq bound) from the worker thread that runs the call, and may have to carry the
+//! application's SDP answer. The RAck values wait here in order of arrival. They are part of the
+//! leg's snapshot, so a cluster member that takes the call over can send them.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,8 @@ use callring_base::time::Instant;
 #[derive(Clone, Copy, Debug)]
 struct OwedPrack {
     rack: Rack,
-    /// When to send it. Delayed while its CSeq number is not yet committed.
+    /// When to send it. It is delayed until the replicas have acknowledged the block of CSeq
+    /// numbers that it would use, so that no later owner of the call reuses its number.
     at: Instant,
 }
 
@@ -40,7 +42,7 @@ impl Pracks {
     }
 
     /// Schedules a PRACK for the response `rseq` to the INVITE `cseq`.
-    pub(super) fn owe(&mut self, rseq: u32, cseq: u32, at: Instant) {
+    pub(super) fn schedule(&mut self, rseq: u32, cseq: u32, at: Instant) {
         let rack = Rack { rseq, cseq };
         self.queue.push(OwedPrack { rack, at });
     }

@@ -1,10 +1,14 @@
 //! Our reliable provisional responses, and the 2xx that waits for their PRACK (RFC 3262 3, 5).
 //!
 //! Only one is in flight at a time, which keeps them in order; the others wait, already built and
-//! numbered. The record holds the last RSeq and all unacknowledged responses.
+//! numbered. The call's *record*, which is its replicated state, holds the last RSeq and all
+//! unacknowledged responses.
 //!
 //! A 2xx must not overtake a provisional response with SDP, or cross an unanswered offer. The
 //! application's reply is then *held* here, and the leg builds it when nothing blocks it.
+//!
+//! Holding a 2xx is separate from the [gate](crate::effect), at which a built response is *queued*
+//! until the record is replicated. The response is sent when the gate *releases* it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -226,7 +230,7 @@ impl Provisionals {
         } else {
             ReliableState::Late
         };
-        servers.provisional(id, reliable.response.clone(), out);
+        servers.send_provisional(id, reliable.response.clone(), out);
     }
 
     /// Retransmits what is due. Returns an INVITE whose PRACK timed out, and drops its held 2xx.
@@ -336,7 +340,8 @@ impl Provisionals {
 
     // ---- the held 2xx ----
 
-    /// Whether the 2xx to this INVITE must wait.
+    /// Whether the 2xx to this INVITE must wait: for our answer to an offer in another request of
+    /// the peer, or for the PRACK of a response with SDP.
     pub(super) fn must_wait(&self, cseq: u32, negotiation: &Negotiation) -> bool {
         let has_other_offer =
             matches!(negotiation.open(), Some(PendingOffer::Theirs(open)) if open != cseq);

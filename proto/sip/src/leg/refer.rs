@@ -5,6 +5,9 @@
 //! that we accept, and the subscriber for one that we send. The application carries out the
 //! transfer and reports its progress as status lines, which wait here until a NOTIFY carries them.
 //! Methods return a rejection for a request that they cannot accept.
+//!
+//! A 2xx is *released* when it is sent, which may be only after the call's *record*, its replicated
+//! state, has been updated.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -230,9 +233,9 @@ impl ReferSubscriptions {
         if seconds == 0 {
             self.list
                 .retain(|subscription| !subscription.notifies_for(id));
-            self.owe(id, "terminated;reason=timeout", TRYING, out);
+            self.push_notify(id, "terminated;reason=timeout", TRYING, out);
         } else {
-            self.owe(id, "active", TRYING, out);
+            self.push_notify(id, "active", TRYING, out);
         }
         Ok(seconds)
     }
@@ -241,10 +244,10 @@ impl ReferSubscriptions {
     /// 4.1.3). It is also accepted while our REFER is pending, because it may overtake the 2xx.
     pub(super) fn on_notify(&mut self, notify: &Message, refer_pending: bool) -> Result<(), Reply> {
         let id = refer_id(notify).ok_or_else(unknown_package)?;
-        let is_named = |subscription: &Subscription| {
+        let is_selected = |subscription: &Subscription| {
             !subscription.we_notify && subscription.matches_event_id(id)
         };
-        let exists = self.list.iter().any(is_named);
+        let exists = self.list.iter().any(is_selected);
         if !exists && !refer_pending {
             return Err(Reply::new(481));
         }
@@ -252,7 +255,7 @@ impl ReferSubscriptions {
         let state = notify.header(HeaderName::SubscriptionState);
         let (state, _) = scan::cut_before(state.unwrap_or_default(), b';');
         if scan::trim(state).eq_ignore_ascii_case("terminated") {
-            self.list.retain(|subscription| !is_named(subscription));
+            self.list.retain(|subscription| !is_selected(subscription));
             self.terminated_early |= !exists;
         }
         Ok(())
@@ -324,14 +327,14 @@ impl ReferSubscriptions {
 
         if last {
             self.list.retain(|subscription| !is_for_refer(subscription));
-            self.owe(refer, "terminated;reason=noresource", line, out);
+            self.push_notify(refer, "terminated;reason=noresource", line, out);
         } else {
-            self.owe(refer, "active", line, out);
+            self.push_notify(refer, "active", line, out);
         }
     }
 
     /// Adds a NOTIFY to the end of the queue.
-    fn owe(&mut self, id: u32, state: &str, line: &str, out: &mut Outbox) {
+    fn push_notify(&mut self, id: u32, state: &str, line: &str, out: &mut Outbox) {
         self.notifies.push(OwedNotify {
             id,
             state: state.to_owned(),
@@ -353,7 +356,7 @@ impl ReferSubscriptions {
             .iter()
             .filter(|subscription| subscription.we_notify && !leg_ended)
         {
-            self.owe(subscription.id, "terminated;reason=timeout", TRYING, out);
+            self.push_notify(subscription.id, "terminated;reason=timeout", TRYING, out);
         }
     }
 

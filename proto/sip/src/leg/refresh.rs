@@ -2,8 +2,8 @@
 //!
 //! A refresh is an UPDATE without SDP if the peer allows UPDATE, otherwise a re-INVITE with the
 //! last SDP, byte for byte (RFC 3261 14.1, RFC 3311 5.1). A *target refresh* gives the peer the
-//! Contact of the call's new owner, and the shard decides whether one is needed. A *session
-//! refresh* restarts the session timer.
+//! Contact of the call's new *owner*, the cluster member that has taken the call over. Whether one
+//! is needed is decided outside the leg. A *session refresh* restarts the session timer.
 //!
 //! Either request does both jobs, so [`Refresher`] schedules at most one, and a target refresh has
 //! precedence. It retries after glare and transient failures, and falls back to a re-INVITE if the
@@ -32,8 +32,8 @@ const UNKNOWN_DIALOG_RETRY: Duration = Duration::from_secs(4);
 /// The maximum number of attempts after transient failures. The peer then keeps the old target.
 const TRIES_MAX: u8 = 6;
 
-/// The maximum number of attempts after 491. The peer may be sending its own request to the dead
-/// owner, and then rejects ours for 64*T1.
+/// The maximum number of attempts after 491. The peer may be sending a request of its own to the
+/// dead previous owner. It then rejects ours until its request times out, after 64*T1.
 const GLARES_MAX: u8 = 12;
 /// The extra back-off per 491, so that all attempts together outlast 64*T1.
 const GLARE_STEP: Duration = Duration::from_millis(500);
@@ -88,14 +88,14 @@ impl Refresh {
 /// A leg's next refresh and its session timer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Refresher {
-    /// Not replicated: a successor schedules its own.
+    /// The scheduled refresh. Not replicated: a new owner schedules its own.
     refresh: Option<Refresh>,
     session: SessionTimerState,
 }
 
 /// What [`Refresher::send`] has done.
 pub(super) enum RefreshSend {
-    /// The request is queued for the gate.
+    /// The request is built, and is sent once the call's state is replicated.
     Queued,
     /// No refresh was scheduled.
     NotScheduled,
@@ -161,14 +161,14 @@ impl Refresher {
         self.refresh.is_some_and(|refresh| refresh.at <= now)
     }
 
-    /// Whether our session refresh is overdue, as after a period without an owner.
+    /// Whether our session refresh is overdue, as after a period in which no member ran the call.
     pub(super) fn is_overdue(&self, now: Instant) -> bool {
         let at = self.session.timer().and_then(|timer| timer.refresh_at());
         at.is_some_and(|at| at <= now)
     }
 
     /// Whether the scheduled refresh can be an UPDATE.
-    pub(super) fn may_update(&self, dialog: &Dialog) -> bool {
+    pub(super) fn allows_update(&self, dialog: &Dialog) -> bool {
         dialog.allows(&Method::Update)
             && !self.refresh.is_some_and(|refresh| refresh.needs_reinvite)
     }
@@ -187,18 +187,21 @@ impl Refresher {
         egress: Egress,
         now: Instant,
     ) -> Result<RefreshSend, CallError> {
-        let may_update = self.may_update(writer.dialog);
+        let allows_update = self.allows_update(writer.dialog);
         let Some(refresh) = self.refresh.take() else {
             return Ok(RefreshSend::NotScheduled);
         };
 
         let fields = self.session.with_timer_fields(&[]);
-        // An offer whose outcome a previous owner never saw must be repeated unchanged.
+        // If a previous owner made an offer and never saw its outcome, the peer may or may not have
+        // applied it. That offer must be repeated unchanged.
         let agreed = &writer.dialog.session.local;
         let local_sdp = writer.negotiation.unsettled().unwrap_or(agreed).clone();
 
-        // The 2xx to a previous owner's re-INVITE may have gone to a lost connection. Unlike an
-        // UPDATE, a new re-INVITE is rejected until the peer has responded to that one (SIP.md S4).
+        // The peer may have sent its 2xx to a previous owner's re-INVITE on a connection that is
+        // now lost. A new re-INVITE reveals when that transaction is over: unlike an UPDATE, it is
+        // rejected until the peer has responded to the earlier one (SIP.md S4). Some peers also
+        // ignore the Contact of an UPDATE, which `is_moved_by_update` reports.
         let may_miss_2xx =
             |client: &ClientTx| client.is_abandoned_reinvite() && client.flow.is_stream();
         let prefers_reinvite =
@@ -206,12 +209,12 @@ impl Refresher {
 
         // A re-INVITE without SDP would make the peer send a new offer.
         let can_reinvite = !local_sdp.is_empty();
-        let (method, body) = if can_reinvite && (prefers_reinvite || !may_update) {
+        let (method, body) = if can_reinvite && (prefers_reinvite || !allows_update) {
             (
                 Method::Invite,
                 Some(("application/sdp", local_sdp.as_ref())),
             )
-        } else if may_update {
+        } else if allows_update {
             (Method::Update, None)
         } else {
             return Ok(RefreshSend::NoSdp);
@@ -227,7 +230,8 @@ impl Refresher {
         Ok(RefreshSend::Queued)
     }
 
-    /// See [`SessionTimerState::with_timer_fields`].
+    /// Adds Session-Expires and Min-SE to the header fields of our re-INVITE or UPDATE; see
+    /// [`SessionTimerState::with_timer_fields`].
     pub(super) fn add_timer_fields<'a>(
         &self,
         fields: &'a [(String, String)],
@@ -235,7 +239,7 @@ impl Refresher {
         self.session.with_timer_fields(fields)
     }
 
-    /// See [`SessionTimerState::negotiate`].
+    /// Returns the session timer for our 2xx to `request`; see [`SessionTimerState::negotiate`].
     pub(super) fn negotiate(
         &mut self,
         request: &Message,
@@ -282,7 +286,7 @@ impl Refresher {
         self.plan_from_timer();
     }
 
-    /// Starts the timer when our 2xx is released.
+    /// Starts the timer when our 2xx is sent.
     pub(super) fn start(&mut self, now: Instant) {
         self.session.restart(now);
         self.plan_from_timer();
@@ -367,12 +371,13 @@ impl Refresher {
         self.session.we_refresh()
     }
 
-    /// See [`SessionTimerState::postpone_bye`].
+    /// Postpones the BYE, which normally precedes the session's expiry, to the expiry itself.
     pub(super) fn postpone_bye(&mut self) {
         self.session.postpone_bye();
     }
 
-    /// The session expiry is ignored if a BYE is already wanted.
+    /// When the refresh or the session's expiry is due. The expiry is ignored if a BYE is already
+    /// wanted.
     pub(super) fn next_deadline(&self, bye_wanted: bool) -> Option<Instant> {
         let refresh = self.refresh.map(|refresh| refresh.at);
         let expiry = if bye_wanted { None } else { self.expires_at() };

@@ -2,7 +2,9 @@
 //! 12.2.1.1, RFC 3263).
 //!
 //! If the 2xx names a new host in Contact or Record-Route, the ACK waits for the lookup while the
-//! callee retransmits. This state is not replicated: a successor uses the INVITE's flow.
+//! callee retransmits. The shard, which is the worker thread that runs the call, performs the
+//! lookup. This state is not replicated: a cluster member that takes the call over meanwhile uses
+//! the INVITE's flow (transport path).
 
 use crate::dialog::{Dialog, dialog_target, next_hop_uri};
 use crate::resolve::Target;
@@ -25,9 +27,9 @@ pub(super) enum TargetLookup {
 
 impl TargetLookup {
     /// Requests a lookup if the next hop is a different host name from the one `dialled`.
-    pub(super) fn check(&mut self, dialog: &Dialog, dialled: &str) {
+    pub(super) fn request_if_new_host(&mut self, dialog: &Dialog, dialled: &str) {
         let is_other_host = |name: &str| !name.eq_ignore_ascii_case(dialled);
-        if is_named_hop(dialog, &hop_uri(dialog), is_other_host) {
+        if is_hostname_hop(dialog, &hop_uri(dialog), is_other_host) {
             *self = Self::Wanted;
         }
     }
@@ -67,9 +69,10 @@ impl TargetLookup {
         };
     }
 
-    /// Handles a failed connection to the next hop. The dialog reverts to the INVITE's flow if the
-    /// lookup replaced it. If the peer's advertised address is unreachable, it keeps its flow, as
-    /// for a NAT. Returns whether it did either.
+    /// Handles a failed connection to the next hop. If the lookup had chosen that connection, the
+    /// dialog reverts to the INVITE's flow. If the connection led to the peer's Contact, the dialog
+    /// ignores that Contact from now on and keeps its flow, as for a NAT. Returns whether either
+    /// applied.
     pub(super) fn fall_back(&mut self, dialog: &mut Dialog, lost: FlowId) -> bool {
         let is_current = dialog.flow.id() == Some(lost);
         if is_current && let Self::Switched(previous) = self {
@@ -93,13 +96,13 @@ fn hop_uri(dialog: &Dialog) -> String {
 }
 
 /// The URI of the dialog's next hop, if requests go there and its host is a name.
-pub(super) fn named_hop(dialog: &Dialog) -> Option<String> {
+pub(super) fn hostname_hop(dialog: &Dialog) -> Option<String> {
     let hop = hop_uri(dialog);
-    is_named_hop(dialog, &hop, |_| true).then_some(hop)
+    is_hostname_hop(dialog, &hop, |_| true).then_some(hop)
 }
 
 /// Whether requests go to `hop`, and its host is a name that satisfies `predicate`.
-fn is_named_hop(dialog: &Dialog, hop: &str, predicate: impl Fn(&str) -> bool) -> bool {
+fn is_hostname_hop(dialog: &Dialog, hop: &str, predicate: impl Fn(&str) -> bool) -> bool {
     let named =
         |uri: Uri<'_>| uri.is_sip() && uri.host.ip().is_none() && predicate(uri.host.as_str());
     !dialog.is_behind_nat() && Uri::parse(hop).is_ok_and(named)

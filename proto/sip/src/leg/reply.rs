@@ -93,7 +93,8 @@ impl Reply {
         self.header(SESSION_EXPIRES, &format!("{seconds}{REGISTERED_SUFFIX}"))
     }
 
-    /// The session timer that this 2xx prefers for a request received on `flow`.
+    /// The session timer that the application requests in this 2xx, for a request received on
+    /// `flow`.
     pub(super) fn timer_preference(&self, flow: &Flow) -> Option<TimerPreference> {
         let (_, value) = self
             .headers
@@ -115,7 +116,7 @@ impl Reply {
     }
 
     /// Whether this is a 2xx.
-    pub(super) const fn is_accepting(&self) -> bool {
+    pub(super) const fn is_2xx(&self) -> bool {
         200 <= self.status && self.status < 300
     }
 }

@@ -35,7 +35,7 @@ use callring_base::time::Instant;
 
 const SDP: &str = "application/sdp";
 
-/// The parts of a leg that are borrowed to respond to a request.
+/// Borrows the fields of a leg that are needed to respond to a request.
 pub(super) struct Responder<'a> {
     pub(super) dialog: &'a mut Dialog,
     pub(super) lifecycle: &'a mut Lifecycle,
@@ -78,8 +78,8 @@ impl Responder<'_> {
         });
     }
 
-    /// Rejects an in-dialog request statefully: its CSeq is consumed and retransmissions get the
-    /// same response.
+    /// Rejects an in-dialog request in a new server transaction: its CSeq is consumed and
+    /// retransmissions get the same response.
     pub(super) fn reject(&mut self, request: Message, flow: &Flow, now: Instant, reply: &Reply) {
         self.dialog.remote_seq = Some(request.cseq_number());
         self.out.mark_changed();
@@ -99,8 +99,8 @@ impl Responder<'_> {
             .source(flow.remote)
             .to_tag(self.dialog.local_tag.as_str());
         if let Ok(bytes) = builder.build() {
-            // It may reveal uncommitted state, such as the end of the call, so it queues behind
-            // held outputs.
+            // The response may reveal state that is not replicated yet, such as the end of the
+            // call, so it queues behind the outputs that wait at the gate.
             let kind = OutgoingKind::Stateless(Box::new(reply_flow(request, flow)), bytes);
             self.out.queue(class, kind);
         }
@@ -108,6 +108,7 @@ impl Responder<'_> {
 
     /// Sends a final response without involving the application.
     pub(super) fn auto_respond(&mut self, id: RequestId, reply: &Reply) {
+        // The class determines how long the gate holds the response.
         let class = if self.dialog.stage == DialogState::Early {
             Class::End
         } else {
@@ -167,7 +168,7 @@ impl Responder<'_> {
 
         // A 2xx must not overtake a provisional response with SDP (RFC 3262 3), or cross another
         // offer of the peer.
-        let accepts_invite = is_invite && reply.is_accepting();
+        let accepts_invite = is_invite && reply.is_2xx();
         if accepts_invite && self.provisionals.must_wait(cseq, self.negotiation) {
             self.provisionals.hold(cseq, reply.clone());
             self.out.mark_changed();
@@ -178,7 +179,7 @@ impl Responder<'_> {
     }
 
     /// Queues a held 2xx once nothing blocks it.
-    pub(super) fn release_success(&mut self) {
+    pub(super) fn queue_held_2xx(&mut self) {
         if let Some(HeldSuccess { cseq, reply }) = self.provisionals.take_ready(self.negotiation)
             && let Some((id, _)) = self.servers.invite(cseq)
         {
@@ -199,7 +200,7 @@ impl Responder<'_> {
         let method = request.method();
         let is_early = self.dialog.stage == DialogState::Early;
         let is_initial = is_early && method == self.subscriptions.initial_method();
-        let accepted = reply.is_accepting();
+        let accepted = reply.is_2xx();
         let refreshes_session = is_session_refresh(method) && reply.status < 300;
         let refreshes_target = refreshes_session || (*method == Method::Subscribe && accepted);
 
@@ -256,7 +257,7 @@ impl Responder<'_> {
 
         // This response may have answered the offer for which a held 2xx was waiting.
         if *method != Method::Invite {
-            self.release_success();
+            self.queue_held_2xx();
         }
         Ok(None)
     }
@@ -264,7 +265,7 @@ impl Responder<'_> {
     /// Sends a released final response and starts what depends on it. Returns false if none was
     /// queued.
     pub(super) fn emit_final(&mut self, id: RequestId, now: Instant) -> bool {
-        let Some(sent) = self.servers.finish(id, now, self.out) else {
+        let Some(sent) = self.servers.send_final(id, now, self.out) else {
             return false;
         };
         if sent.status >= 300 {
@@ -310,7 +311,7 @@ impl Responder<'_> {
         if *request.method() == Method::Invite {
             self.provisionals.on_final(cseq);
         }
-        if !reply.is_accepting() {
+        if !reply.is_2xx() {
             self.negotiation.on_our_response_lost(cseq);
         }
         self.negotiation.on_their_request_done(cseq);
@@ -389,8 +390,9 @@ impl Responder<'_> {
         let mut reply = Cow::Borrowed(reply);
         let local = &self.dialog.session.local;
 
-        // An offerless INVITE gets at least our last SDP as the offer (RFC 3261 14.2).
-        if is_invite && reply.is_accepting() && reply.body.is_none() && !has_sdp(request) {
+        // If the INVITE has no SDP and the application's 2xx has no body, our last SDP becomes the
+        // offer in the 2xx (RFC 3261 14.2).
+        if is_invite && reply.is_2xx() && reply.body.is_none() && !has_sdp(request) {
             let body = (!local.is_empty()).then(|| (SDP.to_owned(), local.clone()));
             reply.to_mut().body = body;
         }

@@ -5,6 +5,9 @@
 //! an INVITE or UPDATE sets the remote target, completes the offer/answer exchange and restarts the
 //! session timer. The handler only updates state. The leg then builds the ACK and dispatches the
 //! request's outcome.
+//!
+//! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end. The `Dial`
+//! purpose marks the initial INVITE of an outgoing leg.
 
 use super::client_transaction::{ClientTx, RequestPurpose};
 use super::client_transactions::ClientTransactions;
@@ -21,7 +24,7 @@ use crate::message::Message;
 use crate::method::Method;
 use callring_base::time::Instant;
 
-/// The parts of a leg that are borrowed to handle a response in the client transaction `id`.
+/// Borrows the fields of a leg that are needed to handle a response in the client transaction `id`.
 pub(super) struct ResponseHandler<'a> {
     pub(super) id: ClientRequestId,
     pub(super) dialog: &'a mut Dialog,
@@ -30,7 +33,7 @@ pub(super) struct ResponseHandler<'a> {
     pub(super) target_lookup: &'a mut TargetLookup,
     /// The state of the initial INVITE; `None` for an incoming leg.
     pub(super) dialing: Option<&'a mut DialState>,
-    /// `None` once the leg has ended.
+    /// The state that exists only while the leg is up; `None` once it has ended.
     pub(super) up: Option<&'a mut ActiveState>,
     pub(super) out: &'a mut Outbox,
 }
@@ -53,8 +56,8 @@ impl ResponseHandler<'_> {
     /// Handles a provisional response other than 100 to our pending INVITE.
     pub(super) fn on_provisional(&mut self, response: &Message, now: Instant) {
         // The first tagged response to the initial INVITE creates the early dialog.
-        let is_dial = self.client().is_some_and(ClientTx::is_dial);
-        if is_dial && !self.dialog.is_established() && response.to_tag().is_some() {
+        let is_initial_invite = self.client().is_some_and(ClientTx::is_initial_invite);
+        if is_initial_invite && !self.dialog.is_established() && response.to_tag().is_some() {
             self.dialog.establish(response);
             self.out.mark_changed();
         }
@@ -68,7 +71,7 @@ impl ResponseHandler<'_> {
 
             self.out.mark_changed();
             if let Some(up) = &mut self.up {
-                up.pracks.owe(rseq, cseq, now);
+                up.pracks.schedule(rseq, cseq, now);
             }
 
             if has_sdp(response) {
@@ -97,7 +100,7 @@ impl ResponseHandler<'_> {
         let accepted = response.status().is_some_and(|status| status < 300);
         let purpose = self.client().map(|client| client.purpose);
         if accepted && purpose == Some(RequestPurpose::Dial) {
-            self.on_dial_accepted(response);
+            self.on_initial_2xx(response);
         }
 
         let previous_sdp = self.dialog.session.remote.clone();
@@ -107,14 +110,17 @@ impl ResponseHandler<'_> {
             self.on_session_refreshed(response, now);
         }
 
-        // Refreshes are hidden from the application, but it must learn of changed SDP.
+        // The application does not see the leg's own target and session refreshes, but it must
+        // learn of changed SDP.
         let is_refresh = purpose == Some(RequestPurpose::Refresh);
         if is_refresh && !same_except_origin(&previous_sdp, &self.dialog.session.remote) {
             let message = response.clone();
             self.out.report(Event::Redescribed { message });
         }
         if is_refresh && accepted && *method == Method::Update {
-            // The first ACK may be lost, and the peer retransmits its 2xx to the dead owner.
+            // After a takeover by another cluster member, the ACK for our last INVITE may be lost.
+            // The peer may be retransmitting its 2xx to the dead member, where it triggers no new
+            // ACK.
             self.clients.retransmit_last_ack(self.out);
         }
 
@@ -125,7 +131,7 @@ impl ResponseHandler<'_> {
             // The callee's Contact or Record-Route may name a host that must be resolved first.
             let dialled_host = self.dialing.as_ref().and_then(|dialing| dialing.host());
             self.target_lookup
-                .check(self.dialog, &dialled_host.unwrap_or_default());
+                .request_if_new_host(self.dialog, &dialled_host.unwrap_or_default());
         }
 
         let offer = PendingOffer::TheirsInResponse(response.cseq_number());
@@ -133,14 +139,14 @@ impl ResponseHandler<'_> {
         let needs_other_flow =
             || target_on_other_transport(self.dialog).is_some() || self.target_lookup.is_pending();
         if needs_answer || needs_other_flow() {
-            self.clients.owe_ack_of(self.id);
+            self.clients.mark_ack_due(self.id);
             return AckTiming::Deferred;
         }
         AckTiming::Now
     }
 
     /// Handles a 2xx to the initial INVITE (RFC 3261 13.2.2.4).
-    fn on_dial_accepted(&mut self, response: &Message) {
+    fn on_initial_2xx(&mut self, response: &Message) {
         self.dialog.establish(response);
         self.dialog.stage = DialogState::Confirmed;
         if let Some(dialing) = &mut self.dialing {

@@ -1,9 +1,10 @@
 //! Replaces the Via or Contact header fields in a message that we have already built.
 //!
 //! A stored message can become outdated before its last retransmission: the peer re-sends its
-//! request with another Via, our request moves to another transport, or a successor has another
-//! Contact. Only the bytes are stored, so these functions edit them. They rely on the form that our
-//! builders write, with full header names and CRLF line ends.
+//! request with another Via, our request moves to another transport, or another cluster member
+//! takes the call over and has a different Contact. Only the bytes are stored, so these functions
+//! edit them. They rely on the form that our builders write, with full header names and CRLF line
+//! ends.
 
 use bytes::Bytes;
 
@@ -12,20 +13,22 @@ use crate::message::Message;
 use crate::write::ResponseBuilder;
 use callring_base::flow::Flow;
 
-/// The Via lines of a response to `request`.
-pub(super) fn vias(request: &Message, flow: &Flow) -> Option<Vec<u8>> {
-    let bare = ResponseBuilder::new(request, 100)
+/// The Via lines of a response to `request`, which arrived on `flow`.
+pub(super) fn response_vias(request: &Message, flow: &Flow) -> Option<Vec<u8>> {
+    // Only the response builder adds `received` and `rport` to the top Via. Build a throwaway
+    // response, whose status does not matter, and keep its Via lines.
+    let throwaway = ResponseBuilder::new(request, 100)
         .source(flow.remote)
         .build()
         .ok()?;
-    let via_lines = lines(&bare).filter(|line| is_via(line));
+    let via_lines = lines(&throwaway).filter(|line| is_via(line));
     Some(via_lines.collect::<Vec<_>>().concat())
 }
 
-/// Replaces the Via lines in one of our messages.
-pub(super) fn with_vias(response: &Bytes, vias: &[u8]) -> Option<Bytes> {
-    let head_len = lines(response).map(<[u8]>::len).sum::<usize>();
-    let mut other_lines = lines(response).filter(|line| !is_via(line));
+/// Replaces the Via lines in one of our requests or responses.
+pub(super) fn with_vias(message: &Bytes, vias: &[u8]) -> Option<Bytes> {
+    let head_len = lines(message).map(<[u8]>::len).sum::<usize>();
+    let mut other_lines = lines(message).filter(|line| !is_via(line));
 
     // The Via lines follow the start line.
     let mut rewritten = other_lines.next()?.to_vec();
@@ -34,7 +37,7 @@ pub(super) fn with_vias(response: &Bytes, vias: &[u8]) -> Option<Bytes> {
         rewritten.extend_from_slice(line);
     }
 
-    rewritten.extend_from_slice(response.get(head_len..)?);
+    rewritten.extend_from_slice(message.get(head_len..)?);
     Some(rewritten.into())
 }
 

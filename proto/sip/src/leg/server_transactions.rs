@@ -1,12 +1,13 @@
 //! The server transactions of a leg: their response state and response flows (RFC 3261 17.2).
 //!
 //! A request is *open* until its final response is chosen. That response is then *queued* for the
-//! [gate](crate::effect), and reaches the RFC 3261 state machine only when the gate *releases* it.
-//! A snapshot stores a queued response as sent, so that a successor can retransmit it.
+//! [gate](crate::effect), and reaches the RFC 3261 state machine only when the gate *releases* it,
+//! which can wait until the call's *record* (its replicated state) is up to date. A snapshot stores
+//! a queued response as sent, so that a cluster member that takes the call over can retransmit it.
 //!
-//! Each transaction has its own flow for responses. It follows the latest retransmission of the
-//! request, and is replaced when a connection is lost. The methods change only the list and the
-//! outbox, and do not interpret requests or responses.
+//! Each transaction has its own flow (transport path) for responses. That flow follows the latest
+//! retransmission of the request, and is replaced when a connection is lost. The methods change
+//! only the list and the outbox, and do not interpret requests or responses.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -40,7 +41,7 @@ const RESPONSE_OVERHEAD_BYTES: usize = 1_024;
 enum ResponseState {
     /// No final response yet. The request is kept to build one.
     Pending(Box<Message>),
-    /// Built and recorded, but not yet released.
+    /// Built and included in snapshots, but not yet released.
     Queued { status: u16, response: Bytes },
     /// Released and held by the state machine.
     Sent,
@@ -172,7 +173,7 @@ impl ServerTransactions {
     }
 
     /// The key of the oldest transaction with this method.
-    pub(super) fn first_of(&self, method: &Method) -> Option<&TransactionKey> {
+    pub(super) fn oldest_key_of(&self, method: &Method) -> Option<&TransactionKey> {
         self.list
             .iter()
             .find(|server| server.method == *method)
@@ -229,7 +230,8 @@ impl ServerTransactions {
         })
     }
 
-    /// The latest INVITE while it has no final response, or its failure while that has no ACK.
+    /// The bytes of the latest INVITE while it has no final response. After that, the final
+    /// response while it is queued, or while it is a failure that has had no ACK.
     pub(super) fn incomplete_invite(&self) -> Option<&Bytes> {
         let last = self
             .list
@@ -317,7 +319,7 @@ impl ServerTransactions {
     /// Removes the oldest transaction that has sent its final response, except for the first one
     /// with the method `initial`.
     fn evict_oldest(&mut self, initial: &Method) {
-        let initial_key = self.first_of(initial);
+        let initial_key = self.oldest_key_of(initial);
         let may_evict =
             |server: &ServerTx| server.has_sent_final() && Some(&server.key) != initial_key;
         if let Some(oldest) = self.list.iter().position(may_evict) {
@@ -328,7 +330,7 @@ impl ServerTransactions {
     /// Redirects responses from one flow, or from the connection that replaced it, to another.
     pub(super) fn replace_flow(&mut self, previous: &Flow, new: &Flow) {
         for server in &mut self.list {
-            if server.arrived_on(previous) {
+            if server.responds_on(previous) {
                 server.reply = new.clone();
             }
         }
@@ -336,14 +338,15 @@ impl ServerTransactions {
 
     /// Moves responses back to the peer's connection `inbound` from the outbound connections that
     /// stood in for a lost one.
-    pub(super) fn leave_outbound(&mut self, inbound: &Flow) {
-        // `ServerTx::arrived_on` counts those outbound connections as `inbound`.
+    pub(super) fn return_to_inbound(&mut self, inbound: &Flow) {
+        // `ServerTx::responds_on` counts any outbound connection as `inbound`, so replacing
+        // `inbound` with itself moves exactly those responses.
         self.replace_flow(inbound, inbound);
     }
 
     /// The Via sent-by of the latest request that arrived on `flow`.
     pub(super) fn sent_by(&self, flow: &Flow) -> Option<&str> {
-        let latest = self.list.iter().rfind(|server| server.arrived_on(flow))?;
+        let latest = self.list.iter().rfind(|server| server.responds_on(flow))?;
         match &latest.key {
             TransactionKey::Rfc3261 { sent_by, .. } => Some(sent_by),
             TransactionKey::Rfc2543 { .. } => None,
@@ -407,8 +410,9 @@ impl ServerTransactions {
         // A retransmission may arrive on another flow; respond on that one.
         server.reply = reply_flow(request, flow);
 
-        // After a takeover the machine may be in Accepted without having seen an ACK. A
-        // retransmitted INVITE then gets the released 2xx again (SIP.md S3.7).
+        // A transaction in state Accepted absorbs a retransmitted INVITE without responding. After
+        // a takeover, the caller may not have received the 2xx, so it is sent again while it has no
+        // ACK (SIP.md S3.7).
         if *request.method() == Method::Invite
             && let ServerMachine::Invite(machine) = &server.machine
             && machine.is_answered()
@@ -418,8 +422,9 @@ impl ServerTransactions {
             actions.push(Action::Send(success.clone()));
         }
 
-        // Responses echo their requests. A much smaller request with the same key could use us to
-        // amplify traffic towards a spoofed address.
+        // A response is about as large as its request. An attacker could send a much smaller
+        // request with the same key from a spoofed address, and so use our response to amplify
+        // traffic.
         let twice = request.bytes().len().saturating_mul(2);
         let limit = twice.saturating_add(RESPONSE_OVERHEAD_BYTES);
         let amplifies =
@@ -436,7 +441,7 @@ impl ServerTransactions {
     }
 
     /// Rebinds a transaction to a duplicate request with a new branch, and rewrites its responses.
-    pub(super) fn move_to(&mut self, request: &Message, rewrite: impl Fn(&Bytes) -> Option<Bytes>) {
+    pub(super) fn rebind(&mut self, request: &Message, rewrite: impl Fn(&Bytes) -> Option<Bytes>) {
         let Some(server) = self
             .list
             .iter_mut()
@@ -470,7 +475,7 @@ impl ServerTransactions {
     }
 
     /// Sends a released provisional response.
-    pub(super) fn provisional(&mut self, id: RequestId, response: Bytes, out: &mut Outbox) {
+    pub(super) fn send_provisional(&mut self, id: RequestId, response: Bytes, out: &mut Outbox) {
         let Some(server) = self.list.iter_mut().find(|server| server.id == id) else {
             return;
         };
@@ -484,7 +489,7 @@ impl ServerTransactions {
     }
 
     /// Sends the queued final response, if any.
-    pub(super) fn finish(
+    pub(super) fn send_final(
         &mut self,
         id: RequestId,
         now: Instant,
@@ -631,8 +636,9 @@ impl ServerTx {
         self.cseq == request.cseq_number() && self.method == *request.method()
     }
 
-    /// Whether responses use `flow`, or an outbound connection in place of that inbound one.
-    fn arrived_on(&self, flow: &Flow) -> bool {
+    /// Whether responses use `flow`. If `flow` is a connection that the peer opened, any connection
+    /// that we opened (`is_ours`) counts too, because it stands in for the peer's.
+    fn responds_on(&self, flow: &Flow) -> bool {
         self.reply == *flow || (self.reply.is_ours() && is_inbound(flow))
     }
 

@@ -99,14 +99,16 @@ impl SessionTimerState {
             return Some(timer);
         };
 
-        // A connection that the peer opened gets a shorter interval. It respects the dialog's
-        // minimum, except that it does not exceed the interval chosen above.
+        // A connection that the peer opened can fail unnoticed, so it gets a shorter interval. The
+        // interval is not shortened below the dialog's Min-SE, and never exceeds the one chosen
+        // above.
         let mut shortened = timer.over_connection(request, preference.registered);
         shortened.interval = shortened.interval.max(self.min_se).min(timer.interval);
         Some(shortened)
     }
 
-    /// Replaces the timer. The new one starts when the 2xx is released.
+    /// Replaces the timer when our 2xx has been built. The new timer starts only when that 2xx is
+    /// sent.
     pub(super) fn on_2xx_queued(&mut self, timer: Option<SessionTimer>) {
         self.timer = timer;
     }
@@ -116,7 +118,7 @@ impl SessionTimerState {
         self.timer = self.timer.map(|timer| timer.started(now));
     }
 
-    /// Postpones the BYE to the actual expiry time.
+    /// Postpones the BYE, which normally precedes the session's expiry, to the expiry itself.
     pub(super) fn postpone_bye(&mut self) {
         if let Some(timer) = &mut self.timer {
             timer.run_out();
@@ -154,8 +156,8 @@ impl SessionTimerState {
     }
 
     /// Handles the 2xx to our INVITE or UPDATE. A peer that omits Session-Expires will not refresh.
-    /// We then do, so that the call is still cleared if the peer fails. `request` supplies the
-    /// request that we sent, and is called only in that case.
+    /// We then refresh ourselves, so that the call is still cleared if the peer fails. `request`
+    /// supplies the request that we sent, and is called only in that case.
     pub(super) fn on_2xx_received(
         &mut self,
         request: impl FnOnce() -> Option<Message>,

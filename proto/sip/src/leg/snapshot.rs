@@ -1,10 +1,12 @@
-//! Leg snapshots: everything a successor needs, with timers as remaining time (SIP.md S4).
+//! Leg snapshots: everything that another cluster member needs to take a leg over, with timers as
+//! remaining time (SIP.md S4). They are stored in the call's replicated *record*.
 //!
-//! The format of [`LegSnapshot`] is frozen, including the types of its fields, which the leg's
-//! parts define. Additional state goes in [`LegSnapshotExt`].
+//! The format of [`LegSnapshot`] is frozen, including the types of its fields, which the other
+//! files of `leg` define. Additional state goes in [`LegSnapshotExt`].
 //!
-//! A queued output is stored as sent. A member restores a snapshot only once it is acknowledged, so
-//! it may replay that output for a retransmitted request (PROTOCOL.md G1).
+//! A message that is built, but still waits for this snapshot to be replicated, is stored as sent.
+//! A member restores a snapshot only once it is acknowledged, so it may replay that message for a
+//! retransmitted request (PROTOCOL.md G1).
 
 use serde::{Deserialize, Serialize};
 
@@ -32,9 +34,9 @@ use crate::transaction::key::ClientKey;
 use crate::transaction::timer::Remaining;
 use callring_base::time::Instant;
 
-/// The method under which a raised Min-SE is stored in `LegSnapshotExt::marks`, with an empty
-/// branch. The layout has no field for it, and older versions ignore a label that matches no
-/// transaction.
+/// The method name under which a raised Min-SE is stored in `LegSnapshotExt::marks`, with an empty
+/// branch. The layout has no field for Min-SE, so it is stored like the label of a request. Older
+/// versions ignore a label that matches no transaction.
 const MIN_SE_MARK: &str = "Min-SE";
 
 /// The serialisable core state of a leg.
@@ -71,6 +73,7 @@ pub struct LegSnapshotExt {
     subscriptions: Vec<Subscription<Remaining>>,
     /// Their unsent NOTIFYs.
     notifies: Vec<OwedNotify>,
+    /// The state of the initial INVITE, if the leg is outgoing.
     dialing: Option<DialState<Remaining>>,
     /// The IDs of the snapshot's server transactions, in the same order.
     requests: Vec<RequestId>,

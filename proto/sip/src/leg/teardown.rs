@@ -1,8 +1,9 @@
 //! Leg teardown: hanging up with BYE, CANCEL or a rejection (RFC 3261 15).
 //!
 //! A BYE cannot always be sent when it is requested: an ACK may be outstanding in either direction,
-//! and the shard must supply an [`Egress`]. [`Teardown`] records that a BYE is *wanted*, why, and
-//! with what content. The leg decides when it may be sent.
+//! and the worker thread that runs the call must supply an [`Egress`] with the transport path and
+//! Via branch. [`Teardown`] records that a BYE is *wanted*, why, and with what content. The leg
+//! decides when it may be sent.
 
 use bytes::Bytes;
 
@@ -49,7 +50,8 @@ enum ByeReason {
     DialogLost,
 }
 
-/// The state of our BYE. The options are not replicated, so a successor hangs up without them.
+/// The state of our BYE. The options are not replicated, so a cluster member that takes the call
+/// over hangs up without them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Teardown {
     bye: ByeReason,

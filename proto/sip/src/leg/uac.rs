@@ -2,12 +2,13 @@
 //! 12.2.1, 13.2.2.4, 15.1.1).
 //!
 //! [`RequestWriter`] combines three inputs: the dialog, the method, headers and body, and the
-//! [`Egress`] that the shard has chosen. It allocates the CSeq, records any offer, and queues the
-//! request in a new client transaction.
+//! [`Egress`] (transport path, Via branch and CSeq bound) from the *shard*, the worker thread that
+//! runs the call. It allocates the CSeq, records any offer, and queues the request in a new client
+//! transaction.
 //!
-//! A request must be built again after a challenge, a 422, a failover to another server or a
-//! takeover. [`PendingRequest`] keeps the parts that stay the same, and drops the headers that the
-//! writer generates.
+//! A request must be built again after a challenge, a 422, a failover to another server, or a
+//! takeover, in which another cluster member becomes the call's *owner*. [`PendingRequest`] keeps
+//! the parts that stay the same, and drops the headers that the writer generates.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -38,8 +39,9 @@ pub struct Egress {
     pub branch: Box<str>,
     /// For an INVITE, the branch of its ACK.
     pub ack_branch: Option<Box<str>>,
-    /// Our CSeq numbers start above this, so that they exceed any that a previous owner of the call
-    /// may have used (PROTOCOL.md rule 23).
+    /// Our CSeq numbers start above this. A previous owner of the call may have used numbers that
+    /// it did not replicate, and the peer rejects a number that it has already seen (PROTOCOL.md
+    /// rule 23).
     pub cseq_floor: u32,
 }
 
@@ -55,7 +57,7 @@ pub struct PendingRequest {
     purpose: RequestPurpose,
     /// The application's label for the request, or 0.
     mark: u32,
-    /// Digest authentication state. Not replicated: a successor is challenged again.
+    /// Digest authentication state. Not replicated: a new owner is challenged again.
     #[serde(skip)]
     digest: Option<Box<DigestClient>>,
 }
@@ -92,7 +94,8 @@ impl PendingRequest {
     pub(super) fn from_transaction(client: &ClientTx) -> Option<Self> {
         let request = client.message()?;
 
-        // If we authenticate, drop the existing credentials.
+        // If we authenticate the request ourselves, `write` computes new credentials, so the
+        // existing ones are dropped.
         let has_digest = client.digest.is_some();
         // The headers that `write` generates.
         let is_generated = |field: &Field<'_>| match field.name {
@@ -156,7 +159,7 @@ impl PendingRequest {
     }
 }
 
-/// The parts of a leg that are borrowed to build a request.
+/// Borrows the fields of a leg that are needed to build a request.
 pub(super) struct RequestWriter<'a> {
     pub(super) dialog: &'a mut Dialog,
     pub(super) clients: &'a mut ClientTransactions,
@@ -194,6 +197,7 @@ impl RequestWriter<'_> {
             uri: &hop.uri,
             body: body.map(|(_, body)| body).unwrap_or_default(),
         };
+        // `show` computes the Authorization and Proxy-Authorization header fields.
         let credentials = self
             .digest
             .as_mut()
@@ -214,8 +218,9 @@ impl RequestWriter<'_> {
         if is_session_refresh(&method) {
             builder = builder.header("Allow", ALLOW);
 
-            // An offer in a reliable 1xx needs an answer in the PRACK (RFC 3262 5), so without SDP
-            // only the application can list 100rel.
+            // If the INVITE has no offer, a reliable 1xx would carry one, and our PRACK would need
+            // an answer (RFC 3262 5). Only the application can supply that answer, so it decides
+            // whether to list 100rel.
             let is_offerless_dial = purpose == RequestPurpose::Dial && body.is_none();
             if !is_offerless_dial {
                 builder = builder.header("Supported", SUPPORTED_VALUE);
@@ -258,7 +263,7 @@ impl RequestWriter<'_> {
             as_body(&request.body),
             egress,
         )?;
-        self.clients.mark(id, request.mark);
+        self.clients.set_mark(id, request.mark);
         Ok(())
     }
 
@@ -282,9 +287,10 @@ impl RequestWriter<'_> {
         Some(offer)
     }
 
-    /// Acknowledges a previous owner's re-INVITEs without having seen their 2xx, which the peer may
-    /// be sending to a dead address or connection (SIP.md S4). This runs when a later INVITE or
-    /// UPDATE of ours, `later`, has got a final response with `status`.
+    /// Acknowledges a previous owner's re-INVITEs without having seen their 2xx. The peer may be
+    /// sending that 2xx to a dead address or connection, and ends the call if no ACK arrives
+    /// (SIP.md S4). This runs when a later INVITE or UPDATE of ours, `later`, has got a final
+    /// response with `status`.
     pub(super) fn acknowledge_abandoned(&mut self, later: ClientRequestId, status: u16) {
         let Some(later) = self.clients.find(later) else {
             return;
@@ -305,7 +311,8 @@ impl RequestWriter<'_> {
             return;
         }
 
-        // A peer accepts an INVITE only after its final response to the last (RFC 3261 14.2).
+        // A peer accepts an INVITE only after it has sent its final response to the previous one
+        // (RFC 3261 14.2). A 2xx to `later` therefore shows that the earlier re-INVITEs are over.
         let is_completed = later.method == Method::Invite && status < 300;
         let flow = later.flow.clone();
         for id in ids {
@@ -323,8 +330,9 @@ impl RequestWriter<'_> {
         }
     }
 
-    /// Builds the ACK for a 2xx, which is a separate in-dialog request (RFC 3261 13.2.2.4). It
-    /// confirms the change, so it waits at the gate. It uses the given flow, or else the INVITE's.
+    /// Builds the ACK for a 2xx, which is a separate in-dialog request (RFC 3261 13.2.2.4). The ACK
+    /// confirms the change to the peer, so it waits at the [gate](crate::effect) until the change
+    /// is replicated. It uses the given flow, or else the INVITE's.
     pub(super) fn acknowledge(&mut self, id: ClientRequestId, egress: Option<&Flow>) {
         let Some(client) = self.clients.find(id) else {
             return;

@@ -6,6 +6,10 @@
 //! have a new CSeq, with exceptions for BYE and for REFER subscriptions. The leg itself responds to
 //! BYE, to most PRACKs and to subscription refreshes. The application gets the remaining requests,
 //! if the offer/answer state admits them.
+//!
+//! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end. The
+//! [`Class`] of a response determines whether it waits at the [gate](crate::effect) until the
+//! call's state is replicated.
 
 use bytes::Bytes;
 
@@ -14,7 +18,7 @@ use super::notifier::Notifier;
 use super::refer::is_other_package;
 use super::reply::Reply;
 use super::respond::Responder;
-use super::rewrite::{vias, with_vias};
+use super::rewrite::{response_vias, with_vias};
 use super::server_transactions::server_key;
 use crate::capabilities::ALLOW;
 use crate::dialog::offer::OfferAdmission;
@@ -37,6 +41,7 @@ pub(super) struct RequestHandler<'a> {
     pub(super) has_open_invite: bool,
     /// Whether a REFER of ours awaits its final response.
     pub(super) has_open_refer: bool,
+    /// Builds the responses, and gives access to the leg's state.
     pub(super) uas: Responder<'a>,
     pub(super) flow: &'a Flow,
     pub(super) now: Instant,
@@ -99,27 +104,29 @@ impl RequestHandler<'_> {
             return Handled::Done; // no response, so the peer retransmits it
         }
         if !self.uas.dialog.matches(&request) {
-            self.respond(&request, 481, Class::Refusal);
+            self.respond_statelessly(&request, 481, Class::Refusal);
             return Handled::Done;
         }
 
-        // The BYEs crossed, or another member accepted this one. The 200 is gated as an end,
-        // because a successor must know that the call is over.
+        // The BYEs crossed, or another cluster member has already accepted this one. The 200 waits
+        // until the end is replicated, because a member that takes the call over must know that it
+        // is over.
         if is_bye && matches!(end_cause, Some(EndCause::OwnBye | EndCause::PeerBye)) {
-            self.respond(&request, 200, Class::End);
+            self.respond_statelessly(&request, 200, Class::End);
             return Handled::Done;
         }
         if end_cause.is_some() && !self.outlives_bye(&request) {
-            self.respond(&request, 481, Class::End);
+            self.respond_statelessly(&request, 481, Class::End);
             return Handled::Done;
         }
 
-        // An eavesdropper may have raised the CSeq, so a BYE is accepted whatever its number.
+        // A BYE is accepted whatever its CSeq. Otherwise an eavesdropper could send a request with
+        // a very high CSeq, after which the real peer could not hang up.
         if !is_bye && self.uas.dialog.order(&request) == CSeqOrder::Stale {
             if self.absorb_duplicate(&request) {
                 return Handled::Absorbed;
             }
-            self.respond(&request, 500, Class::Refusal); // RFC 3261 12.2.2
+            self.respond_statelessly(&request, 500, Class::Refusal); // RFC 3261 12.2.2
             return Handled::Done;
         }
 
@@ -134,7 +141,7 @@ impl RequestHandler<'_> {
     }
 
     /// Responds without a transaction.
-    fn respond(&mut self, request: &Message, status: u16, class: Class) {
+    fn respond_statelessly(&mut self, request: &Message, status: u16, class: Class) {
         self.uas
             .respond_statelessly(request, self.flow, status, class);
     }
@@ -150,9 +157,9 @@ impl RequestHandler<'_> {
         self.uas.auto_respond(id, reply);
     }
 
-    /// Whether the request may belong to a fork of our pending INVITE whose response is late or
-    /// lost. Both will be retransmitted, the response first. A 481 would end a call that was just
-    /// answered.
+    /// Whether the request may come from a fork of our pending INVITE, and has overtaken the
+    /// response that creates that fork's dialog. Both messages will be retransmitted, the response
+    /// first. A 481 would end a call that was just answered.
     fn is_from_unknown_fork(&self, request: &Message) -> bool {
         let has_our_tag = request.to_tag() == Some(&self.uas.dialog.local_tag);
         let is_other_dialog = request.from_tag() != Some(&self.uas.dialog.remote_tag);
@@ -181,12 +188,12 @@ impl RequestHandler<'_> {
         if !self.uas.servers.has_same_cseq(request) {
             return false;
         }
-        let Some(vias) = vias(request, self.flow) else {
+        let Some(vias) = response_vias(request, self.flow) else {
             return false;
         };
 
         let rewrite = |response: &Bytes| with_vias(response, &vias);
-        self.uas.servers.move_to(request, rewrite);
+        self.uas.servers.rebind(request, rewrite);
         if let Some(up) = self.uas.lifecycle.up_mut() {
             up.unacked.rewrite(request.cseq_number(), rewrite);
         }
@@ -208,13 +215,13 @@ impl RequestHandler<'_> {
 
         match request.method() {
             Method::Subscribe | Method::Notify if forwards_events && is_other_package(&request) => {
-                self.accept(request);
+                self.pass_to_app(request);
             }
             Method::Subscribe => self.on_subscribe(request),
             Method::Bye if is_call => return self.on_bye(request),
             Method::Prack if is_call => self.on_prack(request),
             _ => match self.admit(&request) {
-                Ok(()) => self.accept(request),
+                Ok(()) => self.pass_to_app(request),
                 Err(rejection) => self.reject(request, &rejection),
             },
         }
@@ -267,12 +274,12 @@ impl RequestHandler<'_> {
         match admission {
             OfferAdmission::Take => Ok(()),
             OfferAdmission::Glare => Err(Reply::new(491)),
-            OfferAdmission::Busy => Err(busy(request)),
+            OfferAdmission::Busy => Err(busy_reply(request)),
         }
     }
 
     /// Applies an admitted request to the dialog and passes it to the application.
-    fn accept(&mut self, request: Message) {
+    fn pass_to_app(&mut self, request: Message) {
         let uas = &mut self.uas;
         let method = request.method();
 
@@ -347,12 +354,12 @@ impl RequestHandler<'_> {
             uas.negotiation.on_their_offer(request.cseq_number());
             uas.deliver(request, self.flow, self.now);
         } else {
-            let rejection = busy(&request);
+            let rejection = busy_reply(&request);
             self.reject(request, &rejection);
         }
 
         self.uas.provisionals.advance(self.uas.out);
-        self.uas.release_success();
+        self.uas.queue_held_2xx();
     }
 
     /// Responds to a BYE, and with 487 to the pending requests (RFC 3261 15.1.2).
@@ -373,15 +380,16 @@ impl RequestHandler<'_> {
             .as_ref()
             .and_then(|key| self.uas.servers.id_of(key))
         else {
-            self.respond(&cancel, 481, Class::Refusal);
+            self.respond_statelessly(&cancel, 481, Class::Refusal);
             return Handled::Done;
         };
 
         let is_open = invite_key.is_some_and(|key| self.uas.servers.is_open(&key));
         let ends_leg = is_open && self.uas.dialog.stage == DialogState::Early;
-        // If the call is replicated, a successor must know that it was cancelled.
+        // The 200 to a CANCEL that ends the leg waits for replication, because a member that takes
+        // the call over must know that it was cancelled.
         let class = if ends_leg { Class::End } else { Class::Refusal };
-        self.respond(&cancel, 200, class);
+        self.respond_statelessly(&cancel, 200, class);
 
         if !is_open {
             return Handled::Done;
@@ -422,7 +430,7 @@ impl RequestHandler<'_> {
 
 /// The 500 for an offer while another is pending. Retry-After is random from 0 to 10 s (RFC 3261
 /// 14.2), derived from the peer's branch.
-fn busy(request: &Message) -> Reply {
+fn busy_reply(request: &Message) -> Reply {
     let pause = branch_hash(request.branch().unwrap_or_default()) % 11;
     Reply::new(500).header("Retry-After", &pause.to_string())
 }

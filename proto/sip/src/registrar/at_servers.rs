@@ -2,8 +2,8 @@
 //!
 //! callring can forward an endpoint's REGISTER to a PBX that has several servers. If only one of
 //! them gets the endpoint's calls, the others are *spares*. For each endpoint and server, the
-//! user's record stores the granted expiry and the latest rejection, so that any member can
-//! determine which servers still have the registration.
+//! user's replicated bindings store the granted expiry and the latest rejection, so that any
+//! cluster member can determine which servers still have the registration.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,8 @@ pub struct AtServer {
     pub target: String,
     /// The status with which the server rejected the latest REGISTER, if it did.
     pub refusal: Option<u16>,
-    /// Whether the server may have restarted since it last used the Contact.
+    /// Whether the server may have lost the registration: it may have restarted since it last
+    /// accepted the REGISTER or sent a request to the endpoint's Contact.
     pub is_in_doubt: bool,
     /// Whether the server has been out of service since it last received the endpoint's REGISTER.
     pub is_awaiting: bool,
@@ -28,7 +29,7 @@ impl AsRef<str> for AtServer {
     }
 }
 
-/// An endpoint's registrations at the servers of its route.
+/// An endpoint's registrations at the servers to which its REGISTER can be routed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EndpointAtServers {
     /// The endpoint's ID; see [`super::proxied::endpoint_id`].
@@ -52,7 +53,8 @@ impl EndpointAtServers {
 /// The registrations of a user's endpoints, one for each binding at most.
 ///
 /// A merge of two replicas keeps the whole value with the higher `version`, which is the first
-/// field in the derived ordering. The next refreshes restore what only the other replica had.
+/// field in the derived ordering. Entries that only the discarded value had return with the
+/// endpoints' next refreshes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AtServers {
     /// The number of changes.

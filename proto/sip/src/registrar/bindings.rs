@@ -1,6 +1,11 @@
-//! The bindings of one address-of-record (RFC 3261 10.3), with one entry per Call-ID. For each
-//! contact the later REGISTER wins (NAMES.md N12). A removed entry leaves a tombstone until no
-//! replica can still hold it (N6).
+//! The bindings of one address-of-record (RFC 3261 10.3), with one entry per Call-ID.
+//!
+//! One cluster member, the *owner*, changes a user's bindings, and other members keep replicas,
+//! from which a *successor* can take over. For each contact the later REGISTER wins (NAMES.md N12).
+//! Each entry has a *retention time*, longer than the granted expiry, for which replicas keep it. A
+//! removed entry stays as a *tombstone* until no replica can still have it, so that a merge cannot
+//! restore it (N6). A *flow* is the connection, or pair of UDP addresses, on which a REGISTER
+//! arrived.
 //!
 //! Lifetimes are stored as the time remaining at serialisation, and the reader supplies the elapsed
 //! time. The serialised form is a header, the `postcard` encoding of [`Bindings`], and then the
@@ -26,8 +31,8 @@ use callring_base::task::Task;
 const VERSION: u8 = 1;
 /// The header's length: the version, and the record's retention time in milliseconds.
 const HEADER_LEN: usize = 5;
-/// The trailing flag for a change that has not been reported externally. Earlier releases ignore
-/// it.
+/// The value of the flag byte for a change that the registration webhook has not accepted yet.
+/// Earlier releases ignore it.
 const UNREPORTED: u8 = 1;
 /// Bindings with an unreported change are retained for a day, even if empty.
 const UNREPORTED_MS: u32 = 86_400_000;
@@ -81,11 +86,11 @@ pub struct Binding {
     pub reg_id: Option<u32>,
     /// The User-Agent header.
     pub agent: String,
-    /// The [`flow_hash`] of each earlier flow of this user agent, and the [`superseded`] form for
-    /// the flows of registrations that this one replaced.
+    /// The [`flow_hash`] of each earlier flow of this user agent. The flows of registrations that
+    /// this one replaced are listed too, in their [`superseded`] form.
     #[serde(rename = "before")]
     previous_flows: Vec<u64>,
-    /// Whether the contact is reachable, as far as the calling member knows.
+    /// Whether the contact is reachable, as far as the member that runs the call knows.
     pub is_there: bool,
     /// The task that sends a push notification for this call, so that the user agent registers
     /// again (RFC 8599). `None` if it did not request push or push is not configured.
@@ -144,8 +149,8 @@ impl Binding {
     }
 }
 
-/// A hash that identifies one of a user agent's flows. It omits the ingress for UDP, since any
-/// member can send.
+/// A hash that identifies one of a user agent's flows. For UDP, it omits the member that received
+/// the REGISTER, since any member can send to that address.
 pub(super) fn flow_hash(flow: &Flow) -> u64 {
     stable_hash(&(flow.remote, flow.id()))
 }
@@ -286,8 +291,9 @@ impl Bindings {
             })
     }
 
-    /// Extends every contact to its entry's retention time after a takeover, because the previous
-    /// owner may have granted refreshes that it did not replicate (NAMES.md N10).
+    /// Extends every contact to its entry's retention time after a takeover. The previous owner may
+    /// have granted refreshes within that time without replicating them, so a contact that looks
+    /// expired here may still be valid (NAMES.md N10).
     pub fn inherit(&mut self) {
         for entry in &mut self.entries {
             let retention_ms = entry.retention_ms;
@@ -350,7 +356,8 @@ impl Bindings {
             .into_iter()
             .filter_map(|(entry, registration, contact)| {
                 let flow = contact.flow.as_deref().unwrap_or(&registration.flow);
-                // Any member can reach a UDP contact, so the ingress is not part of the ID.
+                // Any member can reach a UDP contact, so the member that received the REGISTER is
+                // not part of the ID.
                 let route = (flow.remote, flow.id(), &contact.value, &registration.path);
                 // Without an instance ID, one Call-ID may register several user agents.
                 let user_agent = registration.instance.is_none().then_some(&contact.value);
@@ -375,8 +382,8 @@ impl Bindings {
             .collect()
     }
 
-    /// Removes expired contacts, so that a successor does not treat them as refreshed. Returns
-    /// whether there were any.
+    /// Removes expired contacts, which [`Bindings::inherit`] would otherwise extend after a
+    /// takeover. Returns whether there were any.
     pub fn sweep(&mut self) -> bool {
         let mut any_expired = std::mem::take(&mut self.dropped_expired);
         for entry in &mut self.entries {
@@ -394,7 +401,8 @@ impl Bindings {
         })
     }
 
-    /// A hash of the current contacts and their addresses, ignoring expiry times.
+    /// Returns a fingerprint of the current contacts and their source addresses, ignoring expiry
+    /// times.
     #[must_use]
     pub fn print(&self) -> u64 {
         self.entries
@@ -422,7 +430,7 @@ impl Bindings {
     /// Removes the registration on `old`, because its user agent restarted and registered on `new`.
     /// Returns false unless both exist with the same instance ID.
     pub fn replace(&mut self, old: &Flow, new: &Flow) -> bool {
-        let Some(successor) = self
+        let Some(replacement) = self
             .registrations()
             .find(|registration| registration.flow == *new)
         else {
@@ -430,7 +438,7 @@ impl Bindings {
         };
 
         let is_old = |registration: &Registered| {
-            registration.flow == *old && registration.instance == successor.instance
+            registration.flow == *old && registration.instance == replacement.instance
         };
         let entry = self
             .entries

@@ -1,13 +1,15 @@
 //! The registration of one Call-ID, and how its replicas merge contact by contact, in CSeq order.
 //!
-//! A REGISTER affects only the contacts that it lists. The owner carries the others over from its
-//! own state, which may be stale. Each contact therefore has its own CSeq, and removals are
-//! recorded as state (NAMES.md N6).
+//! Several cluster members keep a replica of each entry, and one of them, the *owner*, applies
+//! REGISTER requests. A REGISTER affects only the contacts that it lists. The owner carries the
+//! others over from its own state, which may be stale. Each contact therefore has its own CSeq.
+//! Removals are recorded as *tombstones*, so that a merge with an old replica cannot restore a
+//! contact (NAMES.md N6).
 //!
 //! A merge first combines the [`Removals`] of both replicas and drops every contact that they
 //! cover. For each remaining contact, it keeps the version with the higher CSeq, or with the longer
-//! lifetime if the CSeqs are equal. The flow and Path come from the later replica that still has
-//! contacts.
+//! lifetime if the CSeqs are equal. The flow (the transport path to the user agent) and the Path
+//! come from the later replica that still has contacts.
 
 use std::collections::BTreeMap;
 
@@ -94,7 +96,7 @@ pub(super) struct LastRequest {
     pub(super) from_tag: u32,
     /// A hash of the contacts and the flow.
     pub(super) contents: u32,
-    /// The milliseconds for which it or an earlier request may still arrive.
+    /// The milliseconds for which a copy of this request, or an earlier request, may still arrive.
     pub(super) recent_ms: u32,
 }
 
@@ -177,8 +179,9 @@ impl Removals {
         }
     }
 
-    /// Folds the oldest individual removals into `below`, up to `cseq`. The CSeqs of the
-    /// `remaining` contacts are raised so that they survive.
+    /// Bounds the number of individual removals, by replacing the oldest ones with a higher
+    /// `below`, which never exceeds `cseq`. That would also remove the `remaining` contacts with a
+    /// lower CSeq, so their CSeqs are raised to `below`.
     pub(super) fn trim(&mut self, cseq: u32, remaining: &mut [Contact]) {
         while self.single.len() > REMOVED_MAX
             && let Some((&key, &upto)) = self.single.iter().min_by_key(|(_, upto)| **upto)
@@ -199,9 +202,9 @@ impl Contact {
         stable_hash(&uri_of(&self.value))
     }
 
-    /// Whether this version of a contact has a higher CSeq than `other`, or the same CSeq and at
-    /// least about its lifetime. Both sides of a partition can have granted one REGISTER, with
-    /// different expiries.
+    /// Whether this version of a contact has a higher CSeq than `other`, or the same CSeq and a
+    /// lifetime that is at most [`EXPIRY_SLACK_MS`] shorter. The lifetimes matter because both
+    /// sides of a network partition can have granted the same REGISTER, with different expiries.
     fn is_as_recent_as(&self, other: &Self) -> bool {
         if self.cseq != other.cseq {
             return self.cseq > other.cseq;
@@ -314,6 +317,7 @@ impl Entry {
         removed.len()
     }
 
+    /// Undoes a REGISTER except for the lifetimes that it extended, and the contacts' flows.
     /// Restores the contacts and CSeqs of `old`, keeping the longer of the two lifetimes for each
     /// contact.
     pub(super) fn keep_only_longer_expiries(&mut self, old: &Self) {

@@ -1,6 +1,6 @@
 //! Public GRUUs (RFC 5627; NAMES.md N19): an address-of-record with a `gr` parameter that selects
-//! one user agent by its `+sip.instance`. They are stateless, so every member generates and parses
-//! them alike.
+//! one user agent by its `+sip.instance`. They are stateless, so every cluster member generates and
+//! parses them in the same way.
 
 use std::fmt;
 
@@ -45,6 +45,7 @@ impl<'a> Callee<'a> {
         let Some(instance) = self.instance else {
             return true;
         };
+        // `instance` can also be an internal selector for a binding that is registered at a PBX.
         if let Some(is_selected) = proxied::selects(instance, binding) {
             return is_selected;
         }

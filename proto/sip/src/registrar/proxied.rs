@@ -3,14 +3,17 @@
 //!
 //! The server receives a Contact whose user part is a *token*: `USER~HOST~ID`, where `ID` is a hash
 //! of the endpoint's instance ID or Contact URI. When the server sends a request to that Contact,
-//! the token selects the user and the binding. The token is no secret: the user's record is named
-//! `USER@HOST;pbx=PEER`, so the token leads to the binding only if the server's peer presents it.
+//! the token selects the user and the binding. The token is no secret: the bindings are stored
+//! under the user name `USER@HOST;pbx=PEER`, where `PEER` is the name of the `[[peer]]` table that
+//! configures the server. The token therefore leads to the binding only in a request that comes
+//! from that peer.
 //!
 //! A URI parameter repeats the token, because a server replaces the user part with the number that
 //! it sends to a gateway.
 //!
 //! Internally, [`Callee::instance`] selects one such binding: `token:ID` by the ID in its token,
-//! and `moved:HASH` by a flow that its endpoint has left.
+//! and `moved:HASH` by a flow (a connection, or a pair of UDP addresses) that its endpoint used
+//! before.
 
 use super::bindings::flow_hash;
 use super::request::stable_hash;
@@ -35,7 +38,8 @@ const BY_FORMER_FLOW: &str = "moved:";
 /// The length of the ID in a token: a 64-bit hash in hex.
 const ID_LEN: usize = 16;
 
-/// Returns the user as which `aor` is registered at the servers of `peer`.
+/// Returns the user name under which callring stores the bindings that `aor` has at the servers of
+/// `peer`.
 #[must_use]
 pub fn user_at(aor: &str, peer: &str) -> String {
     format!("{}{PEER_PARAM}{peer}", aor.trim_start_matches("sip:"))
@@ -149,16 +153,18 @@ fn push_hash(binding: &Binding) -> Option<u64> {
     PushParams::of(&binding.uri).map(|push| stable_hash(&(push.provider, push.prid, push.param)))
 }
 
-/// Whether `binding` belongs to the endpoint that had one of [`endpoint_hashes`] equal to `hash`.
-fn continues(binding: &Binding, hash: u64) -> bool {
+/// Whether `binding` belongs to the same endpoint as the binding from which [`endpoint_hashes`]
+/// produced `hash`.
+fn is_same_endpoint(binding: &Binding, hash: u64) -> bool {
     binding.has_replaced(hash) || push_hash(binding) == Some(hash)
 }
 
 /// Returns whether the endpoint of `old` has since registered another of these bindings.
 #[must_use]
 pub fn is_superseded(old: &Binding, bindings: &[Binding]) -> bool {
-    // All Contacts of one Call-ID share a list of previous flows, so two old ones each appear to
-    // have replaced the other. Only the flow of the newest is missing from that list.
+    // All Contacts of one Call-ID share one list of previous flows. If two of them are on flows in
+    // that list, each appears to have replaced the other. A binding is therefore newer only if its
+    // own flow is not in the list.
     let is_newer = |binding: &Binding| {
         binding.has_replaced(flow_hash(&old.flow)) && !old.came_by(&binding.flow)
     };
@@ -168,9 +174,10 @@ pub fn is_superseded(old: &Binding, bindings: &[Binding]) -> bool {
 /// Returns the bindings that a pending request for `callee` goes to.
 ///
 /// An endpoint without an instance ID gets a new token when it wakes up or reconnects from another
-/// port, but the server has sent the request to the old one. The request keeps hashes in `followed`
-/// to recognise the new binding. It ignores a binding that existed before it, because the server
-/// sends a request of its own there.
+/// port, but the server has sent the request to the old token. `followed` belongs to the request
+/// and is kept between calls. It collects hashes of the selected bindings, by which the endpoint's
+/// new binding is recognised. A newer binding that already existed when the request arrived is
+/// ignored, because the server sends a separate request to it.
 pub fn follow(callee: Callee<'_>, bindings: &[Binding], followed: &mut Vec<u64>) -> Vec<Binding> {
     // Only a token is followed, and only through bindings that their endpoint has not replaced.
     let is_current = |binding: &Binding| is_token(callee) && !is_superseded(binding, bindings);
@@ -187,7 +194,7 @@ pub fn follow(callee: Callee<'_>, bindings: &[Binding], followed: &mut Vec<u64>)
     }
 
     let is_followed = |binding: &Binding| {
-        is_current(binding) && followed.iter().any(|hash| continues(binding, *hash))
+        is_current(binding) && followed.iter().any(|hash| is_same_endpoint(binding, *hash))
     };
     let is_selected = |binding: &&Binding| callee.means(binding) || is_followed(binding);
     bindings.iter().filter(is_selected).cloned().collect()

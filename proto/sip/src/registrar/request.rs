@@ -73,7 +73,8 @@ pub(super) enum Operation {
 #[derive(Clone, Debug)]
 pub(super) struct RegisterRequest {
     /// The ID of the entry that the request updates. Parsing sets it to a hash of the Call-ID and
-    /// `reg-id`. Each time the user agent has restarted with that Call-ID adds one.
+    /// `reg-id`. The update later adds one for each time that the user agent has restarted with
+    /// that Call-ID.
     pub(super) id: u64,
     pub(super) cseq: u32,
     /// A hash of the From tag.
@@ -172,10 +173,10 @@ pub(super) fn uri_of(value: &str) -> Option<String> {
 }
 
 /// Whether two Contact values have equivalent URIs (RFC 3261 19.1.4).
-pub(super) fn same_uri(one: &str, other: &str) -> bool {
+pub(super) fn same_uri(left: &str, right: &str) -> bool {
     let parse = |text| NameAddr::parse(text).ok();
-    match (parse(one), parse(other)) {
-        (Some(one), Some(other)) => one.uri.is_equivalent(&other.uri),
+    match (parse(left), parse(right)) {
+        (Some(left), Some(right)) => left.uri.is_equivalent(&right.uri),
         _ => false,
     }
 }
@@ -249,7 +250,8 @@ impl RegisterRequest {
     }
 
     /// Discards the Path unless its first hop is the request's source. Otherwise any authenticated
-    /// user could direct calls to an arbitrary host. Without a Path, calls use the flow.
+    /// user could direct calls to an arbitrary host. Without a Path, calls use the flow (transport
+    /// path) on which the REGISTER arrived.
     pub(super) fn drop_untrusted_path(&mut self, flow: &Flow) {
         let host = self
             .path
@@ -337,7 +339,7 @@ fn parse_contact(value: &str, expires: Option<u32>) -> Result<ParsedContact, Reg
     Ok(ParsedContact {
         update: ContactUpdate {
             value: stored_value,
-            weight: weight(unquoted("q").as_deref()),
+            weight: parse_q_value(unquoted("q").as_deref()),
             expires,
         },
         instance: unquoted("+sip.instance").map(Cow::into_owned),
@@ -348,7 +350,7 @@ fn parse_contact(value: &str, expires: Option<u32>) -> Result<ParsedContact, Reg
 }
 
 /// Parses `q` into thousandths. A missing or invalid value gives the highest preference.
-fn weight(q: Option<&str>) -> u16 {
+fn parse_q_value(q: Option<&str>) -> u16 {
     let Some(text) = q.map(str::trim) else {
         return 1_000;
     };

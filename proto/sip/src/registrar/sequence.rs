@@ -3,8 +3,9 @@
 //!
 //! A higher CSeq is always new. Otherwise the CSeq alone is ambiguous: a delayed request must not
 //! undo a later one, but a user agent that restarts its sequence must be able to register. The
-//! entry therefore keeps hashes of its latest request's From tag, contacts and flow. That request
-//! is *recent* for 64*T1, during which it or an earlier one may still arrive.
+//! *entry*, which stores the registration of one Call-ID, therefore keeps hashes of its latest
+//! request's From tag, contacts and flow (transport path). That request is *recent* for 64*T1,
+//! during which it or an earlier one may still arrive.
 //!
 //! | CSeq | Condition (the first match applies) | Result |
 //! |---|---|---|
@@ -22,7 +23,8 @@ use callring_base::flow::Flow;
 /// The position of a REGISTER among those of its Call-ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RegisterOrder {
-    /// Its CSeq is the highest so far, or its grant has expired while it is still retransmitted.
+    /// Its CSeq is the highest so far. Or it is a retransmission, but the expiry granted to the
+    /// first copy has already passed, so it must be applied again.
     Next,
     /// It has been applied already.
     Retransmission,
@@ -81,12 +83,14 @@ impl RegisterOrder {
         let same_transaction = same_tag && recent;
         let in_effect = updates
             .iter()
-            .all(|update| binds(update) == is_bound(entry, update));
+            .all(|update| adds_contact(update) == is_bound(entry, update));
         let has_expired = entry
             .contacts()
             .any(|contact| contact.cseq == entry.cseq && contact.remaining_ms == 0);
 
-        // Any two of `same_tag`, `recent` and `in_effect` identify a copy of the latest request.
+        // With the same contents, any two of `same_tag`, `recent` and `in_effect` identify a copy
+        // of the latest request. `in_effect` means that the bindings already are as the request
+        // asks.
         let is_copy = same_contents && (same_transaction || (in_effect && (same_tag || recent)));
 
         if same_contents && same_transaction && has_expired {
@@ -103,7 +107,7 @@ impl RegisterOrder {
     fn with_lower_cseq(updates: &[ContactUpdate], entry: &Entry, comparison: &Comparison) -> Self {
         // Some user agents change their From tag with each request, so a new tag alone must not
         // undo a recent registration.
-        let removes = updates.is_empty() || !updates.iter().all(binds);
+        let removes = updates.is_empty() || !updates.iter().all(adds_contact);
         let on_known_flow = comparison.same_flow || comparison.old_flow;
         let undoes =
             removes || (on_known_flow && updates.iter().any(|update| is_bound(entry, update)));
@@ -156,7 +160,7 @@ impl Comparison {
 }
 
 /// Whether the update adds or refreshes its contact, as opposed to removing it.
-fn binds(update: &ContactUpdate) -> bool {
+fn adds_contact(update: &ContactUpdate) -> bool {
     update.expires != Some(0)
 }
 

@@ -6,8 +6,9 @@
 //!
 //! Most REGISTERs are refreshes, and replicating each would be costly. An entry therefore has a
 //! *retention time*, longer than the granted expiry, for which replicas keep it. A refresh that
-//! changes only the expiry and ends within that time is *quiet*: only the owner stores it (N10).
-//! A removed entry stays as a *tombstone*, so that an old replica cannot restore it (N6).
+//! changes only the expiry and ends within that time is *quiet*: only the *owner*, the cluster
+//! member that processes the user's requests, stores it (N10). A removed entry stays as a
+//! *tombstone*, so that an old replica cannot restore it (N6).
 
 use super::bindings::{Bindings, flow_hash, superseded};
 use super::entry::{Contact, Entry, Registered, TOMBSTONE_MS};
@@ -73,10 +74,11 @@ pub struct RegisterPolicy {
     pub rules: RegistrationLimits,
     /// Whether push notifications are enabled.
     pub pushes: bool,
-    /// Whether the request came from a configured peer, whose Path is trusted.
+    /// Whether the request came from a proxy or trunk that a `[[peer]]` table configures, whose
+    /// Path is trusted.
     pub by_peer: bool,
-    /// Whether the credentials were verified. If not, the request cannot shorten a binding or
-    /// advance its CSeq.
+    /// Whether the credentials were verified. They are not if the lookup in the user directory has
+    /// failed. The request then cannot shorten a binding or advance its CSeq.
     pub proven: bool,
 }
 
@@ -127,8 +129,8 @@ impl From<RegisterRejection> for RegisterResponse {
 }
 
 impl Bindings {
-    /// Processes an authorised REGISTER that arrived on `flow`. `is_lost` tests whether a flow has
-    /// failed.
+    /// Applies an authorised REGISTER to the bindings and returns the response. `flow` is the
+    /// transport path on which it arrived, and `is_lost` tests whether a flow has failed.
     pub fn take(
         &mut self,
         request: &Message,
@@ -160,8 +162,8 @@ impl Bindings {
         let applied = match order {
             RegisterOrder::Next => after.apply(&register, flow, &policy, is_lost),
             RegisterOrder::Retransmission => Ok(BindingChange::None),
-            // A restart gets a new entry, with the next ID. Within the old entry, a merge would
-            // prefer the higher CSeq of any stale replica.
+            // The user agent has restarted its CSeq numbers, so it gets a new entry with the next
+            // ID. Within the old entry, a merge would prefer the higher CSeq of any stale replica.
             RegisterOrder::Restart if policy.proven => {
                 register.id = register.id.wrapping_add(1);
                 after.apply(&register, flow, &policy, is_lost)
@@ -258,8 +260,9 @@ impl Bindings {
                 value = format!("{value};pub-gruu=\"{uri}\"");
             }
 
-            // A takeover extends each contact to its retention time (N10). A REGISTER that is
-            // retransmitted afterwards must still not be granted more than the maximum expiry.
+            // A member that takes the bindings over extends each contact to its retention time,
+            // because it may have missed quiet refreshes (N10). A REGISTER that is retransmitted
+            // afterwards must still not be granted more than the maximum expiry.
             let limit = if entry.id == register.id {
                 policy.rules.max_s
             } else {
@@ -417,9 +420,10 @@ impl Bindings {
         }
     }
 
-    /// Enforces the contact limit (N14) by evicting the registration that expires first. If only
-    /// entry `newest` is left, its oldest contact is evicted, but none of the `requested_count`
-    /// that the request lists. Returns the 403 if eviction is disabled or does not suffice.
+    /// Enforces the maximum number of contacts per user (N14) by evicting the registration that
+    /// expires first. If only entry `newest` is left, its oldest contact is evicted, but none of
+    /// the `requested_count` that the request lists. Returns the 403 if eviction is disabled or
+    /// does not suffice.
     fn enforce_limit(
         &mut self,
         newest: u64,
@@ -509,9 +513,9 @@ impl ExpiryPolicy<'_> {
 }
 
 /// Returns the entry with the requested contacts applied. Its other contacts are kept (RFC 3261
-/// 10.3 step 7), unless the request has an instance ID: that is a single user agent (RFC 5626 3.1),
-/// so its latest contact replaces the others. This happens when it registers again with the address
-/// that it learnt from our response.
+/// 10.3 step 7), unless the request has an instance ID. The entry then belongs to a single user
+/// agent (RFC 5626 3.1), so its latest contact replaces the others. This happens when the user
+/// agent registers again with the address that it learnt from our response.
 fn updated_entry(
     before: Option<Entry>,
     requested: Vec<Contact>,

@@ -25,7 +25,7 @@ pub(super) enum QueryResult {
     Failed,
 }
 
-/// A shard's DNS cache, by name and record type.
+/// The DNS cache of one resolver, by name and record type.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     names: BTreeMap<Name, Entry>,

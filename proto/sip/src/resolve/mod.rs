@@ -41,7 +41,7 @@ pub use target::{
 /// Identifies a resolution in progress.
 pub type ResolutionId = u64;
 
-/// The resolutions in progress and the DNS cache of one shard.
+/// The resolutions in progress and the DNS cache of one worker thread.
 #[derive(Debug)]
 pub struct Resolver {
     rng: Rng,
@@ -79,7 +79,8 @@ struct PendingQuery {
 #[derive(Debug, Default)]
 struct Queries {
     pending: BTreeMap<Question, PendingQuery>,
-    /// The deadline of each query, earliest first. It stays here when the query is answered.
+    /// The deadline of each query, earliest first. A deadline stays here after its query is
+    /// answered, and is skipped when it passes.
     deadlines: VecDeque<(Instant, Question)>,
     /// The queries that [`Resolver::poll_question`] has yet to return.
     unsent: VecDeque<Question>,
@@ -264,7 +265,8 @@ impl Resolver {
             let mut waits = false;
             for question in questions {
                 if self.queries.is_awaited_by(&question, id) {
-                    // A query that is already awaited stays so, even past the limits below.
+                    // Keep waiting for this query, even if the resolution has since reached its
+                    // limits on queries and time.
                     waits = true;
                 } else if let Some(result) = self.cache.get(&question, now) {
                     running.resolution.record(&question, &result);

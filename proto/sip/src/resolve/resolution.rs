@@ -201,7 +201,7 @@ impl<'a> Walk<'a> {
     fn targets(&mut self) -> Result<Vec<ResolvedTarget>, Stop> {
         let query = &self.resolution.query;
         let name = match &query.host {
-            TargetHost::Address(address) => return Ok(vec![self.literal(*address)]),
+            TargetHost::Address(address) => return Ok(vec![self.literal_target(*address)]),
             TargetHost::Name(name) => name,
         };
 
@@ -249,7 +249,7 @@ impl<'a> Walk<'a> {
     }
 
     /// The target for a URI whose host is an IP address.
-    fn literal(&self, address: IpAddr) -> ResolvedTarget {
+    fn literal_target(&self, address: IpAddr) -> ResolvedTarget {
         let (transport, transport_by) = self.transport();
         let (port, port_by) = match self.resolution.query.port {
             Some(port) => (port, PortSource::Uri),
@@ -271,7 +271,7 @@ impl<'a> Walk<'a> {
     fn transport_options(&mut self, name: &Name) -> Result<Vec<TransportOption>, Stop> {
         let query = &self.resolution.query;
         if let Some(port) = query.port {
-            return Ok(vec![self.direct(name, port, PortSource::Uri)]);
+            return Ok(vec![self.uri_host(name, port, PortSource::Uri)]);
         }
 
         let service_of = |transport: Transport, transport_by| {
@@ -307,14 +307,14 @@ impl<'a> Walk<'a> {
         match fallback {
             Fallback::DefaultPort(port_by) => {
                 let (transport, _) = self.transport();
-                Ok(vec![self.direct(name, default_port(transport), port_by)])
+                Ok(vec![self.uri_host(name, default_port(transport), port_by)])
             }
             Fallback::NotOffered(service) => Err(Stop::Failed(ResolveError::NotOffered(service))),
         }
     }
 
     /// The option that uses the URI's host directly, without SRV.
-    fn direct(&self, name: &Name, port: u16, port_by: PortSource) -> TransportOption {
+    fn uri_host(&self, name: &Name, port: u16, port_by: PortSource) -> TransportOption {
         let (transport, transport_by) = self.transport();
         TransportOption {
             transport,

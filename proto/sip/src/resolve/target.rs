@@ -28,8 +28,8 @@ impl fmt::Display for Target {
     }
 }
 
-/// The ordered targets of one request, and the current position among them. It is stored in the
-/// call's record, so a successor continues with the same order.
+/// The ordered targets of one request, and the current position among them. It is replicated with
+/// the call, so a cluster member that takes the call over continues with the same order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetSet {
     targets: Vec<Target>,
@@ -107,7 +107,7 @@ impl TargetSet {
         true
     }
 
-    /// Moves the targets that match `last` to the end.
+    /// Moves the targets that match `last` to the end, so that they are tried last.
     pub fn put_off(&mut self, last: impl Fn(&Target) -> bool) {
         // The sort is stable, so both groups keep their order.
         self.targets.dyn_sort_by_key(last);
@@ -205,7 +205,7 @@ impl Targets {
         &self.0
     }
 
-    /// The targets in the form stored in a call's record, positioned at the first.
+    /// The targets as the [`TargetSet`] that a call stores, positioned at the first.
     #[must_use]
     pub fn itinerary(&self) -> TargetSet {
         TargetSet {

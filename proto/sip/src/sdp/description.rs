@@ -121,7 +121,8 @@ impl PairingRule {
     ];
 }
 
-/// A session description. Any text parses; the media engine rejects what is not SDP.
+/// A session description. Any text parses. The external media engine, to which the SDP is passed,
+/// rejects what is not SDP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Description {
     /// The lines before the first stream.
@@ -136,7 +137,7 @@ impl Description {
     pub fn parse(sdp: impl AsRef<[u8]>) -> Self {
         let mut parsed = Self::default();
         let text = String::from_utf8_lossy(sdp.as_ref());
-        // An engine also ends a line at a single carriage return.
+        // A media engine also ends a line at a single carriage return.
         for line in text.split(['\r', '\n']).filter(|line| !line.is_empty()) {
             match (line.strip_prefix("m="), parsed.streams.last_mut()) {
                 (Some(media), _) => parsed.streams.push(Stream::parse(media)),
@@ -162,7 +163,8 @@ impl Description {
             .any(|line| line.starts_with(prefix))
     }
 
-    /// Returns whether the author of this SDP sends and whether it receives on the stream.
+    /// Returns the stream's direction as `(sends, receives)`, from the view of the side that wrote
+    /// this SDP.
     #[must_use]
     pub fn flows(&self, stream: &Stream) -> (bool, bool) {
         let attribute = stream

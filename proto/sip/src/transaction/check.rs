@@ -82,8 +82,9 @@ impl<M: Debug + PartialEq, S: Debug + PartialEq + Serialize + DeserializeOwned> 
         log
     }
 
-    /// Asserts that every state survives a takeover, through the record encoding and on another
-    /// clock. Timers fire `fired_ms` after [`NOW`], and the snapshot is taken after `taken_ms`.
+    /// Asserts that every state survives a takeover by another node: it is serialised, and restored
+    /// on another clock. Timers fire `fired_ms` after [`NOW`], and the snapshot is taken after
+    /// `taken_ms`.
     pub(super) fn check_takeovers(&self, fired_ms: u64, taken_ms: u64) {
         let [fired, taken] = [fired_ms, taken_ms].map(|ms| NOW + Duration::from_millis(ms));
         let elsewhere = Instant::from_nanos(7);

@@ -2,8 +2,9 @@
 //!
 //! Timer A retransmits an INVITE or re-INVITE until a response arrives.
 //!
-//! It sends the ACK for a 3xx-6xx, which the caller builds. The TU acknowledges a 2xx. Proceeding
-//! has no timeout, so the TU must limit the ringing time.
+//! The transaction sends the ACK for a 3xx-6xx, but does not build it. The *TU* (transaction user),
+//! which is the layer above, acknowledges a 2xx. Proceeding has no timeout, so the TU must limit
+//! the ringing time.
 //!
 //! ```text
 //!                        | INVITE from TU: send
@@ -47,7 +48,7 @@ pub struct ClientInvite<T = Instant> {
     state: State<T>,
 }
 
-/// The form in which the transaction is stored in a record.
+/// The form in which the transaction is stored in a call's replicated state.
 pub type ClientInviteSnapshot = ClientInvite<Remaining>;
 
 /// The states of RFC 3261 figure 5, as updated by RFC 6026.

@@ -1,6 +1,7 @@
 //! The non-INVITE client transaction (RFC 3261 17.1.2).
 //!
-//! The TU receives one final response. Over UDP, its retransmissions are absorbed for T4.
+//! The *TU* (transaction user), which is the layer above, receives one final response. Over UDP,
+//! retransmissions of that response are absorbed for T4.
 //!
 //! ```text
 //!                      | request from TU: send
@@ -42,7 +43,7 @@ pub struct ClientNonInvite<T = Instant> {
     state: State<T>,
 }
 
-/// The form in which the transaction is stored in a record.
+/// The form in which the transaction is stored in a call's replicated state.
 pub type ClientNonInviteSnapshot = ClientNonInvite<Remaining>;
 
 /// The states of RFC 3261 figure 6.

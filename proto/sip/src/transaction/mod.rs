@@ -4,7 +4,8 @@
 //! Each machine takes events and message bytes, and pushes [`Action`]s. It does not parse or build
 //! messages, and has no access to tables, flows or a clock. These rules apply to all of them:
 //!
-//! - After [`Action::Terminated`], all events are ignored, so the owner may drop the machine late.
+//! - After [`Action::Terminated`], all events are ignored, so the machine need not be dropped at
+//!   once.
 //! - [`Action::Failed`] is pushed at most once per machine (RFC 3261 17.1.4, 17.2.4).
 //! - `on_timeout` fires exactly the timers that are due, so a stale or early call is harmless. A
 //!   late call retransmits once, not once per missed interval.
@@ -33,13 +34,14 @@ pub mod timer;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Whether a call's transactions treat the transport as reliable. They never do, because a
-/// connection may end at a member other than the call's owner, and messages can be lost between the
-/// two. The machines therefore run as over UDP, and the member with the connection suppresses
-/// retransmissions (FLOWS.md F1.2).
+/// Whether a call's transactions treat the transport as reliable. They never do. The cluster member
+/// that holds the peer's connection need not be the one that runs the call, and messages can be
+/// lost between the two. The machines therefore run as over UDP, and the member with the connection
+/// suppresses retransmissions (FLOWS.md F1.2).
 pub const RELIABLE: bool = false;
 
-/// An action that a machine requests from its owner. Actions must be performed in order.
+/// An action that a machine requests from the code that drives it. Actions must be performed in
+/// order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Send these bytes on the transaction's flow.

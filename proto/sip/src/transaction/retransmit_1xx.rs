@@ -5,7 +5,7 @@
 //! because the PRACK is end to end and any hop may be unreliable.
 //!
 //! ```text
-//!        | provisional released (the transaction sends it)
+//!        | the transaction has sent the provisional response
 //!        V
 //!   +-----------+  T1, 2*T1, 4*T1, ..: send
 //!   |  Waiting  |
@@ -44,7 +44,7 @@ pub enum UnackedProvisional<T = Instant> {
     Terminated,
 }
 
-/// The form in which the machine is stored in a record.
+/// The form in which the machine is stored in a call's replicated state.
 pub type UnackedProvisionalSnapshot = UnackedProvisional<Remaining>;
 
 // RFC 3262 3: the interval doubles from T1, and after 64*T1 the request is rejected with a 5xx.

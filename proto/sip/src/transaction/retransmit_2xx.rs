@@ -5,7 +5,7 @@
 //! end and any hop may be unreliable.
 //!
 //! ```text
-//!        | 2xx released (the transaction sends it)
+//!        | the transaction has sent the 2xx
 //!        V
 //!   +-----------+  T1, 2*T1, .. T2: send
 //!   |  Waiting  |
@@ -44,7 +44,7 @@ pub enum UnackedSuccess<T = Instant> {
     Terminated,
 }
 
-/// The form in which the machine is stored in a record.
+/// The form in which the machine is stored in a call's replicated state.
 pub type UnackedSuccessSnapshot = UnackedSuccess<Remaining>;
 
 // RFC 3261 13.3.1.4: the interval doubles from T1 up to T2. After 64*T1 the dialog is confirmed,
@@ -61,7 +61,7 @@ impl UnackedSuccess {
 }
 
 impl<T> UnackedSuccess<T> {
-    /// The 2xx while it is unacknowledged, for a successor to replay.
+    /// The 2xx while it is unacknowledged, to replay for a retransmitted INVITE.
     #[must_use]
     pub const fn response(&self) -> Option<&Bytes> {
         match self {

@@ -1,7 +1,8 @@
 //! The non-INVITE server transaction (RFC 3261 17.2.2, as updated by RFC 4320).
 //!
-//! It never generates a response itself, not even a 100 (RFC 4320 4.1). Like the INVITE server
-//! transaction, it receives a final response only when output commit releases it.
+//! It never generates a response itself, not even a 100 (RFC 4320 4.1). The *TU* (transaction
+//! user), which is the layer above, may hold a final response until the call's state is replicated.
+//! The transaction receives the response only when it is *released* for sending.
 //!
 //! ```text
 //!                      | request: to the TU
@@ -46,7 +47,7 @@ pub struct ServerNonInvite<T = Instant> {
     state: State<T>,
 }
 
-/// The form in which the transaction is stored in a record.
+/// The form in which the transaction is stored in a call's replicated state.
 pub type ServerNonInviteSnapshot = ServerNonInvite<Remaining>;
 
 /// The states of RFC 3261 figure 8.

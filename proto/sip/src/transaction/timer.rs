@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use callring_base::limits::{T1, T2};
 use callring_base::time::{Duration, Instant, millis};
 
-/// How long the TU has to respond to an INVITE over UDP before 100 is sent (RFC 3261 17.2.1).
+/// How long the TU (transaction user) has to respond to an INVITE over UDP before 100 is sent (RFC
+/// 3261 17.2.1).
 pub const TRYING_AFTER: Duration = Duration::from_millis(200);
 
 /// The name of a timer, also used in logs.
@@ -74,8 +75,9 @@ impl Timer {
     }
 }
 
-/// A deadline as stored in a record: the milliseconds remaining, or 0 if it is overdue. It is
-/// rounded up so that a restored timer never fires early.
+/// A deadline as stored in a snapshot, which another node restores on its own clock: the
+/// milliseconds remaining, or 0 if it is overdue. It is rounded up so that a restored timer never
+/// fires early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remaining(pub u32);
 
@@ -131,7 +133,7 @@ impl Retransmit {
     }
 
     /// Restarts the timer from `now` rather than from its deadline, so that a stalled node does not
-    /// send a burst. The interval is at least T1, because a zero interval from a corrupt record
+    /// send a burst. The interval is at least T1, because a zero interval from a corrupt snapshot
     /// would loop forever.
     fn restart(&mut self, now: Instant, interval_ms: u32) {
         let interval_ms = interval_ms.max(millis(T1));
@@ -159,10 +161,10 @@ pub(crate) fn after(now: Instant, span: Duration) -> Instant {
 }
 
 /// The earlier of two deadlines.
-pub(crate) fn earliest(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
-    match (one, other) {
-        (Some(one), Some(other)) => Some(one.min(other)),
-        (one, other) => one.or(other),
+pub(crate) fn earliest(left: Option<Instant>, right: Option<Instant>) -> Option<Instant> {
+    match (left, right) {
+        (Some(left), Some(right)) => Some(left.min(right)),
+        (left, right) => left.or(right),
     }
 }
 

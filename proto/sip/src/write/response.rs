@@ -158,8 +158,8 @@ impl<'a> ResponseBuilder<'a> {
         self.extra.write(out);
     }
 
-    /// Copies the first field called `name`, appending `tag`. A partial request may have none or
-    /// several.
+    /// Copies the first field called `name`, appending `tag`. A malformed request that is being
+    /// rejected may have none or several.
     fn copy(&self, out: &mut impl Sink, name: HeaderName, tag: Option<&str>) {
         let Some(value) = self.request.raw(name) else {
             return;

@@ -1,11 +1,16 @@
 //! Keeps a leg while its peer's connection is lost, and moves it to a new one (FLOWS.md).
 //!
-//! A connection can end without the call ending, as when the member that holds it fails. The shard
-//! reports the loss, and the leg's requests then wait for one of three replacements: the peer sends
-//! a message on a new connection, it registers again, or we open an outbound connection to it.
+//! A connection can end without the call ending, as when the cluster member that holds it fails.
+//! The shard (the worker thread that runs the call) reports the loss, and the leg's requests then
+//! wait for one of three replacements: the peer sends a message on a new connection, it registers
+//! again, or we open an outbound connection to it.
 //!
 //! A loss is only *presumed* if the member that holds the connection was declared down. The
 //! connection is used again if that member returns.
+//!
+//! A *flow* is the transport path to the peer: a connection, or a pair of UDP addresses. A
+//! connection is *inbound* if the peer opened it, and *outbound* if we did. A *dial* is the initial
+//! INVITE of an outgoing leg.
 
 use bytes::Bytes;
 
@@ -40,8 +45,9 @@ impl Leg {
         self.recovery.lost_for(now)
     }
 
-    /// Records that a released message could not leave this member. A non-idempotent request may
-    /// then be re-sent on the next connection.
+    /// Records that a message that we tried to send could not leave this member. A non-idempotent
+    /// request may then be re-sent on the next connection, because the peer cannot have received
+    /// it.
     pub fn on_unsent(&mut self, bytes: &Bytes) {
         self.clients.on_unsent(bytes);
     }
@@ -120,7 +126,8 @@ impl Leg {
         }
     }
 
-    /// Keeps the loss of a caller's connection from counting as a CANCEL at this time.
+    /// Waits another second for a disconnected, unanswered caller whose time to reconnect has run
+    /// out. Otherwise the loss of its connection would now count as a CANCEL.
     #[doc(hidden)]
     pub fn extend_caller_wait(&mut self, now: Instant) {
         self.recovery.extend_wait(now);
@@ -219,7 +226,8 @@ impl Leg {
         }
     }
 
-    /// Replaces the peer's unusable connection with the one on which it has sent `message`.
+    /// Replaces the peer's unusable connection with `flow`, on which the peer has sent `message`.
+    /// Pending requests move to it as after a reconnect.
     #[doc(hidden)]
     pub fn adopt_connection(&mut self, flow: &Flow, message: &Message, now: Instant) {
         if let Some(answered) = self.clients.pending_for(message) {
@@ -240,7 +248,7 @@ impl Leg {
         }
 
         // A ringing callee responds to the address in our Via (RFC 3261 18.2.2), which is probably
-        // dead if the UA has switched to another.
+        // dead if the UA has now registered at a different address of ours.
         let same_address = self.dialog.flow.advertise == flow.advertise;
         let is_direct = self.is_direct();
         self.flow_switcher().adopt_registered_flow(flow, is_direct);
@@ -255,8 +263,9 @@ impl Leg {
             let keeps_ringing = is_ringing && same_address && !is_browser;
             if !keeps_ringing {
                 // The leg ends, so that the UA can be dialled again (FLOWS.md F5.4). A UA other
-                // than a browser gets a CANCEL first, or the redial would ring as a second call.
-                // That includes one that has not responded, since the INVITE may have arrived.
+                // than a browser gets a CANCEL first, or the redial would ring as a second call. A
+                // UA that has not responded yet gets the CANCEL too, since the INVITE may have
+                // arrived.
                 let lost = LostDial {
                     was_cancelled: self.is_cancelled(),
                     send_cancel: !is_browser,
@@ -264,7 +273,7 @@ impl Leg {
                 if lost.send_cancel {
                     self.hang_up_with(HangupOptions::elsewhere());
                 }
-                self.lose_dial(id, lost);
+                self.drop_lost_dial(id, lost);
             }
         } else {
             let terminated = self.flow_switcher().move_all(flow, now);
@@ -274,8 +283,8 @@ impl Leg {
         self.recovery.on_recovered();
     }
 
-    /// Adopts the connection on which the callee responded, in place of the lost one that carried
-    /// the INVITE.
+    /// Adopts the connection on which the callee responded to our initial INVITE, in place of the
+    /// lost one that carried the INVITE. Unlike `adopt_connection`, this re-sends only ACKs.
     pub fn adopt_response_flow(&mut self, flow: &Flow) {
         self.flow_switcher().adopt_response_flow(flow);
     }

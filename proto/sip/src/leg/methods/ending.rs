@@ -4,6 +4,8 @@
 //! dialog's state, but the leg stays up while a CANCEL awaits the INVITE's final response, or a BYE
 //! awaits an ACK. Every path finishes in `Leg::end_by`, which rejects the pending requests, stops
 //! the timers and reports [`Event::Ended`] exactly once.
+//!
+//! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end.
 
 use crate::dialog::DialogState;
 use crate::effect::{EndCause, Event};
@@ -93,21 +95,22 @@ impl Leg {
         self.clients.has_open(&Method::Bye)
     }
 
-    /// Stops retransmitting our BYE, because another owner of the call has used its CSeq number.
+    /// Stops retransmitting our BYE. Another cluster member that also ran the call, as during a
+    /// network partition, has already used its CSeq number.
     #[doc(hidden)]
     pub fn drop_bye(&mut self) {
         self.clients
             .remove_if(|client| client.method == Method::Bye);
     }
 
-    /// Ends the leg without a BYE, because another member accepted the peer's (PROTOCOL.md rule
-    /// 22).
+    /// Ends the leg without sending a BYE. The peer has already hung up at another cluster member
+    /// that also ran the call, as during a network partition (PROTOCOL.md rule 22).
     pub fn ended_elsewhere(&mut self) {
         self.end(EndCause::PeerBye);
     }
 
-    /// Ends the leg without any message or event, because another call turned out to own the
-    /// request.
+    /// Ends the leg without any message or event, because another call turned out to handle the
+    /// same initial request.
     pub fn abandon(&mut self) {
         self.servers.clear();
         self.end(EndCause::Refused);
@@ -120,8 +123,9 @@ impl Leg {
         self.lifecycle.up().is_none_or(|up| up.teardown.is_wanted())
     }
 
-    /// Hangs up a leg whose peer has failed. It ends with [`EndCause::Lost`]. Returns false if it
-    /// was already ending.
+    /// Hangs up a leg whose peer has failed. Unlike `give_up`, its BYE still waits for an
+    /// outstanding ACK. The leg ends with [`EndCause::Lost`]. Returns false if it was already
+    /// ending.
     pub fn declare_lost(&mut self) -> bool {
         let is_up = !self.is_ending();
         if is_up {
@@ -163,7 +167,8 @@ impl Leg {
         self.end_by(cause, None);
     }
 
-    /// Ends the leg and reports the peer's BYE or CANCEL, if any, to the application.
+    /// Ends the leg, unless it has already ended. `request` is the peer's BYE or CANCEL that caused
+    /// the end, if any, and is reported to the application.
     pub(in crate::leg) fn end_by(&mut self, cause: EndCause, request: Option<Message>) {
         if self.lifecycle.is_ended() {
             return;
@@ -173,8 +178,10 @@ impl Leg {
         self.responder().auto_respond_all(&Reply::new(487));
 
         self.lifecycle = Lifecycle::ended(cause);
-        // The end is confirmed only if the peer caused it. A rejection of our INVITE does not count
-        // (PROTOCOL.md rule 22): a successor may have redialled and been answered.
+        // Two members can run the same call during a network partition. When they reconcile, an end
+        // that the peer has confirmed can prevail over a call that is still up (PROTOCOL.md rule
+        // 22). The end is therefore confirmed only if the peer caused it. A rejection of our INVITE
+        // does not count, because the other member may have called again and been answered.
         if request.is_some() || matches!(cause, EndCause::PeerBye | EndCause::Unsubscribed) {
             self.lifecycle.confirm_end();
         }

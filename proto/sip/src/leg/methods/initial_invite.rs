@@ -1,9 +1,10 @@
 //! Inspects, cancels and retries the initial INVITE of an outgoing leg.
 //!
 //! That INVITE is called the *dial*. It may take several attempts, after a challenge, a 422 or the
-//! failure of a server. The shard polls [`Leg::owes_invite`] and calls [`Leg::send_invite`] for
-//! each, and the dialog is reset in between. A forked INVITE has one leg per fork; those legs share
-//! the cancellation and pass the INVITE's deadline on when one of them ends.
+//! failure of a server. The shard, which is the worker thread that runs the call, polls
+//! [`Leg::owes_invite`] and calls [`Leg::send_invite`] for each, and the dialog is reset in
+//! between. A forked INVITE has one leg per fork; those legs share the cancellation and pass the
+//! INVITE's deadline on when one of them ends.
 
 use bytes::Bytes;
 
@@ -69,8 +70,9 @@ impl Leg {
         self.clients.has_dial_with(branch)
     }
 
-    /// Synthesises the 180 of a ringing callee, with its flow, for the call's new owner. Returns
-    /// `None` unless the leg is an outgoing early dialog.
+    /// Synthesises the 180 of a ringing callee, from which another cluster member can cancel the
+    /// INVITE. Returns it with the INVITE's flow, or `None` unless the leg is an outgoing early
+    /// dialog.
     #[must_use]
     pub fn ringing(&self) -> Option<(Flow, Bytes)> {
         if !self.dialog.is_established() {
@@ -79,7 +81,8 @@ impl Leg {
         self.presumed_180()
     }
 
-    /// Synthesises a 180 to the pending initial INVITE, even if no response has arrived here.
+    /// Like [`Leg::ringing`], but also if no response to the pending initial INVITE has arrived
+    /// here.
     #[doc(hidden)]
     #[must_use]
     pub fn presumed_180(&self) -> Option<(Flow, Bytes)> {
@@ -120,7 +123,8 @@ impl Leg {
             return Ok(());
         };
 
-        // The writer increments the last CSeq, so a fixed number is reached from the one below it.
+        // The writer increments the last CSeq, so to reuse a fixed number, set the last CSeq to one
+        // less and remove the floor.
         let mut last_cseq = self.dialog.local_seq;
         if let Some(cseq) = pending.fixed_cseq() {
             last_cseq = cseq.saturating_sub(1);
@@ -147,7 +151,7 @@ impl Leg {
     pub fn end_early_fork(&mut self, cause: EndCause) {
         if self.dialog.stage == DialogState::Early {
             self.end(cause);
-            self.clients.remove_if(ClientTx::is_dial);
+            self.clients.remove_if(ClientTx::is_initial_invite);
         }
     }
 
@@ -181,12 +185,12 @@ impl Leg {
             .is_some_and(|dialing| dialing.adopt_deadline(at))
     }
 
-    /// Ends the leg and drops its INVITE.
-    pub(super) fn lose_dial(&mut self, id: ClientRequestId, lost: LostDial) {
+    /// Ends the leg and drops its initial INVITE `id`, whose responses can no longer arrive.
+    pub(super) fn drop_lost_dial(&mut self, id: ClientRequestId, lost: LostDial) {
         if lost.send_cancel
             && let Some(mut dialler) = self.dialler()
         {
-            dialler.write_cancel();
+            dialler.force_cancel();
         }
 
         let cause = if lost.was_cancelled {

@@ -1,5 +1,5 @@
 //! The public commands and queries of [`Leg`](super::Leg), by topic. Each passes its input to the
-//! part that owns the state, and applies the result to the other parts.
+//! field of the leg that holds the relevant state, and applies the result to the other fields.
 
 mod connections;
 mod ending;

@@ -1,8 +1,12 @@
 //! Sends requests within the dialog, including those that the leg owes: ACK, PRACK and retries.
 //!
-//! A leg cannot send a new request by itself, because the shard must supply an [`Egress`] with the
-//! flow, the branch and a CSeq floor. The leg therefore records that it *owes* a request. The shard
-//! polls the `owes_*` method, and calls either `send_*` or, if it is not ready, `delay_*`.
+//! A leg cannot send a new request by itself. The *shard*, which is the worker thread that runs the
+//! call, must supply an [`Egress`] with the transport path, the Via branch and a lower bound for
+//! the CSeq. The leg therefore records that it *owes* a request. The shard polls the `owes_*`
+//! method, and calls either `send_*` or, if it is not ready, `delay_*`.
+//!
+//! An outgoing message is *queued* at the [gate](crate::effect), which can hold it until the state
+//! that it depends on is replicated. It is sent when the gate *releases* it.
 
 use std::sync::Arc;
 
@@ -51,7 +55,7 @@ impl Leg {
         let id = self
             .writer()
             .write(method, RequestPurpose::App, &headers, body, egress)?;
-        self.clients.mark(id, mark);
+        self.clients.set_mark(id, mark);
         Ok(id)
     }
 
@@ -115,7 +119,7 @@ impl Leg {
     pub fn cancel_request(&mut self, mark: u32) {
         self.clients.request_cancel(mark);
         let headers = self.lifecycle.cancel_headers();
-        self.clients.cancel_marked(headers, &mut self.out);
+        self.clients.queue_wanted_cancel(headers, &mut self.out);
     }
 
     /// Processes the challenge in a 401 or 407. Pass the response to [`Leg::on_response`]
@@ -187,8 +191,8 @@ impl Leg {
         }
     }
 
-    /// Stores the application's answer to an offer in a response, for the next PRACK or ACK. Empty
-    /// bytes mean no answer.
+    /// Stores the application's SDP answer to an offer that the peer made in a response. Our next
+    /// PRACK or ACK carries it. Empty bytes mean no answer.
     pub fn answer_offer(&mut self, sdp: Bytes) {
         self.answer.set(sdp, &mut self.out);
     }
@@ -213,7 +217,7 @@ impl Leg {
     /// flow.
     #[must_use]
     pub fn owes_ack(&self) -> bool {
-        !self.answer.is_awaited() && !self.awaits_next_hop() && self.clients.owe_ack()
+        !self.answer.is_awaited() && !self.awaits_next_hop() && self.clients.is_ack_due()
     }
 
     /// Queues the ACKs that are due, on the given flow or else on that of their INVITEs.

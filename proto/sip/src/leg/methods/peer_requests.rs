@@ -1,7 +1,9 @@
 //! Responds to the peer's requests.
 //!
-//! A request is *open* until its final response is chosen. The queries here let the shard and a
-//! successor find the open requests, and the outcome of the leg's initial transaction.
+//! A request is *open* until its final response is chosen. That response is then *queued* at the
+//! [gate](crate::effect), which can hold it until the call's state is replicated, and is sent when
+//! the gate *releases* it. The queries here find the open requests, and the outcome of the leg's
+//! initial transaction. A *successor* is a cluster member that has taken the call over.
 
 use crate::dialog::DialogState;
 use crate::effect::{EndCause, RequestId};
@@ -51,7 +53,8 @@ impl Leg {
     #[doc(hidden)]
     #[must_use]
     pub fn incomplete_invite(&self) -> Option<Message> {
-        // An overlapping INVITE may have been rejected since.
+        // Look for an open INVITE first. The latest INVITE may be a later one that overlapped it
+        // and has been rejected.
         if let Some((_, pending)) = self.open_invite() {
             return Some(pending);
         }
@@ -61,7 +64,7 @@ impl Leg {
         Message::parse(bytes.clone()).ok()
     }
 
-    /// Whether it has the server transaction `key`.
+    /// Whether the leg has the server transaction `key`.
     #[must_use]
     pub fn has_server_transaction(&self, key: &TransactionKey) -> bool {
         self.servers.has(key)
@@ -70,7 +73,8 @@ impl Leg {
     /// The key of the initial INVITE or SUBSCRIBE server transaction, while it lives.
     #[must_use]
     pub fn invite_key(&self) -> Option<&TransactionKey> {
-        self.servers.first_of(self.subscriptions.initial_method())
+        self.servers
+            .oldest_key_of(self.subscriptions.initial_method())
     }
 
     /// For the leg's initial transaction `key`, returns `Some(true)` if a 2xx was released,
@@ -86,7 +90,7 @@ impl Leg {
         Some(self.servers.is_accepted(key).unwrap_or(accepted))
     }
 
-    /// Whether the final response of the transaction `key` has been released.
+    /// Whether a final response, 2xx or not, has been released in the transaction `key`.
     #[must_use]
     pub fn is_invite_answered(&self, key: &TransactionKey) -> bool {
         self.servers.is_answered(key)

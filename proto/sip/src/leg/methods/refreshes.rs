@@ -1,7 +1,8 @@
 //! Target refreshes and session refreshes (RFC 3261 12.2, RFC 4028).
 //!
-//! A target refresh gives the peer our current Contact, as after a takeover, and the shard
-//! schedules it. The leg schedules session refreshes itself. For both, the shard polls
+//! Both are an UPDATE or a re-INVITE. A target refresh gives the peer our current Contact, as after
+//! another cluster member has taken the call over. The shard, which is the worker thread that runs
+//! the call, schedules it. The leg schedules session refreshes itself. For both, the shard polls
 //! [`Leg::owes_refresh`] and then sends or postpones the request.
 
 use crate::dialog::{Dialog, Session};
@@ -49,8 +50,9 @@ impl Leg {
         }
     }
 
-    /// Merges in the state of another owner of the same call. `session` replaces the SDP. If that
-    /// owner's dialog is `newer`, its remote target, route set and flow replace ours too.
+    /// Merges in the state of another member that has run the same call, as during a network
+    /// partition. `session` replaces the SDP. `newer` is that member's dialog if it is more recent
+    /// than ours, and then replaces the remote target, route set and flow too.
     #[doc(hidden)]
     pub fn merge_dialog(&mut self, session: Session, newer: Option<&Dialog>) {
         self.dialog.session = session;
@@ -86,7 +88,7 @@ impl Leg {
         }
     }
 
-    /// Whether our session refresh is overdue, as after a period without an owner.
+    /// Whether our session refresh is overdue, as after a period in which no member ran the call.
     #[must_use]
     pub fn is_session_overdue(&self, now: Instant) -> bool {
         self.lifecycle

@@ -1,13 +1,16 @@
 //! Resolves the next hop, and fails over to its next target (RFC 3263).
 //!
-//! The leg performs no DNS lookups. It reports which URI it needs, and the shard supplies the
-//! result. This happens in three situations: before the initial INVITE, when the callee's Contact
-//! or Record-Route names another host, and when a server stops responding to in-dialog requests.
+//! The leg performs no DNS lookups. It reports which URI it needs, and the shard (the worker thread
+//! that runs the call) supplies the result. This happens in three situations: before the initial
+//! INVITE, when the callee's Contact or Record-Route names another host, and when a server stops
+//! responding to in-dialog requests.
+//!
+//! A *target* is one transport and address that a URI resolves to.
 
 use crate::effect::{EndCause, Outgoing, OutgoingKind};
 use crate::leg::client_transaction::ClientTx;
 use crate::leg::dialler::DialState;
-use crate::leg::remote_target_dns::{named_hop, target_on_other_transport};
+use crate::leg::remote_target_dns::{hostname_hop, target_on_other_transport};
 use crate::leg::{Egress, Leg};
 use crate::message::Message;
 use crate::resolve::{Target, TargetSet};
@@ -49,7 +52,8 @@ impl Leg {
     pub fn unsent_size(&self) -> usize {
         let egress = Egress {
             flow: self.dialog.flow.clone(),
-            // Our tag stands in for the branch, since both contain a locator.
+            // No branch has been generated yet. Our tag stands in for it, since a branch is the
+            // magic cookie followed by a token of the same length.
             branch: format!("z9hG4bK{}", self.dialog.local_tag).into(),
             ack_branch: None,
             cseq_floor: 0,
@@ -116,8 +120,8 @@ impl Leg {
             .is_some_and(DialState::has_failed_over)
     }
 
-    /// For a leg lost with its owner, returns the next-hop URI and target set, so that a new
-    /// attempt can continue from the same position.
+    /// For a leg that has ended with [`EndCause::Lost`], returns the next-hop URI and target set,
+    /// so that a new attempt can continue at the same target.
     #[must_use]
     pub fn resolved_targets(&self) -> Option<(String, TargetSet)> {
         if self.ended() != Some(EndCause::Lost) {
@@ -134,13 +138,14 @@ impl Leg {
         target_on_other_transport(&self.dialog)
     }
 
-    /// The next-hop URI that must be resolved, if any.
+    /// The URI from the callee's Contact or Record-Route that must be resolved before the ACK can
+    /// be sent, if any. [`Leg::uri_to_resolve`] is the counterpart for the initial INVITE.
     #[must_use]
     pub fn next_hop_to_resolve(&self) -> Option<String> {
         self.target_lookup.uri_to_resolve(&self.dialog)
     }
 
-    /// Records that the lookup has started.
+    /// Records that the lookup of [`Leg::next_hop_to_resolve`] has started.
     pub fn start_next_hop_lookup(&mut self) {
         self.target_lookup.start();
     }
@@ -185,7 +190,7 @@ impl Leg {
 
         // Otherwise the INVITE went to an IP literal. The flow can have moved only if the dialog's
         // next hop is a host name.
-        named_hop(&self.dialog)?;
+        hostname_hop(&self.dialog)?;
         let host = self.next_hop_host()?;
         host.trim_matches(['[', ']']).parse().ok()
     }
@@ -206,11 +211,11 @@ impl Leg {
             .is_some_and(|invite| !invite.is_proceeding())
     }
 
-    /// Resets the retransmission counts, and returns the next-hop URI to resolve if it is a host
-    /// name.
+    /// Starts a failover from a server that has stopped responding to in-dialog requests. Resets
+    /// the retransmission counts, and returns the next-hop URI to resolve if it has a host name.
     pub fn take_unresponsive_hop(&mut self) -> Option<String> {
         self.clients.reset_retransmits();
-        named_hop(&self.dialog)
+        hostname_hop(&self.dialog)
     }
 
     /// Re-sends unanswered requests to another server of the same host, and uses it from then on.

@@ -2,8 +2,8 @@
 //!
 //! Several queries describe how far a leg has wound down. An *ended* leg may still have
 //! transactions that absorb retransmissions, and is *terminated* when none remain. Independently, a
-//! leg is *quiescent* while its snapshot can stand in for it, and *drained* while the caller has
-//! taken all its effects.
+//! leg is *quiescent* while its snapshot can stand in for it, and *drained* while all its effects
+//! have been taken.
 
 use crate::dialog::{Dialog, DialogState, Session};
 use crate::effect::EndCause;
@@ -27,7 +27,7 @@ impl Leg {
     }
 
     /// Whether the peer ended the leg or responded to our BYE. Not in the leg's snapshot, because
-    /// the record has its own flag.
+    /// the call's replicated state has its own flag for this.
     #[must_use]
     pub fn is_end_confirmed(&self) -> bool {
         self.lifecycle.is_end_confirmed()
@@ -56,7 +56,7 @@ impl Leg {
     }
 
     /// The final status of the initial INVITE or SUBSCRIBE, if any. Always 200 for an answered leg
-    /// after a takeover.
+    /// that was restored from a snapshot.
     #[must_use]
     pub fn status(&self) -> Option<u16> {
         let cancelled = self.ended() == Some(EndCause::Cancelled);
@@ -70,8 +70,8 @@ impl Leg {
     }
 
     /// Whether the leg is quiescent: its snapshot captures all its state, and can replace it until
-    /// the next message. Retransmissions still find their transactions in the snapshot. The shard
-    /// decides when to hibernate a call.
+    /// the next message. Retransmissions still find their transactions in the snapshot. The code
+    /// that runs the call decides whether to keep only the snapshot.
     #[must_use]
     pub fn is_quiescent(&self) -> bool {
         self.dialog.stage != DialogState::Early

@@ -1,9 +1,13 @@
 //! Resumes a previous owner's transactions after a takeover (SIP.md S4).
 //!
-//! A successor restores the leg from its record, but the peer still has the previous owner's
-//! address in our Via and Contact. If that address is dead, responses to pending requests will
-//! never arrive. The shard then calls these methods: most requests are re-issued with a new CSeq, a
-//! BYE and an ACK are repeated unchanged, and a pending INVITE is cancelled or abandoned.
+//! The *owner* is the cluster member that runs a call. In a *takeover*, another member, the
+//! *successor*, restores the leg from the call's replicated state. The peer still has the previous
+//! owner's address in our Via and Contact. If that address is dead, responses to pending requests
+//! will never arrive. The successor then calls these methods: most requests are re-issued with a
+//! new CSeq, a BYE and an ACK are repeated unchanged, and a pending INVITE is cancelled or
+//! abandoned.
+//!
+//! In the names below, a *dial* is the initial INVITE of an outgoing leg.
 
 use crate::dialog::offer::PendingOffer;
 use crate::dialog::{DialogState, contact_value, next_hop};
@@ -60,30 +64,30 @@ impl Leg {
         };
 
         if let Some(flow) = flow {
-            self.clients.reroute(flow, |_| true);
+            self.clients.change_egress(flow, |_| true);
             let lost = LostDial {
                 was_cancelled: self.is_cancelled(),
                 send_cancel: true,
             };
-            self.lose_dial(id, lost);
+            self.drop_lost_dial(id, lost);
         } else if let Some(mut dialler) = self.dialler() {
             dialler.send_wanted_cancel();
         }
     }
 
-    /// Rewrites the Contact in unacknowledged responses to that of the given flow, because the
-    /// address that the peer has is dead.
+    /// Handles the death of the address in our Contact. Puts the Contact for `flow` into our
+    /// unacknowledged responses.
     pub fn on_moved(&mut self, flow: &Flow) {
         if self.dialog.stage == DialogState::Early {
             self.dialog.set_contact(flow);
             // The ACK for a pending INVITE must leave from this member (SIP.md S1.1).
-            self.clients.reroute(flow, ClientTx::is_open_invite);
+            self.clients.change_egress(flow, ClientTx::is_open_invite);
             let contact = &self.dialog.contact;
             self.provisionals
                 .rewrite(|bytes| with_contact(bytes, contact));
         } else if let Some(up) = self.lifecycle.up_mut() {
             up.unacked
-                .on_moved(&contact_value(flow, self.dialog.secure));
+                .replace_contact(&contact_value(flow, self.dialog.secure));
         }
     }
 
@@ -113,8 +117,8 @@ impl Leg {
     }
 
     /// Retransmits our last ACK for a 2xx after a takeover. Normally a retransmitted 2xx triggers
-    /// this, but the peer may be sending it to a dead address, and the recorded ACK may never have
-    /// been sent.
+    /// this, but the peer may be sending it to a dead address, and the previous owner may have
+    /// replicated the ACK without sending it.
     pub fn retransmit_ack(&mut self) {
         self.clients.retransmit_last_ack(&mut self.out);
     }
@@ -123,7 +127,8 @@ impl Leg {
     /// already has it sees a retransmission (RFC 3261 17.2.3) and responds to the source address
     /// (18.2.1). A response that still goes to the dead owner does not matter, as the call is over.
     ///
-    /// A BYE that may never have been sent goes through the gate.
+    /// A BYE that may never have been sent is queued at the [gate](crate::effect) like a new
+    /// request.
     pub fn retransmit_bye(&mut self, egress: &Flow) {
         let hop = next_hop(&self.dialog);
         let remote = hop.address().unwrap_or(self.dialog.flow.remote);
