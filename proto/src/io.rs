@@ -21,6 +21,10 @@
 //!
 //! [`Connection`]: callring_base::flow::Connection
 //! [`Connection::is_ours`]: callring_base::flow::Connection::is_ours
+//!
+//! A *member* is a node of the cluster, and a *peer* is a configured trunk or PBX. A *link* is the
+//! connection between two members, a *session* is the lifetime of one link, and a *frame* is a
+//! message on it. An *incarnation* is one run of a node.
 
 mod control;
 mod duties;
@@ -118,7 +122,7 @@ pub enum Input {
         session: u64,
         /// How many shards the member has.
         shards: u16,
-        /// The highest wire version that the member supports.
+        /// The highest version of the protocol between nodes that the member supports.
         wire: u8,
     },
     /// A link ended.
@@ -128,8 +132,9 @@ pub enum Input {
         /// The session that ended.
         session: u64,
     },
-    /// A member's host reports its port as unreachable, so the process has gone. This lets a node
-    /// that receives from no member distinguish their failure from its own isolation.
+    /// A member's host reports its port as unreachable, so the process has gone. A node that
+    /// receives from no member can thereby distinguish their failure from the loss of its own
+    /// network.
     Refused(MemberId),
     /// The combined peer reports of this node's other shards and of the live members. It replaces
     /// the previous one.
@@ -151,7 +156,8 @@ pub enum Input {
     /// The virtual address of the listener at this index has moved to this host. Every shard
     /// receives this.
     Arrived(u16),
-    /// Sets which calls are traced. For all other calls, only rare steps are reported.
+    /// Sets which calls are traced. For all other calls, only rare events such as a takeover are
+    /// reported.
     Trace(Arc<TraceRules>),
     /// Membership falsely declared this node down. It continues as this new incarnation.
     Renamed(MemberId),

@@ -1,6 +1,6 @@
 //! The sans-IO core of callring: a function of bytes, time and a seed.
 //!
-//! Nothing in this crate waits, spawns, locks, opens a file or reads a clock. A shell (the
+//! Nothing in this crate waits, spawns, locks, opens a file or reads a clock. The runtime (the
 //! `callring` crate, or the simulator) passes [`io::Input`]s to a [`shard::Shard`], drains its
 //! [`io::Output`]s and asks for its next deadline. [`shard`] shows the loop.
 //!

@@ -4,6 +4,11 @@
 //! The runtime passes a [`ControlRequest`] to a shard as [`Input::Ask`](super::Input::Ask), and
 //! later receives a [`ControlResponse`] under the same ID, unless it has requested none. Statistics
 //! and listings cover only that shard.
+//!
+//! A call's *record* is its replicated state, and a *tombstone* is the record of an ended call. An
+//! *orphan* is a call whose owner has failed, and a *claim* is a member's attempt to become a
+//! call's owner. The *gate* holds outputs until the state behind them is replicated (output
+//! commit).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -34,7 +39,7 @@ pub enum ControlRequest {
     },
     /// Returns the details of a call, if this shard owns it or holds a replica.
     Call(CallId),
-    /// Delivers a signal to a call, on whichever member owns it.
+    /// Delivers a signal (a message from outside SIP) to a call, on whichever member owns it.
     Signal {
         /// The call.
         key: CallId,
@@ -64,7 +69,7 @@ pub enum ControlRequest {
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coverage {
-    /// Those of the pinged members that respond neither on their link nor through a witness.
+    /// The pinged members that respond neither on their direct link nor through a third member.
     pub failed: Vec<NodeId>,
     /// The members that are down, but may be the majority on the other side of a partition.
     pub separated: Vec<NodeId>,
@@ -299,14 +304,15 @@ pub struct Summary {
     pub missing_registrations: Vec<MissingRegistration>,
     /// Whether another member could take over the owned records.
     pub has_heirs: bool,
-    /// Named records that gained entries in a merge, because two members had accepted REGISTERs for
-    /// one user.
+    /// Records of bindings that gained entries in a merge, because two members had accepted
+    /// REGISTERs for one user.
     #[serde(default)]
     pub names_merged_total: u64,
     /// REGISTER responses sent by the owner of the user's bindings, by status.
     #[serde(default)]
     pub registers: Vec<(String, u64)>,
-    /// Gauge: INVITE reservations held.
+    /// Gauge: INVITE reservations held. Each remembers an INVITE transaction, so that a
+    /// retransmission to another member starts no second call.
     #[serde(default)]
     pub births: u64,
     /// Outputs released while no live member held a replica.
@@ -329,7 +335,7 @@ pub struct Summary {
     pub claims_refused_total: u64,
     /// SIP messages and signals relayed to a call on another member.
     pub relayed_total: u64,
-    /// Requests submitted to the member that was selected to serve them.
+    /// New requests forwarded to the member that was selected to serve them.
     #[serde(default)]
     pub submitted_total: u64,
     /// Requests resubmitted to another member because the first became silent.
@@ -339,7 +345,7 @@ pub struct Summary {
     /// response.
     #[serde(default)]
     pub births_ended_total: u64,
-    /// Times that this shard saw a higher ballot and stepped down.
+    /// Times that this shard gave up a record because another member had become its owner.
     pub fenced_total: u64,
     /// SIP messages in, by method or status class.
     pub sip_in: Vec<(String, u64)>,

@@ -42,12 +42,13 @@ pub enum Step {
         /// The call's application.
         app: String,
     },
-    /// The INVITE reservation was granted, so the call may send. Reported for traced calls only.
+    /// The INVITE reservation was granted: no other member has a call for the same INVITE, so this
+    /// call may send. Reported for traced calls only.
     Stood {
         /// Microseconds since the call started.
         after_us: u64,
     },
-    /// The gate released an output. Reported for traced calls only.
+    /// An output that had to wait for replication was released. Reported for traced calls only.
     Released {
         /// A short description of the output.
         what: String,
@@ -110,7 +111,8 @@ pub enum Step {
         /// The server that was lost, or that has answered.
         server: Option<SocketAddr>,
     },
-    /// A request was rejected without starting a call. The key has only its position.
+    /// A request was rejected without starting a call. The event's key has only the hash ring
+    /// position of the request's Call-ID.
     Rejected(Box<RejectedRequest>),
     /// The call started another leg. Reported for traced calls only.
     Dialled {

@@ -1,4 +1,5 @@
-//! Removes REFER from the Allow header of messages to peers that must not see it.
+//! Removes REFER from the Allow header of messages to peers that are configured not to be offered
+//! REFER.
 //!
 //! This is done when a message is sent, so it covers stateless responses and the messages in a
 //! record, and a leg stores nothing for it.

@@ -2,8 +2,8 @@
 //! (PROTOCOL.md rule 33).
 //!
 //! A *sink* is a destination for CDRs: a file or a URL. Each has one delivery task at a time, which
-//! carries a batch. While a CDR is in the queue, its call's tombstone is kept, so a successor
-//! delivers it if this member fails.
+//! carries a batch. While a CDR is in the queue, the ended call's replicated record (its
+//! *tombstone*) is kept, so a successor delivers it if this member fails.
 //!
 //! Reconciling a call after a partition may correct its CDR, which then has a higher *revision*. A
 //! CDR is *parked* while an earlier revision is being delivered, or while this member is cut off.
@@ -103,7 +103,7 @@ struct SinkQueue {
     /// The CDRs whose delivery has failed, and when they are tried again.
     failed: VecDeque<CallId>,
     retry_at: Option<Instant>,
-    /// The running task includes some of them.
+    /// Whether the running task includes CDRs from `failed`.
     is_retrying: bool,
     /// The CDRs of the running task.
     running: Vec<CallId>,
@@ -164,7 +164,7 @@ pub(crate) struct CdrQueue {
 }
 
 impl CdrQueue {
-    /// Adds a CDR that the gate has released.
+    /// Adds a CDR once the tombstone that contains it is replicated.
     pub(crate) fn push(
         &mut self,
         cx: &mut ShardContext,
@@ -214,7 +214,7 @@ impl CdrQueue {
     }
 
     /// Drops the parked CDR of a call that has another owner now.
-    pub(crate) fn unpark(&mut self, key: CallId) {
+    pub(crate) fn drop_parked(&mut self, key: CallId) {
         self.parked.remove(&key);
     }
 
@@ -283,7 +283,7 @@ impl CdrQueue {
     }
 
     /// Ends the running task of a sink. Only the failed CDRs wait for the next attempt, unless the
-    /// task has failed as a whole. One that the sink always rejects thus delays no other.
+    /// task has failed as a whole. A CDR that the sink always rejects thus delays no other.
     fn finish(&mut self, sink: CdrSink, receipt: Result<CdrReceipt, String>, now: Instant) {
         let is_other_sink_failing = CdrSink::ALL
             .into_iter()

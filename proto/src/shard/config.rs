@@ -44,7 +44,8 @@ pub struct ShardConfig {
     pub listeners: Vec<Listener>,
     /// Replication policy.
     pub replication: Replication,
-    /// Seals and opens locators, and hashes Call-IDs to ring positions.
+    /// Encrypts and decrypts the call keys in our tags and branches, and hashes Call-IDs to
+    /// positions on the hash ring.
     pub sealer: Arc<Sealer>,
     /// The applications.
     pub apps: Apps,
@@ -52,7 +53,8 @@ pub struct ShardConfig {
     pub view: Arc<View>,
     /// This shard's random seed.
     pub seed: Seed,
-    /// The highest wire version to use. Normally [`callring_cluster::wire::VERSION`].
+    /// The highest version of the protocol between nodes to use. Normally
+    /// [`callring_cluster::wire::VERSION`].
     pub wire_max: u8,
     /// Set if other members are known to exist. SIP is dropped until their links are up, or until
     /// this deadline.

@@ -4,6 +4,10 @@
 //! Each service owns its state. One that needs others is used through a handler that borrows them:
 //! see [`ShardContext::flows`], [`ShardContext::sender`], [`ShardContext::admission`] and
 //! [`ShardContext::authenticator`].
+//!
+//! A *signal* is a message to a call from outside SIP. A *named record* is replicated like a call,
+//! but holds other state, such as a user's bindings. A *position* is a point on the hash ring, and
+//! selects the shard that is responsible for a key.
 
 use std::sync::Arc;
 
@@ -177,7 +181,7 @@ impl ShardContext {
         self.apps.peer(self.peers.source_of(flow))
     }
 
-    /// Rejects a request statelessly, and logs it under the counter label `label`.
+    /// Rejects a request statelessly, and logs that. `label` names the cause in the metrics.
     pub(crate) fn reject(
         &mut self,
         request: &Message,
@@ -185,7 +189,8 @@ impl ShardContext {
         status: u16,
         label: &'static str,
     ) {
-        self.admission().log_rejection(request, flow, status, label);
+        self.admission()
+            .charge_and_log_rejection(request, flow, status, label);
         self.sender().respond(request, flow, status);
     }
 
@@ -196,7 +201,8 @@ impl ShardContext {
         flow: &Flow,
         label: &'static str,
     ) {
-        self.admission().log_rejection(request, flow, 503, label);
+        self.admission()
+            .charge_and_log_rejection(request, flow, 503, label);
         self.sender().respond_unavailable(request, flow);
     }
 
@@ -208,23 +214,25 @@ impl ShardContext {
     }
 
     /// Adds a problem that has been logged to the call's trace, where `callring why` shows it.
-    pub(crate) fn explain(&mut self, key: CallId, text: String) {
+    pub(crate) fn trace_warning(&mut self, key: CallId, text: String) {
         self.trace_step(key, Step::Warning { text });
     }
 
     /// Adds a change of an audio stream to the log and the trace.
-    pub(crate) fn report_stream(&mut self, key: CallId, text: String) {
+    pub(crate) fn log_and_trace_stream_change(&mut self, key: CallId, text: String) {
         let what = callring_base::escape::Escaped(&text);
         tracing::info!(target: "callring::calls", %key, %what, "stream changed");
-        self.report_note(key, text);
+        self.trace_note(key, text);
     }
 
-    /// Adds a text to the trace. Earlier releases can show this kind of step.
-    pub(crate) fn report_note(&mut self, key: CallId, text: String) {
+    /// Adds a text to the trace. It is encoded as `Step::Stream`, which earlier releases can
+    /// display.
+    pub(crate) fn trace_note(&mut self, key: CallId, text: String) {
         self.trace_step(key, Step::Stream { text });
     }
 
-    /// Sends a message for a remote owner, which has already counted it.
+    /// Sends a SIP message on behalf of a call's owner on another member. That owner has already
+    /// counted the message in its statistics.
     pub(crate) fn send_for_owner(&mut self, egress: wire::Egress) {
         let wire::Egress { flow, bytes } = egress;
         if bytes.is_empty() {
@@ -260,9 +268,11 @@ impl ShardContext {
         before
     }
 
-    /// Applies a change of the lowest wire version among the linked members. Discarded records are
-    /// reported to their next owner only while every member can reconcile them (PROTOCOL.md rule
-    /// 22).
+    /// Applies a change of the lowest protocol version among the linked members.
+    ///
+    /// After a partition, a member that gives up a call sends its record to the remaining owner,
+    /// which reconciles the two states. That needs the record's *lineage* (its history of owners
+    /// and versions), so it is enabled only while every member supports that (PROTOCOL.md rule 22).
     pub(crate) fn on_wire_change(&mut self) {
         let has_lineage = self.node.common_wire() >= wire::EXTENSIONS;
         self.cluster.report_discarded(has_lineage);
@@ -335,8 +345,9 @@ impl ShardContext {
         });
     }
 
-    /// Routes a signal to a call's owner.
-    pub(crate) fn signal(&mut self, request_id: u64, key: CallId, body: Bytes, now: Instant) {
+    /// Routes a signal to a call's owner. Unlike `send_signal`, this takes a request ID for the
+    /// response, and does not pass the signal to another shard of this node first.
+    pub(crate) fn route_signal(&mut self, request_id: u64, key: CallId, body: Bytes, now: Instant) {
         let hint = FlowLost::read(&body).map(|lost| lost.hint);
         let message = self.signal_message(request_id, body);
         self.cluster.route(key, hint, message, now);
@@ -364,7 +375,7 @@ impl ShardContext {
     /// Sends a signal that expects no response, through the shard that is responsible for `key`.
     pub(crate) fn send_signal(&mut self, key: CallId, body: Bytes, now: Instant) {
         let Some(shard) = self.node.other_shard(key.position) else {
-            return self.signal(NO_REPLY, key, body, now);
+            return self.route_signal(NO_REPLY, key, body, now);
         };
 
         let input = Input::Ask {
@@ -375,7 +386,8 @@ impl ShardContext {
     }
 }
 
-/// Returns whether a member's software version is older than internal dialogs (SIP.md S7.2).
+/// Returns whether a member's software version is older than *internal dialogs*, which join two
+/// calls within the cluster (SIP.md S7.2).
 fn lacks_internal_dialogs(version: &str) -> bool {
     let number = version.split('+').next();
     matches!(number, Some("0.1.0" | "0.1.1"))

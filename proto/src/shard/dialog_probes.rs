@@ -1,8 +1,12 @@
 //! Probes whether the endpoints of an outdated stored call still have its dialogs (PROTOCOL.md rule
 //! 31).
 //!
-//! The call does not run meanwhile, so one that has ended produces no event, task or CDR. The probe
-//! is an OPTIONS request in each confirmed dialog. A call without one is not confirmed.
+//! A call that is loaded from persistent storage is *outdated* if other members have kept serving
+//! since it was stored, so that it may have ended. It is restored if the probe *confirms* it.
+//!
+//! The call does not run meanwhile, so a call that has ended produces no event, task or CDR. The
+//! probe is an OPTIONS request in each confirmed dialog. A call without such a dialog is not
+//! confirmed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -32,7 +36,8 @@ struct Request {
 /// The probe of one call.
 struct Probe {
     requests: Vec<Request>,
-    /// The dialogs that have not been denied. One that cannot be reached may still send a request.
+    /// The number of dialogs that no response has reported as unknown. It includes those to which
+    /// no OPTIONS could be sent, because their endpoints may still send a request.
     undecided: usize,
     give_up_at: Instant,
 }

@@ -2,8 +2,8 @@
 //! tasks.
 //!
 //! A duty runs on exactly one shard of the cluster. Pings and registrations belong to the first
-//! member at the ring position of the peer's name, so they move whenever the membership changes. A
-//! periodic task belongs to the owner of its named record.
+//! member at the hash ring position of the peer's name, so they move whenever the membership
+//! changes. A periodic task belongs to the member that owns its replicated record.
 
 use super::common::earliest;
 use super::context::ShardContext;
@@ -82,8 +82,8 @@ impl Duties {
         let mut summaries = self.schedules.describe(cx, now);
         for (index, peer) in cx.peers.all().enumerate() {
             let rules = peer.rules;
-            let position = cx.ids.position(&rules.name);
-            if self.startup.until.is_some() || !cx.node.is_first_at(position) {
+            let position = cx.ids.keyed_hash(&rules.name);
+            if self.startup.until.is_some() || !cx.node.runs_singleton_at(position) {
                 continue;
             }
 

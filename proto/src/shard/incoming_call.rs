@@ -2,9 +2,9 @@
 //! (SIP.md S3.1 to S3.3).
 //!
 //! Retransmissions of one INVITE may reach several members. Each creates a call at once, and posts
-//! a *reservation* to the *arbiters*, which are the members at the ring position of the Call-ID.
-//! They grant only one. If ours is denied, the requests received so far are forwarded to the
-//! winning call.
+//! a *reservation* to the *arbiters*, which are the first members on the hash ring at the position
+//! of the Call-ID. They grant only one. If ours is denied, the requests received so far are
+//! forwarded to the winning call.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -71,11 +71,11 @@ pub(crate) fn create(
     let authenticated = selected.nonce_hash.is_some();
     cx.stats.calls_offered += 1;
     let call_id = invite.call_id();
-    let position = cx.ids.position(call_id);
+    let position = cx.ids.keyed_hash(call_id);
     let nonce = cx.ids.random_nonce();
     let traced = cx
         .tracer
-        .traces(&cx.apps, &cx.peers, position, invite, flow);
+        .matches_message(&cx.apps, &cx.peers, position, invite, flow);
     let key = CallId { position, nonce }.traced(traced);
 
     let reservation = reservation_for(cx, key, &initial, selected.nonce_hash);
@@ -176,7 +176,9 @@ fn reservation_for(
 fn reject_duplicate(cx: &mut ShardContext, invite: &Message, flow: &Flow, authenticated: bool) {
     let mut auth = cx.authenticator();
     if authenticated && auth.challenge(invite, flow, &AuthResult::Stale) {
-        return cx.admission().log_rejection(invite, flow, 401, "replayed");
+        return cx
+            .admission()
+            .charge_and_log_rejection(invite, flow, 401, "replayed");
     }
     cx.reject(invite, flow, 482, "merged");
 }
@@ -219,7 +221,7 @@ impl NotServed {
         };
 
         cx.admission()
-            .log_rejection_as(request, flow, status, "not_served", reason);
+            .charge_and_log_rejection_as(request, flow, status, "not_served", reason);
         cx.sender().respond(request, flow, status);
     }
 }
@@ -231,7 +233,7 @@ pub(crate) fn select_app(
     request: &Message,
     flow: &Flow,
 ) -> Option<SelectedApp> {
-    if cx.authenticator().fetch_credentials(request, flow) != LookupStatus::Ready {
+    if cx.authenticator().look_up_user_or_reject(request, flow) != LookupStatus::Ready {
         return None;
     }
 
@@ -295,8 +297,9 @@ fn exceeded_call_limit(
         return Some("alone");
     }
 
-    // Established calls have priority: their requests wait at the gate, while new calls are
-    // rejected. A heavy source is rejected earlier, when the gate is three quarters full.
+    // The *gate* is the queue of outputs that wait for replication. Established calls have
+    // priority: their requests wait there, while new calls are rejected. A heavy source is rejected
+    // earlier, when the gate is three quarters full.
     let InitialInvite { flow, invite, .. } = initial;
     let held = cluster.held_total();
     let is_gate_crowded = held >= HELD_OUTPUTS_MAX / 4 * 3;
@@ -346,15 +349,16 @@ pub(crate) fn send_fallback(cx: &mut ShardContext, key: CallId, fallback: &[u8])
         // The response has the request's method, Call-ID and parties.
         if let Ok(response) = Message::parse(bytes.clone()) {
             cx.admission()
-                .report_rejection(&response, &flow, 500, Reason::OwnerFailed);
+                .log_uncharged_rejection(&response, &flow, 500, Reason::OwnerFailed);
         }
         cx.sender().send_sip(Some(key), flow, bytes);
     }
 }
 
 /// Responds to an INVITE that this member has given up while it was cut off (SIP.md S3.8), unless
-/// its caller retransmits or another ingress has submitted it elsewhere.
-pub(crate) fn reject_held(
+/// its caller still retransmits it, or it has arrived through another node, which forwards it to
+/// another member.
+pub(crate) fn reject_given_up_invite(
     cx: &mut ShardContext,
     key: CallId,
     setup: &PendingSetup,
@@ -363,6 +367,7 @@ pub(crate) fn reject_held(
 ) {
     let me = cx.node.me().node;
     // A caller does not retransmit on a connection, or after it has received a response.
+    // `Cluster::is_early` means that the call has no replicated record yet.
     let may_have_stopped = has_responded || cx.cluster.is_early(key);
     let is_due = |response: FallbackResponse| {
         response.flow.ingress == me && (may_have_stopped || response.flow.is_stream())

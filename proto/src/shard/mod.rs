@@ -1,5 +1,9 @@
-//! The shard: joins the SIP stack, the cluster layer and the applications into one sans-IO state
-//! machine.
+//! The shard: one worker thread's share of a node. It joins the SIP stack, the cluster layer and
+//! the applications into one sans-IO state machine.
+//!
+//! Each call runs on one member of the cluster, its *owner*. The call's *record* is its encoded
+//! state, which is replicated to other members so that one of them can take over. The *gate* holds
+//! outputs until the state behind them is replicated (output commit).
 //!
 //! To run a [`Shard`], pass it inputs and drain [`Shard::poll_output`]. Then sleep until the next
 //! input or [`Shard::next_deadline`]. At the deadline, call [`Shard::handle_timeout`] and drain

@@ -3,8 +3,10 @@
 //!
 //! The 2xx is acknowledged, and a BYE is retransmitted until it gets a response, because the UA
 //! sends nothing more after the ACK. These dialogs are not replicated: if this node fails too, only
-//! the UA's session timer ends them. The re-INVITEs of a discarded state are rejected in the same
-//! way (PROTOCOL.md rule 22).
+//! the UA's session timer ends them.
+//!
+//! After a partition, one of two states of a call is discarded. The dialogs that only that state
+//! had are ended here too, and the re-INVITEs that only it received get 491 (PROTOCOL.md rule 22).
 
 use std::collections::VecDeque;
 
@@ -211,7 +213,7 @@ impl OrphanDialogs {
         }
     }
 
-    /// Sends ACK and BYE for an unwanted 2xx whose sealed branch shows that the INVITE was ours.
+    /// Sends ACK and BYE for an unwanted 2xx whose Via branch shows that the INVITE was ours.
     pub(crate) fn ack_and_bye(
         &mut self,
         cx: &mut ShardContext,
@@ -254,7 +256,8 @@ impl OrphanDialogs {
         let requests = ack_and_bye(response, &out_flow, [&ack_branch, &branch])?;
 
         if !out_flow.is_stream() {
-            // SIP.md S6: only a route leads to the cluster's own listeners.
+            // A Contact that names one of the cluster's own listeners would send the requests back
+            // to us. Without a Record-Route, they go to the response's source instead (SIP.md S6).
             let is_routed = response.header(HeaderName::RecordRoute).is_some();
             let is_foreign = |hop: &_| is_routed || !cx.flows(key).is_own_listener(*hop);
             out_flow.remote = requests.next_hop.filter(is_foreign).unwrap_or(flow.remote);
@@ -269,8 +272,9 @@ impl OrphanDialogs {
         })
     }
 
-    /// Ends a dialog that a superseded owner created (PROTOCOL.md rule 29).
-    pub(crate) fn end(
+    /// Ends a dialog that only a superseded owner of the call had (PROTOCOL.md rule 29). The BYE is
+    /// repeated once with a higher CSeq if the UA rejects it as out of order.
+    pub(crate) fn end_dialog(
         &mut self,
         cx: &mut ShardContext,
         key: CallId,
@@ -280,8 +284,9 @@ impl OrphanDialogs {
         self.send_bye_in(cx, key, dialog, OnOutOfOrder::Repeat, now);
     }
 
-    /// Ends a dialog in which an earlier BYE has failed.
-    pub(crate) fn end_again(
+    /// Ends a dialog in which an earlier BYE has failed. The new BYE skips `CSEQ_SKIPPED` numbers,
+    /// and is the last attempt.
+    pub(crate) fn end_dialog_with_higher_cseq(
         &mut self,
         cx: &mut ShardContext,
         key: CallId,
@@ -292,7 +297,8 @@ impl OrphanDialogs {
         self.send_bye_in(cx, key, &dialog, OnOutOfOrder::GiveUp, now);
     }
 
-    /// Ends the dialog of a leg if `response` shows that another owner has overtaken its BYE.
+    /// Repeats a leg's BYE if `response` rejects it as out of order, as happens when another owner
+    /// has used a higher CSeq in the dialog.
     pub(crate) fn repeat_rejected_bye(
         &mut self,
         cx: &mut ShardContext,
@@ -302,7 +308,7 @@ impl OrphanDialogs {
         now: Instant,
     ) {
         if is_out_of_order(response) {
-            self.end_again(cx, key, dialog.clone(), now);
+            self.end_dialog_with_higher_cseq(cx, key, dialog.clone(), now);
         }
     }
 
@@ -398,7 +404,7 @@ impl OrphanDialogs {
             let key = bye.key;
             self.pending
                 .retain(|bye| Some(&*bye.branch) != response.branch());
-            self.end_again(cx, key, *dialog, now);
+            self.end_dialog_with_higher_cseq(cx, key, *dialog, now);
         }
 
         self.update_deadline();

@@ -1,5 +1,5 @@
-//! Control requests that wait for an outcome: signals and originate requests. Each gets exactly one
-//! response, at the latest when it times out.
+//! Control requests that wait for an outcome: signals (messages to a call from outside SIP) and
+//! originate requests. Each gets exactly one response, at the latest when it times out.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +51,7 @@ impl PendingRequests {
         self.0.insert(request_id, PendingRequest { op, deadline });
     }
 
-    /// Sends the response, if the request is still pending.
+    /// Sends the response to one of this shard's control requests, if that is still pending.
     pub(crate) fn respond(
         &mut self,
         cx: &mut ShardContext,
@@ -111,7 +111,7 @@ impl PendingRequests {
     }
 
     /// Sends a signal's outcome to its sender, which may be this shard.
-    pub(crate) fn reply(
+    pub(crate) fn send_signal_outcome(
         &mut self,
         cx: &mut ShardContext,
         requester: Requester,

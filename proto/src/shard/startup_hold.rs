@@ -6,7 +6,8 @@ use super::context::ShardContext;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::cold_start::ColdStartState;
 
-/// While a member waits for stores, the hold is extended by this much at a time.
+/// While a restarted member waits for the others before it restores calls from its store, the hold
+/// is extended by this much at a time.
 const COLD_START_EXTENSION: Duration = Duration::from_millis(200);
 
 /// Holds SIP back at start-up.
@@ -25,7 +26,8 @@ impl StartupHold {
 
         // `night` is the member's cold start state.
         if cx.node.view.live().any(|member| member.meta.night.waits()) {
-            // Any call may be in that member's store (PROTOCOL.md rule 31).
+            // A message could belong to a call that the waiting member has yet to restore from its
+            // store, and that no running member knows (PROTOCOL.md rule 31).
             self.until = Some(until.max(now + COLD_START_EXTENSION));
         } else if now >= until || has_joined(cx) {
             self.until = None;
@@ -35,8 +37,8 @@ impl StartupHold {
 }
 
 /// Returns whether another member is alive, and all live members are linked and have published
-/// their metadata. A member without metadata is not on the ring yet, so its reservations would be
-/// looked up elsewhere.
+/// their metadata. A member without metadata (`known`) is not on the hash ring yet, so the INVITE
+/// transactions that it remembers would be looked up at another member.
 fn has_joined(cx: &ShardContext) -> bool {
     let me = cx.node.me();
     let mut others = cx
@@ -50,5 +52,5 @@ fn has_joined(cx: &ShardContext) -> bool {
     let own = cx.node.view.member(me);
     let has_waited = own.is_some_and(|own| own.meta.night != ColdStartState::None);
     (has_waited || others.peek().is_some())
-        && others.all(|member| member.known && cx.node.has_met(member.id))
+        && others.all(|member| member.known && cx.node.has_had_link_to(member.id))
 }

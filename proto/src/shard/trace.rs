@@ -26,7 +26,7 @@ pub(crate) struct Tracer {
 impl Tracer {
     /// Returns whether the sampling or number rules select a call with this position and these
     /// URIs.
-    pub(crate) fn matches_trace_rules(&self, position: u64, uris: &[&str]) -> bool {
+    pub(crate) fn matches_position_or_uris(&self, position: u64, uris: &[&str]) -> bool {
         let Some(rules) = &self.rules else {
             return false;
         };
@@ -35,7 +35,7 @@ impl Tracer {
     }
 
     /// Returns whether a message matches the rules by its own content or by its remote peer.
-    pub(crate) fn traces(
+    pub(crate) fn matches_message(
         &self,
         apps: &Apps,
         peers: &PeerTable,
@@ -54,13 +54,13 @@ impl Tracer {
             matches(apps.peer(peers.source_of(flow))) || matches(peers.peer_at(flow.remote.ip()))
         };
 
-        self.matches_trace_rules(position, &[from, to, message.request_uri()])
+        self.matches_position_or_uris(position, &[from, to, message.request_uri()])
             || (!rules.peers.is_empty() && of_peer())
     }
 
     /// Returns the call of a traced message. If the message has no tag of ours, the key has only
     /// the ring position of its Call-ID.
-    pub(crate) fn traced(
+    pub(crate) fn traced_call_of(
         &self,
         apps: &Apps,
         peers: &PeerTable,
@@ -74,8 +74,8 @@ impl Tracer {
 
         let bare = || position_key(sealer.position(call_id));
         let key = sealed.next().map_or_else(bare, |locator| locator.call);
-        let is_traced =
-            self.is_fully_traced(key) || self.traces(apps, peers, key.position, message, flow);
+        let is_traced = self.is_fully_traced(key)
+            || self.matches_message(apps, peers, key.position, message, flow);
         is_traced.then_some(key)
     }
 
@@ -96,7 +96,7 @@ pub(crate) fn reason_step(message: &Message, flow: &Flow) -> Option<Step> {
     Some(Step::Reason { remote, text })
 }
 
-/// Builds the trace event for an output that the gate has released.
+/// Builds the trace event for an output that has waited for replication for the time `held`.
 pub(crate) fn released_step(
     cluster: &GatedCluster,
     view: &View,

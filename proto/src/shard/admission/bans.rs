@@ -68,7 +68,8 @@ impl BanList {
         self.expire(now);
         let existing = self.entries.get(&net);
         let duration = match kind {
-            // Keep the tombstone for as long as a member that missed it could restore the ban.
+            // The tombstone lasts until the ban would have ended. Until then, a member that has
+            // missed the lifting could restore the ban.
             BanStatus::Lifted => existing
                 .filter(|entry| entry.kind != kind)?
                 .until

@@ -1,5 +1,5 @@
-//! The logins of one source that servers have rejected, and the endpoints that are blocked for them
-//! (docs/security.md).
+//! Counts the logins of one source address that a PBX's servers have rejected, and blocks the
+//! endpoints that fail too often (docs/security.md).
 //!
 //! The phones of an office share a source, and an outdated password looks like a series of guesses.
 //! So only the failing endpoints are blocked, until many different ones fail.
@@ -14,7 +14,7 @@ const FAILURES_MAX: usize = 20;
 /// The time for which a failure counts.
 const WINDOW: Duration = Duration::from_mins(1);
 /// A single failure blocks no endpoint, because a server may reject a nonce from before its restart
-/// without calling it stale.
+/// without setting `stale=true`.
 const ENDPOINT_FAILURES_MIN: usize = 2;
 /// A login that has failed from this many ports is blocked on all ports.
 const PORTS_MAX: usize = 3;
@@ -70,7 +70,8 @@ impl Failures {
             .filter(move |entry| entry.endpoint.login == login)
     }
 
-    /// Returns the entry that counts for an endpoint. Further ports share the login's last entry.
+    /// Returns the entry that counts for an endpoint. A login has at most `PORTS_MAX` entries, and
+    /// the last of them counts for all further ports.
     fn position(&self, endpoint: Endpoint) -> Option<usize> {
         let index_of = |endpoint| {
             self.endpoints
@@ -142,7 +143,7 @@ impl Failures {
 pub(super) struct FailedLogins {
     /// The responses that mean a wrong password.
     wrong_passwords: Failures,
-    /// The 403 responses, for each method that a route can pass.
+    /// The 403 responses, for each method that a route forwards to a server.
     forbidden: Vec<(Method, Failures)>,
     /// The endpoints whose REGISTER was accepted, oldest first.
     registered: VecDeque<Endpoint>,
@@ -159,8 +160,9 @@ impl FailedLogins {
             || (is_forbidden && !self.registered.contains(&endpoint))
     }
 
-    /// Cancels the endpoint's failures of the same request. The server may accept another request,
-    /// such as an OPTIONS or an emergency call, without checking the password.
+    /// Handles an accepted request. It cancels only the endpoint's failures of the same request,
+    /// because the server may accept a different one, such as an OPTIONS or an emergency call,
+    /// without checking the password.
     pub(super) fn on_accepted(&mut self, attempt: Attempt<'_>) {
         if let Some(failing) = self
             .wrong_passwords

@@ -3,9 +3,9 @@
 //! A keyed hash selects the set, and a new source evicts the lightest entry. Spoofed sources
 //! therefore cannot fill the table or displace a heavy source.
 //!
-//! A *source* is an IP address or, for IPv6, its network. Load is counted in the work units of the
-//! parent module, per *tick* of 50 ms. No timer runs: an entry catches up with the current tick
-//! whenever it is used.
+//! A *source* is an IP address or, for IPv6, its network. Load is counted per *tick* of 50 ms, in
+//! *work units* that estimate the cost of serving a message. No timer runs: an entry catches up
+//! with the current tick whenever it is used.
 
 use super::failed_logins::FailedLogins;
 use callring_base::map::{KeyedState, hash_untrusted};
@@ -94,10 +94,12 @@ impl SecondCounts {
     }
 }
 
-/// The requests and logins of a source that only a server authenticates.
+/// The requests and logins of a source that callring cannot authenticate, and leaves to a PBX's
+/// server to authenticate.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UnverifiedUse {
-    /// The time in µs at which its requests so far would end at the allowed rate.
+    /// The source's token bucket, as a time in µs. Each request moves it forward by the interval
+    /// that the allowed rate gives one request.
     pub(super) used_until_us: u64,
     /// Allocated at the first login.
     pub(super) logins: Option<Box<FailedLogins>>,
@@ -165,7 +167,7 @@ impl SourceEntry {
     }
 
     /// Returns the eviction weight. The lightest entry is evicted.
-    pub(super) fn weight(&self) -> (u64, u64) {
+    pub(super) fn eviction_weight(&self) -> (u64, u64) {
         let recent = u64::from(self.current.messages) + u64::from(self.last.messages);
         let load = u64::from(self.load.per_tick());
         // 64 KiB of memory weigh as much as one message. The total only breaks ties.
@@ -195,7 +197,7 @@ impl SourceTable {
     }
 
     /// Finds or inserts a source and advances it to `tick`. `classify` is evaluated once a second.
-    pub(super) fn enter(
+    pub(super) fn find_or_insert(
         &mut self,
         net: Net,
         tick: u64,
@@ -208,7 +210,7 @@ impl SourceTable {
                 for entry in set.iter_mut() {
                     entry.advance(tick);
                 }
-                let lightest = (0..ENTRIES_PER_SET).min_by_key(|at| set[*at].weight());
+                let lightest = (0..ENTRIES_PER_SET).min_by_key(|at| set[*at].eviction_weight());
                 set.swap_remove(lightest.unwrap_or(0));
             }
             set.push(SourceEntry {
@@ -253,7 +255,7 @@ mod tests {
         let mut table = SourceTable::new(KeyedState::new(1, 2));
         let net = |number| Net::source(Ipv4Addr::from_bits(number).into());
         let mut send = |number| {
-            let entry = table.enter(net(number), 1, SourceClass::default);
+            let entry = table.find_or_insert(net(number), 1, SourceClass::default);
             entry.current.messages += 1;
         };
         for number in 1..50_000 {

@@ -1,16 +1,16 @@
 //! Per-source admission control and load shedding (docs/security.md).
 //!
 //! Every message is charged to its source address in *work units*, which estimate the cost of
-//! serving it. Under overload, [`shedding`] sets a threshold on the work per source and tick. A
-//! source above it first loses its new calls, which get 503. Next its other out-of-dialog requests
-//! are dropped unparsed, and last its in-dialog messages. A source that keeps flooding despite
-//! rejections is banned in the whole cluster.
+//! serving it. Under overload, [`shedding`] sets a threshold on the work per source and *tick* (50
+//! ms). A source above it first loses its new calls, which get 503. Next its other out-of-dialog
+//! requests are dropped unparsed, and last its in-dialog messages. A source that keeps flooding
+//! despite rejections is banned in the whole cluster.
 //!
-//! The checks run in this order: [`AdmissionControl::admits`] before any message is parsed, then
-//! [`AdmissionControl::check_load`] and [`AdmissionControl::check_capacity`] for a new call. The
-//! limits come from `Apps::granted`. If it returns `None`, no source is limited individually. The
-//! checks for a new call return a *counter label*, which names the cause of a rejection: see
-//! [`reasons`].
+//! The checks run in this order: [`AdmissionControl::admit_unparsed`] before any message is parsed,
+//! then [`AdmissionControl::check_load`] and [`AdmissionControl::check_capacity`] for a new call.
+//! `Apps::granted` returns the configured limits. If there are none, no source is limited
+//! individually. The checks for a new call return a *counter label*, which names the cause of a
+//! rejection: see [`reasons`].
 
 mod bans;
 mod failed_logins;
@@ -157,7 +157,7 @@ impl Admission {
         self.bans.merge(ban, now);
     }
 
-    /// Charges the source for a cluster lookup that it caused.
+    /// Charges the source for a message that has made this member query other members for its call.
     pub(crate) fn charge_lookup(&mut self, flow: &Flow) {
         if let Some(entry) = self.table.find(Net::source(flow.remote.ip())) {
             entry.load.add(WORK_LOOKUP);
@@ -288,7 +288,7 @@ pub(crate) struct AdmissionControl<'a> {
 
 impl AdmissionControl<'_> {
     /// Charges an unparsed message to its source. Returns false if it must be dropped.
-    pub(crate) fn admits(&mut self, flow: &Flow, bytes: &[u8], now: Instant) -> bool {
+    pub(crate) fn admit_unparsed(&mut self, flow: &Flow, bytes: &[u8], now: Instant) -> bool {
         if self.apps.granted().is_none() {
             return true;
         }
@@ -299,7 +299,7 @@ impl AdmissionControl<'_> {
         let shedder = &mut self.sources.shedder;
         let net = Net::source(address);
         let current_class = || classify(self.apps, self.peers, flow);
-        let entry = self.sources.table.enter(net, tick, current_class);
+        let entry = self.sources.table.find_or_insert(net, tick, current_class);
         let in_dialog = looks_in_dialog(bytes);
         let (class, load) = charge(entry, bytes, in_dialog);
 
@@ -352,7 +352,7 @@ impl AdmissionControl<'_> {
             return passes;
         }
         // A banned source may only continue its calls. Its connection is closed if it sends
-        // anything else.
+        // anything else, unless we have opened that connection (`is_ours`).
         if !in_dialog && flow.is_stream() && !flow.is_ours() {
             self.outbox.push(Output::Close {
                 flow: flow.clone(),
@@ -398,7 +398,7 @@ impl AdmissionControl<'_> {
             is_behind,
             ..
         } = &mut *self.sources;
-        let entry = table.enter(net, tick, || classify(self.apps, self.peers, flow));
+        let entry = table.find_or_insert(net, tick, || classify(self.apps, self.peers, flow));
         entry.load.add(WORK_CALL);
         let load = entry.load.per_tick() / entry.class.weight();
         shedder.observe(load);
@@ -437,14 +437,15 @@ impl AdmissionControl<'_> {
         let quotas = self.apps.granted()?;
         let entry = self.sources.table.find(Net::source(flow.remote.ip()))?;
 
-        // Unless the counts cover the whole node, each shard enforces its part of a limit.
-        let parts = if load.is_node_wide {
+        // Unless the counts cover the whole node, each shard enforces an equal share of a limit.
+        let limit_shares = if load.is_node_wide {
             1
         } else {
             self.node.shards
         };
-        let is_full =
-            |calls, max: Option<u32>| max.is_some_and(|max| calls >= max.div_ceil(parts.into()));
+        let is_full = |calls, max: Option<u32>| {
+            max.is_some_and(|max| calls >= max.div_ceil(limit_shares.into()))
+        };
         let per_source = quotas.calls_per_source;
         let source_calls_max = match entry.class {
             SourceClass::Unknown => per_source.or(Some(Quotas::CALLS_PER_SOURCE)),
@@ -461,7 +462,7 @@ impl AdmissionControl<'_> {
         // A source may use as much as is still free (Choudhury and Hahne's dynamic thresholds), so
         // some memory always remains for the next source.
         let shard_calls =
-            u64::from(load.of_source) * u64::from(parts) / u64::from(self.node.shards);
+            u64::from(load.of_source) * u64::from(limit_shares) / u64::from(self.node.shards);
         let used_bytes = (entry.bytes + shard_calls * HIBERNATED_CALL_BYTES) / u64::from(weight);
         let free_bytes = self.sources.free_bytes / u64::from(self.node.shards);
 
@@ -487,10 +488,11 @@ impl AdmissionControl<'_> {
     /// Bans a source that keeps sending despite rejections.
     fn ban_flood(&mut self, flow: &Flow, now: Instant) {
         let reason = "it keeps sending despite rejections; if you trust it, add it as a [[peer]]";
-        self.ban_source(flow, reason, now);
+        self.ban_automatically(flow, reason, now);
     }
 
-    /// Returns how long an automatic ban of the source lasts. That of a peer is zero.
+    /// Returns how long an automatic ban of the source lasts. It is zero for a peer, which is never
+    /// banned automatically.
     fn ban_duration(&mut self, flow: &Flow) -> Duration {
         let configured = self.apps.granted().and_then(|quotas| quotas.ban);
         let entry = self.sources.table.find(Net::source(flow.remote.ip()));
@@ -501,8 +503,8 @@ impl AdmissionControl<'_> {
         }
     }
 
-    /// Bans a source for `ban_s`, unless it is a peer.
-    fn ban_source(&mut self, flow: &Flow, reason: &str, now: Instant) {
+    /// Bans a source for the time in the `ban_s` setting, unless it is a peer.
+    fn ban_automatically(&mut self, flow: &Flow, reason: &str, now: Instant) {
         let address = flow.remote.ip();
         let net = Net::source(address);
         if let Some(entry) = self.sources.table.find(net) {
@@ -526,7 +528,7 @@ impl AdmissionControl<'_> {
 
     /// Applies an operator's ban for `seconds`, or lifts it with 0. Returns whether anything
     /// changed.
-    pub(crate) fn ban(&mut self, net: Net, seconds: u32, now: Instant) -> bool {
+    pub(crate) fn apply_operator_ban(&mut self, net: Net, seconds: u32, now: Instant) -> bool {
         let kind = match seconds {
             0 => BanStatus::Lifted,
             _ => BanStatus::Operator,

@@ -30,8 +30,10 @@ pub(super) fn reason_of(label: &str, status: u16) -> Reason {
     }
 }
 
-/// Explains a rejection's counter label to the operator, with a remedy if the caller cannot fix it.
-pub(super) fn explain(label: &str, status: u16) -> Option<&'static str> {
+/// Returns the sentence that explains a rejection's counter label to the operator, with a remedy if
+/// the caller cannot fix it. `status` is the response's status code, or 0 for a message that is
+/// dropped without a response.
+pub(super) fn explanation_of(label: &str, status: u16) -> Option<&'static str> {
     // The fail2ban filter exempts reasons that begin with "it is for a call".
     Some(match (label, status) {
         ("not_served", 403) => {

@@ -1,14 +1,17 @@
 //! Counts and logs rejected requests, and reports them as trace events for `callring why`.
 //!
-//! A rejection normally counts against its source, which is banned if it keeps causing them. A 503
-//! for a limit of this node is not the source's fault, and does not count against it.
+//! A rejection is normally *charged* to its source, which is banned if it keeps causing rejections.
+//! A 503 for a limit of this node is not the source's fault, and is not charged.
+//!
+//! A *label* is a short static string that names the cause in the metrics. [`super::reasons`] maps
+//! it to a reason code and an explanation. No method here sends a response.
 
 use std::net::SocketAddr;
 
 use super::AdmissionControl;
-use super::reasons::{explain, reason_of};
+use super::reasons::{explanation_of, reason_of};
 use crate::io::{Output, RejectedRequest, Step};
-use crate::shard::call_state::bounded;
+use crate::shard::call_state::truncate_text;
 use crate::shard::common::position_key;
 use callring_base::escape::Escaped;
 use callring_base::flow::Flow;
@@ -43,19 +46,21 @@ fn parties(request: &Message) -> [&str; 2] {
 }
 
 impl AdmissionControl<'_> {
-    /// Counts and logs a dropped message, and charges it to its source. Unauthenticated sources can
-    /// cause any number of these lines, so the log output is rate-limited downstream.
-    pub(crate) fn log_drop(&mut self, label: &'static str, flow: &Flow) {
+    /// Counts and logs a dropped message, and charges it to its source. It emits no trace event.
+    /// Unauthenticated sources can cause any number of these lines, so the log output is
+    /// rate-limited downstream.
+    pub(crate) fn charge_and_log_drop(&mut self, label: &'static str, flow: &Flow) {
         self.stats.rejected.count(label);
         self.sources.count_rejection(flow);
         let source = flow.remote;
-        let text = explain(label, 0).unwrap_or(label);
+        // The status 0 stands for no response.
+        let text = explanation_of(label, 0).unwrap_or(label);
         tracing::info!(target: "callring::refused", %source, why = text, "SIP message refused");
     }
 
-    /// Counts, logs and reports a request that is rejected under the counter label `label`. It does
-    /// not send the response.
-    pub(crate) fn log_rejection(
+    /// Counts a rejected request under `label`, charges it to its source if that is at fault, logs
+    /// it and emits its trace event.
+    pub(crate) fn charge_and_log_rejection(
         &mut self,
         request: &Message,
         flow: &Flow,
@@ -63,11 +68,12 @@ impl AdmissionControl<'_> {
         label: &'static str,
     ) {
         let reason = reason_of(label, status);
-        self.log_rejection_as(request, flow, status, label, reason);
+        self.charge_and_log_rejection_as(request, flow, status, label, reason);
     }
 
-    /// Like [`AdmissionControl::log_rejection`], for a label that covers several reasons.
-    pub(crate) fn log_rejection_as(
+    /// Like [`AdmissionControl::charge_and_log_rejection`], with an explicit `reason` for a label
+    /// that covers several.
+    pub(crate) fn charge_and_log_rejection_as(
         &mut self,
         request: &Message,
         flow: &Flow,
@@ -77,6 +83,8 @@ impl AdmissionControl<'_> {
     ) {
         self.stats.rejected.count(label);
 
+        // These 503s are for limits of the source itself. `over_share` means that the source is
+        // among the busiest during an overload.
         let is_source_limit = matches!(
             label,
             "over_share"
@@ -88,12 +96,14 @@ impl AdmissionControl<'_> {
         if status != 503 || is_source_limit {
             self.sources.count_rejection(flow);
         } else if matches!(label, "gate" | "calls" | "setups" | "alone") {
+            // `gate` means that too many outputs wait for replication, and `alone` that no other
+            // member can hold a replica.
             self.stats.calls_failed += 1; // this member's fault, not the source's
         }
 
         // The label's explanation fits only its usual reason.
         let detail = if reason == reason_of(label, status) {
-            explain(label, status)
+            explanation_of(label, status)
         } else {
             None
         };
@@ -106,8 +116,8 @@ impl AdmissionControl<'_> {
         );
     }
 
-    /// Logs and reports a rejection that is not charged to its source.
-    pub(crate) fn report_rejection(
+    /// Logs a rejection and emits its trace event, without charging its source or counting a label.
+    pub(crate) fn log_uncharged_rejection(
         &mut self,
         request: &Message,
         flow: &Flow,
@@ -120,8 +130,9 @@ impl AdmissionControl<'_> {
         }
     }
 
-    /// Logs and traces a proxied request that a server has rejected.
-    pub(crate) fn report_server_rejection(
+    /// Logs a proxied request that its `server` has rejected, and emits its trace event. The source
+    /// is not charged.
+    pub(crate) fn log_server_rejection(
         &mut self,
         request: &Message,
         flow: &Flow,
@@ -162,11 +173,12 @@ impl AdmissionControl<'_> {
             to = %Escaped(parties(request)[1]),
             "request refused"
         );
-        self.trace_rejection(request, flow, status, reason, text);
+        self.count_and_trace_rejection(request, flow, status, reason, text);
     }
 
-    /// Counts a rejection by its reason, and emits its trace event within the rate limits.
-    pub(crate) fn trace_rejection(
+    /// Counts a rejection by its reason code, and emits its trace event within the rate limits. It
+    /// neither logs the rejection nor charges the source.
+    pub(crate) fn count_and_trace_rejection(
         &mut self,
         request: &Message,
         flow: &Flow,
@@ -187,11 +199,13 @@ impl AdmissionControl<'_> {
         }
         self.sources.reports.used += 1;
 
+        // The request has no call, so the event's key has only the hash ring position of its
+        // Call-ID.
         let position = self.sealer.position(request.call_id().as_bytes());
         let step = Step::Rejected(Box::new(RejectedRequest {
-            method: bounded(request.method().as_str()),
-            call_id: bounded(request.call_id()),
-            parties: parties(request).map(bounded),
+            method: truncate_text(request.method().as_str()),
+            call_id: truncate_text(request.call_id()),
+            parties: parties(request).map(truncate_text),
             source: flow.remote,
             status,
             reason,

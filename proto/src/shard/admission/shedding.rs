@@ -1,8 +1,8 @@
-//! The load-shedding threshold: the work that one source may request per tick while the shard is
-//! overloaded.
+//! The load-shedding threshold: the work that one source may request per *tick* (50 ms) while the
+//! shard is overloaded. Work is counted in units that estimate the cost of serving a message.
 //!
-//! A source below it is served in full. A source at n times the threshold has one request in n
-//! squared served, so sending more gains less.
+//! A source below the threshold is served in full. A source at n times the threshold has one
+//! request in n squared served, so sending more gains less.
 //!
 //! The machine's capacity is unknown, so the threshold adapts. It starts at the heaviest source,
 //! falls while the shard is overloaded, and otherwise rises until it has no effect.
@@ -122,7 +122,8 @@ impl LoadShedder {
         self.current.lowered = true;
         self.calm_ticks = 0;
         if self.last.served.saturating_mul(SERVED_COST) < self.last.dropped {
-            // Reading dominates the cost, so shedding more would only hurt other sources.
+            // Most of the time already goes into reading messages that are dropped. A lower
+            // threshold would save little, and only hurt other sources.
             return;
         }
 

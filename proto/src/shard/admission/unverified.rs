@@ -1,8 +1,9 @@
-//! Limits the sources that only a server authenticates (SIP.md S14). The server gets all their
-//! requests from callring's address, so it can neither limit nor ban them itself.
+//! Limits the sources that callring cannot authenticate, and whose requests it forwards to a PBX's
+//! server for that (SIP.md S14). The server gets all their requests from callring's address, so it
+//! can neither limit nor ban them itself.
 //!
 //! Such a source is *unverified*. Its requests are limited to `unverified_per_s`, and the server's
-//! responses show which of its logins fail. Those are then blocked here.
+//! responses show which of its logins fail. Logins that keep failing are then blocked here.
 
 use super::failed_logins::{Attempt, Block, Endpoint};
 use super::heavy_hitters::SourceEntry;
@@ -21,7 +22,7 @@ impl AdmissionControl<'_> {
         let net = Net::source(flow.remote.ip());
         self.sources
             .table
-            .enter(net, tick, || classify(self.apps, self.peers, flow))
+            .find_or_insert(net, tick, || classify(self.apps, self.peers, flow))
     }
 
     /// Counts a request for a server. The error is the counter label of its rejection.
@@ -126,7 +127,7 @@ impl AdmissionControl<'_> {
 
         match block {
             Some(Block::Source) if is_wrong => {
-                self.ban_source(flow, "a server has rejected too many of its logins", now);
+                self.ban_automatically(flow, "a server has rejected too many of its logins", now);
             }
             Some(_) => tracing::warn!(
                 target: "callring::refused",

@@ -2,9 +2,9 @@
 //! again (NAMES.md N20).
 //!
 //! Only the shard that holds the connection knows of the login, but another member may serve the
-//! request. That shard therefore adds an *assertion*: an Authorization field with a MAC over the
-//! connection, the user and the request's identifiers. Any member can verify that field, and none
-//! forwards it, as with all credentials for our realms.
+//! request. The shard with the connection therefore adds an *assertion*: an Authorization field
+//! with a MAC over the connection, the user and the request's identifiers. Any member can verify
+//! that field, and none forwards it, as with all credentials for our realms.
 
 use std::collections::BTreeMap;
 
@@ -85,11 +85,11 @@ impl ConnectionLogins {
 
         let user = full_name(&claim.user, server.realm);
         let is_own_address = aor.strip_prefix("sip:") == Some(&user);
-        let is_own_nonce = login.nonce == Some(ids.position(&claim.nonce));
+        let is_own_nonce = login.nonce == Some(ids.keyed_hash(&claim.nonce));
         login.untrusted |= !is_own_address || is_proxied(request) || !is_own_nonce;
 
         if let Some(contact) = request.contact() {
-            login.contact = ids.position(contact.uri.as_str());
+            login.contact = ids.keyed_hash(contact.uri.as_str());
         }
     }
 
@@ -113,7 +113,7 @@ impl ConnectionLogins {
             Some(401) => {
                 let challenge = response.header(HeaderName::WwwAuthenticate);
                 if let Some(nonce) = challenge.and_then(nonce_of) {
-                    login.nonce = Some(ids.position(nonce));
+                    login.nonce = Some(ids.keyed_hash(nonce));
                 }
             }
             // A response that does not list the UA's Contact ends the login.
@@ -169,7 +169,7 @@ fn granted_expiry(ids: &Identifiers, response: &Message, contact_hash: u64) -> O
     let contact = response
         .values(HeaderName::Contact)
         .flat_map(NameAddr::parse)
-        .find(|contact| ids.position(contact.uri.as_str()) == contact_hash)?;
+        .find(|contact| ids.keyed_hash(contact.uri.as_str()) == contact_hash)?;
     contact.params.value("expires")?.parse().ok()
 }
 
@@ -180,7 +180,7 @@ fn is_proxied(request: &Message) -> bool {
 /// Hashes an address-of-record with the current user table, so that any password change invalidates
 /// all connection logins.
 fn aor_hash(users: &Users, ids: &Identifiers, aor: &str) -> u64 {
-    ids.position(aor) ^ users.fingerprint()
+    ids.keyed_hash(aor) ^ users.fingerprint()
 }
 
 /// Returns the From address, and the Authorization value that asserts it for this request on

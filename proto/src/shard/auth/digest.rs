@@ -2,9 +2,10 @@
 //! to another member's challenge. Authorisation is left to the callers.
 //!
 //! A nonce needs no shared state: it is authenticated under the cluster key, and covers the
-//! Call-ID, the source address and the nonce epoch. The password hash comes from the user table or,
-//! for a user who is not listed there, from the HTTP directory. A caller must therefore run
-//! [`Authenticator::fetch_credentials`] before [`Authenticator::authenticate`].
+//! Call-ID, the source address and the *nonce epoch*, a cluster-wide counter that rises every 15 s.
+//! The password hash comes from the user table or, for a user who is not listed there, from the
+//! HTTP directory. A caller must therefore run [`Authenticator::look_up_user_or_reject`] before
+//! [`Authenticator::authenticate`].
 
 use super::connection_auth::asserted_identity;
 use super::http_directory::{Account, LookupStatus};
@@ -139,7 +140,7 @@ impl Authenticator<'_> {
             reason.text()
         );
         self.admission()
-            .trace_rejection(request, flow, 401, reason, reason.text());
+            .count_and_trace_rejection(request, flow, 401, reason, reason.text());
     }
 
     fn admission(&mut self) -> AdmissionControl<'_> {
@@ -170,7 +171,11 @@ impl Authenticator<'_> {
     /// Like [`Authenticator::look_up_user`], but also responds with 503 if the lookup has failed.
     /// Unless the status is `Ready`, the caller must stop processing the request.
     #[must_use]
-    pub(crate) fn fetch_credentials(&mut self, request: &Message, flow: &Flow) -> LookupStatus {
+    pub(crate) fn look_up_user_or_reject(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+    ) -> LookupStatus {
         let status = self.look_up_user(request, flow);
         if status == LookupStatus::Failed {
             self.reject_unverifiable(request, flow);
@@ -183,7 +188,7 @@ impl Authenticator<'_> {
     pub(crate) fn reject_unverifiable(&mut self, request: &Message, flow: &Flow) {
         self.sender.stats.auth.count("unknown");
         self.admission()
-            .report_rejection(request, flow, 503, Reason::DirectoryFailed);
+            .log_uncharged_rejection(request, flow, 503, Reason::DirectoryFailed);
         self.sender.respond_unavailable(request, flow);
     }
 }

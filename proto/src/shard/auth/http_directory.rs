@@ -2,7 +2,8 @@
 //!
 //! The directory is queried for every request with credentials, so a password change applies at
 //! once. The request waits here, and is redelivered when the response arrives. Nothing is
-//! replicated, because UAs retransmit. Entries expire by nonce epoch.
+//! replicated, because UAs retransmit. Entries expire by *nonce epoch*, a cluster-wide counter that
+//! rises every 15 s.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -70,7 +71,8 @@ impl Account {
             ha1.make_ascii_lowercase();
         }
 
-        // Any other body without `ha1` is most likely an error report.
+        // Only `{}` means that the user is unknown. Any other body without `ha1` is most likely an
+        // error report.
         let compact = body.iter().filter(|byte| !byte.is_ascii_whitespace());
         if !compact.eq(b"{}") && account.hash().is_none() {
             return Err("ha1 needs 32 hexadecimal digits (MD5) or 64 (SHA-256)".to_owned());

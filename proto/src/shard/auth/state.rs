@@ -48,10 +48,11 @@ impl AuthState {
     /// Returns whether a user such as `alice@example.com` exists. Only such users can register or
     /// keep bindings (NAMES.md N11). With an HTTP directory, or at a server, any user may exist.
     pub(crate) fn has_user(&self, user: &str) -> bool {
-        let known = self.users.as_ref().zip(user.rsplit_once('@'));
+        let users_and_name = self.users.as_ref().zip(user.rsplit_once('@'));
         self.directory.is_some()
             || is_proxied(user)
-            || known.is_some_and(|(users, (name, domain))| users.get(name, domain).is_some())
+            || users_and_name
+                .is_some_and(|(users, (name, domain))| users.get(name, domain).is_some())
     }
 
     /// Starts a new nonce epoch.
@@ -87,7 +88,9 @@ impl AuthState {
         let account = self.account(sealer, request, flow);
         let allowed = account.and_then(|account| account.may_use(&aor));
 
-        // It must be a peer by its address or its own user name, not by having any valid password.
+        // The exemption needs a peer that is identified by its address or by this particular user
+        // name. A peer that matches every authenticated user, and thus also the empty name, does
+        // not qualify.
         let peer = |user| apps.peer(callring_app::Source { user, ..source });
         let may_use_address = allowed.unwrap_or(!is_listed);
         !may_use_address && peer(None).is_none() && peer(Some(user)) == peer(Some(""))
@@ -166,7 +169,7 @@ impl AuthState {
             return;
         };
 
-        let is_ours = |value: &str| {
+        let is_own_realm = |value: &str| {
             let realm = realm_of(value);
             users
                 .domains()
@@ -175,7 +178,7 @@ impl AuthState {
         };
         fields.retain(|(name, value)| {
             let name = HeaderName::from_bytes(name.as_bytes());
-            !(AUTH_HEADERS.contains(&name) && is_ours(value))
+            !(AUTH_HEADERS.contains(&name) && is_own_realm(value))
         });
     }
 

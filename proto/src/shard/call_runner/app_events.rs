@@ -14,7 +14,7 @@ use super::CallRunner;
 use super::dial::Resolution;
 use super::requests::DEFER_TIMEOUT;
 use crate::io::Step;
-use crate::shard::call_state::{InstantCount, bounded};
+use crate::shard::call_state::{InstantCount, truncate_text};
 use crate::shard::registrar::{keep_best_flows, request_bindings};
 use crate::shard::transport::DnsResult;
 use callring_app::{
@@ -58,7 +58,8 @@ impl CallRunner<'_> {
 
             let mut commands = self.invoke_app(leg, event, now).into_iter();
             while let Some((leg, command)) = commands.next() {
-                // A callee has a connection to us only if it registered over it.
+                // A callee can have a connection to us only if it has registered over that
+                // connection.
                 let may_be_registered =
                     self.call.user.is_some() || leg != self.call.sip.first_name();
                 let command = self.cx.apps.apply_session_timer(command, may_be_registered);
@@ -158,7 +159,7 @@ impl CallRunner<'_> {
 
         let call = &mut *self.call;
         let outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
-        call.accounting.note(None, outcome);
+        call.accounting.note_cause(None, outcome);
         call.faulted = true;
         call.state = call.app.fresh(); // discard inconsistent or oversized state
         call.timers.clear();
@@ -174,8 +175,8 @@ impl CallRunner<'_> {
         call.sip.hang_up_all();
     }
 
-    /// Executes a command, which precedes the `later` ones. Returns the `Ended` event of a leg that
-    /// failed to start.
+    /// Executes one command. `later` has the remaining commands for the same event. Returns the
+    /// `Ended` event of a leg that failed to start.
     fn execute(
         &mut self,
         id: LegId,
@@ -191,6 +192,7 @@ impl CallRunner<'_> {
                 call.accounting.on_dial(id, &dial);
                 return Some((id, self.dialer().dial(id, &mut dial, peer, now)?));
             }
+            // After a takeover, the application keeps a received request pending.
             Command::Keep(request) => call.resumed_requests.push((id, request)),
             // Any BYE is sent when the call is driven.
             Command::HangUp(options) => {
@@ -201,10 +203,10 @@ impl CallRunner<'_> {
                 call.accounting.on_hang_up(None);
                 call.sip.hang_up_all();
             }
-            Command::Explain(status, outcome) => call.accounting.note(status, outcome),
+            Command::Explain(status, outcome) => call.accounting.note_cause(status, outcome),
             Command::NameRoute(name) => {
                 if let Some(cdr) = &mut call.accounting.cdr {
-                    cdr.route = Some(bounded(&name));
+                    cdr.route = Some(truncate_text(&name));
                 }
             }
             Command::ContinueCall => call.accounting.continue_on(id),
@@ -215,12 +217,14 @@ impl CallRunner<'_> {
                 self.cx
                     .trace_step(self.key, Step::InvalidResponse { error });
             }
-            Command::Warning(text) => self.cx.explain(self.key, text),
-            Command::StreamChanged(text) => self.cx.report_stream(self.key, text),
-            Command::Note(text) => self.cx.report_note(self.key, text),
+            Command::Warning(text) => self.cx.trace_warning(self.key, text),
+            Command::StreamChanged(text) => self.cx.log_and_trace_stream_change(self.key, text),
+            Command::Note(text) => self.cx.trace_note(self.key, text),
             Command::Redial(number, stage) => self.on_redial(id, number, stage),
             Command::AwaitPeer(peer) => self.cx.peers.reserve_for_redials(&peer, now),
+            // Advances a round-robin route.
             Command::TakeTurn(route) => self.cx.peers.take_turn(route, now),
+            // The flag is true if the server has rejected the login.
             Command::ServerLogin(login, true) => self.on_login(id, login, LoginOutcome::Wrong, now),
             Command::ServerLogin(login, _) => self.on_login(id, login, LoginOutcome::Accepted, now),
             Command::LoginOutcome(login, outcome) => self.on_login(id, login, outcome, now),
@@ -239,6 +243,7 @@ impl CallRunner<'_> {
                     self.requests()
                         .send_app_request(id, mark, draft, now + DEFER_TIMEOUT, now);
             }
+            // `TakeBack` cancels the application's re-INVITE, which may still be deferred.
             Command::TakeBack(_)
             | Command::Respond(..)
             | Command::Notify(..)
@@ -273,6 +278,7 @@ impl CallRunner<'_> {
     /// Counts a leg as a call of `peer`. The record lists each leg's peer, so a successor counts
     /// them without the application.
     fn count_for_peer(&mut self, leg: LegId, peer: String, now: Instant) {
+        // `wanted` records a call attempt, and whether the peer's limits have admitted it.
         self.cx.peers.wanted(&peer, true, now);
         self.call.accounting.on_peer(leg, &peer);
         if self.call.peers.len() < PEERS_PER_CALL_MAX {
@@ -287,7 +293,7 @@ impl CallRunner<'_> {
     fn on_peer_limit(&mut self, peer: &str, exceeded: PeerLimitExceeded, now: Instant) {
         self.cx.peers.wanted(peer, false, now);
         let outcome = Reason::PeerLimit.by(EndedBy::Callring);
-        self.call.accounting.note(Some(503), outcome);
+        self.call.accounting.note_cause(Some(503), outcome);
         self.cx.stats.rejected.count(match exceeded {
             PeerLimitExceeded::Calls => "peer_calls",
             PeerLimitExceeded::Rate => "peer_cps",

@@ -1,8 +1,9 @@
 //! Reports the end of a call: its counters, its log entry and its CDR.
 //!
-//! When the call ends, the sinks that must receive its CDR are written to its record. The CDR then
-//! passes through the gate like any other output. Each later owner submits it again until the
-//! record shows that all sinks have confirmed it (PROTOCOL.md rule 33).
+//! When the call ends, the *sinks* that must receive its CDR (a file or a URL) are written to its
+//! record. The CDR then waits at the *gate*, like any other output, until that record is
+//! replicated. Each later owner submits it again until the record shows that all sinks have
+//! confirmed it (PROTOCOL.md rule 33).
 
 use super::CallRunner;
 use crate::io::{CallEnd, Output};
@@ -47,7 +48,7 @@ impl CallRunner<'_> {
         };
         self.call
             .accounting
-            .note(None, reason.by(EndedBy::Callring));
+            .note_cause(None, reason.by(EndedBy::Callring));
     }
 
     /// Updates the accounting of a call that has run to completion. Returns whether the call has
@@ -59,7 +60,9 @@ impl CallRunner<'_> {
 
         if call.sip.ended().is_none() {
             call.accounting.update_hangup(&call.sip, ages.input_ms);
-            // The application of a lingering call has chosen to continue, unless a BYE is waiting.
+            // A lingering call may outlive its legs. Its application has chosen to continue despite
+            // the noted causes, so they are forgotten, unless a BYE may still be waiting for an
+            // ACK.
             if call.lingering.is_some() && call.sip.find(Leg::is_unacked).is_none() {
                 call.accounting.forget_causes();
             }

@@ -2,8 +2,8 @@
 //! INVITE's flow (SIP.md S6).
 //!
 //! A leg to a registered binding or to a UDP address sends its INVITE at once. Any other leg is
-//! created without one (`SipCall::seek`), and sends it when it has targets. That also applies if a
-//! peer's rules may select another listener or transport.
+//! created without an INVITE (`SipCall::seek`), and sends it once DNS has supplied its targets. The
+//! INVITE is deferred in the same way if a peer's rules may select another listener or transport.
 
 use std::net::SocketAddr;
 
@@ -77,7 +77,7 @@ impl Dialer<'_> {
         let key = self.key;
         tracing::info!(?key, target = %dial.target, %error, "cannot start an outgoing leg");
         self.cx
-            .explain(key, format!("it cannot call {}: {error}", dial.target));
+            .trace_warning(key, format!("it cannot call {}: {error}", dial.target));
         Some(Event::Ended {
             cause: EndCause::Rejected,
             message: None,
@@ -97,7 +97,7 @@ impl Dialer<'_> {
         let flow = self
             .cx
             .flows(self.key)
-            .flow_near(first_flow, remote)
+            .similar_flow_to(first_flow, remote)
             .ok_or_else(|| CallError::NoAddress(dial.target.clone()))?;
 
         if selection == FlowSelection::Immediate && !self.cx.peers.is_overloaded(remote) {
@@ -156,7 +156,7 @@ impl Dialer<'_> {
         let flow = self
             .cx
             .flows(self.key)
-            .flow_near(first_flow, first_flow.remote)
+            .similar_flow_to(first_flow, first_flow.remote)
             .or_else(|| self.cx.transport.placeholder_flow())
             .ok_or(CallError::NoAddress(hop))?;
 
@@ -210,7 +210,7 @@ impl Dialer<'_> {
                 );
                 let hop = leg.uri_to_resolve().unwrap_or_default();
                 self.cx
-                    .explain(key, format!("it cannot resolve {hop}: {error}"));
+                    .trace_warning(key, format!("it cannot resolve {hop}: {error}"));
                 leg.end_early_fork(EndCause::Rejected);
                 Resolution::Failed
             }
@@ -219,8 +219,8 @@ impl Dialer<'_> {
 
     // ---- pending INVITEs after a change of address ----
 
-    /// Keeps waiting for our pending INVITEs, or cancels those whose responses would go to a dead
-    /// address.
+    /// Handles our pending INVITEs after a takeover. Cancels those whose responses would go to a
+    /// dead address, and keeps waiting for the others.
     pub(crate) fn adopt_dials(&mut self, now: Instant) {
         let flows = self.cx.flows(self.key);
         self.sip.adopt_dials(|leg| flows.replacement_flow(leg));

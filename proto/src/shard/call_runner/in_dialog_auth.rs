@@ -1,13 +1,14 @@
 //! Authenticates in-dialog requests that arrive from a new address (FLOWS.md F2.2).
 //!
-//! Tags can be sniffed, and such a request would redirect the call. It may end the call, but
-//! changes nothing else until its sender has authenticated as the original UA did: with a
-//! certificate for the same name, with the same user's password, or from the same peer.
+//! An attacker can sniff a dialog's tags, and could then redirect the call with a request of its
+//! own. A request from a new address may therefore end the call, but changes nothing else until its
+//! sender has authenticated as the original UA did: with a certificate for the same name, with the
+//! same user's password, or from the same peer.
 //!
 //! A UA that did not authenticate may be *pinned* to its address. A request from elsewhere then
 //! waits while [`PinProbes`] probes the old address, and is rejected if that address responds.
 //!
-//! In this file, `known` is the flow in the leg's dialog and `flow` is that of the request.
+//! In this file, `flow` is the flow on which the request has arrived.
 
 use crate::shard::auth::{LookupStatus, OldAddress, PinProbes};
 use crate::shard::call_state::ActiveCall;
@@ -71,21 +72,21 @@ impl InDialogAuth<'_> {
             return SenderCheck::Accepted;
         };
 
-        let known = &leg.dialog().flow;
-        if known == flow {
+        let dialog_flow = &leg.dialog().flow;
+        if dialog_flow == flow {
             return SenderCheck::Accepted;
         }
 
-        // A lingering call outlives its legs. If the request's leg has gone, `leg` belongs to
+        // A lingering call may outlive its legs. If the request's leg has gone, `leg` belongs to
         // another UA and must not be compared with the sender. The SIP layer responds with 481.
         if self.call.lingering.is_some() && !leg.dialog().matches(request) {
             return SenderCheck::Accepted;
         }
 
-        if !has_same_tls_identity(known, flow) {
+        if !has_same_tls_identity(dialog_flow, flow) {
             return reject_unproven(self.cx, request, flow);
         }
-        if is_same_source(known, flow) {
+        if is_same_source(dialog_flow, flow) {
             return SenderCheck::Accepted;
         }
 
@@ -100,7 +101,7 @@ impl InDialogAuth<'_> {
             return require_user(self.cx, user, request, flow);
         }
 
-        match address_change(self.cx, known, flow) {
+        match address_change(self.cx, dialog_flow, flow) {
             AddressChange::Allowed => SenderCheck::Accepted,
             AddressChange::Forbidden => reject_unproven(self.cx, request, flow),
             AddressChange::IfOldAddressSilent => match self.check_old_address(request, flow, now) {
@@ -126,12 +127,12 @@ impl InDialogAuth<'_> {
         };
 
         // Pinning is configured as part of the quotas.
-        let known = &leg.dialog().flow;
-        if is_same_source(known, flow) || self.cx.quotas().is_none() {
+        let dialog_flow = &leg.dialog().flow;
+        if is_same_source(dialog_flow, flow) || self.cx.quotas().is_none() {
             return true;
         }
 
-        match address_change(self.cx, known, flow) {
+        match address_change(self.cx, dialog_flow, flow) {
             AddressChange::Allowed => true,
             AddressChange::IfOldAddressSilent | AddressChange::Forbidden => {
                 self.check_old_address(request, flow, now) == OldAddress::Silent
@@ -172,22 +173,25 @@ impl InDialogAuth<'_> {
 
 /// Returns whether `flow` is a transport downgrade. UAs switch between UDP and TCP by message size,
 /// but never from TLS to UDP.
-fn is_downgrade(known: &Flow, flow: &Flow) -> bool {
-    !flow.is_stream() && !matches!(known.transport(), Transport::Udp | Transport::Tcp)
+fn is_downgrade(dialog_flow: &Flow, flow: &Flow) -> bool {
+    !flow.is_stream() && !matches!(dialog_flow.transport(), Transport::Udp | Transport::Tcp)
 }
 
 /// Returns whether both flows have the same remote IP address, and `flow` is not a downgrade.
-pub(super) fn is_same_source(known: &Flow, flow: &Flow) -> bool {
-    known.remote.ip().to_canonical() == flow.remote.ip().to_canonical()
-        && !is_downgrade(known, flow)
+pub(super) fn is_same_source(dialog_flow: &Flow, flow: &Flow) -> bool {
+    dialog_flow.remote.ip().to_canonical() == flow.remote.ip().to_canonical()
+        && !is_downgrade(dialog_flow, flow)
 }
 
-/// Returns the rule for a UA that moves from `known` to `flow`. It is configured per peer and, for
-/// other UAs, per listener.
-fn address_change(cx: &ShardContext, known: &Flow, flow: &Flow) -> AddressChange {
+/// Returns the rule for a UA that moves from `dialog_flow` to `flow`. It is configured per peer
+/// and, for other UAs, per listener.
+fn address_change(cx: &ShardContext, dialog_flow: &Flow, flow: &Flow) -> AddressChange {
     let quotas = cx.quotas();
-    let Some(peer) = cx.peer_of(known) else {
-        let listener = cx.transport.listener_like(known).unwrap_or_default();
+    let Some(peer) = cx.peer_of(dialog_flow) else {
+        let listener = cx
+            .transport
+            .equivalent_listener_index(dialog_flow)
+            .unwrap_or_default();
         let is_pinned = quotas.is_some_and(|quotas| !quotas.unpinned.contains(&listener));
         return if is_pinned {
             AddressChange::IfOldAddressSilent
@@ -219,7 +223,7 @@ fn reject_unproven(cx: &mut ShardContext, request: &Message, flow: &Flow) -> Sen
 
 /// Accepts `request` if it is authenticated as `user`, and otherwise challenges or rejects it.
 fn require_user(cx: &mut ShardContext, user: &str, request: &Message, flow: &Flow) -> SenderCheck {
-    match cx.authenticator().fetch_credentials(request, flow) {
+    match cx.authenticator().look_up_user_or_reject(request, flow) {
         LookupStatus::Ready => {}
         LookupStatus::Pending => return SenderCheck::Deferred,
         LookupStatus::Failed => return SenderCheck::Rejected,
@@ -244,24 +248,25 @@ fn require_user(cx: &mut ShardContext, user: &str, request: &Message, flow: &Flo
     }
 }
 
-/// Returns whether the certificate on `flow` has a name in common with that on `known`, if `known`
-/// had one. Outbound connections are already verified.
-pub(super) fn has_same_tls_identity(known: &Flow, flow: &Flow) -> bool {
+/// Returns whether the certificate on `flow` has a name in common with the certificate on
+/// `dialog_flow`. This is not required if `dialog_flow` had no certificate, or if either is an
+/// outbound connection (`is_ours`), which is already verified.
+pub(super) fn has_same_tls_identity(dialog_flow: &Flow, flow: &Flow) -> bool {
     let names = |flow: &Flow| {
         let connection = flow.connection.clone();
         connection.map_or_else(Vec::new, |connection| connection.proven.tls_names.clone())
     };
-    let known_names = names(known);
-    if known_names.is_empty() || known.is_ours() || flow.is_ours() {
+    let dialog_names = names(dialog_flow);
+    if dialog_names.is_empty() || dialog_flow.is_ours() || flow.is_ours() {
         return true;
     }
 
-    let is_known = |name: &String| {
-        known_names
+    let is_dialog_name = |name: &String| {
+        dialog_names
             .iter()
-            .any(|known| known.eq_ignore_ascii_case(name))
+            .any(|dialog_name| dialog_name.eq_ignore_ascii_case(name))
     };
-    names(flow).iter().any(is_known)
+    names(flow).iter().any(is_dialog_name)
 }
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ pub(crate) struct CallRunner<'a> {
 }
 
 impl CallRunner<'_> {
-    /// Starts outgoing legs.
+    /// Returns the part of the runner that starts outgoing legs.
     pub(crate) fn dialer(&mut self) -> Dialer<'_> {
         Dialer {
             key: self.key,
@@ -76,7 +76,7 @@ impl CallRunner<'_> {
         }
     }
 
-    /// Keeps the UAs reachable.
+    /// Returns the part of the runner that keeps the UAs reachable.
     pub(crate) fn repair(&mut self) -> FlowRepair<'_> {
         FlowRepair {
             key: self.key,
@@ -86,7 +86,7 @@ impl CallRunner<'_> {
         }
     }
 
-    /// Sends in-dialog requests.
+    /// Returns the part of the runner that sends in-dialog requests.
     fn requests(&mut self) -> RequestSender<'_> {
         RequestSender {
             key: self.key,
@@ -98,8 +98,8 @@ impl CallRunner<'_> {
         }
     }
 
-    /// Runs the call to completion and writes its record. If only a timer caused this, a BYE may be
-    /// deferred (see `Cluster::hold`).
+    /// Runs the call to completion and writes its record. If only a timer has caused this run, a
+    /// BYE is deferred while this member is cut off from the majority.
     pub(crate) fn run(&mut self, trigger: Trigger, now: Instant) -> RunResult {
         let mut outputs = Vec::new();
         // Whether anything outside the SIP state has changed, so that the record must be written.
@@ -146,7 +146,7 @@ impl CallRunner<'_> {
             }
         }
 
-        has_changed |= self.call.lingering.is_some() && self.linger();
+        has_changed |= self.call.lingering.is_some() && self.update_lingering();
         has_changed |= self.update_accounting(now);
         if self.call.lingering.is_none() {
             self.call.sip.compact();
@@ -169,7 +169,8 @@ impl CallRunner<'_> {
         }
     }
 
-    /// Adds the leg of an internal dialog (SIP.md S7.2). Returns false if the call cannot take it.
+    /// Adds the leg of an *internal dialog*, which joins another call of the cluster to this one
+    /// (SIP.md S7.2). Returns false if the call cannot take it.
     pub(crate) fn add_internal_leg(&mut self, invite: &Message, flow: &Flow, now: Instant) -> bool {
         let sip = &mut self.call.sip;
         if sip
@@ -192,14 +193,17 @@ impl CallRunner<'_> {
         match effect {
             Effect::Send { flow, bytes } if bytes.starts_with(b"SIP/2.0 100 ") => {
                 match &mut self.call.pending_setup {
-                    // SIP.md S3.5: the caller must retransmit until another member knows the call.
+                    // A 100 would stop the caller's retransmissions. They must continue until
+                    // another member knows of the call, in case this one fails (SIP.md S3.5).
                     Some(setup) if !flow.is_stream() => setup.trying = Some((flow, bytes)),
                     _ => self.send_trying(flow, bytes, now),
                 }
             }
             Effect::Send { flow, bytes } => self.send(leg, flow, bytes, now),
             Effect::Ready(mut outgoing) => {
-                // SIP.md S7.2: no arbiter responds to an internal INVITE that a successor lacks.
+                // If this member fails, only a successor can respond to the INVITE of an internal
+                // dialog. Its provisional response therefore waits for replication, like a reliable
+                // one (SIP.md S7.2).
                 let is_internal = |leg: &Leg| is_internal(&leg.dialog().flow);
                 if outgoing.class == Class::Provisional
                     && self.call.sip.leg(leg).is_some_and(is_internal)
@@ -220,6 +224,7 @@ impl CallRunner<'_> {
     /// so a successor must know of the request.
     pub(crate) fn send_trying(&mut self, flow: Flow, bytes: Bytes, now: Instant) {
         let cluster = &mut self.cx.cluster;
+        // After a stall or a loss of its links, this member's knowledge of the others is outdated.
         if cluster.is_in_grace_period() {
             return; // another member may have the call
         }
@@ -266,15 +271,17 @@ impl CallRunner<'_> {
     /// Sends a leg's message, if the anti-amplification budget allows it.
     fn send(&mut self, leg: LegId, mut flow: Flow, bytes: Bytes, now: Instant) {
         if self.cx.cluster.is_out_of_service() {
-            // PROTOCOL.md rule 39: a retransmission could follow the next owner's messages.
+            // This member is cut off, and another may have taken the call over. Even a
+            // retransmission could then arrive after the new owner's messages (PROTOCOL.md rule
+            // 39).
             return self.cx.stats.rejected.count("cut_off");
         }
 
         if leg == LegId::FIRST
             && let Some(budget) = &mut self.call.send_budget
         {
-            let is_held = self.call.sip.first().holds_success();
-            if !budget.try_send(&bytes, is_held, now) {
+            let is_2xx_held = self.call.sip.first().holds_success();
+            if !budget.try_send(&bytes, is_2xx_held, now) {
                 return self.cx.stats.rejected.count("unproven");
             }
             if !bytes.starts_with(b"SIP/2.0 ") {
@@ -332,13 +339,18 @@ impl CallRunner<'_> {
         self.requests().retry_deferred(now);
         has_changed |= self.expire_deferred(now);
         if has_changed {
-            self.touch(now);
+            self.note_app_change(now);
         }
     }
 
-    /// Resends our pending requests, notifies the application unless the call has `ended`, and
-    /// rejects the incoming requests that it did not keep.
-    pub(crate) fn resume(&mut self, pending: &[PendingLeg], ended: bool, now: Instant) {
+    /// Completes a takeover. Resends our pending requests, notifies the application unless the call
+    /// has `ended`, and rejects the incoming requests that the application does not keep pending.
+    pub(crate) fn continue_after_takeover(
+        &mut self,
+        pending: &[PendingLeg],
+        ended: bool,
+        now: Instant,
+    ) {
         let first = self.call.sip.first_name();
         for leg in pending {
             self.requests().resend_requests(leg);
@@ -356,7 +368,7 @@ impl CallRunner<'_> {
     /// Updates a lingering call, which is one that may outlive its legs, after it has run to
     /// completion. Ends it once it has no leg, timer or task (PROTOCOL.md rule 28). Returns whether
     /// its record must be written.
-    fn linger(&mut self) -> bool {
+    fn update_lingering(&mut self) -> bool {
         let call = &mut *self.call;
         let Some(lingering) = &mut call.lingering else {
             return false;
@@ -372,7 +384,7 @@ impl CallRunner<'_> {
         if call.sip.is_legless() {
             call.takeover_started = None; // no UA is waiting for the first output
             if call.timers.is_empty() && call.tasks.is_idle() {
-                call.close();
+                call.end_lingering();
                 return true;
             }
         }

@@ -6,6 +6,9 @@
 //! an address that we may use. It sends a request or response over a new connection. Or it
 //! registers again, which the owner of its bindings reports to this call (F4.2). Until one of these
 //! happens, the leg's own requests wait.
+//!
+//! `Flow::is_ours` is true for a connection that we have opened, and false for one that we have
+//! accepted. A flow's `ingress` is the node that has its socket or connection.
 
 use super::in_dialog_auth::{has_same_tls_identity, is_same_source};
 use crate::shard::context::ShardContext;
@@ -104,14 +107,14 @@ impl FlowRepair<'_> {
         };
 
         let flows = self.cx.flows(self.key);
-        let known = &leg.dialog().flow;
-        let needs_connection = leg.is_disconnected() || flows.is_connection_unusable(known);
+        let dialog_flow = &leg.dialog().flow;
+        let needs_connection = leg.is_disconnected() || flows.is_connection_unusable(dialog_flow);
         let is_same_ua = || {
-            known.transport() == flow.transport()
-                && is_same_source(known, flow)
-                && has_same_tls_identity(known, flow)
+            dialog_flow.transport() == flow.transport()
+                && is_same_source(dialog_flow, flow)
+                && has_same_tls_identity(dialog_flow, flow)
         };
-        if needs_connection && known.id() != flow.id() && is_same_ua() {
+        if needs_connection && dialog_flow.id() != flow.id() && is_same_ua() {
             self.cx
                 .stats
                 .count_reconnect("request", leg.disconnected_for(now));
@@ -156,7 +159,7 @@ impl FlowRepair<'_> {
         };
 
         let next = addresses[(current + 1) % addresses.len()];
-        let out_flow = self.cx.flows(self.key).flow_near(silent, next);
+        let out_flow = self.cx.flows(self.key).similar_flow_to(silent, next);
         if let (Some(out_flow), Some(leg)) = (out_flow, self.sip.leg_mut(id)) {
             leg.try_server(out_flow);
         }
@@ -169,8 +172,8 @@ impl FlowRepair<'_> {
         leg.is_some_and(|leg| flows.resolves_to_cluster(leg.dialog(), target.address))
     }
 
-    /// Keeps the requests of each leg whose Contact names the cluster, or a trunk that is not its
-    /// own, on the leg's flow (SIP.md S6). An inbound connection is used in any case.
+    /// Keeps the requests of each leg whose Contact names the cluster, or a trunk from which the
+    /// leg has not come, on the leg's flow (SIP.md S6). An inbound connection is used in any case.
     fn ignore_unusable_contacts(&mut self) {
         let flows = self.cx.flows(self.key);
         for leg in self.sip.legs_mut() {
@@ -294,9 +297,9 @@ impl FlowRepair<'_> {
     }
 
     /// Returns a flow to the first target that is not known to be down. A reconnect must keep the
-    /// transport that its messages were built for, and pass the source check of FLOWS.md F6.5. For
-    /// a new hop, returns `None` if the current server is among the targets. It never returns a
-    /// flow to the cluster itself.
+    /// transport that the leg's messages were built for, and only a trusted UA may name another
+    /// address than its own (FLOWS.md F6.5). For a new hop, returns `None` if the current server is
+    /// among the targets. It never returns a flow to the cluster itself.
     fn flow_to_first(
         &self,
         id: LegId,
@@ -328,8 +331,8 @@ impl FlowRepair<'_> {
     }
 
     /// Detects connections that were lost with their member, which nothing reports. If the member
-    /// is only silent, watches the UAs' registrations, since they may move before membership
-    /// reacts.
+    /// has only stopped responding, watches the UAs' registrations, because the UAs may reconnect
+    /// elsewhere before that member is declared down.
     pub(crate) fn detect_lost_flows(&mut self, now: Instant) {
         for leg in self.sip.legs_mut() {
             let gone = leg.connections().into_iter();
@@ -390,9 +393,9 @@ impl FlowRepair<'_> {
         let cx = &mut *self.cx;
         let key = self.key;
         for binding in phones {
-            // `is_there` is false once the binding's connection is known to be closed. For a reset,
-            // silence of its member is enough: it has no effect while that member is alive and has
-            // the address.
+            // `is_there` is false once the binding's connection is known to be closed. A reset is
+            // requested as soon as the connection's member stops responding. That is safe, because
+            // the reset has no effect while that member is alive and has the address.
             if binding.is_there && cx.flows(key).is_connection_unusable(&binding.flow) {
                 cx.sender().request_reset(&binding.flow, Some(key));
             }
@@ -416,7 +419,7 @@ impl FlowRepair<'_> {
             let has_own_flow = |leg: &Leg| leg.dialog().flow.is_stream() || leg.is_direct();
 
             // A binding that `succeeds` the leg's flow comes from a restarted UA, or from another
-            // with the same instance ID. Either would respond with 481, so the original UA gets
+            // UA with the same instance ID. Either would respond with 481, so the original UA gets
             // time to return first (FLOWS.md F4.5).
             let wait = self.cx.apps.flow_wait_time();
             let given_up = |leg: &Leg| {

@@ -5,6 +5,10 @@
 //! at its INVITE or at its answer (SIP.md S4). It gets one earlier if a successor would need it, as
 //! for outgoing legs, tasks or a CDR. From then on, every change is written. `Cluster::is_early`
 //! means that a call has no record yet, and is unrelated to early dialogs.
+//!
+//! A *lingering* call is one that its application may keep after all its legs have ended. An
+//! INVITE's *reservation* decides which call continues if several members have started one for that
+//! INVITE (SIP.md S3.1).
 
 use super::CallRunner;
 use crate::shard::call_state::ActiveCall;
@@ -90,7 +94,8 @@ impl CallRunner<'_> {
         let has_no_record = self.cx.cluster.is_early(self.key);
         let call = &mut *self.call;
         if call.pending_setup.is_some() && has_no_record {
-            // SIP.md S3.1: a successor would respond to an INVITE that another call may own.
+            // The reservation is undecided. With a record, a successor could respond to an INVITE
+            // that another member's call has won (SIP.md S3.1).
             return RecordWrite::Skipped;
         }
 
@@ -103,7 +108,8 @@ impl CallRunner<'_> {
         let is_recorded =
             replicates_early || !has_no_record || self.cx.cluster.is_unreplicated(self.key);
 
-        // A successor that responds to the caller must know of the ringing outgoing legs.
+        // A successor that responds to the caller must know of the ringing outgoing legs. A *plain*
+        // call has only its incoming leg.
         let is_needed_by_successor =
             call.sip.is_confirmed() || !call.sip.is_plain() || !call.tasks.is_empty();
 
@@ -122,10 +128,11 @@ impl CallRunner<'_> {
             return RecordWrite::Deferred;
         }
 
-        // An answer that a timer or a task has caused is written before the call has run.
+        // After a timer or a task, the record is written before the call has run. An answer that
+        // they have caused is therefore not in the accounting yet.
         let age_ms = self.age_ms(now);
         self.call.accounting.update_answer(&self.call.sip, age_ms);
-        let AppState { bytes, has_faulted } = self.app_state();
+        let AppState { bytes, has_faulted } = self.encode_app_state_or_fault();
         let end = ending(self.call);
         let state = self.call.encode(wire, bytes, now);
         self.cx.cluster.replicate(self.key, state, end, now);
@@ -144,7 +151,7 @@ impl CallRunner<'_> {
 
     /// Encodes the application's state. If it is too large, ends the call and returns the reset
     /// state. That happens once; afterwards the size is not checked.
-    pub(crate) fn app_state(&mut self) -> AppState {
+    pub(crate) fn encode_app_state_or_fault(&mut self) -> AppState {
         let app_state = self.call.app_state();
         if app_state.len() <= APP_STATE_BYTES_MAX || self.call.faulted {
             return AppState {
@@ -188,7 +195,7 @@ impl CallRunner<'_> {
     }
 
     /// Records a change to the application's state or timers that no SIP event caused.
-    pub(crate) fn touch(&mut self, now: Instant) {
+    pub(crate) fn note_app_change(&mut self, now: Instant) {
         if let Some(lingering) = &mut self.call.lingering {
             // Defer the write, or a successor would find ended legs whose events the application
             // has not received.
@@ -223,10 +230,11 @@ impl CallRunner<'_> {
         }
     }
 
-    /// Ends a denied call that already has replicas, so that they discard it.
-    pub(crate) fn abandon(&mut self, now: Instant) {
+    /// Ends a call whose reservation was denied, and replicates that end so that its replicas
+    /// discard it.
+    pub(crate) fn replicate_denied_end(&mut self, now: Instant) {
         self.call.sip.abandon();
-        self.call.close();
+        self.call.end_lingering();
         self.call.accounting.cdr = None; // the call that won has the CDR
 
         let wire = self.cx.node.common_wire();
@@ -237,11 +245,13 @@ impl CallRunner<'_> {
     }
 }
 
-/// Returns whether a UA or only a timer ended the call (PROTOCOL.md rule 22).
+/// Returns whether the call has ended, and whether a UA has requested or confirmed that. After a
+/// partition, an end by a UA normally prevails over another owner's state, whereas a timeout may
+/// merely show that this member was cut off (PROTOCOL.md rule 22).
 fn ending(call: &ActiveCall) -> Ending {
     match (call.sip.ended(), call.sip.is_end_shared()) {
         (None, _) => Ending::No,
-        // A UA ends only its own leg of a lingering call (rule 29).
+        // A UA ends only its own leg of a lingering call, and never the call itself (rule 29).
         (Some(_), _) if call.lingering.is_some() => Ending::ByTime,
         (Some(_), false) => Ending::ByTime,
         (Some(_), true) => Ending::ByPhone,

@@ -1,6 +1,6 @@
 //! Sends a call's requests: its own, such as ACK, PRACK, NOTIFY, refreshes and BYE, and those of
-//! its application. Each waits until the CSeq lease covers it. The application's also wait while an
-//! offer is outstanding.
+//! its application. Each request waits until the CSeq lease covers it. The application's requests
+//! also wait while an offer is outstanding.
 //!
 //! The *lease* is a block of CSeq numbers that is replicated in advance (PROTOCOL.md rule 23). A
 //! successor continues above it, so it never reuses a number that this owner may have sent. A leg
@@ -89,7 +89,7 @@ impl RequestSender<'_> {
         };
 
         let ended = |leg: &Leg| leg.ended().is_some();
-        // PROTOCOL.md rule 23: a BYE need not wait
+        // A BYE does not wait for the lease (PROTOCOL.md rule 23).
         let is_bye = self.sip.leg(id).is_some_and(ended);
         if !is_bye && !self.lease_allows(id) {
             if let Some(leg) = self.sip.leg_mut(id) {
@@ -188,7 +188,7 @@ impl RequestSender<'_> {
             && self.cx.peers.is_overloaded(target.address)
         {
             tracing::info!(key = ?self.key, %target, "skipping a target during its Retry-After");
-            self.cx.explain(
+            self.cx.trace_warning(
                 self.key,
                 format!("it skipped {target} during the Retry-After of its 503"),
             );
@@ -213,7 +213,7 @@ impl RequestSender<'_> {
         if let Err(error) = sent {
             tracing::warn!(?key, %error, "cannot send an INVITE; the leg ends");
             self.cx
-                .explain(key, format!("it cannot send an INVITE: {error}"));
+                .trace_warning(key, format!("it cannot send an INVITE: {error}"));
         }
         true
     }
@@ -315,7 +315,9 @@ impl RequestSender<'_> {
                 continue;
             };
 
-            // SIP.md S4: no nonce is inherited.
+            // The previous owner's digest state is not replicated. If we have a login for the
+            // recipient, the request is therefore sent without credentials, to be challenged again
+            // (SIP.md S4).
             let leg = self.sip.leg(pending.id);
             let to = leg
                 .and_then(|leg| next_hop(leg.dialog()).address())
@@ -344,14 +346,15 @@ impl RequestSender<'_> {
         let leg = self.sip.leg(id);
         let used = leg.map_or(0, |leg| leg.dialog().local_seq);
         let next = used.max(self.cseq_floor).saturating_add(1);
-        let (lease, is_known) = self.cx.cluster.lease(self.key);
+        let (lease, is_acknowledged) = self.cx.cluster.lease(self.key);
         if next >= lease {
             self.cx.cluster.extend_lease(self.key);
         }
-        is_known && next <= lease
+        is_acknowledged && next <= lease
     }
 
-    /// Returns the flow, sealed branch and CSeq floor for the leg's next request.
+    /// Returns the flow, Via branch and CSeq floor for the leg's next request. The branch contains
+    /// the encrypted call key, by which any member can route the response.
     fn egress(&mut self, id: LegId) -> Option<Egress> {
         let leg = self.sip.leg(id)?;
         let dialog = leg.dialog();
@@ -394,7 +397,8 @@ impl RequestSender<'_> {
         let target = flows.keep_transport(&origin, &leg.dialog().local_uri, &name, target);
         let peer = peer_of_leg(self.cx, self.peers, id, &name, target.address);
         let identity = peer.and_then(|peer| peer.identity.as_deref());
-        egress.flow = flows.flow_as(identity, Some(&leg.dialog().flow), target, &name)?;
+        egress.flow =
+            flows.flow_with_identity(identity, Some(&leg.dialog().flow), target, &name)?;
 
         if let Some(peer) = peer.filter(|peer| peer.udp_max.is_some())
             && let Some(size) = leg.invite_size(&egress)

@@ -1,8 +1,9 @@
 //! Sends the in-dialog probes of the server monitor, and reports the redials that follow.
 //!
 //! A probe is an OPTIONS request that shows whether a server still has a leg's dialog (SIP.md S11).
-//! It is sent like a request of the application, but under a reserved mark, by which its response
-//! is intercepted. The result is left in the call for the monitor to collect.
+//! It is sent like a request of the application, but under a reserved *mark*, which is the number
+//! that identifies a request's response. The response is intercepted by that mark. The result is
+//! left in the call for the monitor to collect.
 
 use super::CallRunner;
 use super::requests::DEFER_TIMEOUT;
@@ -17,8 +18,9 @@ const PROBE_MARK: u32 = u32::MAX - 1;
 const RETRANSMISSION_TIME: Duration = Duration::from_millis(1_600);
 
 impl CallRunner<'_> {
-    /// Takes a request that is being retransmitted as the leg's probe, if there is one. A server
-    /// that continues after a stall would reject it if an OPTIONS arrived first.
+    /// Uses a request that is being retransmitted as the leg's probe, and returns whether it does.
+    /// A new OPTIONS has a higher CSeq. If it reached a stalled server first, the server would
+    /// reject the earlier request when it continues.
     pub(crate) fn probe_by_open_request(&mut self, leg: LegId, now: Instant) -> bool {
         let is_open = self.call.sip.leg(leg).is_some_and(Leg::is_retransmitting)
             && self
@@ -40,7 +42,8 @@ impl CallRunner<'_> {
             body: None,
         };
 
-        // A probe that overtakes a request, or its retransmission, makes the server reject that.
+        // A probe that overtakes a request, or its retransmission, makes the server reject that
+        // request for its CSeq.
         let is_recent = |at: Instant| now.since(at) < RETRANSMISSION_TIME;
         let is_open = self.call.sip.leg(leg).is_some_and(Leg::has_open_request);
         let may_overtake = self.cx.cluster.is_holding(self.key)
@@ -57,7 +60,8 @@ impl CallRunner<'_> {
             .is_ok()
     }
 
-    /// Records when the leg's probe was sent. `None` means that it has not left the gate yet.
+    /// Records when the leg's probe was sent. `None` means that it has not been sent yet, as while
+    /// it waits for replication.
     fn set_probe_time(&mut self, leg: LegId, sent_at: Option<Instant>) {
         let times = &mut self.call.probes_sent_at;
         let sip = &self.call.sip;

@@ -1,8 +1,9 @@
 //! Determines why a call ended and who ended it, and collects the data of its CDR.
 //!
 //! The call's *main leg* is its incoming leg or, if callring originated the call, the outgoing leg
-//! that answered first. Its answer and its end are the call's. Anything that may end that leg is
-//! noted as a *cause*, and the cause that fits becomes the outcome when the leg ends.
+//! that answered first. The call counts as answered and as ended when that leg is. Anything that
+//! may end that leg is noted as a *cause*, and the cause that fits becomes the outcome when the leg
+//! ends.
 //!
 //! A cause with a status explains only a rejection with that status: a busy callee explains the 486
 //! that the caller gets. A cause without one, such as a hang-up on another leg, explains any end.
@@ -24,7 +25,8 @@ use callring_sip::message::Message;
 use callring_sip::method::Method;
 
 /// In a record, the accounting is a pseudo-entry of the list of peers under this leg ID, which no
-/// leg has. Members that do not know it can therefore still take the call over.
+/// leg has. A member of an earlier release, which has no accounting, can therefore still decode the
+/// record and take the call over.
 const ACCOUNTING_ENTRY: LegId = LegId::NONE;
 
 /// The maximum number of causes that are remembered.
@@ -35,15 +37,16 @@ const TRANSFERS_TAG: Tag = 1;
 /// The maximum length of a text in a CDR, in bytes.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// An answer that is held for this many milliseconds is dated again when it is sent.
+/// If an answer waits this many milliseconds for replication, the call counts as answered only from
+/// the time at which the answer is sent.
 const ANSWER_HOLD_MS: u32 = 100;
 
 /// Milliseconds from the start of a call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallAges {
     pub(crate) now_ms: u32,
-    /// Until this member received the input that is being processed. A BYE ends the billed time
-    /// then, even if it has waited for a takeover.
+    /// The call's age when this member received the input that is being processed. A BYE ends the
+    /// billed time at that age, even if it has then waited for a takeover.
     pub(crate) input_ms: u32,
 }
 
@@ -118,7 +121,8 @@ pub(crate) struct CdrState {
     pub(crate) partial: bool,
     /// Set when the call has ended.
     pub(crate) delivery: Option<Delivery>,
-    /// Whether this owner has submitted the CDR to the gate.
+    /// Whether this owner has queued the CDR as an output, which is delivered once it is
+    /// replicated.
     #[serde(skip)]
     pub(crate) submitted: bool,
 }
@@ -128,7 +132,8 @@ pub(crate) struct CdrState {
 pub(crate) struct Delivery {
     /// One bit for each sink that has not confirmed the CDR.
     pub(crate) pending: u8,
-    /// The owner at the end, and its number of takeovers. Every repeated delivery has the same.
+    /// The owner at the end, and its number of takeovers. They are stored so that a successor
+    /// repeats exactly the same CDR.
     pub(crate) node: String,
     pub(crate) takeovers: u32,
 }
@@ -143,7 +148,7 @@ struct OutgoingLeg {
 }
 
 /// Shortens a text to [`TEXT_BYTES_MAX`].
-pub(crate) fn bounded(text: &str) -> String {
+pub(crate) fn truncate_text(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
 }
 
@@ -151,9 +156,9 @@ pub(crate) fn bounded(text: &str) -> String {
 fn read_dialog(parties: &mut CdrLeg, leg: &Leg) {
     let dialog = leg.dialog();
     let (from, to) = from_and_to(dialog);
-    parties.call_id = bounded(&dialog.call_id);
-    parties.from = bounded(&uri_of(from));
-    parties.to = bounded(&uri_of(to));
+    parties.call_id = truncate_text(&dialog.call_id);
+    parties.from = truncate_text(&uri_of(from));
+    parties.to = truncate_text(&uri_of(to));
 
     // An incoming leg keeps its first address.
     if leg.is_outgoing() || parties.address.is_none() {
@@ -245,7 +250,8 @@ impl CdrState {
         }
     }
 
-    /// Returns the entry `id`, after copying the parties from `leg` unless it has been answered.
+    /// Returns the entry of the leg `id`. Unless the entry is marked as answered, first copies the
+    /// parties from `leg` into it.
     fn refresh_outgoing(&mut self, id: LegId, leg: Option<&Leg>) -> Option<&mut OutgoingLeg> {
         let entry = self.outgoing.iter_mut().find(|entry| entry.id == id)?;
         if !entry.answered
@@ -283,12 +289,12 @@ impl Accounting {
             read_dialog(&mut parties, leg);
             if leg.is_outgoing() {
                 if coverage == CdrCoverage::Complete {
-                    parties.uri = Some(bounded(&leg.dialog().remote_target));
+                    parties.uri = Some(truncate_text(&leg.dialog().remote_target));
                 }
                 cdr.add_outgoing(id, parties);
             } else if Some(id) == incoming {
                 let invite = leg.open_invite();
-                parties.uri = invite.map(|(_, invite)| bounded(invite.request_uri()));
+                parties.uri = invite.map(|(_, invite)| truncate_text(invite.request_uri()));
                 cdr.incoming = Some(parties);
             }
         }
@@ -338,7 +344,7 @@ impl Accounting {
     }
 
     /// Notes a cause. With a `status`, it replaces an earlier one for that status.
-    pub(crate) fn note(&mut self, status: Option<u16>, outcome: Outcome) {
+    pub(crate) fn note_cause(&mut self, status: Option<u16>, outcome: Outcome) {
         // Without a status, the first cause stands: the others are its consequences.
         let is_later = status.is_none() && self.cause(None).is_some();
         if self.end.is_some() || is_later {
@@ -371,8 +377,8 @@ impl Accounting {
         self.causes.retain(|cause| cause.status.is_some());
         if let Some(cdr) = &mut self.cdr {
             let parties = CdrLeg {
-                from: bounded(&uri_of(&dial.from)),
-                uri: Some(bounded(&dial.target)),
+                from: truncate_text(&uri_of(&dial.from)),
+                uri: Some(truncate_text(&dial.target)),
                 ..CdrLeg::default()
             };
             cdr.add_outgoing(id, parties);
@@ -414,8 +420,8 @@ impl Accounting {
             return;
         };
 
-        transfer.by = bounded(&transfer.by);
-        transfer.to = bounded(&transfer.to);
+        transfer.by = truncate_text(&transfer.by);
+        transfer.to = truncate_text(&transfer.to);
         transfer.at_ms = millis(age);
         transfer.leg = if transfer.status < 300 {
             cdr.outgoing().cloned()
@@ -440,14 +446,14 @@ impl Accounting {
             None => None,
         };
         if let Some(parties) = parties {
-            parties.peer = Some(bounded(peer));
+            parties.peer = Some(truncate_text(peer));
         }
     }
 
     /// Notes the application's request to hang up one leg, or with `None` all legs.
     pub(crate) fn on_hang_up(&mut self, id: Option<LegId>) {
         if id.is_none() || self.main.is_none_or(|main| Some(main) == id) {
-            self.note(None, Reason::Hangup.by(EndedBy::Application));
+            self.note_cause(None, Reason::Hangup.by(EndedBy::Application));
         }
     }
 
@@ -455,7 +461,8 @@ impl Accounting {
     pub(crate) fn on_event(&mut self, sip: &SipCall, id: LegId, event: &Event, ages: CallAges) {
         let leg = sip.leg(id);
         match event {
-            // Mark 0 identifies the response to the leg's initial INVITE.
+            // `mark` is the application's number for a request. 0 identifies the response to the
+            // leg's initial INVITE.
             Event::Response {
                 mark: 0,
                 method: Method::Invite,
@@ -463,7 +470,7 @@ impl Accounting {
             } if leg.is_some_and(Leg::is_outgoing) => {
                 if !leg.is_some_and(Leg::has_received_2xx) {
                     let (status, outcome) = dial_failure(leg, message.as_ref());
-                    return self.note(Some(status), outcome);
+                    return self.note_cause(Some(status), outcome);
                 }
 
                 self.main.get_or_insert(id);
@@ -518,10 +525,10 @@ impl Accounting {
         if self.main == Some(id) {
             self.finish(leg_outcome, status.unwrap_or(0), age_ms);
         } else if answered && let Some(outcome) = leg_outcome {
-            self.note(None, outcome);
+            self.note_cause(None, outcome);
         } else if is_transport_failure {
             // RFC 3261 8.1.3.1: a transport failure counts as a 503.
-            self.note(Some(503), Reason::Unreachable.by(EndedBy::Callring));
+            self.note_cause(Some(503), Reason::Unreachable.by(EndedBy::Callring));
         }
     }
 
@@ -548,8 +555,8 @@ impl Accounting {
         }
     }
 
-    /// Takes the answer that another owner of the call has sent, if it precedes this one's answer
-    /// and end (PROTOCOL.md rule 22).
+    /// Adopts the time of an answer that another owner of the call has sent during a partition, if
+    /// it is earlier than the answer or end that is recorded here (PROTOCOL.md rule 22).
     pub(crate) fn note_earlier_answer(&mut self, age_ms: u32) {
         let first = self.answered_ms.or(self.end.map(|end| end.at_ms));
         if first.is_some_and(|first| age_ms < first) {

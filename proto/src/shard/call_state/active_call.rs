@@ -6,6 +6,11 @@
 //! its end. Its first byte is the version: 1 is [`StateV1`], 2 is [`StateV2`] with optional
 //! trailing sections, and 3 is the same compressed. Times are stored as durations, because the
 //! members' clocks differ.
+//!
+//! A call *hibernates* while it is idle: only its encoded state is kept. A *lingering* call is one
+//! that its application may keep after all its legs have ended. The *gate* holds outputs until the
+//! state behind them is replicated (output commit). A *probe* is an in-dialog OPTIONS that shows
+//! whether a server still has a dialog.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -59,12 +64,14 @@ pub(crate) struct ActiveCall {
     pub(crate) accounting: Accounting,
     /// Set if the call may outlive its legs.
     pub(crate) lingering: Option<Box<Lingering>>,
-    /// Local CSeq numbers start above this (PROTOCOL.md rule 23).
+    /// Local CSeq numbers start above this, because a previous owner may have used the numbers up
+    /// to it (PROTOCOL.md rule 23).
     pub(crate) cseq_floor: u32,
     /// Timer-driven actions are deferred until then, because this member is cut off from the
     /// majority.
     pub(crate) postponed: Option<Instant>,
-    /// Set until the INVITE reservation is granted.
+    /// Set until the INVITE's reservation is granted, which confirms that no other member has a
+    /// call for the same INVITE (SIP.md S3.1).
     pub(crate) pending_setup: Option<Box<PendingSetup>>,
     /// The anti-amplification budget, until the caller's address is validated.
     pub(crate) send_budget: Option<Box<SendBudget>>,
@@ -76,19 +83,21 @@ pub(crate) struct ActiveCall {
     pub(crate) ended_peers: Vec<(LegId, String)>,
     /// The authenticated leg and its user: see [`callring_app::Source::user`].
     pub(crate) user: Option<Box<(LegId, String)>>,
-    /// The previous owner's pending requests that the application has kept.
+    /// The received requests that the previous owner left without a response, and that the
+    /// application has chosen to keep pending after the takeover.
     pub(crate) resumed_requests: Vec<(LegId, RequestId)>,
     /// How often the timers were processed again at one instant, to detect one that stays due.
     pub(crate) timer_rounds: InstantCount<u8>,
     /// Whether the application has faulted. It receives no further events.
     pub(crate) faulted: bool,
-    /// Whether this member has sent the caller anything, after which it stops retransmitting.
+    /// Whether this member has sent the caller anything, after which the caller stops
+    /// retransmitting.
     pub(crate) has_responded: bool,
     /// When the gate released the latest OPTIONS of each leg, unless another is waiting.
     pub(crate) probes_sent_at: Vec<(LegId, Instant)>,
-    /// When it released the latest other request.
+    /// When the gate released the latest request other than OPTIONS.
     pub(crate) request_sent_at: Option<Instant>,
-    /// Why the application rejected the last signal.
+    /// Why the application rejected the last signal (a message from outside SIP).
     pub(crate) signal_rejection: Option<SignalRejection>,
     /// The application's requests that cannot be sent yet.
     pub(crate) deferred: Vec<DeferredRequest>,
@@ -121,7 +130,8 @@ pub(crate) enum ProbeResult {
     Lost,
 }
 
-/// An application request that waits for its CSeq lease or for an outstanding offer.
+/// An application request that waits for the answer to an outstanding offer, or for its CSeq
+/// *lease*: a block of CSeq numbers that must be replicated before it is used.
 pub(crate) struct DeferredRequest {
     pub(crate) leg: LegId,
     /// The number by which the application recognises the response.
@@ -129,7 +139,8 @@ pub(crate) struct DeferredRequest {
     pub(crate) request: InDialogRequest,
     /// When the request times out.
     pub(crate) until: Instant,
-    /// When to check the lease again, if the request waits for that. No input marks the moment.
+    /// When to check the lease again, if the request waits for that. The call receives no event
+    /// when the lease is acknowledged, so it has to poll.
     pub(crate) retry_at: Option<Instant>,
 }
 
@@ -150,7 +161,7 @@ pub(crate) struct StateV1 {
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StateV2 {
     pub(crate) base: StateV1,
-    /// What version 1 lacks of the first leg.
+    /// The fields of the first leg that version 1 lacks.
     pub(crate) more: LegSnapshotExt,
     /// All further legs.
     pub(crate) legs: OtherLegsSnapshot,
@@ -311,9 +322,10 @@ impl ActiveCall {
         self.app.encode(self.state.as_ref())
     }
 
-    /// Encodes the call as its record's state, in the layout for wire version `wire`. Version 1
-    /// omits what it cannot represent. A call with outgoing legs or a subscription needs at least
-    /// version 2, so only members that support that can take it over.
+    /// Encodes the call as its record's state, in the layout for version `wire` of the protocol
+    /// between nodes. Version 1 omits what it cannot represent. A call with outgoing legs or a
+    /// subscription needs at least version 2, so only members that support version 2 can take it
+    /// over.
     pub(crate) fn encode(&self, wire: u8, app_state: Vec<u8>, now: Instant) -> Bytes {
         // Rounding down would let a timer fire early after a takeover.
         let round_up = Duration::from_nanos(999_999);
@@ -328,14 +340,16 @@ impl ActiveCall {
 
         let mut out = Vec::with_capacity(1_024);
         let app_version = self.app.state_version();
+        // A *plain* call consists only of its original incoming leg.
         let is_plain = self.sip.is_plain() && !self.sip.is_subscription();
         let mut peers = self.peers.clone();
         peers.extend(self.accounting.encode(self.sip.ended().is_some()));
-        let is_bare = self.tasks.is_empty() && peers.is_empty() && self.lingering.is_none();
-        let fits_v1 = is_plain && is_bare && app_version == 1;
+        let has_no_extras = self.tasks.is_empty() && peers.is_empty() && self.lingering.is_none();
+        let fits_v1 = is_plain && has_no_extras && app_version == 1;
         let min_version = if fits_v1 { 1 } else { UNCOMPRESSED_VERSION };
 
-        // Compress only established calls and final tombstones: other states are soon replaced.
+        // Compress only the state of an established call, and the last state of an ended one. Any
+        // other state is soon replaced.
         let is_up = |leg: &Leg| leg.dialog().stage == DialogState::Confirmed && !leg.is_unacked();
         let established = self
             .sip
@@ -393,9 +407,9 @@ impl ActiveCall {
         }
     }
 
-    /// Ends a lingering call and clears its state, because its tombstone may be retained for a long
-    /// time.
-    pub(crate) fn close(&mut self) {
+    /// Ends a lingering call and clears its state, because its final record (its tombstone) may be
+    /// retained for a long time.
+    pub(crate) fn end_lingering(&mut self) {
         if let Some(lingering) = &mut self.lingering {
             lingering.has_ended = true;
             lingering.is_dirty = false;
@@ -410,7 +424,7 @@ impl ActiveCall {
     }
 
     /// Returns whether an idempotent originate request created the call.
-    pub(crate) fn is_originated_once(&self) -> bool {
+    pub(crate) fn is_from_idempotent_request(&self) -> bool {
         let lingering = self.lingering.as_ref();
         lingering.is_some_and(|lingering| lingering.ticket.is_some())
     }

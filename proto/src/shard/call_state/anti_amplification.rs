@@ -6,7 +6,8 @@
 //! retransmitted (RFC 3261 13.3.1.4). Our requests go where our responses go, whatever Contact and
 //! Record-Route specify.
 //!
-//! The budget is not replicated: such a call ends within 64*T1 of being answered.
+//! The budget is not replicated, because a call whose caller is never validated ends within 64*T1
+//! of being answered.
 
 use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
@@ -70,14 +71,14 @@ impl SendBudget {
         message.to_tag().is_some() || !message.is_request()
     }
 
-    /// Returns whether the message may be sent, and charges it. `is_held` means that the 2xx waits
-    /// for a PRACK, so the provisional response gets its allowance. Otherwise one lost datagram
-    /// would fail an answered call.
-    pub(crate) fn try_send(&mut self, bytes: &[u8], is_held: bool, now: Instant) -> bool {
+    /// Returns whether the message may be sent, and charges it. `is_2xx_held` means that the 2xx
+    /// waits for a PRACK. A provisional response is then retransmitted outside the budget, as the
+    /// 2xx would be. Otherwise one lost datagram would fail an answered call.
+    pub(crate) fn try_send(&mut self, bytes: &[u8], is_2xx_held: bool, now: Instant) -> bool {
         let status = bytes.strip_prefix(b"SIP/2.0 ");
         // The first digit of the status code, or `None` for a request.
         let class = status.and_then(|status| status.first());
-        let counts_as_success = class == Some(&b'2') || (is_held && class == Some(&b'1'));
+        let counts_as_success = class == Some(&b'2') || (is_2xx_held && class == Some(&b'1'));
         if counts_as_success && self.success_sends < SUCCESS_SENDS_MAX {
             self.success_sends += 1;
             return true;

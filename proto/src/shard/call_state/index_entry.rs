@@ -17,19 +17,20 @@ pub(crate) struct SourceHash(pub(crate) u32);
 pub(crate) struct IndexEntry {
     /// The INVITE's transaction key, while the transaction exists.
     pub(crate) invite: Option<TransactionKey>,
-    /// The transaction's outcome, as last reported to the holders of its reservation.
+    /// The transaction's outcome, as last reported to the *arbiters*. Those are the members that
+    /// remember the transaction, so that a retransmitted INVITE starts no second call.
     pub(crate) reported_outcome: Option<InviteOutcome>,
     /// The source whose count of calls in setup includes the call. `None` once the call is
     /// established.
     pub(crate) setup_source: Option<SourceHash>,
-    /// Whether the per-position and per-peer counts include the call.
+    /// Whether the call counts of its hash ring position and of its peers include the call.
     pub(crate) is_counted: bool,
-    /// Whether the call is counted as legless.
+    /// Whether the call is counted among those that continue without a leg.
     pub(crate) is_legless: bool,
     /// Whether the cluster layer was notified of a pending request or task.
     pub(crate) is_busy: bool,
     /// The hash of the source that started the call, or 0 for an originated call.
-    pub(crate) caller: u32,
+    pub(crate) caller_hash: u32,
     /// The call's entry in the deadline index.
     pub(crate) deadline: Option<Instant>,
     /// Since when the call has been idle.

@@ -17,8 +17,8 @@ const BUFFERED_MAX: usize = 4;
 /// The state of a call whose INVITE reservation has not been granted yet.
 #[derive(Default)]
 pub(crate) struct PendingSetup {
-    /// The INVITE and its flow, to forward if another call wins. `None` if the caller already knows
-    /// of this call.
+    /// The INVITE and its flow, to forward if another call wins. `None` if the reservation had been
+    /// granted and is being checked again, so that the caller may already know this call's To tag.
     pub(crate) invite: Option<(Flow, Bytes)>,
     /// The outputs held back, each with what caused it.
     pub(crate) held: Vec<(GatedOutput, Trigger)>,

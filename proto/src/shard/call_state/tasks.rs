@@ -1,9 +1,10 @@
-//! The durable tasks of a call. A task is an output, and its outcome is accepted once (PROTOCOL.md
-//! rule 24).
+//! The durable tasks of a call. A task may run more than once, but its outcome is accepted only
+//! once (PROTOCOL.md rule 24).
 //!
 //! A task is work that the runtime does for the application, such as an HTTP request. It is written
-//! to the record first, and starts when the gate releases it. It stays in the record until its
-//! outcome arrives, so a successor runs it again.
+//! to the record first, and starts only once that record is replicated. Until then the *gate*,
+//! which is the queue of outputs that wait for replication, holds it. It stays in the record until
+//! its outcome arrives, so a successor runs it again.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +13,7 @@ use callring_base::limits::{TASK_BYTES_MAX, TASKS_PER_CALL_MAX};
 use callring_base::task::{Task, TaskError, TaskId, TaskOutcome};
 use callring_base::time::{Duration, Instant, millis};
 
-/// How long after a task's timeout the core waits for the runtime to report it.
+/// How long after a task's timeout the shard waits for the runtime to report that timeout.
 const TIMEOUT_GRACE: Duration = Duration::from_secs(1);
 
 /// In a record, prefixes the name of a task whose payload is built from the state.

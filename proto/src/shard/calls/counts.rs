@@ -13,8 +13,8 @@ use callring_app::Apps;
 use callring_base::map::{KeyedState, Map};
 use callring_base::time::{Duration, Instant};
 
-/// A limit of at least this many calls per shard is split. The random imbalance is then at most a
-/// tenth.
+/// A limit of at least this many calls per shard is divided evenly among the shards instead. The
+/// random imbalance between them is then at most a tenth.
 const SPLIT_LIMIT_MIN: u32 = 500;
 /// The interval between full reports. They repair updates that an overloaded shard has dropped.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(5);

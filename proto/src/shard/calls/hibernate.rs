@@ -2,6 +2,9 @@
 //!
 //! A hibernated call exists only as the serialised state in its record. It is resumed by the
 //! decoder that a takeover uses, so every long call exercises that path.
+//!
+//! Ended calls leave the table here too. A *tombstone* is the record of an ended call. The *gate*
+//! holds outputs until the state behind them is replicated (output commit).
 
 use super::table::HibernatedCall;
 use super::{CallsHandler, Drive};
@@ -54,6 +57,7 @@ impl CallsHandler<'_> {
         };
 
         // A call that is over, has no record and has no output at the gate leaves nothing behind.
+        // `is_early` means that the call has never been replicated.
         let has_no_record = || cluster.is_early(key);
         if call.sip.is_over() && has_no_record() && !cluster.is_holding(key) {
             self.cx.cluster.forget(key);
@@ -90,8 +94,8 @@ impl CallsHandler<'_> {
         let call = self.calls.get(key);
         let dialogs = Vec::from_iter(call.iter().flat_map(|call| call.sip.dialog_hashes()));
         if call.is_some_and(|call| call.index.invite.is_some()) {
-            // The INVITE may still be retransmitted, so the reservation's holders must know that it
-            // is over.
+            // The INVITE may still be retransmitted. The members that remember its transaction (the
+            // arbiters of SIP.md S3.1) must therefore learn that it has terminated.
             self.cx
                 .cluster
                 .report_invite_outcome(key, InviteOutcome::Over, now);
@@ -113,7 +117,7 @@ impl CallsHandler<'_> {
         };
 
         // A state that cannot be decoded would lose the call when it is resumed.
-        let app_state = runner.app_state();
+        let app_state = runner.encode_app_state_or_fault();
         if app_state.has_faulted || !runner.verify_round_trip(&app_state.bytes) {
             return Hibernation::Faulty;
         }
@@ -158,7 +162,7 @@ impl CallsHandler<'_> {
         }
     }
 
-    /// Uncounts a hibernated call that has left this shard.
+    /// Removes a hibernated call that has left this shard from the counters and indexes.
     pub(super) fn drop_hibernated(
         &mut self,
         key: CallId,
@@ -179,8 +183,9 @@ impl CallsHandler<'_> {
         self.calls.drop_hibernated(key, hibernated);
     }
 
-    /// Retains the tombstone of an originated call that ended at `ended`, because its request may
-    /// be repeated (PROTOCOL.md rule 30). If there are too many, the oldest expires at once.
+    /// Retains the tombstone of an originated call that ended at `ended`, so that a repetition of
+    /// its originate request starts no second call (PROTOCOL.md rule 30). If there are too many,
+    /// the oldest expires at once.
     pub(super) fn retain_tombstone(&mut self, key: CallId, ended: Instant, now: Instant) {
         let tombstones = &mut self.calls.tombstones;
         let cluster = &mut self.cx.cluster;

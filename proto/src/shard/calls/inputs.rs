@@ -1,10 +1,10 @@
 //! Delivers SIP messages, signals, timers and task outcomes to a call, resuming it first if it is
 //! hibernated.
 //!
-//! A request passes several checks before it reaches the SIP layer: the call must have room for its
-//! response at the gate, and its sender must be the leg's UA. A *signal* is a message to the call
-//! from outside SIP: from the API, another call or the registrar. After any input, the call must be
-//! *driven* (see [`CallsHandler::drive`]).
+//! A request passes several checks before it reaches the SIP layer: its sender must be the leg's
+//! UA, and there must be room for its response at the *gate*, where outputs wait for replication. A
+//! *signal* is a message to the call from outside SIP: from the API, another call or the registrar.
+//! After any input, the call must be *driven* (see [`CallsHandler::drive`]).
 
 use bytes::Bytes;
 
@@ -34,7 +34,7 @@ use callring_sip::method::Method;
 
 /// When the sender of a signal gets its acknowledgement.
 pub(crate) enum SignalAck {
-    /// At once. This is the case for the hang-up of an ordinary call.
+    /// At once. This is the case for the hang-up of a call that cannot outlive its legs.
     Immediate,
     /// When the gate releases it, so that an acknowledged signal survives this member's failure.
     Gated,
@@ -100,7 +100,10 @@ fn admit_request(
 fn on_early_ack(cx: &mut ShardContext, key: CallId, call: &mut ActiveCall, now: Instant) {
     cx.cluster.on_early_ack(key, now);
 
-    // SIP.md S3.3: the other side has rejected the INVITE, and may have no replica.
+    // This owner has sent no final response, so the ACK must be for the 500 that the other side of
+    // a partition sends when it takes the owner for failed (SIP.md S3.3). The caller has then left.
+    // `is_early` means that the call has no replicated record, a case that `Cluster::on_early_ack`
+    // has handled.
     if cx.cluster.may_be_split()
         && !cx.cluster.is_early(key)
         && let Some(caller) = call.sip.leg_mut(call.sip.first_name())
@@ -133,10 +136,12 @@ impl CallsHandler<'_> {
         let is_initial_invite = *request.method() == Method::Invite && request.to_tag().is_none();
         if is_initial_invite {
             match kind {
+                // Another call of the cluster joins this one, through an *internal dialog*.
                 RequestKind::New if is_internal(flow) => {
                     return CallRunner { key, call, cx }.add_internal_leg(&request, flow, now);
                 }
-                // A member has forwarded its copy of the INVITE again (SIP.md S3.8).
+                // The call is already answered, so this is a late copy of its INVITE that another
+                // member has forwarded again (SIP.md S3.8).
                 RequestKind::New if call.accounting.answered_ms.is_some() => return false,
                 RequestKind::Retransmission if !is_internal(flow) => {
                     cx.cluster.on_invite_retransmitted(key, now);
@@ -286,12 +291,13 @@ impl CallsHandler<'_> {
         {
             setup.hold(vec![reply], Trigger::Input);
         } else {
-            reply.submit(&mut self.cx.cluster, key, Trigger::Input, now);
+            reply.pass_or_hold(&mut self.cx.cluster, key, Trigger::Input, now);
         }
         Ok(SignalAck::Gated)
     }
 
-    /// Delivers a signal to a call.
+    /// Delivers a signal to a call and drives the call. Unlike `on_awaited_signal`, this queues no
+    /// acknowledgement for the sender.
     pub(crate) fn on_signal(
         &mut self,
         key: CallId,
@@ -314,7 +320,8 @@ impl CallsHandler<'_> {
             });
         };
 
-        // These apply to an ended call too: its BYE may have been lost with the connection.
+        // A lost connection and new bindings matter to an ended call too, because its BYE may have
+        // been lost with the connection.
         let concerns_flows = matches!(signal, Signal::FlowLost(_) | Signal::Phones(_));
         if runner.call.sip.ended().is_some() && !concerns_flows {
             return Err(SignalError::Ended);
@@ -325,7 +332,7 @@ impl CallsHandler<'_> {
             Signal::HangUp => {
                 runner.cx.trace_step(key, Step::ToldToHangUp);
                 let outcome = Reason::Hangup.by(EndedBy::Operator);
-                runner.call.accounting.note(None, outcome);
+                runner.call.accounting.note_cause(None, outcome);
                 runner.call.sip.hang_up_all();
                 if runner.call.sip.is_open() {
                     let body = Bytes::from_static(Signal::HANG_UP);
@@ -334,7 +341,7 @@ impl CallsHandler<'_> {
             }
             Signal::EndedElsewhere => {
                 let outcome = Reason::EndedElsewhere.by(EndedBy::Callring);
-                runner.call.accounting.note(None, outcome);
+                runner.call.accounting.note_cause(None, outcome);
                 runner.call.sip.ended_elsewhere();
             }
             Signal::FlowLost(lost) => {
@@ -344,21 +351,22 @@ impl CallsHandler<'_> {
                     leg.on_flow_lost(lost.flow, lost.unsaid.as_deref(), now);
                 }
             }
+            // The registrar has sent the current bindings of a user.
             Signal::Phones(phones) => {
                 let returned = runner.on_bindings(phones, now);
-                runner.touch(now);
+                runner.note_app_change(now);
                 for leg in returned {
                     self.migrate_leg(key, leg, RefreshReason::Returned, now);
                 }
             }
             Signal::App(body) if body == Signal::MEDIA_STOPPED => {
-                self.calls.servers.suspect(key, now);
+                self.calls.servers.probe_call(key, now);
             }
             Signal::App(body) => {
                 runner.call.signal_rejection = None;
                 runner.deliver_call_event(Event::Signal(body), now);
                 refusal = runner.call.signal_rejection.take();
-                runner.touch(now);
+                runner.note_app_change(now);
             }
         }
 
@@ -376,7 +384,8 @@ impl CallsHandler<'_> {
         }
     }
 
-    /// Updates an ended call's tombstone with the sinks that have yet to confirm its CDR.
+    /// Writes to an ended call's record (its tombstone) which sinks have yet to confirm its CDR.
+    /// `pending` has one bit for each sink.
     pub(crate) fn on_cdr_confirmed(&mut self, key: CallId, pending: u8, now: Instant) {
         self.resume(key, now);
         if let Some(mut runner) = self.runner(key) {
@@ -440,7 +449,7 @@ impl CallsHandler<'_> {
         };
 
         let has_ended = runner.call.sip.ended().is_some();
-        // Like a timeout, a failure may only show that this member is cut off.
+        // Like a timeout, a failed task may merely show that this member is cut off.
         let trigger = if outcome.is_err() {
             Trigger::Timer
         } else {
@@ -453,7 +462,7 @@ impl CallsHandler<'_> {
         if !has_ended {
             runner.deliver_call_event(event, now);
         }
-        runner.touch(now);
+        runner.note_app_change(now);
         self.drive(key, trigger, now);
     }
 }

@@ -1,9 +1,14 @@
-//! The calls that this shard runs. Each runs to completion and passes its outputs to the gate
-//! (output commit). The indexes and counters are then updated to match it.
+//! The calls that this shard runs. After an input, a call runs to completion and passes its outputs
+//! to the *gate*, which holds them until the state behind them is replicated (output commit). The
+//! indexes and counters are then updated to match the call.
 //!
-//! To *drive* a call is to do all of that, and every input to a call is followed by it. A call is
-//! in one of three forms: *active* (decoded), *hibernated* (idle, and present only as the encoded
-//! state in its record), or *ended* (only its key is kept).
+//! To *drive* a call is to take all these steps. A call is in one of three forms: *active*
+//! (decoded), *hibernated* (idle, and present only as the encoded state in its record), or *ended*
+//! (only its key is kept).
+//!
+//! Retransmissions of an INVITE may start a call on several members. Each posts a *reservation* to
+//! a few members, the *arbiters*, which grant only one and remember it for the rest of the
+//! transaction (SIP.md S3.1).
 
 mod counts;
 mod ended;
@@ -77,7 +82,8 @@ impl CallsHandler<'_> {
         self.calls.insert(key, call);
     }
 
-    /// Removes a call that this shard has stopped running.
+    /// Removes a call that this shard has stopped running, and subtracts it from its peers' call
+    /// counts.
     fn drop_call(&mut self, key: CallId, now: Instant) {
         if let Some(hibernated) = self.calls.take_hibernated(key) {
             return self.drop_hibernated(key, hibernated, now);
@@ -96,20 +102,20 @@ impl CallsHandler<'_> {
         }
     }
 
-    /// Adds a new call and runs it. `order` is the payload of the idempotent originate request that
-    /// has created the call, if any. The application receives it first.
+    /// Adds a new call and runs it. `originate_payload` comes from the idempotent originate request
+    /// that has created the call, if any. The application receives the payload as its first event.
     pub(crate) fn start(
         &mut self,
         key: CallId,
         call: Box<ActiveCall>,
-        order: Option<Bytes>,
+        originate_payload: Option<Bytes>,
         now: Instant,
     ) {
         self.insert(key, call, now);
-        if let Some(order) = order
+        if let Some(originate_payload) = originate_payload
             && let Some(mut runner) = self.runner(key)
         {
-            runner.deliver_call_event(Event::Ordered(order), now);
+            runner.deliver_call_event(Event::Ordered(originate_payload), now);
         }
         self.drive(key, Trigger::Input, now);
     }
@@ -130,14 +136,18 @@ impl CallsHandler<'_> {
             } = runner.run(trigger, now);
             let mut must_repeat = has_faulted;
             if let Some(setup) = &mut runner.call.pending_setup {
-                // SIP.md S3.1: nothing with our tag is sent before the reservation is granted.
+                // Another member's call may yet win the reservation. The caller must see the To tag
+                // of only one call, so nothing is sent until then (SIP.md S3.1).
                 setup.hold(outputs, trigger);
             } else {
                 for output in outputs {
-                    must_repeat |= self.submit(key, output, trigger, now) == Drive::Again;
+                    must_repeat |= self.submit_to_gate(key, output, trigger, now) == Drive::Again;
                 }
             }
 
+            // After a fault during the run, the hang-up keeps the run's trigger. If that is a
+            // timer, the BYEs thus wait while this member is cut off. A fault that is found later,
+            // when the call tries to hibernate, counts as an input.
             if !has_faulted {
                 trigger = Trigger::Input;
             }
@@ -147,37 +157,46 @@ impl CallsHandler<'_> {
         }
     }
 
-    /// Submits an output to the gate, and sends it if it need not wait.
-    fn submit(
+    /// Passes an output to the gate, or sends it at once if the commit policy lets it bypass the
+    /// gate.
+    fn submit_to_gate(
         &mut self,
         key: CallId,
         output: GatedOutput,
         trigger: Trigger,
         now: Instant,
     ) -> Drive {
-        match output.submit(&mut self.cx.cluster, key, trigger, now) {
-            Some((leg, outgoing)) => self.emit(key, leg, outgoing, now),
+        match output.pass_or_hold(&mut self.cx.cluster, key, trigger, now) {
+            Some((leg, outgoing)) => self.send_output(key, leg, outgoing, now),
             None => Drive::Done,
         }
     }
 
-    /// Sends a message that has passed the gate.
-    fn emit(&mut self, key: CallId, leg: LegId, outgoing: Outgoing, now: Instant) -> Drive {
+    /// Sends a message that the gate has released or let pass. The caller must drive the call if
+    /// the result is `Drive::Again`.
+    fn send_output(&mut self, key: CallId, leg: LegId, outgoing: Outgoing, now: Instant) -> Drive {
         if let Some(mut runner) = self.runner(key) {
             runner.emit(leg, outgoing, now);
             return self.finish_run(key, now);
         }
 
-        // The call has hibernated meanwhile, which only outputs that leave no state in it allow.
+        // The call has hibernated or been removed since it produced this message. Only a stateless
+        // message can still be sent, because any other must update its leg.
         if let Some((flow, bytes)) = outgoing.into_bare() {
             self.cx.sender().send_sip(Some(key), flow, bytes);
         }
         Drive::Done
     }
 
-    /// Sends a message that the gate has released.
-    pub(crate) fn release(&mut self, key: CallId, leg: LegId, outgoing: Outgoing, now: Instant) {
-        if self.emit(key, leg, outgoing, now) == Drive::Again {
+    /// Like `send_output`, but also drives the call if that is needed.
+    pub(crate) fn send_output_and_drive(
+        &mut self,
+        key: CallId,
+        leg: LegId,
+        outgoing: Outgoing,
+        now: Instant,
+    ) {
+        if self.send_output(key, leg, outgoing, now) == Drive::Again {
             self.drive(key, Trigger::Input, now);
         }
     }
@@ -210,7 +229,9 @@ impl CallsHandler<'_> {
             && runner.call.pending_setup.is_none()
         {
             runner.report_end(now); // a call with a pending reservation has not started yet
-            if runner.call.is_originated_once() {
+            if runner.call.is_from_idempotent_request() {
+                // The ended call's record is kept, so that a repeated request starts no second
+                // call.
                 self.retain_tombstone(key, now, now);
             }
         }
@@ -221,7 +242,8 @@ impl CallsHandler<'_> {
         self.hibernate_or_schedule(key, now)
     }
 
-    /// Reports the INVITE transaction's progress to the holders of its reservation.
+    /// Reports the INVITE transaction's progress to the arbiters, and removes the transaction from
+    /// the index once it has terminated.
     fn report_outcome(&mut self, key: CallId, outcome: InviteOutcome, now: Instant) {
         self.cx.cluster.report_invite_outcome(key, outcome, now);
         if outcome == InviteOutcome::Over {
@@ -242,8 +264,8 @@ fn take_new_invite_outcome(call: &mut ActiveCall) -> Option<InviteOutcome> {
     }
 }
 
-/// Returns the outcome of the INVITE that created the call. There is none while its final response
-/// has yet to be released by the gate.
+/// Returns the outcome of the INVITE that created the call. Returns `None` until the gate has
+/// released its final response, and again once the transaction has left the index.
 fn invite_outcome(call: &ActiveCall) -> Option<InviteOutcome> {
     let invite = call.index.invite.as_ref()?;
     let Some(is_accepted) = call.sip.outcome_of(invite) else {

@@ -1,4 +1,5 @@
-//! Paces target refreshes by their responses (SIP.md S1.2).
+//! Paces target refreshes by their responses (SIP.md S1.2). A target refresh is the re-INVITE or
+//! UPDATE that gives a UA our new Contact.
 //!
 //! After a takeover, thousands of legs may need a refresh at once, many of them at the same trunk.
 //! The number of unfinished refreshes is therefore limited per destination and per shard. A *slot*
@@ -20,8 +21,9 @@ use callring_sip::effect::LegId;
 const DESTINATION_SLOTS: usize = 32;
 /// The slots of a shard. They bound the delay that refreshes cause for other messages.
 const SHARD_SLOTS: usize = 256;
-/// While a queue of more legs is still growing, only an eighth of the slots is used. The takeover
-/// that fills it needs the processor more, because its calls lack an owner or a replica.
+/// While more than this many legs are queued and further ones are still becoming due, only an
+/// eighth of the slots is used. A takeover is then in progress, and needs the processor more: its
+/// remaining calls lack an owner or a replica.
 const LONG_QUEUE_LEGS: usize = 4_096;
 /// An unfinished refresh gives up its slots after this time, so that the queues always advance.
 const SLOT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -95,7 +97,8 @@ impl RefreshWindow {
             None
         };
         earliest([
-            // The runtime takes a deadline that is long past for a stall.
+            // The refresh is due only since a slot became free. The runtime would mistake an older
+            // deadline for a stall of this process.
             admitted.and_then(|(at, _)| self.last_release.max(Some(*at))),
             self.delayed.first().map(|refresh| refresh.not_before),
             self.expiries.first().map(|(at, _)| *at),

@@ -1,10 +1,12 @@
-//! Times the second refresh of a leg whose local address has failed (SIP.md S1.2).
+//! Times the second target refresh (re-INVITE or UPDATE) of a leg whose local address has failed
+//! with its node (SIP.md S1.2).
 //!
 //! Until the first refresh arrives, the UA sends its requests to the failed address. Asterisk keeps
 //! the dialog while it retransmits a BYE there, and accepts the first refresh. Only a request after
 //! that transaction's timeout gets the 481 which shows that the UA has hung up.
 //!
-//! The timers are kept outside the calls, so that a call can hibernate meanwhile.
+//! The timers are kept outside the calls, so that a call can hibernate (be kept only in encoded
+//! form) meanwhile.
 
 use std::collections::VecDeque;
 

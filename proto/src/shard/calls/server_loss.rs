@@ -1,10 +1,13 @@
 //! Executes the server monitor's actions, and repeats the BYEs that a server has missed while it
 //! was unreachable (SIP.md S11).
 //!
+//! A *server* is one address of a configured peer, such as a PBX. A *probe* is an in-dialog
+//! OPTIONS, which shows whether the server still has a leg. To *give up* a leg is to hang it up as
+//! lost, after which the application may *redial* it to another server.
+//!
 //! A leg is given up only if the silence is the server's fault. This member may be the one that is
-//! cut off, or its shared address may not have moved yet, so `abandon_leg` rules those cases out
-//! first. A server that was only stalled still has the dialog when it returns, and gets another BYE
-//! then.
+//! cut off, or its virtual IP may not have moved yet, so `abandon_leg` rules those cases out first.
+//! A server that was only stalled still has the dialog when it returns, and gets another BYE then.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -97,7 +100,12 @@ impl AbandonedDialogs {
             }
             if abandoned.has_missed_bye {
                 budget -= 1;
-                orphans.end_again(cx, abandoned.key, abandoned.dialog.clone(), now);
+                orphans.end_dialog_with_higher_cseq(
+                    cx,
+                    abandoned.key,
+                    abandoned.dialog.clone(),
+                    now,
+                );
             }
             false
         });
@@ -215,8 +223,9 @@ impl CallsHandler<'_> {
                 .flatten()
                 .any(|target| peers.can_replace(target, server));
 
-        // A server is *replaced* while calls to it are being redialled to another. That one may
-        // call the same phones again, so the calls that the silent server has placed must end too.
+        // A server is *replaced* while calls to it are being redialled to another. The other server
+        // may call the same phones again, so the calls that the silent server has placed must end
+        // too.
         let is_urgent = can_redial || (!leg.is_outgoing() && peers.is_replaced(server));
         // A short silence ends a leg only if that makes way for another server (SIP.md S11).
         if cause == LossCause::NoResponse && !is_urgent {
@@ -228,17 +237,18 @@ impl CallsHandler<'_> {
         let cluster = &mut self.cx.cluster;
         let probe = call.probes_sent_at.iter().find(|(probed, _)| *probed == id);
         let is_probe_inconclusive = match probe {
-            // The probe has left the gate too recently to have timed out, or this member has been
-            // cut off since.
+            // The probe has waited for replication and was sent too recently to have timed out, or
+            // this member has been cut off since it was sent.
             Some(&(_, sent_at)) => {
                 now.since(sent_at) + T1 < PROBE_TIMEOUT || cluster.has_returned_since(sent_at)
             }
-            // No probe has left the gate. The silence then counts only for an early leg.
+            // No probe has been sent. The silence then counts only for an early leg.
             None => is_confirmed,
         };
         // During a partition, the responses of all servers may be reaching the other side.
         let may_miss_responses = !can_redial && (lacks_address || cluster.may_be_split());
         let is_in_doubt = is_probe_inconclusive || may_miss_responses;
+        // `may_act` is false while this member may be cut off from the majority.
         if !cluster.may_act(key, now) || (is_silent && is_in_doubt) {
             return self
                 .calls
@@ -259,7 +269,7 @@ impl CallsHandler<'_> {
             };
             tracing::info!(?key, %server, why = reason, "giving up a call's leg to a server");
             let text = format!("the server {server} cannot keep the call, because {reason}");
-            self.cx.explain(key, text);
+            self.cx.trace_warning(key, text);
 
             if cause == LossCause::Drained {
                 leg.declare_lost();

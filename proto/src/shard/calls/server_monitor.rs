@@ -1,8 +1,9 @@
 //! Tracks a shard's legs by server, and decides which to probe or give up (SIP.md S11).
 //!
-//! A server that restarts loses its dialogs without notice, and may respond to pings again at once.
-//! A *probe*, which is an in-dialog OPTIONS, shows whether it still has a leg. One leg of each
-//! server is probed periodically, as a *sample*. Only if that probe fails are the others probed.
+//! A *server* is one address of a configured peer, such as a PBX. A server that restarts loses its
+//! dialogs without notice, and may respond to pings again at once. A *probe*, which is an in-dialog
+//! OPTIONS, shows whether it still has a leg. One leg of each server is probed periodically, as a
+//! *sample*. Only if that probe fails are the others probed.
 //!
 //! A leg is *given up*, which means hung up as lost, if its probe times out, its server's port is
 //! closed or the operator moves the server's calls. The application may then *redial* it to another
@@ -102,9 +103,11 @@ struct Probe {
 struct Rank {
     /// Whether the leg cannot be redialled. Legs that can come first.
     lacks_redial: bool,
-    /// For an inherited leg this is the start of its call, because the answer's time is unknown.
+    /// When the leg was confirmed. For an inherited leg this is the start of its call, because the
+    /// answer's time is unknown.
     confirmed_at: Instant,
-    /// Whether another owner has confirmed the leg, and it has not responded to a probe since.
+    /// Whether the leg is *inherited*: the monitor has first seen it in its current state, as after
+    /// a takeover, and it has not responded to a probe since.
     is_inherited: bool,
     leg: CallLeg,
 }
@@ -113,7 +116,7 @@ struct Rank {
 #[derive(Debug, Default)]
 struct Server {
     legs: u32,
-    /// Those of the legs in which the server is the caller.
+    /// The number of legs in which the server is the caller.
     incoming_legs: u32,
     /// The name of the server's peer.
     peer: String,
@@ -123,7 +126,7 @@ struct Server {
     probeable: BTreeSet<Rank>,
     /// The legs that cannot be probed, each with whether it is unanswered.
     unprobeable: BTreeMap<CallLeg, bool>,
-    /// Those of them that are to be given up.
+    /// The legs of `unprobeable` that are to be given up.
     unprobeable_lost: Vec<(CallLeg, LossCause)>,
     /// The probes that have had no response, by their legs.
     probes: BTreeMap<Rank, Probe>,
@@ -417,11 +420,11 @@ impl ServerMonitor {
         }
 
         for (id, leg) in call.sip.legs().filter(|(_, leg)| leg.ended().is_none()) {
-            if let Some(known) = self.legs.get_mut(&(key, id))
-                && known.awaits_request
+            if let Some(monitored) = self.legs.get_mut(&(key, id))
+                && monitored.awaits_request
                 && !leg.is_retransmitting()
             {
-                known.awaits_request = false;
+                monitored.awaits_request = false;
                 self.on_probe_result((key, id), ProbeResult::NotLost, now);
             }
             self.update_leg(peers, call, (key, id), now);
@@ -436,9 +439,9 @@ impl ServerMonitor {
         call_leg: CallLeg,
         now: Instant,
     ) {
-        let known = self.legs.get(&call_leg).copied();
+        let monitored = self.legs.get(&call_leg).copied();
         // A confirmed leg that can be probed keeps its server and its rank.
-        if known.is_some_and(|known| known.rank.is_some() && !known.is_early) {
+        if monitored.is_some_and(|monitored| monitored.rank.is_some() && !monitored.is_early) {
             return;
         }
 
@@ -459,11 +462,11 @@ impl ServerMonitor {
 
         // A DNS failover changes the server of a leg that is not confirmed yet.
         let is_calling = leg.awaits_first_response();
-        let is_unchanged = known.is_some_and(|known| {
-            known.server == address
-                && known.is_early == is_early
-                && known.rank.is_some() == may_probe
-                && known.is_calling == is_calling
+        let is_unchanged = monitored.is_some_and(|monitored| {
+            monitored.server == address
+                && monitored.is_early == is_early
+                && monitored.rank.is_some() == may_probe
+                && monitored.is_calling == is_calling
         });
         if is_unchanged {
             return;
@@ -472,12 +475,12 @@ impl ServerMonitor {
         self.remove(peers, call_leg, now);
         let rank = may_probe.then_some(Rank {
             lacks_redial,
-            confirmed_at: if known.is_some() && !is_incoming {
+            confirmed_at: if monitored.is_some() && !is_incoming {
                 now
             } else {
                 call.started
             },
-            is_inherited: known.is_none(),
+            is_inherited: monitored.is_none(),
             leg: call_leg,
         });
 
@@ -517,8 +520,8 @@ impl ServerMonitor {
 
     /// Keeps the leg's probe open until its other requests have had a response.
     pub(super) fn await_request(&mut self, leg: CallLeg) {
-        if let Some(known) = self.legs.get_mut(&leg) {
-            known.awaits_request = true;
+        if let Some(monitored) = self.legs.get_mut(&leg) {
+            monitored.awaits_request = true;
         }
     }
 
@@ -557,8 +560,8 @@ impl ServerMonitor {
 
     /// Returns the rank and the server of a leg that can be probed.
     fn probeable(&mut self, leg: CallLeg) -> Option<(Rank, &mut Server)> {
-        let known = self.legs.get(&leg)?;
-        known.rank.zip(self.servers.get_mut(&known.server))
+        let monitored = self.legs.get(&leg)?;
+        monitored.rank.zip(self.servers.get_mut(&monitored.server))
     }
 
     /// Closes the leg's probe. If it was the sample and is lost, all legs of the server are probed.
@@ -571,8 +574,9 @@ impl ServerMonitor {
         }
     }
 
-    /// Ranks an inherited leg as new once it has responded. It may have been redialled after the
-    /// server's restart, and would then hide older legs for ever.
+    /// Ranks an inherited leg as new once it has responded. The leg may have been redialled after
+    /// the server's restart. As the permanent sample it would then always respond, and the older
+    /// legs that the server has lost would never be probed.
     fn confirm_inherited(&mut self, leg: CallLeg, now: Instant) {
         let Some((old, server)) = self.probeable(leg).filter(|(rank, _)| rank.is_inherited) else {
             return;
@@ -585,13 +589,13 @@ impl ServerMonitor {
         };
         server.probeable.remove(&old);
         server.probeable.insert(new);
-        if let Some(known) = self.legs.get_mut(&leg) {
-            known.rank = Some(new);
+        if let Some(monitored) = self.legs.get_mut(&leg) {
+            monitored.rank = Some(new);
         }
     }
 
     /// Probes the legs of a call whose media has stopped.
-    pub(super) fn suspect(&mut self, key: CallId, now: Instant) {
+    pub(super) fn probe_call(&mut self, key: CallId, now: Instant) {
         for id in self.legs_of(key) {
             if let Some((rank, server)) = self.probeable((key, id))
                 && !server.queue.contains(&(rank, LegAction::Probe))
@@ -626,7 +630,8 @@ impl ServerMonitor {
 
         let mut earliest: Option<Instant> = None;
         for (address, server) in &mut self.servers {
-            // After a stall, the responses may be waiting in this node's socket.
+            // This round is late, so this node has stalled. The responses to its probes may be
+            // waiting in its socket, and the probes must not count as timed out.
             if now.since(due) >= PROBE_OVERDUE {
                 server.probes.clear();
             }

@@ -1,5 +1,5 @@
-//! Applies the result of a call's INVITE reservation (SIP.md S3.1), and replicates early calls on
-//! demand.
+//! Applies the result of a call's INVITE reservation (SIP.md S3.1), and replicates unanswered calls
+//! on demand.
 //!
 //! Several members may have started a call for the same INVITE, and the reservation decides which
 //! one continues. That call writes its record and releases the outputs that it has held. The others
@@ -26,8 +26,8 @@ pub(crate) struct DeniedCall {
 }
 
 impl CallsHandler<'_> {
-    /// Holds a ringing call's outputs until its reservation is arbitrated again, because another
-    /// member may have the call.
+    /// Holds a ringing call's outputs until its reservation is decided again. This member may have
+    /// stalled, for example, and another may have started a call for the same INVITE meanwhile.
     pub(crate) fn on_reservation_in_doubt(&mut self, key: CallId) {
         if let Some(call) = self.calls.get_mut(key) {
             call.pending_setup.get_or_insert_default();
@@ -68,7 +68,7 @@ impl CallsHandler<'_> {
             runner.send_trying(flow, bytes, now);
         }
         for (outgoing, trigger) in setup.held {
-            must_drive |= self.submit(key, outgoing, trigger, now) == Drive::Again;
+            must_drive |= self.submit_to_gate(key, outgoing, trigger, now) == Drive::Again;
         }
 
         if must_drive || self.finish_run(key, now) == Drive::Again {
@@ -77,11 +77,14 @@ impl CallsHandler<'_> {
     }
 
     /// Drops a call whose reservation was denied, without a response to its caller.
-    pub(crate) fn abandon(&mut self, key: CallId, now: Instant) -> Option<DeniedCall> {
+    pub(crate) fn drop_denied_call(&mut self, key: CallId, now: Instant) -> Option<DeniedCall> {
         let mut runner = self.runner(key)?;
         let setup = runner.call.pending_setup.take()?;
         let transaction = runner.call.index.invite.clone();
 
+        // A call that was never replicated (`is_early`) is simply forgotten, and so is one on whose
+        // record no output has depended (`withdraw`). Any other call must cancel its ringing legs
+        // and replicate its end.
         if runner.cx.cluster.is_early(key) {
             runner.cx.cluster.forget(key);
         } else if !runner.cx.cluster.withdraw(key, now) {
@@ -92,7 +95,7 @@ impl CallsHandler<'_> {
             }
 
             let has_dialled = runner.call.sip.find(Leg::is_outgoing).is_some();
-            runner.abandon(now);
+            runner.replicate_denied_end(now);
             if has_dialled {
                 // No dialog is remembered, so a callee's 2xx gets an ACK and a BYE.
                 self.calls.ended.add(key, &[], now);
@@ -113,7 +116,7 @@ impl CallsHandler<'_> {
         match record.map(|(record, _)| record.has_ended()) {
             Some(false) => self.cx.trace_step(key, Step::Yielded),
             Some(true) => {}
-            // Its tombstone has been purged.
+            // The call has ended, and its last record has been discarded.
             None => self.keep_unconfirmed_byes(key, EndCause::OwnBye, now),
         }
 

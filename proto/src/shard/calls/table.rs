@@ -1,9 +1,10 @@
 //! The call table of a shard, with its indexes and counters: INVITE transactions, ring positions,
 //! sources, setups and deadlines.
 //!
-//! A call is either *active* or *hibernated*. A hibernated call keeps only its index data here, and
-//! still counts towards every limit. Scans of the table proceed by *segment*, which is one of
-//! `RING_SEGMENTS` equal parts of the hash ring, so that they can be done in batches.
+//! A call is either *active* (decoded) or *hibernated* (idle, and encoded in its record). A
+//! hibernated call keeps only its index data here, and still counts towards every limit. Scans of
+//! the table proceed by *segment*, which is one of `RING_SEGMENTS` equal parts of the hash ring, so
+//! that they can be done in batches. A call's *position* is its point on that ring.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -43,8 +44,8 @@ pub(super) struct HibernatedCall {
     pub(super) is_counted: bool,
     /// See [`crate::shard::call_state::IndexEntry::is_legless`].
     pub(super) is_legless: bool,
-    /// See [`crate::shard::call_state::IndexEntry::caller`].
-    pub(super) caller: u32,
+    /// See [`crate::shard::call_state::IndexEntry::caller_hash`].
+    pub(super) caller_hash: u32,
     /// Whether the call's UAs use only addresses and connections that last as long as this member.
     pub(super) is_local: bool,
     /// See [`ActiveCall::peers`].
@@ -79,9 +80,10 @@ pub(crate) struct CallTable {
     positions: Counts,
     /// The number of live calls without a leg.
     legless: u32,
-    /// Ended originated calls, and until when their tombstones are retained. Roughly oldest first.
+    /// Ended originated calls, each with the time until which its last record (its tombstone) is
+    /// retained to recognise a repeated originate request. Roughly oldest first.
     pub(super) tombstones: VecDeque<(CallId, Instant)>,
-    /// The number of live calls per source: see `IndexEntry::caller`.
+    /// The number of live calls per source: see `IndexEntry::caller_hash`.
     callers: Counts,
     /// The hasher for a [`SourceHash`], keyed alike on all shards.
     source_hasher: KeyedState,
@@ -90,8 +92,8 @@ pub(crate) struct CallTable {
     /// acknowledged or it ends, so a flood only causes new calls to be rejected.
     setups: Counts,
     deadlines: BTreeSet<(Instant, CallId)>,
-    /// When deadlines were last processed. Deadlines left over from then are reported as due at
-    /// that time, so that they are not mistaken for a stall.
+    /// When deadlines were last processed. An earlier deadline that is still pending is reported as
+    /// due at this time. The runtime would otherwise mistake the backlog for a stall.
     last_poll: Instant,
 }
 
@@ -181,14 +183,14 @@ impl CallTable {
     }
 
     /// Returns the calls whose UAs may use another member's address, in one segment of the ring.
-    pub(super) fn non_local_in(&self, segment: u8) -> impl Iterator<Item = CallId> {
+    pub(super) fn keys_with_foreign_address_in(&self, segment: u8) -> impl Iterator<Item = CallId> {
         let active = self
             .active
             .stretch(segment, RING_SEGMENTS)
             .map(|(key, _)| *key);
         let hibernated = self.hibernated.stretch(segment, RING_SEGMENTS);
-        let away = hibernated.filter(|(_, call)| !call.is_local);
-        active.chain(away.map(|(key, _)| *key))
+        let foreign = hibernated.filter(|(_, call)| !call.is_local);
+        active.chain(foreign.map(|(key, _)| *key))
     }
 
     /// Returns the call that an INVITE transaction belongs to.
@@ -314,15 +316,15 @@ impl CallTable {
         if call.sip.ended().is_none() {
             call.index.is_counted = true;
             self.positions.increment(key.position);
-            // Only a call that a caller has started counts for a source. A lingering call may have
-            // lost its first leg, so it records that address itself.
+            // Only a call that a caller has started counts for a source. A lingering call, which
+            // may outlive its legs, may have lost its first leg, so it records that address itself.
             let started_by = match &call.lingering {
                 Some(lingering) => lingering.source.map(|address| self.source_hash(address).0),
                 None => (dialog.orientation == DialogRole::Uas).then_some(caller),
             };
             self.mark_changed(started_by.unwrap_or(0));
             if let Some(caller) = started_by {
-                call.index.caller = caller;
+                call.index.caller_hash = caller;
                 self.callers.increment(count_key(caller));
             }
         }
@@ -340,7 +342,7 @@ impl CallTable {
 
         self.legless = self.legless.saturating_sub(call.index.is_legless.into());
         if call.index.is_counted {
-            self.uncount(key, call.index.caller);
+            self.uncount(key, call.index.caller_hash);
         }
         if let Some(SourceHash(source)) = call.index.setup_source {
             self.setups.decrement(count_key(source));
@@ -371,18 +373,20 @@ impl CallTable {
         let has_just_ended = call.index.is_counted && call.sip.ended().is_some();
         if has_just_ended {
             call.index.is_counted = false;
-            let caller = call.index.caller;
+            let caller = call.index.caller_hash;
             self.uncount(key, caller);
         }
         has_just_ended
     }
 
+    /// Notes that the call count of this source hash must be reported to the other shards.
     fn mark_changed(&mut self, caller: u32) {
         if let Some(node_counts) = &mut self.node_counts {
             node_counts.mark_changed(count_key(caller));
         }
     }
 
+    /// Subtracts a call from the counts of its position and of its source.
     fn uncount(&mut self, key: CallId, caller: u32) {
         self.mark_changed(caller);
         self.positions.decrement(key.position);
@@ -431,7 +435,7 @@ impl CallTable {
             reported_outcome: call.index.reported_outcome,
             is_counted: call.index.is_counted,
             is_legless: call.index.is_legless,
-            caller: call.index.caller,
+            caller_hash: call.index.caller_hash,
             is_local,
             peers: match std::mem::take(&mut call.peers) {
                 none if none.is_empty() => None,
@@ -466,7 +470,7 @@ impl CallTable {
         call.index.reported_outcome = hibernated.reported_outcome;
         call.index.is_counted = hibernated.is_counted;
         call.index.is_legless = hibernated.is_legless;
-        call.index.caller = hibernated.caller;
+        call.index.caller_hash = hibernated.caller_hash;
         self.active.insert(key, call);
     }
 
@@ -475,7 +479,7 @@ impl CallTable {
         self.move_deadline(key, hibernated.deadline, None);
         self.legless = self.legless.saturating_sub(hibernated.is_legless.into());
         if hibernated.is_counted {
-            self.uncount(key, hibernated.caller);
+            self.uncount(key, hibernated.caller_hash);
         }
         self.drop_invite(key, hibernated.invite.map(|invite| *invite));
     }

@@ -2,8 +2,9 @@
 //!
 //! The new owner decodes the record, sends again what the previous owner may not have sent, and
 //! resumes the application. If the UAs were given an address that has failed with that owner, each
-//! leg also needs a target refresh (SIP.md S1.2). The same is needed without a takeover when an
-//! edge node fails, or a former owner drains.
+//! leg also needs a target refresh (SIP.md S1.2). A leg also needs one without a takeover, if its
+//! UA uses the address of a former owner that drains, or of a failed edge node (one that only
+//! receives SIP for the other members).
 
 use super::CallsHandler;
 use super::target_refresh::{BATCH, RefreshReason};
@@ -27,7 +28,8 @@ pub(crate) struct Takeover {
     pub(crate) cseq_floor: u32,
     /// When the first message for the call arrived, if one has caused the takeover.
     pub(crate) requested_at: Option<Instant>,
-    /// The member that the call was taken from. [`MemberId::DARK`] stands for the store.
+    /// The member that the call was taken from. [`MemberId::DARK`] means that the call was restored
+    /// from persistent storage.
     pub(crate) previous_owner: Option<MemberId>,
 }
 
@@ -68,7 +70,7 @@ impl CallsHandler<'_> {
         call.takeover_started = takeover.requested_at;
         call.index.invite = call.sip.invite_key().cloned();
         let has_ended = call.sip.ended().is_some();
-        if has_ended && call.is_originated_once() {
+        if has_ended && call.is_from_idempotent_request() {
             self.retain_tombstone(key, now - age, now);
         }
 
@@ -84,7 +86,7 @@ impl CallsHandler<'_> {
         }
 
         if let Some(mut runner) = self.runner(key) {
-            runner.resume(&pending, has_ended, now);
+            runner.continue_after_takeover(&pending, has_ended, now);
             runner.repair().detect_lost_flows(now);
         }
         self.drive(key, Trigger::Input, now);
@@ -147,7 +149,8 @@ impl CallsHandler<'_> {
     fn scan_for_lost_addresses(&mut self, now: Instant) {
         let due = self.refreshes.take_due(self.calls, now);
 
-        // Like a timeout, a lost address may only show that this member is cut off.
+        // An address may seem lost only because this member is cut off. The scan therefore waits
+        // until this member may act on its own initiative, which needs the majority.
         if let Some(first) = due.first()
             && !self.cx.cluster.may_act(*first, now)
         {
@@ -160,7 +163,8 @@ impl CallsHandler<'_> {
         }
     }
 
-    /// Moves a batch of the second refreshes that are due to the queue of the refresh window.
+    /// Queues a batch of the second refreshes that are due. A leg whose address has failed is
+    /// refreshed twice, because only the later request reveals that its UA has hung up meanwhile.
     fn queue_second_refreshes(&mut self, now: Instant) {
         for _ in 0..BATCH {
             let Some((key, id)) = self.refreshes.second.pop_due(now) else {
@@ -175,8 +179,9 @@ impl CallsHandler<'_> {
         }
     }
 
-    /// Lets a batch of the legs that have a slot in the refresh window send their refresh. A leg
-    /// that has gone or no longer needs one releases its slot.
+    /// Lets a batch of legs send their refresh. The refresh window limits the number of unfinished
+    /// refreshes, and has granted each of these legs a slot. A leg that has gone or no longer needs
+    /// one releases its slot.
     fn send_due_refreshes(&mut self, now: Instant) {
         for _ in 0..BATCH {
             let Some((key, id)) = self.refreshes.window.pop_due(now) else {
@@ -282,7 +287,8 @@ impl CallsHandler<'_> {
         }
     }
 
-    /// Ends the dialogs that their UAs ended under another owner (PROTOCOL.md rule 29).
+    /// Ends the dialogs that their UAs ended under another owner, without sending a BYE
+    /// (PROTOCOL.md rule 29). `ended` has the hashes of those dialogs.
     pub(crate) fn on_ended_elsewhere(&mut self, key: CallId, ended: &[u64], now: Instant) {
         if let Some(call) = self.calls.get_mut(key) {
             for leg in call

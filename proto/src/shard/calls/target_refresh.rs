@@ -1,5 +1,6 @@
 //! Schedules target refreshes (SIP.md S1.2) after a takeover, or when the address that a UA was
-//! given has failed or is draining. They are paced to avoid a burst.
+//! given has failed or is draining. A target refresh is the re-INVITE or UPDATE that gives the UA
+//! our new Contact. Refreshes are paced to avoid a burst.
 //!
 //! When an address is lost, all calls are scanned in batches, one segment of the hash ring after
 //! another. A leg that needs a refresh is then queued in the [`RefreshWindow`], which decides when
@@ -78,7 +79,7 @@ impl TargetRefreshes {
     }
 
     /// Returns whether a draining member is waiting for refreshes.
-    pub(crate) fn has_awaited(&self) -> bool {
+    pub(crate) fn has_refreshes_for_drain(&self) -> bool {
         !self.awaited.is_empty()
     }
 
@@ -105,10 +106,12 @@ impl TargetRefreshes {
         let view = &cx.node.view;
         let has_lost_address = before.live().any(|info| {
             let after = view.node(info.id.node);
-            after.map_or(AddressStatus::Gone, AddressStatus::at) < AddressStatus::at(info)
+            after.map_or(AddressStatus::Gone, AddressStatus::of_member)
+                < AddressStatus::of_member(info)
         });
 
-        let is_draining = |info: &MemberInfo| AddressStatus::at(info) == AddressStatus::Draining;
+        let is_draining =
+            |info: &MemberInfo| AddressStatus::of_member(info) == AddressStatus::Draining;
         if !view.live().any(is_draining) {
             self.awaited.clear(); // no member is draining
         }
@@ -133,7 +136,7 @@ impl TargetRefreshes {
         self.next_batch = now + BATCH_PAUSE;
         while self.candidates.len() < BATCH && self.next_segment < RING_SEGMENTS {
             self.candidates
-                .extend(calls.non_local_in(self.next_segment));
+                .extend(calls.keys_with_foreign_address_in(self.next_segment));
             self.next_segment += 1;
         }
 
@@ -141,7 +144,7 @@ impl TargetRefreshes {
         self.candidates.split_off(batch_start)
     }
 
-    /// Returns a batch that cannot be checked yet.
+    /// Puts a batch back that cannot be checked yet, and delays the scan.
     pub(super) fn postpone(&mut self, batch: Vec<CallId>, now: Instant) {
         self.candidates.extend(batch);
         self.next_batch = now + REFRESH_DELAY;
@@ -174,8 +177,8 @@ impl TargetRefreshes {
         let has_moved = status < AddressStatus::Live
             && !is_risky
             && cx.flows(key).node_scoped_flow(dialog).is_some();
-        // Our connection to a server was on another member. The server may have taken its source
-        // port for our address.
+        // The leg uses a connection that another member has opened to a server (`is_ours`). The
+        // server may treat that connection's source port as our address.
         let has_new_port = dialog.flow.is_ours()
             && dialog.flow.ingress != cx.node.me().node
             && cx.flows(key).keeps_transport_to(dialog.flow.remote);
@@ -222,7 +225,8 @@ impl TargetRefreshes {
         leg.plan_refresh(not_before + PLACEHOLDER_DELAY);
     }
 
-    /// Stops waiting for a call whose refreshes have finished.
+    /// Updates the state after a call has run: frees the window slots of its finished refreshes,
+    /// starts the timers of its second refreshes, and stops waiting for it once nothing is left.
     pub(crate) fn update(
         &mut self,
         cx: &ShardContext,

@@ -1,4 +1,5 @@
-//! Decides whether a task that the gate has released may still have effects (PROTOCOL.md rule 24).
+//! Decides whether a call's task that has been handed to the runtime may still have effects
+//! (PROTOCOL.md rule 24).
 //!
 //! A task can run for long, and this member may be cut off or replaced meanwhile. A successor would
 //! then run the same task. The runtime therefore asks before it starts a run, and repeatedly until
@@ -25,7 +26,8 @@ impl CallsHandler<'_> {
     pub(crate) fn task_right(&mut self, run: &TaskRun, now: Instant) -> TaskRight {
         let key = run.key;
         let cluster = &mut self.cx.cluster;
-        // No successor repeats the tasks of a shard or the webhooks of a named record.
+        // The check applies only to the tasks of calls. A position key marks a task of the shard
+        // itself, and a name marks that of another record, such as a user's bindings.
         if is_position_key(key) || key.is_name() {
             return TaskRight::Granted;
         }
@@ -37,10 +39,11 @@ impl CallsHandler<'_> {
             return TaskRight::Granted;
         }
 
-        // This member would now have to serve a message of the call to show that no other has
-        // replaced it, but a caller that waits for its answer sends nothing more. For the last
-        // survivor of a cluster with a shared address, contact with any endpoint is therefore
-        // enough (rule 39).
+        // This member has been cut off. Its tasks would normally wait until the call receives
+        // another message here, which shows that no other member has taken it over. A caller that
+        // waits for its answer sends nothing more, however. If this member serves again as the last
+        // survivor of a cluster with a virtual IP, a message from any endpoint is therefore enough
+        // (PROTOCOL.md rule 39).
         let call = self.calls.get(key);
         let is_unanswered = call.is_some_and(|call| call.accounting.answered_ms.is_none());
         if cluster.has_returned_alone()

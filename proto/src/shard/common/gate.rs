@@ -1,8 +1,12 @@
 //! The gate (output commit): sends a call's output at once, or holds it until the state behind it
 //! is replicated.
 //!
-//! The policy table decides which outputs wait, and the cluster layer releases them. The gate uses
-//! only cluster state, so it also works for hibernated calls.
+//! The table in `commit_policy` decides which outputs wait, and the cluster layer releases them.
+//! The gate uses only cluster state, so it also works for a call that is hibernated (idle, and kept
+//! only in encoded form).
+//!
+//! A *signal* is a message to a call from outside SIP. A *named record* is replicated like a call,
+//! but holds other state, such as a user's bindings.
 
 use bytes::Bytes;
 
@@ -23,12 +27,13 @@ pub(crate) struct Requester {
     pub(crate) request_id: u64,
 }
 
-/// What has caused a call to run. The gate treats the two differently (see `Cluster::hold`).
+/// What has caused a call to run. A request or task that only a timer has caused also waits while
+/// this member may be cut off, because another member may have taken the call over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trigger {
     /// A message, a signal or another result from outside the call.
     Input,
-    /// Only a timer or a failure. Either may just show that this member is cut off.
+    /// Only a timer or a failed task. Either may merely show that this member is cut off.
     Timer,
 }
 
@@ -46,7 +51,7 @@ pub(crate) enum GatedOutput {
     Stateless(Flow, Bytes),
     /// A signal to a call.
     Signal(CallId, Bytes),
-    /// A task of a named record.
+    /// A task of a named record, such as a push notification for a user's binding.
     Run(Box<TaskRun>),
     /// The CDR of an ended call.
     Cdr(Box<QueuedCdr>),
@@ -56,9 +61,10 @@ pub(crate) enum GatedOutput {
 pub(crate) type GatedCluster = Cluster<GatedOutput>;
 
 impl GatedOutput {
-    /// Applies the commit policy to this output. Returns a message that may be sent at once, and
-    /// holds anything else.
-    pub(crate) fn submit(
+    /// Applies the commit policy to this output. If it is a SIP message that need not wait, returns
+    /// it for the caller to send. Otherwise holds it or, if this member has lost the call, drops
+    /// it.
+    pub(crate) fn pass_or_hold(
         self,
         cluster: &mut GatedCluster,
         key: CallId,
@@ -70,11 +76,12 @@ impl GatedOutput {
         }
 
         // An output is an initiative if this member acts of its own accord, unlike a response to a
-        // UA. The cluster layer is informed of those that only a timer has caused, because the
-        // timer may just show that this member is cut off.
+        // UA. An initiative that only a timer has caused also waits for the majority, because the
+        // timer may merely show that this member is cut off.
         let (required, is_initiative) = match &self {
             Self::Sip(_, outgoing) => {
                 let class = outgoing.class;
+                // `Cluster::is_early` means that the call has no replicated record yet.
                 let recorded = !cluster.is_early(key);
                 (wait(class, recorded), class == Class::Request)
             }
@@ -101,8 +108,9 @@ impl GatedOutput {
         }
     }
 
-    /// Holds this output until the current version of its record is committed. One that only a
-    /// timer has caused also waits while this member lacks the majority.
+    /// Holds this output, regardless of the commit policy, until the replicas have acknowledged the
+    /// current version of its record. If only a timer has caused the output, it also waits while
+    /// this member lacks the majority.
     pub(crate) fn hold(
         self,
         cluster: &mut GatedCluster,

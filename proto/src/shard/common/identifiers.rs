@@ -6,8 +6,9 @@
 //! cluster key, so endpoints can neither read nor forge it (SIP.md S2.2).
 //!
 //! A call key ([`CallId`], which is not the SIP Call-ID) consists of a position on the hash ring
-//! and a nonce. Calls have random nonces from [`KINDS`] upwards. Lower ones denote the kind of a
-//! named record, and 0 denotes no record at all.
+//! and a nonce. Calls have random nonces from [`KINDS`] upwards. A lower nonce denotes the kind of
+//! a *named record*, such as a user's bindings, whose key any member can compute from its name. The
+//! nonce 0 denotes no record at all.
 
 use std::sync::Arc;
 
@@ -45,7 +46,7 @@ pub(crate) fn key_of_user(sealer: &Sealer, user: &str) -> CallId {
 }
 
 /// The header field with the user's record key in the response to a proxied REGISTER. The member
-/// that has the endpoint's connection could not derive it from To.
+/// that has the endpoint's connection needs that key, and cannot derive it from To.
 pub(crate) const RECORD_HEADER: &str = "Callring-Record";
 
 /// Returns the record key of the user that a response to a REGISTER is for.
@@ -90,8 +91,9 @@ impl Identifiers {
         Self { sealer, hint, rng }
     }
 
-    /// Returns the ring position of a Call-ID or a name.
-    pub(crate) fn position(&self, name: &str) -> u64 {
+    /// Returns a keyed hash of a text, which is the same on every member. The hash of a Call-ID or
+    /// a name is its position on the hash ring.
+    pub(crate) fn keyed_hash(&self, name: &str) -> u64 {
         self.sealer.position(name.as_bytes())
     }
 
@@ -131,7 +133,7 @@ impl Identifiers {
     pub(crate) fn new_call_key(&mut self, node: &LocalNode) -> (CallId, String) {
         loop {
             let call_id = self.random_call_id();
-            let position = self.position(&call_id);
+            let position = self.keyed_hash(&call_id);
             let nonce = self.random_nonce();
             if node.other_shard(position).is_none() {
                 return (CallId { position, nonce }, call_id);
@@ -169,7 +171,7 @@ impl Identifiers {
             .seal_branch(call_id.as_bytes(), locator, &mut self.rng)
     }
 
-    /// Returns the egress for the INVITE that starts a dialog.
+    /// Returns the flow and the Via branches for the INVITE that starts a dialog, and for its ACK.
     pub(crate) fn first_egress(&mut self, call: CallId, call_id: &str, flow: Flow) -> Egress {
         Egress {
             flow,

@@ -4,6 +4,9 @@
 //! The *wire version* is the version of the protocol between nodes. It differs between members
 //! during a rolling upgrade, so each frame is encoded for its recipient, and each record for the
 //! oldest linked member.
+//!
+//! A *position* is a point on the consistent hash ring. It selects a shard within each node, and an
+//! order of the members. A flow's `ingress` is the node that has its socket or connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,8 +57,10 @@ impl LocalNode {
         Some(shard_of(position, self.shards)).filter(|shard| *shard != self.shard)
     }
 
-    /// Returns whether this shard runs the cluster singleton at this ring position.
-    pub(crate) fn is_first_at(&self, position: u64) -> bool {
+    /// Returns whether this shard runs the cluster singleton at this ring position, such as the
+    /// pings to a peer. That is so if the position selects this shard, and this member comes first
+    /// there.
+    pub(crate) fn runs_singleton_at(&self, position: u64) -> bool {
         let first = self.view.holders(position, 1).first().copied();
         self.other_shard(position).is_none() && first == Some(self.view.me)
     }
@@ -74,8 +79,10 @@ impl LocalNode {
     }
 
     /// Returns whether an inbound connection was lost with its process. A restart loses all
-    /// connections, but a node that rejoins after a false Down keeps them.
+    /// connections, but a node that rejoins after it was wrongly declared down keeps them.
     pub(crate) fn is_connection_lost(&self, flow: &Flow) -> bool {
+        // `is_ours` marks an outbound connection. It is reopened on demand, and does not count as
+        // lost.
         let Some(connection) = flow
             .connection
             .as_ref()
@@ -92,6 +99,7 @@ impl LocalNode {
                 .filter(|info| info.state.is_live())
                 .map(|info| info.id)
         };
+        // `boot` identifies one run of a process. The connection names the run that accepted it.
         member.is_none_or(|member| member.incarnation.boot != connection.life.boot)
     }
 
@@ -121,7 +129,7 @@ impl LocalNode {
     }
 
     /// Returns whether there has ever been a link to this incarnation of a member.
-    pub(crate) fn has_met(&self, member: MemberId) -> bool {
+    pub(crate) fn has_had_link_to(&self, member: MemberId) -> bool {
         self.wire_versions.contains_key(&member)
     }
 
@@ -144,13 +152,15 @@ impl LocalNode {
             .fold(self.wire_max, u8::min);
     }
 
-    /// Returns whether this member is draining and UAs can reach another that is not.
+    /// Returns whether to close the UAs' connections: this member is draining, and another live
+    /// member is not (`View::leads_elsewhere`), so the UAs can reconnect there.
     pub(crate) fn should_shed_connections(&self) -> bool {
         let me = self.view.node(self.view.me.node);
         me.is_some_and(|info| info.meta.draining) && self.view.leads_elsewhere()
     }
 
-    /// Returns whether this member accepts new calls: it is neither an edge nor draining.
+    /// Returns whether this member accepts new calls: it is neither draining nor an edge node,
+    /// which only receives SIP for the other members.
     pub(crate) fn takes_calls(&self) -> bool {
         let me = self.view.node(self.view.me.node);
         me.is_none_or(MemberInfo::takes_calls)

@@ -20,7 +20,7 @@ impl Outbox {
         self.0.pop_front()
     }
 
-    /// Queues the response to a control request.
+    /// Queues the response to the control request whose ID is `ask`.
     pub(crate) fn answer(&mut self, ask: u64, answer: ControlResponse) {
         self.push(Output::Answer { ask, answer });
     }
@@ -31,7 +31,7 @@ impl Outbox {
         self.0.extend(others.map(|shard| forward(shard, input())));
     }
 
-    /// Queues a frame, in the wire version of its recipient.
+    /// Queues a frame for another member, in the protocol version that this member uses with it.
     pub(crate) fn send_frame(
         &mut self,
         node: &LocalNode,

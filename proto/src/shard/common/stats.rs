@@ -71,13 +71,14 @@ pub(crate) struct ShardStats {
     pub(crate) registers: LabelledCounter,
     /// Digest challenges and authentication results.
     pub(crate) auth: LabelledCounter,
-    /// Attempts at duties, by kind and outcome.
+    /// Attempts at *duties*, by kind and outcome. Those are the pings, trunk registrations and
+    /// periodic tasks that one member runs for the whole cluster.
     pub(crate) duties: LabelledCounter,
     /// Frames from other members that could not be decoded.
     pub(crate) frames_bad: u64,
     /// New calls offered to this member.
     pub(crate) calls_offered: u64,
-    /// Those of them that got a 5xx that no callee sent.
+    /// The offered calls that got a 5xx which did not come from a callee.
     pub(crate) calls_failed: u64,
     /// The time from the first message for a call whose owner has failed to the call's first output
     /// here, in microseconds.
@@ -95,7 +96,8 @@ impl ShardStats {
         *self.ended.entry(outcome).or_insert(0) += 1;
     }
 
-    /// Returns the numbers of ended calls, as [`crate::io::OutcomeSummary::calls_ended`] has them.
+    /// Returns the numbers of ended calls, in the format of
+    /// [`crate::io::OutcomeSummary::calls_ended`].
     pub(crate) fn ended(&self) -> Vec<(String, u64)> {
         let label =
             |outcome: &Outcome| format!("{} {}", outcome.reason.code(), outcome.ended_by.code());

@@ -27,7 +27,7 @@ pub(super) struct SoleConnection {
 
 impl ConnectionTable {
     /// Closes our idle connection to a peer that allows only one (`connect = "one"`) once another
-    /// member is responsible for it.
+    /// member is responsible for that peer.
     pub(crate) fn close_reassigned(&mut self, cx: &mut ShardContext, now: Instant) {
         for sole in self
             .sole_connections

@@ -8,6 +8,10 @@
 //! [`transaction_table`] makes up for messages that are lost between this member and a call's
 //! owner, and [`closing`] decides when we close a connection ourselves. None of this state is
 //! replicated, because the connections fail with this member.
+//!
+//! `Flow::is_ours` is true for a connection that we have opened, and false for one that we have
+//! accepted. A connection is *proven* once it has carried a call or a registration, and is then the
+//! last to be closed when the node lacks capacity.
 
 mod closing;
 mod drain;
@@ -116,7 +120,7 @@ impl ConnectionTable {
     }
 
     pub(crate) fn on_opened(&mut self, cx: &ShardContext, flow: &Flow, now: Instant) {
-        if cx.transport.is_single(flow) {
+        if cx.transport.is_single_peer_connection(flow) {
             self.sole_connections.push(SoleConnection {
                 flow: flow.clone(),
                 check_at: now + CHECK_INTERVAL,
@@ -203,7 +207,7 @@ impl ConnectionTable {
             message.from_tag()
         };
         if self.track_call(cx, flow, message, our_tag).is_some() {
-            self.prove_by_call(cx, flow, message);
+            self.mark_proven_if_call_accepted(cx, flow, message);
         }
         self.logins.on_request(&cx.auth, &cx.ids, message, flow);
 
@@ -228,7 +232,7 @@ impl ConnectionTable {
             return SendOutcome::default();
         }
 
-        self.prove_by_call(cx, flow, &message);
+        self.mark_proven_if_call_accepted(cx, flow, &message);
         self.note_registered(cx, flow, &message);
         self.logins
             .on_response(&cx.auth, &cx.ids, &message, flow, now);
@@ -285,7 +289,12 @@ impl ConnectionTable {
     }
 
     /// Marks the connection as proven if `response` accepts a call on it.
-    fn prove_by_call(&mut self, cx: &mut ShardContext, flow: &Flow, response: &Message) {
+    fn mark_proven_if_call_accepted(
+        &mut self,
+        cx: &mut ShardContext,
+        flow: &Flow,
+        response: &Message,
+    ) {
         if matches!(response.status(), Some(200..300))
             && response.method().may_begin()
             && let Some(state) = self.state_of(flow)

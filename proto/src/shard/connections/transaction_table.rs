@@ -11,8 +11,8 @@
 //!             └──────────── the UA's earlier reply <───────────────┘ on a retransmission
 //! ```
 //!
-//! The requests of a dialog are delivered one at a time, because one that a later request has
-//! overtaken would be rejected for its CSeq.
+//! The requests of a dialog are delivered one at a time, because a request would be rejected for
+//! its CSeq if a later one overtook it.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -7,6 +7,12 @@
 //!
 //! Much of this file concerns partitions. A call that no reachable member has may still run on the
 //! other side, so a 481 or a BYE is sent only once that is ruled out.
+//!
+//! The *gate* holds outputs until the state behind them is replicated (output commit). A *signal*
+//! is a message to a record from outside SIP. An INVITE's *reservation* decides which call
+//! continues if several members have started one for that INVITE (SIP.md S3.1). A *locator* is the
+//! encrypted call key in our tags and branches, and its *hint* names the member that wrote it. Of
+//! two owners of a call, the one with the higher *ballot* (ownership epoch and owner) keeps it.
 
 use bytes::Bytes;
 
@@ -41,8 +47,8 @@ use callring_sip::locator::owner_hint;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 
-/// Returns whether a message is the initial request of a call. That of an internal dialog belongs
-/// to a call that exists.
+/// Returns whether a message is the initial request of a call. The INVITE of an internal dialog,
+/// which joins two calls of the cluster, is not: it belongs to an existing call.
 fn starts_call(message: &Message, flow: &Flow) -> bool {
     let is_initial = message.is_request() && message.to_tag().is_none();
     is_initial && message.method().may_begin() && !is_internal(flow)
@@ -92,17 +98,18 @@ impl Shard {
                 };
                 self.on_activated(key, &record, takeover, now);
             }
-            // The reconciliation of the whole record covers its legs.
+            // `Outbid`: a record of a higher ballot has replaced `former`, whose legs the new owner
+            // must learn of. That is not needed if the whole record is already on its way there.
             Effect::Outbid { former, .. } if self.discarded.contains(&former) => {}
             Effect::Outbid { former, ballot } => {
                 SupersededLegs::report(&mut self.cx, &former, ballot, now);
             }
             Effect::Yielded { key } => {
-                self.cdrs.unpark(key);
+                self.cdrs.drop_parked(key);
                 self.calls().yield_call(key, now);
             }
-            // PROTOCOL.md rule 22: the owner with the higher ballot does not know that a UA ended
-            // the call here.
+            // A UA has ended the call here, but the owner with the higher ballot still runs it
+            // (PROTOCOL.md rule 22).
             Effect::EndedHere { key, ballot } => {
                 let body = Signal::ENDED_ELSEWHERE.into();
                 let message = self.cx.signal_message(NO_REPLY, body);
@@ -113,21 +120,26 @@ impl Shard {
                 message,
                 cut_off,
             } => self.on_not_found(key, message, cut_off, now),
-            // A ringing call's reservation must be arbitrated again (PROTOCOL.md rule 27).
+            // A ringing call's reservation must be decided again, as after a stall, because another
+            // member may have started a call for its INVITE (PROTOCOL.md rule 27).
             Effect::Unsure { key } => self.calls().on_reservation_in_doubt(key),
             Effect::Judged { key, judgement } => self.on_reservation_result(key, judgement, now),
+            // A call without a record needs one, for a handover or because a replica is available
+            // now.
             Effect::Expose { key } => self.calls().replicate_early(key, now),
+            // `end` is the encoded 500 that was prepared in case the call's setup fails.
             Effect::End { key, end } => self.on_setup_failed(key, &end),
             // An endpoint has abandoned its connection to a silent member (FLOWS.md F4.6).
             Effect::Deserted => self.refreshes.rescan(now),
             // No member knows the transaction of this request.
             Effect::Nowhere { message } => self.on_unknown_transaction(message),
+            // Another member has forwarded (*submitted*) a request or response to this one.
             Effect::Submitted(Submit { hops, flow, bytes }) => {
                 let hops = hops.saturating_add(1);
                 let route = self.ingress().on_submitted(flow, bytes, hops, now);
                 self.dispatch(route, now);
             }
-            // A request that this member submitted to another must be placed again.
+            // A request that this member has submitted to another needs a new member to serve it.
             Effect::Again { flow, bytes } => {
                 let route = self.ingress().on_submitted(flow, bytes, 0, now);
                 self.dispatch(route, now);
@@ -146,9 +158,9 @@ impl Shard {
     fn on_activated(&mut self, key: CallId, record: &Record, takeover: Takeover, now: Instant) {
         self.discarded.on_activated(&mut self.cx, key, now);
         match OriginateRequest::read(&record.bare_state()) {
-            Some(order) => {
-                if let Some(call) = order.create_call(&self.cx, key, now) {
-                    self.calls().start(key, call, Some(order.payload), now);
+            Some(request) => {
+                if let Some(call) = request.create_call(&self.cx, key, now) {
+                    self.calls().start(key, call, Some(request.payload), now);
                 }
             }
             None => self.calls().take_over(key, record, takeover, now),
@@ -176,7 +188,7 @@ impl Shard {
     }
 
     /// Borrows the components that reconciling a call needs at the same time.
-    fn partition_parts(&mut self) -> (CallsHandler<'_>, &mut OrphanDialogs, &CdrQueue) {
+    fn reconciliation_components(&mut self) -> (CallsHandler<'_>, &mut OrphanDialogs, &CdrQueue) {
         let calls = CallsHandler {
             cx: &mut self.cx,
             calls: &mut self.calls,
@@ -188,7 +200,7 @@ impl Shard {
 
     /// Reconciles a call with a record that another owner has given up.
     fn reconcile(&mut self, discarded: &DiscardedRecord, requester: Requester, now: Instant) {
-        let (calls, _, cdrs) = self.partition_parts();
+        let (calls, _, cdrs) = self.reconciliation_components();
         let action = Reconciler { calls, cdrs }.reconcile(discarded, now);
         if action == SenderAction::Forget {
             self.confirm_discarded(requester, now);
@@ -201,7 +213,8 @@ impl Shard {
             self.discarded
                 .on_reply(&mut self.cx, requester.request_id, now);
         } else {
-            self.requests.reply(&mut self.cx, requester, None);
+            self.requests
+                .send_signal_outcome(&mut self.cx, requester, None);
         }
     }
 
@@ -213,7 +226,9 @@ impl Shard {
         }
 
         match output {
-            GatedOutput::Sip(leg, outgoing) => self.calls().release(key, leg, outgoing, now),
+            GatedOutput::Sip(leg, outgoing) => {
+                self.calls().send_output_and_drive(key, leg, outgoing, now)
+            }
             GatedOutput::Task(number) => match self.duties.schedules.find(key) {
                 Some(task) => task.on_release(&mut self.cx, number, now),
                 None => self.calls().begin_task(key, number, now),
@@ -223,7 +238,8 @@ impl Shard {
                 self.requests.respond(&mut self.cx, request_id, answer);
             }
             GatedOutput::SignalReply(requester, refusal) => {
-                self.requests.reply(&mut self.cx, requester, refusal);
+                self.requests
+                    .send_signal_outcome(&mut self.cx, requester, refusal);
             }
             GatedOutput::Stateless(flow, bytes) => {
                 self.cx.sender().send_sip(Some(key), flow, bytes);
@@ -308,7 +324,13 @@ impl Shard {
         if let Some(call) = self.calls.get(key)
             && let Some(setup) = &call.pending_setup
         {
-            incoming_call::reject_held(&mut self.cx, key, setup, call.has_responded, fallback);
+            incoming_call::reject_given_up_invite(
+                &mut self.cx,
+                key,
+                setup,
+                call.has_responded,
+                fallback,
+            );
         } else {
             incoming_call::send_fallback(&mut self.cx, key, fallback);
         }
@@ -318,15 +340,15 @@ impl Shard {
     fn on_reservation_result(&mut self, key: CallId, result: ReservationResult, now: Instant) {
         if result == ReservationResult::First {
             self.calls().on_reservation_granted(key, now);
-        } else if let Some(denied) = self.calls().abandon(key, now) {
+        } else if let Some(denied) = self.calls().drop_denied_call(key, now) {
             incoming_call::forward_to_winner(&mut self.cx, denied, result, now);
         }
     }
 
     /// Handles a SIP message or signal that the cluster layer has routed to a record of this shard.
     fn on_deliver(&mut self, key: CallId, message: RelayPayload, now: Instant) {
-        // Several inputs may be handled before their effects. If a later one fenced the call, its
-        // new owner must respond.
+        // Several inputs may be handled before their effects. If a later one has cost this member
+        // the ownership of the call, its new owner must respond.
         if self.calls.contains(key) && !self.cx.cluster.is_active(key) {
             return self.cx.cluster.route(key, None, message, now);
         }
@@ -379,19 +401,21 @@ impl Shard {
             return self.subscriptions.on_report(&mut self.cx, key, &body, now);
         } else if let Some(shared) = SharedMessage::read(&body) {
             return self.on_shared(key, shared, now);
-        } else if let Some(order) = OriginateRequest::read(&body) {
-            let Err(error) = order.respond(&mut self.cx.cluster, key, requester, now) else {
+        } else if let Some(request) = OriginateRequest::read(&body) {
+            let Err(error) = request.respond(&mut self.cx.cluster, key, requester, now) else {
                 return;
             };
             let refusal = Some(error.to_string());
-            return self.requests.reply(&mut self.cx, requester, refusal);
+            return self
+                .requests
+                .send_signal_outcome(&mut self.cx, requester, refusal);
         } else if let Some(discarded) = DiscardedRecord::read(&body) {
             return self.reconcile(&discarded, requester, now);
         } else if let Some(repair) = DialogRepair::read(&body) {
-            let (mut calls, orphans, _) = self.partition_parts();
+            let (mut calls, orphans, _) = self.reconciliation_components();
             return repair.apply(&mut calls, orphans, key, now);
         } else if let Some(superseded) = SupersededLegs::read(&body) {
-            let (mut calls, orphans, _) = self.partition_parts();
+            let (mut calls, orphans, _) = self.reconciliation_components();
             return superseded.apply(&mut calls, orphans, key, now);
         } else if request_id == NO_REPLY {
             self.calls().on_signal(key, body, now)
@@ -412,7 +436,8 @@ impl Shard {
             let reply = GatedOutput::SignalReply(requester, refusal);
             registrar::try_hold(&mut self.cx, key, reply, now);
         } else {
-            self.requests.reply(&mut self.cx, requester, refusal);
+            self.requests
+                .send_signal_outcome(&mut self.cx, requester, refusal);
         }
     }
 
@@ -422,8 +447,9 @@ impl Shard {
         if let RelayPayload::Sip { flow, bytes } = message
             && let Ok(request) = Message::parse(bytes)
         {
-            if *request.method() == Method::Cancel && self.may_ring_unseen(&request) {
-                // Any response would end the retransmissions, of which one may follow the heal.
+            if *request.method() == Method::Cancel && self.may_ring_across_partition(&request) {
+                // Any response would end the retransmissions of the CANCEL. Without one, a
+                // retransmission may reach the ringing call after the partition has ended.
                 self.cx.stats.rejected.count("cut_off");
             } else if !request.method().may_begin() {
                 // RFC 3261 9.2. An ACK gets no response.
@@ -437,8 +463,8 @@ impl Shard {
     }
 
     /// Returns whether a member across a partition may have the INVITE of a CANCEL.
-    fn may_ring_unseen(&self, cancel: &Message) -> bool {
-        let position = self.cx.ids.position(cancel.call_id());
+    fn may_ring_across_partition(&self, cancel: &Message) -> bool {
+        let position = self.cx.ids.keyed_hash(cancel.call_id());
         let key = position_key(position);
         self.cx.cluster.may_any_run_unseen(key)
     }
@@ -484,16 +510,19 @@ impl Shard {
                 return self.cx.cluster.claim_originated(key, message, now);
             };
             let refusal = Some(error.to_string());
-            return self.requests.reply(&mut self.cx, requester, refusal);
+            return self
+                .requests
+                .send_signal_outcome(&mut self.cx, requester, refusal);
         }
 
         tracing::debug!(?key, "signal for an unknown call");
         let refusal = Some(SignalError::NoCall.to_string());
-        self.requests.reply(&mut self.cx, requester, refusal);
+        self.requests
+            .send_signal_outcome(&mut self.cx, requester, refusal);
     }
 
     /// Returns whether the member that the message's locator names may be running its call alone.
-    pub(super) fn may_run_unseen(&self, key: CallId, message: &Message) -> bool {
+    pub(super) fn may_run_across_partition(&self, key: CallId, message: &Message) -> bool {
         let hint = self.owner_hint(message);
         hint.is_some_and(|hint| self.cx.cluster.may_run_unseen(hint, key))
     }
@@ -513,8 +542,10 @@ impl Shard {
             return true;
         }
 
-        // The hint of a response names the member that has sent the request. No report is missing
-        // if that is this member, or the one that has relayed the response behind its report.
+        // The hint of a response names the member that has sent the request. If that is this
+        // member, there is no other state to wait for. If it is the member that has relayed the
+        // response, that member has already sent its state, which always precedes the messages that
+        // it relays.
         let reported = [self.cx.node.me().node, flow.ingress];
         let is_reported =
             !message.is_request() && reported.iter().any(|node| hint == Some(owner_hint(*node)));
@@ -545,14 +576,15 @@ impl Shard {
             return self.dispatch(route, now);
         }
 
-        if cut_off || self.may_run_unseen(key, &message) {
+        if cut_off || self.may_run_across_partition(key, &message) {
             self.cx.stats.rejected.count("cut_off");
-            // A node that is plugged in again can get the virtual IP before its links are back. It
-            // can then forward the retransmission (PROTOCOL.md rule 39).
+            // A member that is out of service sends no response. A node whose network returns can
+            // get the virtual IP before its links to the other members are back. It will soon be
+            // able to forward the UA's retransmission (PROTOCOL.md rule 39).
             if message.is_request() && !self.cx.cluster.is_out_of_service() {
                 self.cx
                     .admission()
-                    .report_rejection(&message, &flow, 503, Reason::NoMember);
+                    .log_uncharged_rejection(&message, &flow, 503, Reason::NoMember);
                 // RFC 3263 4.3: the UA may try another member, and the dialog survives.
                 self.cx.sender().respond_unavailable(&message, &flow);
             }
@@ -560,9 +592,12 @@ impl Shard {
             self.cx.stats.rejected.count("no_call");
             self.cx.sources.charge_lookup(&flow);
 
-            self.cx
-                .admission()
-                .report_rejection(&message, &flow, 481, Reason::UnknownDialog);
+            self.cx.admission().log_uncharged_rejection(
+                &message,
+                &flow,
+                481,
+                Reason::UnknownDialog,
+            );
             self.cx.sender().respond(&message, &flow, 481);
         } else {
             let cx = &mut self.cx;

@@ -1,7 +1,8 @@
 //! Dispatches control requests. Some are completed at once, and others later.
 //!
-//! Statistics and listings wait for a scan that runs in batches. Signals and originate requests
-//! wait for the call's owner or for replication. Every response carries the `id` of its request.
+//! Statistics and listings wait for a scan that runs in batches. Signals (messages to a call from
+//! outside SIP) and originate requests wait for the call's owner or for replication. Every response
+//! carries the `id` of its request.
 
 use super::Shard;
 use crate::io::{ControlRequest, ControlResponse, Coverage};
@@ -18,8 +19,9 @@ use callring_base::time::Instant;
 use callring_cluster::wire::RelayPayload;
 use callring_sip::method::Method;
 
-/// Returns whether a signal body is reserved for members, or for shards (which await no response).
-/// It must not be accepted from outside.
+/// Returns whether a signal body is reserved for the cluster's own use, and must not be accepted
+/// from outside. Some prefixes are allowed if `id` is `NO_REPLY`, because other shards of this node
+/// forward their signals that way.
 fn is_internal(id: u64, body: &[u8]) -> bool {
     body.starts_with(RelayPayload::ORDER)
         || body.starts_with(RelayPayload::OUTBID)
@@ -34,16 +36,17 @@ impl Shard {
     pub(super) fn on_control_request(&mut self, id: u64, request: ControlRequest, now: Instant) {
         let response = match request {
             ControlRequest::Summary => {
-                self.scans.count(id);
+                self.scans.queue_totals(id);
                 return self.advance_scans(now);
             }
             ControlRequest::Calls(filter) => {
-                let position = filter.call_id.as_ref().map(|id| self.cx.ids.position(id));
-                self.scans.search(id, *filter, position, now);
+                let position = filter.call_id.as_ref().map(|id| self.cx.ids.keyed_hash(id));
+                self.scans.queue_call_listing(id, *filter, position, now);
                 return self.advance_scans(now);
             }
             ControlRequest::Users(filter) => {
-                // The key of a subscription, or of a user at a server, needs more than the address.
+                // A user's record can be found directly from its address. That does not work for a
+                // subscription or for a user who is registered at a PBX, whose keys depend on more.
                 let is_direct =
                     !filter.subscriptions && self.cx.apps.proxying(&Method::Register).is_none();
                 let position = match &filter.user {
@@ -53,7 +56,7 @@ impl Shard {
                     _ => None,
                 };
 
-                self.scans.search_users(id, *filter, position, now);
+                self.scans.queue_user_listing(id, *filter, position, now);
                 return self.advance_scans(now);
             }
             ControlRequest::Sources(max) => {
@@ -61,7 +64,7 @@ impl Shard {
                 ControlResponse::Sources(self.cx.sources.list(max, calls, now))
             }
             ControlRequest::Ban { net, seconds } => {
-                ControlResponse::Banned(self.cx.admission().ban(net, seconds, now))
+                ControlResponse::Banned(self.cx.admission().apply_operator_ban(net, seconds, now))
             }
             ControlRequest::Coverage(nodes) => ControlResponse::Coverage(self.coverage(nodes, now)),
             ControlRequest::Call(key) => {
@@ -75,7 +78,7 @@ impl Shard {
                     Ok(body) => {
                         self.requests
                             .wait_for(id, PendingOp::OriginateOnce(key), now);
-                        return self.cx.signal(id, key, body, now);
+                        return self.cx.route_signal(id, key, body, now);
                     }
                     Err(error) => ControlResponse::BegunOnce(Err(error)),
                 }
@@ -84,7 +87,7 @@ impl Shard {
                 let trunks = &mut self.duties.trunks;
                 match trunks.on_signal(&mut self.cx, key, &body, now) {
                     Some(result) => ControlResponse::Signal(result),
-                    None => match self.send_signal(id, key, body, now) {
+                    None => match self.route_external_signal(id, key, body, now) {
                         Ok(()) => return,
                         error => ControlResponse::Signal(error),
                     },
@@ -97,7 +100,7 @@ impl Shard {
                         self.calls().start(key, call, None, now);
                         // The response is held for the same replication as the INVITE.
                         let response = GatedOutput::Originated(id);
-                        response.submit(&mut self.cx.cluster, key, Trigger::Input, now);
+                        response.pass_or_hold(&mut self.cx.cluster, key, Trigger::Input, now);
                         return;
                     }
                     Err(error) => ControlResponse::Begun(Err(error)),
@@ -127,13 +130,15 @@ impl Shard {
 
     /// Routes a signal from outside to its call, and waits for the outcome unless `id` is
     /// `NO_REPLY`.
-    fn send_signal(
+    fn route_external_signal(
         &mut self,
         id: u64,
         key: CallId,
         mut body: Bytes,
         now: Instant,
     ) -> Result<(), SignalError> {
+        // This prefix requests that the signal fail if this member may be cut off from the
+        // majority.
         if let Some(rest) = body.strip_prefix(Signal::WITH_MAJORITY) {
             if !self.cx.cluster.may_act(key, now) {
                 return Err(SignalError::NoOwner);
@@ -148,7 +153,7 @@ impl Shard {
         if id != NO_REPLY {
             self.requests.wait_for(id, PendingOp::Signal(key), now);
         }
-        self.cx.signal(id, key, body, now);
+        self.cx.route_signal(id, key, body, now);
         Ok(())
     }
 

@@ -70,7 +70,8 @@ impl Shard {
     /// Returns whether a request belongs to a leg that the other side of a partition may have
     /// dialled. A 481 would end it.
     fn is_foreign_leg(&self, key: CallId, request: &Message, flow: &Flow, now: Instant) -> bool {
-        // The initial INVITE of an internal dialog adds its leg to the call (SIP.md S7.2).
+        // The initial INVITE of an internal dialog, which joins two calls of the cluster, adds its
+        // leg to the call (SIP.md S7.2).
         if request.to_tag().is_none() && is_internal(flow) {
             return false;
         }
@@ -98,8 +99,9 @@ impl Shard {
     }
 
     /// Returns whether a new request has reached a call that a timer has ended while this member
-    /// was unplugged (PROTOCOL.md rule 36). The others may have answered the call meanwhile.
-    fn has_ended_unseen(&self, key: CallId, request: &Message) -> bool {
+    /// reached neither members nor endpoints, so that the end is not committed (PROTOCOL.md rule
+    /// 36). The others may have answered the call meanwhile.
+    fn has_timed_out_while_cut_off(&self, key: CallId, request: &Message) -> bool {
         if !self.cx.cluster.is_withheld(key) {
             return false;
         }
@@ -186,6 +188,7 @@ impl Shard {
         // The UA rejects our BYE if a rival has used a higher CSeq, and the BYE is then repeated. A
         // member in a minority leaves the dialog to that rival instead.
         let cluster = &self.cx.cluster;
+        // Only a takeover sets a CSeq floor.
         let has_had_other_owner = call.cseq_floor > 0;
         let may_have_rival =
             !cluster.may_be_split() && (has_had_other_owner || cluster.awaits_report(key, now));
@@ -202,14 +205,15 @@ impl Shard {
             call.lingering.is_none() && call.sip.first().ended() == Some(EndCause::PeerBye);
 
         match self.calls().on_response(key, response, flow, now) {
-            // It answers the re-INVITE of a discarded state (PROTOCOL.md rule 22).
+            // No leg has sent the request, so this may respond to a re-INVITE or BYE of a rival
+            // whose state was discarded (PROTOCOL.md rule 22).
             ResponseDisposition::Taken if is_stray => {
                 OrphanDialogs::ack(&mut self.cx, key, flow, response);
                 let has_ended_leg = self.calls().on_foreign_response(key, response);
                 return Delivery::served_if(has_ended_leg);
             }
             ResponseDisposition::Taken => {}
-            // It answers a re-INVITE that a BYE has crossed.
+            // The response is to a re-INVITE that a BYE has crossed, so it needs only an ACK.
             ResponseDisposition::Unwanted if has_bye => {
                 OrphanDialogs::ack(&mut self.cx, key, flow, response);
             }
@@ -236,7 +240,7 @@ impl Shard {
         flow: &Flow,
         now: Instant,
     ) -> Delivery {
-        if !flow.is_stream() && self.has_ended_unseen(key, &request) {
+        if !flow.is_stream() && self.has_timed_out_while_cut_off(key, &request) {
             // The UA retransmits, and the call's next owner will respond.
             return Delivery::Withheld;
         }

@@ -3,6 +3,11 @@
 //!
 //! Components return their results here instead of calling each other in a cycle, so the handling
 //! of every input terminates.
+//!
+//! A call's *record* is its replicated state, and a *tombstone* is the record of an ended call. A
+//! *store* keeps records on disk or in Redis, so that they survive a restart. A *locator* is the
+//! encrypted call key in our tags and Via branches. `Flow::is_ours` is true for a connection that
+//! we have opened, and false for one that we have accepted.
 
 mod cluster_effects;
 mod control;
@@ -206,13 +211,15 @@ impl Shard {
         (self.cx.stats.calls_offered, self.cx.stats.calls_failed)
     }
 
-    /// Returns whether target refreshes are outstanding that a draining member is waiting for.
+    /// Returns whether this shard has yet to move UAs away from a draining member's address, which
+    /// it does with target refreshes (re-INVITE or UPDATE).
     #[must_use]
     pub fn is_telling(&self) -> bool {
-        self.refreshes.has_awaited()
+        self.refreshes.has_refreshes_for_drain()
     }
 
-    /// Returns whether REGISTERs are queued. Further ones are then very cheap to accept.
+    /// Returns whether REGISTERs are queued. A further REGISTER is then only queued, which costs
+    /// very little.
     #[must_use]
     pub fn has_backlog(&self) -> bool {
         self.register_queue.next_deadline().is_some()
@@ -227,7 +234,8 @@ impl Shard {
 
     // ---- reload ----
 
-    /// Replaces the keys that seal and open locators. The position secret must not change.
+    /// Replaces the keys that encrypt and decrypt the call keys in tags and branches. The secret
+    /// that hashes Call-IDs to ring positions must not change.
     pub fn rekey(&mut self, sealer: Arc<Sealer>) {
         self.cx.ids.sealer = sealer;
     }
@@ -289,13 +297,15 @@ impl Shard {
         self.cx.cluster.take_unstored(max, now)
     }
 
-    /// Sets whether commits and acks wait for durable writes (PROTOCOL.md rule 31h).
+    /// Sets whether outputs and replication acknowledgements wait until the store has written their
+    /// records durably (PROTOCOL.md rule 31h).
     #[doc(hidden)]
     pub fn wait_for_store(&mut self, waits: bool, now: Instant) {
         self.cx.cluster.wait_for_store(waits, now);
     }
 
-    /// Returns the changes that commits or acks wait for, unless a write is under way.
+    /// Returns the changes that outputs or replication acknowledgements wait for, unless a write is
+    /// under way.
     #[doc(hidden)]
     pub fn begin_durable_write(&mut self, now: Instant) -> Option<Vec<(CallId, Option<Record>)>> {
         self.cx.cluster.begin_durable_write(now)
@@ -369,11 +379,12 @@ impl Shard {
     /// Charges a message to its source before it is parsed. If this returns false, drop the message
     /// instead of passing it as [`Input::Sip`].
     pub fn admits(&mut self, now: Instant, flow: &Flow, bytes: &[u8]) -> bool {
-        self.cx.admission().admits(flow, bytes, now)
+        self.cx.admission().admit_unparsed(flow, bytes, now)
     }
 
-    /// Returns the call of an incoming or outgoing message, if that call is traced. The nonce is 0
-    /// if the message reveals only the ring position.
+    /// Returns the key of the call of an incoming or outgoing message, if that call is traced. If
+    /// the message has no tag of ours, the key has only the hash ring position of its Call-ID, and
+    /// the nonce 0.
     #[must_use]
     pub fn traced(&self, flow: &Flow, bytes: &Bytes) -> Option<CallId> {
         let mut message = Message::parse(bytes.clone());
@@ -382,7 +393,7 @@ impl Shard {
             Ok(message) => message,
             Err(malformed) => *malformed.partial?,
         };
-        self.cx.tracer.traced(
+        self.cx.tracer.traced_call_of(
             &self.cx.apps,
             &self.cx.peers,
             &self.cx.ids.sealer,
@@ -544,6 +555,7 @@ impl Shard {
                         output => return output,
                     }
                 }
+                // A dialog between two calls of the cluster. Its messages never reach a socket.
                 Some(Output::Sip { flow, bytes }) if is_internal(&flow) => {
                     self.on_sip(flow, bytes, now);
                     continue;
@@ -565,7 +577,8 @@ impl Shard {
                 continue;
             }
 
-            // This precedes the effects, so that the record is routed before any message is.
+            // A record that this member has given up must reach the call's next owner before any
+            // message that the effects below route there.
             if let Some((record, winner)) = self.cx.cluster.poll_discarded() {
                 self.on_discarded(record, winner, now);
                 continue;
@@ -594,6 +607,7 @@ impl Shard {
     }
 
     fn poll_peer_reports(&mut self, now: Instant) -> Option<Output> {
+        // `tell` returns this shard's report on the peers, if one is due and has changed.
         let reports = self.cx.peers.tell(now)?;
         self.on_peers_changed(now); // This shard's own pings may have failed.
         Some(Output::Peers(reports))
@@ -662,7 +676,8 @@ impl Shard {
         // Our connection may have carried a trunk's registration.
         if flow.is_ours() && (cause != FlowEnd::Ours || self.is_cut_off()) {
             self.duties.trunks.on_lost(flow, now);
-            // Another shard may have registered over it. Forwarded notifications stop there.
+            // Another shard may have registered over it. Only the shard that holds the connection
+            // broadcasts its end, so the recipients do not pass it on.
             if self.cx.node.holds_connection(flow) {
                 let ended = || Input::Ended {
                     flow: flow.clone(),
@@ -673,8 +688,9 @@ impl Shard {
         }
 
         if self.cx.cluster.may_be_deserted() {
-            // This member has been cut off, and its endpoints may have moved to others. A report
-            // would make it claim their calls, so the owners find out only when they next send.
+            // This member has been cut off, and its endpoints may have moved to others. Reporting
+            // the lost connection would make this member take over their calls. Nothing is
+            // reported, and the owners notice the loss when they next send.
             self.connections.on_closed(&mut self.cx, flow, cause);
             return;
         }

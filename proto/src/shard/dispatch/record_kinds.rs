@@ -1,5 +1,8 @@
 //! Selects the merge rules for each kind of named record, on behalf of the cluster layer (NAMES.md
 //! N3).
+//!
+//! A *named record* is a replicated record whose key any member can compute from a name, such as a
+//! user's bindings. Two members may change one during a partition, so its states are merged.
 
 use bytes::Bytes;
 
@@ -24,12 +27,12 @@ fn rules_for(kind: u8) -> &'static dyn NamedRecordMerge {
 }
 
 impl NamedRecordMerge for AllKinds {
-    fn join(&self, kind: u8, one: AgedState<'_>, other: AgedState<'_>) -> Bytes {
-        rules_for(kind).join(kind, one, other)
+    fn join(&self, kind: u8, left: AgedState<'_>, right: AgedState<'_>) -> Bytes {
+        rules_for(kind).join(kind, left, right)
     }
 
-    fn has_all(&self, kind: u8, one: AgedState<'_>, other: AgedState<'_>) -> bool {
-        rules_for(kind).has_all(kind, one, other)
+    fn has_all(&self, kind: u8, container: AgedState<'_>, contained: AgedState<'_>) -> bool {
+        rules_for(kind).has_all(kind, container, contained)
     }
 
     fn inherit(&self, kind: u8, state: AgedState<'_>) -> Bytes {

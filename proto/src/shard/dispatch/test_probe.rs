@@ -12,7 +12,7 @@ use callring_sip::dialog::{Dialog, DialogState};
 pub struct Probe {
     /// The record's role and state in the replication protocol.
     pub holding: RecordStatus,
-    /// A 2xx was decided.
+    /// Whether the dialog has left the early state.
     pub confirmed: bool,
     /// The remote UA's last CSeq number.
     pub remote_seq: Option<u32>,

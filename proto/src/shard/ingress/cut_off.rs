@@ -18,7 +18,7 @@ impl IngressHandler<'_> {
     /// A datagram is retransmitted, and may then reach another member. A message from a connection
     /// is redelivered here if this member serves again before it closes the connection.
     #[cold]
-    pub(super) fn refuse_while_aside(
+    pub(super) fn refuse_while_cut_off(
         &mut self,
         message: &Message,
         flow: &Flow,
@@ -26,7 +26,8 @@ impl IngressHandler<'_> {
     ) -> bool {
         let locator = self.cx.ids.locator_of(message);
         if locator.is_some_and(|locator| is_position_key(locator.call)) {
-            // It responds to a probe, a ping or a trunk's registration, and changes no call.
+            // A key without a call marks the response to our own probe, ping or trunk REGISTER. It
+            // changes no call, so it is handled as usual.
             return false;
         }
 
@@ -41,10 +42,11 @@ impl IngressHandler<'_> {
             _ => false,
         };
         if is_rejected {
-            // With Retry-After, a trunk would also avoid the next holder of a shared address.
+            // The 503 has no Retry-After. A trunk would apply that to our address, and thus also
+            // avoid the member to which a virtual IP moves.
             self.cx
                 .admission()
-                .log_rejection(message, flow, 503, "cut_off");
+                .charge_and_log_rejection(message, flow, 503, "cut_off");
             self.cx.sender().respond(message, flow, 503);
         } else {
             self.cx.stats.rejected.count("cut_off");
@@ -52,9 +54,11 @@ impl IngressHandler<'_> {
         true
     }
 
-    /// Notes a message of a call, or the response to a probe.
+    /// Counts a message of a call, or the response to a probe, as contact.
     pub(super) fn note_contact(&mut self, message: &Message, flow: &Flow, now: Instant) {
-        // Endpoints also respond to a node whose shared address has moved to another.
+        // This member may have resumed service without the majority. A response at its own address
+        // then proves nothing, because endpoints also respond to a node whose virtual IP has moved
+        // to another node.
         let is_inconclusive = self.cx.cluster.has_returned_alone()
             && !message.is_request()
             && self.cx.transport.bypasses_shared_address(flow);

@@ -1,12 +1,16 @@
 //! SIP ingress: determines which call or component an incoming message belongs to.
 //!
 //! Our To tags and Via branches contain a *locator*, which is the encrypted key of their call
-//! (SIP.md S2.2). It alone decides where a message goes, never a host name (S1.4): to a call on
-//! this shard, to another shard, or through the cluster layer to the call's owner. A message with a
-//! tag that is not ours is rejected at constant cost. A request without a To tag is handled in
-//! [`out_of_dialog`].
+//! (SIP.md S2.2). Only the locator decides where a message goes, and never a host name (S1.4): to a
+//! call on this shard, to another shard, or through the cluster layer to the call's owner. A
+//! message with a tag that is not ours is rejected at constant cost. A request without a To tag is
+//! handled in [`out_of_dialog`].
 //!
 //! Ingress runs no call. It returns the messages for local calls to the dispatcher.
+//!
+//! A call key includes a *position* on the hash ring, which selects the shard. A *position key* has
+//! only a position, and marks a request that belongs to no call, such as a ping. A locator also has
+//! a *hint*, which names the member that wrote it.
 
 mod cut_off;
 mod forwarded_response;
@@ -63,7 +67,8 @@ pub(crate) fn repair_received(bytes: &mut Bytes, parsed: &mut Result<Message, Ma
 pub(crate) enum IngressRoute {
     /// A message for a call that runs here.
     Call(CallId, Message, Flow),
-    /// A response to the OPTIONS or REGISTER that this position identifies.
+    /// A peer's response to our OPTIONS ping or trunk REGISTER, with the position that identifies
+    /// that request.
     Peer(u64, Message),
     /// A request that starts a call here.
     NewCall(InitialInvite),
@@ -112,7 +117,9 @@ impl IngressHandler<'_> {
             return None;
         }
 
-        if self.cx.cluster.is_aside() && self.refuse_while_aside(&message, &flow, now) {
+        // `is_aside` means that this member is cut off from the others, and has stopped serving
+        // SIP.
+        if self.cx.cluster.is_aside() && self.refuse_while_cut_off(&message, &flow, now) {
             return None;
         }
         if self.is_sdp_too_large(&message) {
@@ -152,8 +159,8 @@ impl IngressHandler<'_> {
         request: Message,
         now: Instant,
     ) -> Option<IngressRoute> {
-        // The INVITE or CANCEL of an internal dialog names its call in the Request-URI (SIP.md
-        // S7.2).
+        // An internal dialog joins two calls of the cluster. Its INVITE or CANCEL names the call in
+        // the Request-URI (SIP.md S7.2).
         if is_internal(&flow) {
             let call = internal_dialog::call_in(request.request_uri())?;
             let hint = owner_hint(self.cx.node.me().node);
@@ -188,10 +195,10 @@ impl IngressHandler<'_> {
             return;
         }
 
-        self.cx.admission().log_drop("malformed", &flow);
+        self.cx.admission().charge_and_log_drop("malformed", &flow);
         if let Some(request) = malformed.partial {
             let Malformed { status, reason, .. } = malformed;
-            self.cx.admission().trace_rejection(
+            self.cx.admission().count_and_trace_rejection(
                 &request,
                 &flow,
                 status,
@@ -216,7 +223,7 @@ impl IngressHandler<'_> {
     fn reject_large_sdp(&mut self, message: &Message, flow: &Flow) {
         self.cx
             .admission()
-            .log_rejection(message, flow, 413, "sdp_bytes");
+            .charge_and_log_rejection(message, flow, 413, "sdp_bytes");
         if message.is_request() {
             self.cx.sender().respond(message, flow, 413);
         }
@@ -261,12 +268,16 @@ impl IngressHandler<'_> {
             return;
         }
 
-        self.cx.admission().log_drop("foreign_tag", flow);
+        self.cx.admission().charge_and_log_drop("foreign_tag", flow);
         if !is_ack {
             let text = "its To tag was not issued by this cluster";
-            self.cx
-                .admission()
-                .trace_rejection(request, flow, 481, Reason::UnknownDialog, text);
+            self.cx.admission().count_and_trace_rejection(
+                request,
+                flow,
+                481,
+                Reason::UnknownDialog,
+                text,
+            );
         }
         self.cx.sender().respond(request, flow, 481);
     }
@@ -289,12 +300,15 @@ impl IngressHandler<'_> {
             .proxy()
             .on_response(&flow, &response, Arrival::Direct, now);
         if !is_proxied {
-            self.cx.admission().log_drop("stray_response", &flow);
+            self.cx
+                .admission()
+                .charge_and_log_drop("stray_response", &flow);
         }
         None
     }
 
-    /// Handles the response to a request that this shard has sent outside any record.
+    /// Handles the response to a request that this shard has sent outside any call: a ping, a trunk
+    /// REGISTER, or the BYE in an unwanted dialog.
     fn on_own_response(
         &mut self,
         position: u64,
@@ -357,7 +371,8 @@ impl IngressHandler<'_> {
         if let Some(shard) = self.cx.node.other_shard(key.position) {
             self.cx.forward_sip(shard, flow, bytes);
         } else if is_position_key(key) {
-            // The request belongs to no record, so only its sender can handle the response.
+            // This is the response to a request that belongs to no call, so only the member that
+            // sent that request can handle it.
             forwarded_response::forward(self.cx, locator.hint, key.position, &flow, &message);
             if locator.hint == owner_hint(self.cx.node.me().node) {
                 return self.on_own_response(key.position, message, now);
@@ -367,7 +382,9 @@ impl IngressHandler<'_> {
         } else if self.calls.ended.contains(key) {
             self.on_ended_call(key, &message, &flow, now);
         } else {
-            // The call does not run here. The cluster layer finds its owner, or takes it over.
+            // The call does not run here. The cluster layer finds its owner, or takes it over. Any
+            // state of the call that this member has given up is sent first, so that the owner
+            // reconciles it before it handles the message.
             self.discarded.resend(self.cx, key, locator.hint, now);
             let message = wire::RelayPayload::Sip { flow, bytes };
             self.cx.cluster.route(key, Some(locator.hint), message, now);

@@ -1,10 +1,13 @@
 //! Handles requests without a To tag (SIP.md S3). Each starts a call, matches an INVITE transaction
 //! on some member, is submitted to the member that should serve it, or gets a stateless response.
 //!
-//! Such a request has no locator, so it is handled by the shard at the ring position of its
-//! Call-ID. That shard looks for its transaction in the call table, then among the reservations,
-//! and for a CANCEL or ACK at the other members. A new call starts here unless this node is an
-//! edge, is draining or does not fit the route. The request is then *submitted*: forwarded to a
+//! Without a To tag, a request does not name its call. It is therefore handled by the shard that
+//! the hash ring *position* of its Call-ID selects. That shard looks for its transaction in the
+//! call table, then among the *reservations* (the INVITE transactions that other members have
+//! announced), and for a CANCEL or ACK at the other members.
+//!
+//! A new call starts here unless this node is draining, does not fit the route, or is an *edge*,
+//! which only receives SIP for the other members. The request is then *submitted*: forwarded to a
 //! member that starts the call itself.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -35,7 +38,7 @@ const DISCOVERY_TIME: Duration = Duration::from_secs(2);
 /// Where a new call should start.
 struct PlacementDecision {
     /// Whether this member is the selected one.
-    is_ours: bool,
+    is_selected: bool,
     /// Whether the call may start here if it is not submitted to another member.
     may_serve: bool,
     /// The selected member, if any can take the call.
@@ -52,7 +55,9 @@ impl IngressHandler<'_> {
         now: Instant,
     ) -> Option<IngressRoute> {
         if self.is_scanner(&inbound.request, &inbound.flow) {
-            self.cx.admission().log_drop("scanner", &inbound.flow);
+            self.cx
+                .admission()
+                .charge_and_log_drop("scanner", &inbound.flow);
             return None;
         }
 
@@ -70,7 +75,7 @@ impl IngressHandler<'_> {
             }
         }
 
-        let position = self.cx.ids.position(inbound.request.call_id());
+        let position = self.cx.ids.keyed_hash(inbound.request.call_id());
         if let Some(shard) = self.cx.node.other_shard(position) {
             self.cx.forward_out_of_dialog(shard, inbound);
             return None;
@@ -131,7 +136,7 @@ impl IngressHandler<'_> {
             cluster.forward_submitted(position, member, Submit { hops, flow, bytes });
         } else if self.cx.sources.is_heavy(&flow) && cluster.is_lookup_limited(hash, now) {
             // Leave lookup capacity for the CANCELs of other sources.
-            self.cx.admission().log_drop("over_share", &flow);
+            self.cx.admission().charge_and_log_drop("over_share", &flow);
         } else {
             self.cx.sources.charge_lookup(&flow);
             let message = wire::RelayPayload::Sip { flow, bytes };
@@ -176,7 +181,7 @@ impl IngressHandler<'_> {
                 if status >= 300 {
                     self.cx
                         .admission()
-                        .log_rejection(request, flow, status, "screened");
+                        .charge_and_log_rejection(request, flow, status, "screened");
                 }
 
                 self.cx
@@ -188,7 +193,7 @@ impl IngressHandler<'_> {
     }
 
     /// Returns whether to serve an INVITE with an unsupported extension or body. `None` means that
-    /// it was already rejected, challenged or deferred.
+    /// the INVITE was already rejected, challenged or deferred.
     fn accepts_unsupported(&mut self, invite: &Message, flow: &Flow) -> Option<bool> {
         let selected = select_app(self.cx, invite, flow)?;
         let source = Source {
@@ -230,7 +235,7 @@ impl IngressHandler<'_> {
 
         let placement = self.decide_placement(position, &inbound);
         let cluster = &mut self.cx.cluster;
-        let may_submit = !placement.is_ours && inbound.hops < HOPS_MAX;
+        let may_submit = !placement.is_selected && inbound.hops < HOPS_MAX;
         let chosen = if may_submit {
             submitted.or(placement.member)
         } else {
@@ -279,7 +284,7 @@ impl IngressHandler<'_> {
         // A panic here is reported when the application is selected.
         let PlacementHint { label, affinity } =
             catch_unwind(AssertUnwindSafe(get_hint)).unwrap_or_default();
-        let affinity = affinity.map(|text| cx.ids.position(&text));
+        let affinity = affinity.map(|text| cx.ids.keyed_hash(&text));
         let constraint = PlacementConstraint { label, affinity };
 
         let own_info = cx.node.view.node(me.node);
@@ -297,7 +302,7 @@ impl IngressHandler<'_> {
         };
 
         PlacementDecision {
-            is_ours: selected == Some(me),
+            is_selected: selected == Some(me),
             may_serve: takes_call || (fits && cx.cluster.must_serve()),
             member: selected,
             label: label.map(Box::from),

@@ -1,7 +1,7 @@
 //! Builds call listings and call details.
 //!
-//! An active call is described from memory. A hibernated call or a replica is described from the
-//! encoded state in its record, without resuming it. Every member holds replicas, so a listing
+//! An active call is described from memory. A hibernated (idle) call or a replica is described from
+//! the encoded state in its record, without resuming it. Every member holds replicas, so a listing
 //! normally includes only the calls that a shard owns, and each call appears once.
 
 use std::any::Any;
@@ -32,7 +32,11 @@ impl Inspector<'_> {
     /// Returns the call's owner, if this shard should list the call. A replica is listed only if
     /// its owner has gone and this member would take it over, or if it may be missing from the
     /// lists of `listing_owners`, the members that list their own calls for this request.
-    pub(crate) fn owner(&self, key: CallId, listing_owners: Option<&[MemberId]>) -> Option<NodeId> {
+    pub(crate) fn owner_if_listed(
+        &self,
+        key: CallId,
+        listing_owners: Option<&[MemberId]>,
+    ) -> Option<NodeId> {
         let cluster = &self.cx.cluster;
         let (record, owned) = cluster.record(key)?;
         let is_listed = owned
@@ -114,7 +118,8 @@ impl Inspector<'_> {
     }
 
     fn stored_version(&self, stored: &StateV2) -> Option<String> {
-        // Only lingering calls have one, so the others are not decoded.
+        // Only a lingering call, which may outlive its legs, has an application version. The others
+        // are not decoded.
         stored.lingering.as_ref()?;
         let app = self.cx.apps.named(&stored.base.app)?;
         let state = app

@@ -46,7 +46,7 @@ pub(crate) enum ScanResult {
 trait ScanFilter {
     /// The listing's entry type.
     type Entry;
-    /// Whether the scan covers named records instead of calls.
+    /// Whether the scan covers named records, such as users' bindings, instead of calls.
     const IS_NAMED: bool;
     fn limit(&self) -> usize;
     /// Returns whether the record may match, without decoding it.
@@ -63,11 +63,13 @@ impl ScanFilter for CallFilter {
     }
 
     fn may_match(&self, inspector: &Inspector<'_>, key: CallId) -> bool {
-        let owner = inspector.owner(key, self.listing_owners.as_deref());
+        let owner = inspector.owner_if_listed(key, self.listing_owners.as_deref());
         owner.is_some_and(|owner| self.owner.is_none_or(|wanted| wanted == owner))
     }
 
     fn read(&self, inspector: &Inspector<'_>, key: CallId, now: Instant) -> Option<CallSummary> {
+        // The call has ended, and is remembered only because an unreachable member may still run
+        // it.
         if inspector.cx.cluster.is_kept_for_absent(key, now) {
             return None;
         }
@@ -93,7 +95,7 @@ impl ScanFilter for UserFilter {
         };
         is_kind
             && inspector
-                .owner(key, self.listing_owners.as_deref())
+                .owner_if_listed(key, self.listing_owners.as_deref())
                 .is_some()
     }
 
@@ -156,12 +158,12 @@ impl Scans {
     }
 
     /// Queues a request for the totals.
-    pub(crate) fn count(&mut self, id: u64) {
+    pub(crate) fn queue_totals(&mut self, id: u64) {
         self.waiting_for_count.push(id);
     }
 
     /// Queues a call listing.
-    pub(crate) fn search(
+    pub(crate) fn queue_call_listing(
         &mut self,
         id: u64,
         filter: CallFilter,
@@ -173,7 +175,7 @@ impl Scans {
     }
 
     /// Queues a user listing.
-    pub(crate) fn search_users(
+    pub(crate) fn queue_user_listing(
         &mut self,
         id: u64,
         filter: UserFilter,

@@ -86,18 +86,25 @@ pub(crate) fn summary(
     }
 }
 
+/// Returns the status of each peer. Only the addresses that are pinged or overloaded are listed.
 fn peer_summaries(cx: &ShardContext, duties: &Duties, now: Instant) -> Vec<PeerSummary> {
     let mut summaries = Vec::new();
     for (index, peer) in cx.peers.all().enumerate() {
         let rules = peer.rules;
         let pinged = peer.addresses.iter();
         let is_overloaded = |target: &Target| cx.peers.is_overloaded(target.address);
-        let pinged =
-            pinged.filter(|known| rules.options_interval.is_some() || is_overloaded(&known.target));
+        let pinged = pinged.filter(|peer_target| {
+            rules.options_interval.is_some() || is_overloaded(&peer_target.target)
+        });
         let answered = duties.pings.last_response(index).map(|at| now.since(at));
         let is_up =
             |target: &Target| !peer.down.contains(&target.address) && !is_overloaded(target);
-        let health = |known: &PeerTarget| (format_target(&known.target), is_up(&known.target));
+        let health = |peer_target: &PeerTarget| {
+            (
+                format_target(&peer_target.target),
+                is_up(&peer_target.target),
+            )
+        };
 
         summaries.push(PeerSummary {
             name: rules.name.clone(),

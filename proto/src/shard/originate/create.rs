@@ -1,8 +1,8 @@
 //! Originates a call on an external request: generates a Call-ID that hashes to this shard, and
 //! selects a flow for the application's INVITE.
 //!
-//! The requester gets its response once the record is replicated, as the INVITE also requires
-//! (PROTOCOL.md rule 1).
+//! The requester's response, like the INVITE, waits until the call's record is replicated. A
+//! successor can thus continue a call that the requester knows of (PROTOCOL.md rule 6).
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -27,20 +27,20 @@ use callring_sip::resolve::ResolveError;
 pub(crate) fn create(
     cx: &mut ShardContext,
     calls: &CallTable,
-    order: &[u8],
+    payload: &[u8],
     now: Instant,
 ) -> Result<(CallId, Box<ActiveCall>), OriginateError> {
     check_capacity(cx)?;
     let app = Arc::clone(cx.apps.first());
-    let begun = catch_unwind(AssertUnwindSafe(|| app.begin(order))).map_err(|_| on_panic(cx))?;
+    let begun = catch_unwind(AssertUnwindSafe(|| app.begin(payload))).map_err(|_| on_panic(cx))?;
     let (mut dial, state) = begun.map_err(|error| OriginateError::Order(error.to_string()))?;
 
     let is_deferred = apply_peer_rules(cx, &mut dial, None) == FlowSelection::Deferred;
     let hop = next_hop_uri(&dial.target, &dial.routes);
     let no_address = |error: ResolveError| OriginateError::NoAddress(error.to_string());
     let remote = udp_destination(&dial.target, &dial.routes);
-    // If the peer's rules must be applied, its address is treated like a host name, because that
-    // happens only for resolved targets.
+    // A peer's rules and its Retry-After are applied only to resolved targets. If either matters,
+    // the address is therefore treated like a host name.
     let remote = remote.filter(|remote| !is_deferred && !cx.peers.is_overloaded(*remote));
     if remote.is_none() {
         cx.dns.may_reach(&hop).map_err(no_address)?;
@@ -53,11 +53,16 @@ pub(crate) fn create(
     }
 
     let (key, call_id) = cx.ids.new_call_key(&cx.node);
-    let key = key.traced(cx.tracer.matches_trace_rules(key.position, &[&dial.target]));
+    let key = key.traced(
+        cx.tracer
+            .matches_position_or_uris(key.position, &[&dial.target]),
+    );
     check_replica(cx, key)?;
     let sip = first_leg(cx, key, &dial, &call_id, remote)?;
     if cx.cluster.has_returned_alone() {
-        // A last survivor that only dials out would never get contact otherwise.
+        // This member serves without the majority, and acts for its calls only with evidence that
+        // it still reaches endpoints. The request counts as that evidence, because a member that
+        // only dials out would never get any other.
         cx.cluster.assume_contact(now);
     }
 

@@ -1,10 +1,10 @@
 //! Idempotent origination: requests with the same id create one call, however often and wherever
-//! they are made (PROTOCOL.md rule 30). A request travels as a signal to the call key that its id
-//! determines.
+//! they are made (PROTOCOL.md rule 30). A request travels as a *signal* (a message to a call from
+//! outside SIP) to the call key that its id determines.
 //!
-//! If no member has that key, the member that routes the request claims it, with a record that
-//! holds only the request. The call is created from that record. A later request finds the call or
-//! its tombstone, and its different `ticket` shows that it is a repetition.
+//! If no member has that key, the member that routes the request becomes its owner, with a record
+//! that holds only the request. The call is created from that record. A later request finds the
+//! call or the record of its end, and its different `ticket` shows that it is a repetition.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -73,7 +73,8 @@ impl OriginateRequest {
         Some(Box::new(call))
     }
 
-    /// Responds through the gate, if the request's call exists or has ended.
+    /// Responds to a request whose call exists or has ended. The response waits until the call's
+    /// record is replicated.
     pub(crate) fn respond(
         &self,
         cluster: &mut GatedCluster,
@@ -91,7 +92,12 @@ impl OriginateRequest {
 
         let is_repeat = ticket != self.ticket;
         let refusal = is_repeat.then(|| ALREADY_EXISTS.to_owned());
-        GatedOutput::SignalReply(requester, refusal).submit(cluster, key, Trigger::Input, now);
+        GatedOutput::SignalReply(requester, refusal).pass_or_hold(
+            cluster,
+            key,
+            Trigger::Input,
+            now,
+        );
         Ok(())
     }
 }
@@ -116,12 +122,14 @@ pub(crate) fn outcome(rejection: Option<String>) -> Result<bool, OriginateError>
         return Ok(false);
     }
 
-    let known = [
+    let expected_errors = [
         OriginateError::NoCalls,
         OriginateError::Overloaded,
         OriginateError::Alone,
     ];
-    let error = known.into_iter().find(|error| error.to_string() == text);
+    let error = expected_errors
+        .into_iter()
+        .find(|error| error.to_string() == text);
     Err(error.unwrap_or(OriginateError::Unsure))
 }
 

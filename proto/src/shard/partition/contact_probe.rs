@@ -1,10 +1,10 @@
 //! Probes whether a member that has lost the other members still reaches endpoints (PROTOCOL.md
 //! rule 36).
 //!
-//! Such a member cannot tell their failure from the loss of its own network. It acts on its own
-//! initiative only with *contact*, which is evidence that endpoints can still reach it. The probe
-//! is an out-of-dialog OPTIONS request to the next hop of a call, so it changes no dialog. Any
-//! response counts as contact.
+//! That member cannot distinguish the failure of the others from the loss of its own network. It
+//! acts on its own initiative only with *contact*, which is evidence that endpoints can still reach
+//! it. The probe is an out-of-dialog OPTIONS request to the next hop of a call, so it changes no
+//! dialog. Any response counts as contact.
 
 use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
@@ -63,8 +63,9 @@ fn may_probe(cx: &ShardContext, flow: &Flow) -> bool {
         return false;
     }
 
-    // A trunk could send calls on a connection that this member opens after it has stepped aside,
-    // which means that it has stopped serving SIP because it is cut off (rule 39).
+    // This member opens no connection (`is_ours`) while it has stopped serving SIP because it is
+    // cut off (`is_aside`), because a trunk could send calls on it. The same holds after it has
+    // resumed alone, if it has a virtual IP, which the connection would bypass (rule 39).
     let must_not_connect = cx.cluster.is_aside()
         || (cx.cluster.has_returned_alone() && cx.transport.bypasses_shared_address(flow));
     !(flow.is_ours() && must_not_connect)

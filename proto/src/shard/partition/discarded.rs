@@ -1,10 +1,10 @@
 //! Sends each record that this member has given up to the call's next owner, until that owner
 //! confirms that it has been reconciled (PROTOCOL.md rule 22).
 //!
-//! After a partition, two members may have run the same call, and the one with the lower ballot
-//! gives its record up. That record may still hold what the endpoints have seen, such as an answer
-//! or a hang-up, so it must not be lost. It travels as a signal to the call, and is repeated every
-//! second.
+//! After a partition, two members may have run the same call, and the one with the lower *ballot*
+//! (the pair of ownership epoch and owner) gives its record up. That record may still hold what the
+//! endpoints have seen, such as an answer or a hang-up, so it must not be lost. It travels as a
+//! *signal*, which is a message to the call from outside SIP, and is repeated every second.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A record is dropped if no owner has confirmed it for this long.
 const LIFETIME: Duration = Duration::from_hours(1);
 
-/// A record that its holder has given up.
+/// A record that a member has given up.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct DiscardedRecord {
     pub(crate) record: Record,
@@ -115,10 +115,11 @@ impl DiscardedRecords {
             self.waiting.push_back(request);
         }
         self.by_request.insert(request, unconfirmed);
-        self.send(cx, now);
+        self.send_waiting(cx, now);
     }
 
-    /// Forgets the reconciled records that the committed record of a new ballot contains.
+    /// Handles this member becoming the call's owner under a new ballot. Forgets each record that
+    /// it has reconciled itself, if the current record contains all of it.
     pub(crate) fn on_activated(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
         for (_, request) in self.by_call.get(&key).cloned().unwrap_or_default() {
             if let Some(unconfirmed) = self.by_request.get(&request)
@@ -140,8 +141,9 @@ impl DiscardedRecords {
             .any(|(version, _)| *version == (record.ballot, record.version))
     }
 
-    /// Sends the unconfirmed records of a call at once, on the route of a message with this `hint`.
-    /// That message then finds the reconciled state, even if an earlier copy of a record was lost.
+    /// Sends the unconfirmed records of a call at once, ahead of a message that is about to be
+    /// routed with the owner `hint`. That message then finds the reconciled state, even if an
+    /// earlier copy of a record was lost.
     pub(crate) fn resend(&self, cx: &mut ShardContext, key: CallId, hint: u16, now: Instant) {
         for (_, request) in self.by_call.get(&key).into_iter().flatten() {
             let message = self.by_request[request].message(cx, *request, now);
@@ -160,7 +162,7 @@ impl DiscardedRecords {
     }
 
     /// Sends the waiting records, as far as the limit on signals in flight allows.
-    fn send(&mut self, cx: &mut ShardContext, now: Instant) {
+    fn send_waiting(&mut self, cx: &mut ShardContext, now: Instant) {
         while self.in_flight.len() < IN_FLIGHT_MAX
             && let Some(request) = self.waiting.pop_front()
         {
@@ -183,11 +185,12 @@ impl DiscardedRecords {
         }
     }
 
-    /// Handles the reply to a signal. Returns whether the request is one of these.
+    /// Handles the reply to a signal. Returns whether `request` is the ID of one of this module's
+    /// signals.
     pub(crate) fn on_reply(&mut self, cx: &mut ShardContext, request: u64, now: Instant) -> bool {
         if self.remove(request).is_some() {
             self.in_flight.retain(|(_, other)| *other != request);
-            self.send(cx, now);
+            self.send_waiting(cx, now);
         }
         request > FIRST_REQUEST - self.requests_created
     }
@@ -200,6 +203,6 @@ impl DiscardedRecords {
         while let Some((_, request)) = self.in_flight.pop_front_if(|(at, _)| *at <= now) {
             self.waiting.push_back(request);
         }
-        self.send(cx, now);
+        self.send_waiting(cx, now);
     }
 }

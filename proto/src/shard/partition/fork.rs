@@ -14,6 +14,9 @@
 //! of order (RFC 3261 12.2.2). A branch has *overtaken* a request of the other if it has used the
 //! same or a higher CSeq. A *lingering* call is one that its application may keep after its legs
 //! have ended (rule 28).
+//!
+//! The *main leg* is the one whose answer and end count for the CDR, normally the caller's. An
+//! output is *committed* once the state behind it is replicated, and is not sent before.
 
 use std::cmp::{Ordering, Reverse};
 
@@ -31,11 +34,12 @@ pub(super) struct Branch {
     /// Whether the call has ended in this state, and whether an endpoint or only a timer has ended
     /// it.
     pub(super) end: Ending,
-    /// The version of its last served step, if the other branch lacks that step.
+    /// The record version in which this branch last handled an endpoint's input, if the other
+    /// branch lacks that version.
     pub(super) served: Option<Version>,
     /// Milliseconds from the start of the call to the last change of this state.
     pub(super) written_ms: u32,
-    /// Whether a sink has its CDR, or is about to.
+    /// Whether its CDR has reached a sink (a file or a URL), or is on its way there.
     pub(super) has_sent_cdr: bool,
 }
 
@@ -153,7 +157,7 @@ impl Branch {
         // The hang-up of a callee or of the application does not count if the caller has rejected
         // our BYE.
         let is_hung_up = outcome.is_some_and(|outcome| outcome.reason == Reason::Hangup)
-            && (is_ended_by_caller_or_operator || !self.has_bye_rejected(other));
+            && (is_ended_by_caller_or_operator || !self.is_bye_rejected(other));
 
         match self.end {
             Ending::ByPhone => Progress::HungUp,
@@ -177,7 +181,7 @@ impl Branch {
 
     /// Returns whether the caller has probably rejected this branch's BYE for its CSeq, and has
     /// stayed with `other`.
-    fn has_bye_rejected(&self, other: &Self) -> bool {
+    fn is_bye_rejected(&self, other: &Self) -> bool {
         let own = self.call.sip.first();
         if own.ended() != Some(EndCause::OwnBye) {
             return false;
@@ -298,8 +302,9 @@ impl Branch {
             .any(|leg| other.leg(leg.dialog()).is_some_and(is_used))
     }
 
-    /// Returns the end of the call by a hang-up that `kept` does not know of.
-    fn hangup(&self, kept: &Self) -> Option<MainLegEnd> {
+    /// Returns the end of the call in this branch, if that is a hang-up which `kept` does not know
+    /// of. `kept` is the branch from which the call continues.
+    fn hangup_unknown_to(&self, kept: &Self) -> Option<MainLegEnd> {
         let end = self.call.accounting.end;
         if kept.call.lingering.is_none()
             && let Some(leg) = self.legs().find(|leg| self.was_hung_up(leg, kept))
@@ -340,7 +345,7 @@ impl Branch {
         match outcome.ended_by {
             EndedBy::Caller if !has_kept_ended => is_kept_lingering,
             // The caller has stayed with `kept`, although this branch's callee has left.
-            EndedBy::Callee if is_kept_lingering && self.has_bye_rejected(kept) => false,
+            EndedBy::Callee if is_kept_lingering && self.is_bye_rejected(kept) => false,
             // Both branches have ended, and this one's hang-up may be the earlier.
             EndedBy::Caller | EndedBy::Callee => outcome.reason == Reason::Hangup && has_kept_ended,
             _ => false,
@@ -440,7 +445,8 @@ impl Branch {
             // Any other hang-up is final.
             (Progress::HungUp, _) => true,
             (_, Progress::HungUp) => false,
-            // The BYE has had no response. A lingering call's end is never confirmed (rule 29).
+            // The BYE has had no response. This does not apply to a lingering call, whose end is
+            // recorded as a timeout even if its endpoints have confirmed it (rule 29).
             (Progress::TimedOut, Progress::Answered) if self.call.lingering.is_none() => false,
             // An answer prevails over an owner that has only kept ringing.
             (Progress::Answered, Progress::Ringing) if own.served.is_none() => true,
@@ -464,7 +470,8 @@ impl Branch {
         self.has_sent_cdr && self.cdr() != kept.cdr()
     }
 
-    /// Takes the delivery of a branch that has sent the CDR which this one would send.
+    /// Copies the CDR and its delivery state from `other`, if `other` has already sent a CDR with
+    /// the same answer and end. The sinks then get no second one.
     pub(super) fn adopt_delivery(&mut self, other: &Self) {
         let own = &mut self.call.accounting;
         let theirs = &other.call.accounting;
@@ -480,14 +487,14 @@ impl Branch {
 
     /// Takes an earlier answer and an earlier hang-up from a branch that has served the call.
     pub(super) fn merge_accounting(&mut self, other: &Self) {
-        let hangup = other.hangup(self);
+        let hangup = other.hangup_unknown_to(self);
         let own = &mut self.call.accounting;
         let theirs = &other.call.accounting;
         if own.cdr.is_none() {
             return;
         }
 
-        // An answer without an ACK may have waited at the gate.
+        // An answer without an ACK may have waited for replication, and never reached the caller.
         let is_acked = !other.call.sip.first().is_unacked() && !other.is_timing_out();
         let is_answer_certain = other.served.is_some() && (own.answered_ms.is_none() || is_acked);
         let their_answer = if is_answer_certain {

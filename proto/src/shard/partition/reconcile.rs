@@ -1,12 +1,15 @@
 //! Reconciles a call that this member owns with a record that another member has given up
 //! (PROTOCOL.md rule 22).
 //!
-//! The ballots have decided who owns the call. What the endpoints have seen decides its state. The
-//! owner then claims the call again under a new ballot, and restores it as in a takeover, so its
-//! CSeq numbers continue above those of both states.
+//! A *ballot* is a pair of ownership epoch and owner, and the higher of the two ballots has decided
+//! who owns the call. What the endpoints have seen decides its state. The owner then claims the
+//! call again under a new ballot, and restores it as in a takeover, so its CSeq numbers continue
+//! above those of both states.
 //!
 //! Each record is decoded as a [`Branch`]: `ours` is the owner's and `theirs` is the sender's. One
-//! is `kept`, and takes what it needs from the `lost` one, such as accounting and CDR delivery.
+//! is `kept`, and takes what it needs from the `lost` one, such as accounting and CDR delivery. A
+//! branch has *served* the call if it has handled an endpoint's input that the other lacks. A
+//! *lingering* call is one that its application may keep after all its legs have ended.
 
 use super::discarded::DiscardedRecord;
 use super::fork::Branch;
@@ -52,7 +55,8 @@ impl Reconciler<'_> {
         let mut own = own.clone();
         own.age_ms = cluster.state_age_ms(key, now);
         let Some(fork) = cluster.fork(other) else {
-            // Our record already contains each step of theirs, but may not be replicated yet.
+            // The records have not diverged: ours already contains every change in theirs. The
+            // sender may forget its record once ours is replicated.
             return if cluster.is_committed(key) {
                 SenderAction::Forget
             } else {
@@ -97,7 +101,8 @@ impl Reconciler<'_> {
             (ours, theirs)
         };
 
-        // A record that has waited on its way seems younger than it is.
+        // A discarded record's age omits the time that it has spent in transit, so the earlier
+        // start is the more accurate one.
         kept.call.started = kept.call.started.min(lost.call.started);
         let both_served = kept.served.is_some() && lost.served.is_some();
         let kept_node = if takes_theirs { "that" } else { "this" };
@@ -171,7 +176,8 @@ impl Reconciler<'_> {
         theirs: &Branch,
         now: Instant,
     ) -> bool {
-        // Only an active call knows its floor, so most calls are not resumed.
+        // Only a decoded call has its CSeq floor, above which its requests are numbered. The check
+        // without the floor comes first, so that most hibernated calls need not be decoded.
         if !theirs.has_overtaken(ours, 0) {
             return false;
         }
@@ -195,7 +201,7 @@ impl Reconciler<'_> {
         let text =
             format!("{node} has also run the call; it continues from {kept} node's state{loss}");
         tracing::info!(target: "callring::calls", %key, both_served, "{text}");
-        cx.explain(key, text);
+        cx.trace_warning(key, text);
     }
 
     /// Encodes the kept branch. Its CDR is delivered again if a sink has a different one, or if
@@ -236,8 +242,8 @@ impl Reconciler<'_> {
     }
 }
 
-/// Sets the answer time of a call that continues to `now`, if its answer was never committed and
-/// therefore leaves the cluster only now.
+/// Sets the answer time of a call that continues to `now`, if its answer has waited for replication
+/// throughout the partition, and is therefore sent only now.
 fn redate_uncommitted_answer(kept: &mut Branch, lost: &Branch, now: Instant) {
     let accounting = &mut kept.call.accounting;
     if kept.served.is_none()

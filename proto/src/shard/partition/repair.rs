@@ -1,12 +1,14 @@
 //! Repairs the dialogs of a call whose two states have been reconciled (PROTOCOL.md rule 22).
 //!
-//! The repair is a signal to the call, so it runs once the new ballot is committed.
+//! The repair travels to the call as a *signal* (a message from outside SIP). It therefore runs
+//! only after the owner has claimed the call again with the reconciled state.
 //!
 //! The call continues from the `kept` state, but endpoints have also exchanged messages with the
 //! `lost` one. Legs that only the lost state has dialled are cancelled or hung up, hang-ups that
 //! only it has received are applied, and its unanswered re-INVITEs are rejected. If the endpoints
-//! may have different SDP, each gets a new offer. [`super::fork`] explains what it means for a
-//! state to have *served* the call, or to have *overtaken* a request.
+//! may have different SDP, each gets a new offer. A state, or *branch*, has *served* the call if it
+//! has handled an endpoint's input that the other lacks. It has *overtaken* a request of the other
+//! if it has used the same or a higher CSeq.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -227,11 +229,12 @@ impl DialogRepair {
         key: CallId,
         now: Instant,
     ) {
-        // The BYE must be above every CSeq number that either owner may have used.
+        // The BYE must be above every CSeq number that either owner may have used. `lease` is the
+        // highest number that they were allowed to use.
         let (lease, _) = calls.cx.cluster.lease(key);
         for mut dialog in self.dialogs_to_end {
             dialog.local_seq = dialog.local_seq.max(lease);
-            orphans.end(calls.cx, key, &dialog, now);
+            orphans.end_dialog(calls.cx, key, &dialog, now);
             calls
                 .calls
                 .abandoned

@@ -26,7 +26,7 @@ use callring_sip::message::Message;
 /// The legs of a superseded record, as their UAs see them.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SupersededLegs {
-    /// The superseded record's ballot.
+    /// The superseded record's ballot: its ownership epoch and its owner. The higher ballot wins.
     ballot: Ballot,
     /// See [`crate::shard::call_state::Lingering::ended_dialogs`].
     ended_dialogs: Vec<u64>,
@@ -133,7 +133,7 @@ impl SupersededLegs {
                 .as_ref()
                 .is_some_and(|own| own.has(dialog));
             if !has_ended && !is_known && !has_leg(&dialog.call_id) {
-                orphans.end(calls.cx, key, dialog, now);
+                orphans.end_dialog(calls.cx, key, dialog, now);
             }
         }
 

@@ -1,13 +1,15 @@
 //! Monitors peers with OPTIONS pings (RFC 3261 11).
 //!
-//! One shard pings a peer for the whole cluster: the first at the ring position of the peer's name.
-//! If its member fails or drains, the next one continues from the last reported health.
+//! One shard pings a peer for the whole cluster. The hash of the peer's name is a *position* on the
+//! hash ring, and the first member at that position is responsible. If its member fails or drains,
+//! the next one continues from the last reported health.
 //!
 //! A member that was declared down may have lost its network, and then found every peer down. When
 //! it returns, it pings those addresses again before it reports on their peer.
 //!
-//! A ping belongs to no call, so the key in its branch has the nonce 0. Ingress routes the response
-//! to the member that sent it.
+//! Our Via branches carry an encrypted call key. A ping belongs to no call, so its key has only a
+//! random position, which identifies the ping. Ingress routes the response to the member that sent
+//! the ping.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -53,7 +55,8 @@ struct PingTarget {
     last_response: Option<Instant>,
     /// This member's ID at the last reassignment. It changes when the member was declared down.
     member: MemberId,
-    /// Whether the address has missed pings under an earlier ID, and has no new result yet.
+    /// Whether the address has missed pings before this member was declared down, and has no new
+    /// result yet. This member's own network may have been at fault.
     is_in_doubt: bool,
 }
 
@@ -74,16 +77,16 @@ impl OptionsPings {
         let mut before = std::mem::take(self).targets.into_iter().peekable();
         for (peer, status) in cx.peers.all().enumerate() {
             let own = std::iter::from_fn(|| before.next_if(|ping| ping.peer == peer));
-            let mut known = Vec::from_iter(own);
+            let mut targets = Vec::from_iter(own);
             let Some(interval) = status.rules.options_interval else {
                 continue;
             };
 
-            let position = cx.ids.position(&status.rules.name);
-            known.retain(|ping| status.addresses.contains(&ping.destination));
+            let position = cx.ids.keyed_hash(&status.rules.name);
+            targets.retain(|ping| status.addresses.contains(&ping.destination));
             for destination in status.addresses {
-                if known.iter().all(|ping| ping.destination != destination) {
-                    known.push(PingTarget {
+                if targets.iter().all(|ping| ping.destination != destination) {
+                    targets.push(PingTarget {
                         peer,
                         position,
                         destination,
@@ -98,7 +101,7 @@ impl OptionsPings {
                     });
                 }
             }
-            self.targets.append(&mut known);
+            self.targets.append(&mut targets);
         }
 
         self.reassign(cx, now);
@@ -148,7 +151,7 @@ impl OptionsPings {
     fn reassign(&mut self, cx: &mut ShardContext, now: Instant) {
         let count = u32::try_from(self.targets.len()).unwrap_or(u32::MAX);
         for (index, ping) in (0..count).zip(&mut self.targets) {
-            let is_responsible = cx.node.is_first_at(ping.position);
+            let is_responsible = cx.node.runs_singleton_at(ping.position);
             if is_responsible && ping.due.is_none() {
                 // Stagger the pings.
                 ping.due = Some(now + ping.interval * index / count);
@@ -165,10 +168,10 @@ impl OptionsPings {
             }
 
             ping.member = cx.node.me();
-            ping.advance_ping_if_down(cx, now);
+            ping.ping_sooner_if_down(cx, now);
         }
 
-        for of_peer in self.targets.chunk_by(|one, next| one.peer == next.peer) {
+        for of_peer in self.targets.chunk_by(|ping, next| ping.peer == next.peer) {
             self.update_reporting(cx, of_peer[0].peer, now);
         }
     }
@@ -267,7 +270,7 @@ impl PingTarget {
         self.last_response = Some(now);
         self.is_in_doubt = false;
         cx.peers.set_down(self.peer, address, is_down, now);
-        self.advance_ping_if_down(cx, now);
+        self.ping_sooner_if_down(cx, now);
         recovered.then_some(self.peer)
     }
 
@@ -295,7 +298,8 @@ impl PingTarget {
                 let address = self.destination.target.address;
                 if !self.is_down(cx) {
                     cx.peers.set_stalled(address, now);
-                    // The phones of a PBX wait for one that is stalled, but not for a dead one.
+                    // A PBX's endpoints wait for a server that has only stalled, but not for a dead
+                    // one. A closed port shows that it is dead.
                     if self.destination.target.transport == Transport::Udp
                         && cx.apps.proxying(&Method::Register).is_some()
                     {
@@ -304,7 +308,7 @@ impl PingTarget {
                 }
                 self.is_in_doubt = false;
                 cx.peers.set_down(self.peer, address, true, now);
-                self.advance_ping_if_down(cx, now);
+                self.ping_sooner_if_down(cx, now);
             }
         }
 
@@ -319,7 +323,7 @@ impl PingTarget {
     }
 
     /// Brings the next ping forward if the address is down.
-    fn advance_ping_if_down(&mut self, cx: &ShardContext, now: Instant) {
+    fn ping_sooner_if_down(&mut self, cx: &ShardContext, now: Instant) {
         if self.is_down(cx) {
             let latest = self.last_sent.unwrap_or(now) + DOWN_INTERVAL_MAX;
             self.due = self.due.map(|due| due.min(latest.max(now)));

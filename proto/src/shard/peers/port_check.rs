@@ -14,7 +14,8 @@ use callring_base::ids::CallId;
 use callring_base::peer::{PORT_CHECK_TASK, TCP_PORT_CHECK_TASK};
 use callring_base::task::{Task, TaskRun};
 
-/// The key of the tasks that check a port. No call has the nonce 0.
+/// The key of the tasks that check a port. It cannot be that of a call, because no call's key has
+/// the nonce 0.
 pub(crate) const PORT_CHECKS: CallId = CallId {
     position: 0x706f_7274,
     nonce: 0,
@@ -25,7 +26,7 @@ fn port_check(peers: &PeerTable, server: SocketAddr) -> Task {
     let pinged = peers
         .all()
         .flat_map(|peer| peer.addresses)
-        .map(|known| known.target);
+        .map(|peer_target| peer_target.target);
     let mut targets = pinged.filter(|target| target.address == server).peekable();
     let is_stream =
         targets.peek().is_some() && targets.all(|target| target.transport != Transport::Udp);

@@ -15,7 +15,7 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// An out-of-dialog request to a peer that has no final response yet.
 #[derive(Debug)]
 pub(super) struct PeerRequest {
-    /// The ring position in the key that its branch carries. It identifies the response.
+    /// The hash ring position that is encrypted in its Via branch. It identifies the response.
     pub(super) position: u64,
     pub(super) flow: Flow,
     transaction: ClientNonInvite,
@@ -66,5 +66,5 @@ impl PeerRequest {
 pub(super) fn peer_flow(cx: &ShardContext, peer: &PeerRules, to: &PeerTarget) -> Option<Flow> {
     let name = to.host.as_deref().unwrap_or_default();
     cx.flows(None)
-        .flow_as(peer.identity.as_deref(), None, to.target, name)
+        .flow_with_identity(peer.identity.as_deref(), None, to.target, name)
 }

@@ -1,8 +1,9 @@
 //! Outbound registration with peers that require it (NAMES.md N21 to N24).
 //!
-//! One shard registers for the whole cluster: the first at the ring position of the peer's name. If
-//! its member fails or drains, the next one registers and removes the old Contacts, which it learns
-//! from the registrar's responses.
+//! One shard registers for the whole cluster. The hash of the peer's name is a *position* on the
+//! hash ring, and the first member at that position is responsible. If its member fails or drains,
+//! the next one registers and removes the old Contacts, which it learns from the registrar's
+//! responses.
 
 use super::request::{PeerRequest, RESPONSE_TIMEOUT, peer_flow};
 use crate::io::{ControlRequest, DutyKind, DutyState, DutySummary};
@@ -23,7 +24,8 @@ use callring_sip::register_client::{RegisterAction, RegisterClient, Registration
 /// How long our Contact stays registered beside the next member's.
 const HANDOVER_OVERLAP: Duration = Duration::from_secs(3);
 
-/// The body of the signal that restarts a registration. Its key has the nonce 0, as no call's has.
+/// The body of the control signal that restarts a registration. Its key has only the position of
+/// the peer's name, so it cannot be that of a call.
 const REGISTER_NOW: &[u8] = b"register";
 
 /// Builds the control request that makes a node register with `peer` at once, if it is responsible
@@ -49,7 +51,8 @@ struct Trunk {
     registrant: Option<RegisterClient>,
     /// The members' addresses that were known when `registrant` was created.
     known_addresses: Vec<String>,
-    /// The key sealed into the branches of its requests.
+    /// The key that is encrypted into the Via branches of its requests, and routes their responses
+    /// here.
     key: CallId,
     pending: Option<PeerRequest>,
     /// The flow of the latest request.
@@ -100,7 +103,7 @@ impl Trunks {
             .filter(|(_, status)| status.rules.register.is_some())
             .map(|(peer, status)| Trunk {
                 peer,
-                position: cx.ids.position(&status.rules.name),
+                position: cx.ids.keyed_hash(&status.rules.name),
                 registrant: None,
                 known_addresses: Vec::new(),
                 key: CallId::default(),
@@ -140,12 +143,12 @@ impl Trunks {
             return None;
         }
 
-        let is_meant = |trunk: &&mut Trunk| {
+        let is_requested = |trunk: &&mut Trunk| {
             let registrant = trunk.registrant.as_ref();
             trunk.position == key.position && registrant.is_some_and(|client| !client.is_leaving())
         };
 
-        let Some(trunk) = self.0.iter_mut().find(is_meant) else {
+        let Some(trunk) = self.0.iter_mut().find(is_requested) else {
             return Some(Err(SignalError::NoCall));
         };
         trunk.begin(cx, now);
@@ -155,7 +158,7 @@ impl Trunks {
     /// Determines which peers this shard registers with.
     pub(crate) fn reassign(&mut self, cx: &mut ShardContext, now: Instant) {
         for trunk in &mut self.0 {
-            if !cx.node.is_first_at(trunk.position) {
+            if !cx.node.runs_singleton_at(trunk.position) {
                 trunk.leave(cx, now);
                 continue;
             }
@@ -254,8 +257,9 @@ impl Trunk {
         Some(pending.map_or(due, PeerRequest::next_deadline))
     }
 
-    /// Returns whether a 403 may be due to the Contact of a member that was not known then. Nodes
-    /// that start together each register alone, and many registrars accept only one Contact.
+    /// Returns whether a 403 may be due to the Contact of a member that this one did not know when
+    /// it began to register. Nodes that start together each register alone, and many registrars
+    /// accept only one Contact.
     fn may_have_collided(&self, cx: &ShardContext) -> bool {
         let state = self
             .registrant
@@ -288,7 +292,8 @@ impl Trunk {
         // request, since many registrars accept only one.
         let mut former = advertised_addresses(cx, |state| !state.is_live());
         former.extend(advertised_addresses(cx, MemberState::is_live));
-        // A request removes only the first few, so those of the trunk's transport come first.
+        // A request removes only the first few of these Contacts, so those with the trunk's
+        // transport come first.
         former.dyn_sort_by_key(|address| {
             let transport = address.split_once(";transport=").map(|(_, name)| name);
             transport.unwrap_or("udp") != destination.target.transport.uri_name()
@@ -344,7 +349,7 @@ impl Trunk {
         match (&mut self.registrant, &self.flow) {
             (Some(registrant), Some(out_flow)) if !is_shared(out_flow) => {
                 // The next member may be unable to connect until our connection is closed.
-                let is_single = cx.transport.is_single(out_flow);
+                let is_single = cx.transport.is_single_peer_connection(out_flow);
                 registrant.leave(if is_single {
                     now
                 } else {
@@ -474,12 +479,12 @@ impl Trunk {
         };
 
         let own = advertised_addresses(cx, |_| true);
-        let is_ours = |address: &str| {
+        let is_member_address = |address: &str| {
             own.iter()
                 .any(|advertised| advertised.split(';').next() == Some(address))
         };
         let random = cx.ids.random();
-        let next = registrant.on_answer(response, &pending.flow, is_ours, (random, now));
+        let next = registrant.on_answer(response, &pending.flow, is_member_address, (random, now));
         if next != RegisterAction::Again {
             cx.stats.count_duty(DutyKind::Register, status < 300);
         }

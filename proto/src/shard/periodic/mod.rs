@@ -1,7 +1,10 @@
-//! Periodic tasks (NAMES.md N21, N22). Each is a named record whose owner runs the task.
+//! Periodic tasks (NAMES.md N21, N22). Each has a replicated record, whose key is derived from the
+//! task's name. The member that owns the record runs the task, and its *epoch* rises with each
+//! change of owner.
 //!
-//! A run is written to the record and starts only after the gate releases it. After a takeover, the
-//! new owner repeats a run whose end is not recorded, and keeps the schedule.
+//! A run is written to the record and then waits in a queue, the *gate*, until that record is
+//! replicated and its owner has the majority. After a takeover, the new owner repeats a run whose
+//! end is not recorded, and keeps the schedule.
 
 mod progress;
 
@@ -18,8 +21,9 @@ use callring_cluster::wire::Ending;
 
 /// The interval for checking that a task has an owner, or that the majority is back.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Consecutive checks without a record after which the first member at its position claims it. By
-/// then a newly started member has met the others and received its records.
+/// Consecutive checks without a record after which the first member at its position on the hash
+/// ring creates it and becomes its owner. By then a newly started member has met the others and
+/// received its records.
 const CHECKS_WITHOUT_RECORD_MAX: u8 = 5;
 /// The maximum number of characters of an error that are stored in the record.
 const ERROR_CHARS_MAX: usize = 200;
@@ -97,7 +101,7 @@ impl Schedules {
 
 impl Schedule {
     /// Returns the task's progress and epoch, if this member is its active owner.
-    fn owned(&self, cx: &ShardContext, now: Instant) -> Option<(Progress, u32)> {
+    fn progress_if_owned(&self, cx: &ShardContext, now: Instant) -> Option<(Progress, u32)> {
         let cluster = &cx.cluster;
         let (state, age) = cluster.state(self.key, now)?;
         let state = &*state;
@@ -129,7 +133,7 @@ impl Schedule {
             cx.cluster.claim_name(self.key, now);
         }
 
-        let Some((progress, epoch)) = self.owned(cx, now) else {
+        let Some((progress, epoch)) = self.progress_if_owned(cx, now) else {
             return;
         };
 
@@ -141,7 +145,8 @@ impl Schedule {
             RunState::Running(..) => {}
             // A minority starts no run, because the majority may have another owner.
             _ if !has_majority => {}
-            // The gate reacts only to replicas, but the majority may return without one of them.
+            // The gate checks a held run again only when a replica responds. The majority may
+            // return through other members, so `publish` triggers that check here.
             RunState::Held(run) if run.epoch == epoch => cx.cluster.publish(self.key, now),
             _ if progress.ended && !time_to_next_run.is_zero() => {
                 self.due = now + time_to_next_run.min(CHECK_INTERVAL);
@@ -172,7 +177,7 @@ impl Schedule {
 
     /// Starts a run that the gate has released.
     pub(crate) fn on_release(&mut self, cx: &mut ShardContext, number: u32, now: Instant) {
-        let Some((progress, epoch)) = self.owned(cx, now) else {
+        let Some((progress, epoch)) = self.progress_if_owned(cx, now) else {
             return;
         };
         if self.state != RunState::Held(RunId { number, epoch }) {
@@ -211,7 +216,7 @@ impl Schedule {
         self.due = now;
         cx.stats.count_duty(DutyKind::Task, error.is_none());
 
-        let owned = self.owned(cx, now);
+        let owned = self.progress_if_owned(cx, now);
         let Some((mut progress, _)) =
             owned.filter(|(progress, _)| progress.number == run.number && !progress.ended)
         else {
@@ -244,7 +249,7 @@ impl Schedule {
 
     fn describe(&self, cx: &ShardContext, now: Instant) -> DutySummary {
         let summary = DutySummary::new(DutyKind::Task, &self.rules.name);
-        let Some((progress, epoch)) = self.owned(cx, now) else {
+        let Some((progress, epoch)) = self.progress_if_owned(cx, now) else {
             return summary
                 .unscheduled(DutyState::Unowned, "no member is running it at the moment");
         };

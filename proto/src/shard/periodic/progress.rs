@@ -7,8 +7,11 @@ use callring_base::task::Periodic;
 use callring_base::time::millis;
 use callring_cluster::named_record::{AgedState, NamedRecordMerge};
 
-/// The latest run of a task. A merge keeps the greater value, so the field order matters. Later
-/// layouts may only append fields.
+/// The latest run of a task. Later layouts may only append fields.
+///
+/// A merge keeps the greater value, so the field order matters. The higher `number` wins and then
+/// the run that has `ended`. The remaining fields only break ties, so that all members keep the
+/// same value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Progress {
     /// The run's number, or 0 before the first run.
@@ -41,25 +44,28 @@ impl Progress {
 pub(crate) struct ProgressMerge;
 
 impl NamedRecordMerge for ProgressMerge {
-    fn join(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> Bytes {
-        Progress::read(one).max(Progress::read(other)).write()
+    fn join(&self, _kind: u8, left: AgedState<'_>, right: AgedState<'_>) -> Bytes {
+        Progress::read(left).max(Progress::read(right)).write()
     }
 
-    fn has_all(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> bool {
-        // Ignore the time, on which members never agree to the millisecond.
+    /// Returns whether merging `contained` into `container` would add nothing.
+    fn has_all(&self, _kind: u8, container: AgedState<'_>, contained: AgedState<'_>) -> bool {
+        // `since_ms` is ignored, because members never agree on it to the millisecond.
         let timeless = |aged| Progress {
             since_ms: 0,
             ..Progress::read(aged)
         };
-        timeless(one) >= timeless(other)
+        timeless(container) >= timeless(contained)
     }
 
-    fn inherit(&self, _: u8, state: AgedState<'_>) -> Bytes {
+    /// Returns the state with which a new owner continues. Only its age is applied.
+    fn inherit(&self, _kind: u8, state: AgedState<'_>) -> Bytes {
         Progress::read(state).write()
     }
 
-    /// Every run rewrites the record, so only that of a removed task expires.
-    fn lasts_ms(&self, _: u8, _: &[u8]) -> u32 {
+    /// Returns how long the record is kept after a write. Every run rewrites it, so it expires only
+    /// if its task has been removed from the configuration.
+    fn lasts_ms(&self, _kind: u8, _state: &[u8]) -> u32 {
         millis(Periodic::EVERY_MAX * 2)
     }
 }

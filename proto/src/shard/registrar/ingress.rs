@@ -25,8 +25,12 @@ pub(super) fn register(cx: &mut ShardContext, inbound: &InboundRequest, now: Ins
     let aor = match screen(request, users.domains()) {
         Ok(aor) => aor,
         Err(refusal) => {
-            cx.admission()
-                .log_rejection(request, flow, refusal.status, "not_registered");
+            cx.admission().charge_and_log_rejection(
+                request,
+                flow,
+                refusal.status,
+                "not_registered",
+            );
             cx.stats.registers.count(status_label(refusal.status));
             let reason = Some(refusal.reason);
             cx.sender()

@@ -1,5 +1,5 @@
-//! Probes the endpoints for which a returned server waits, so that one that has been unplugged
-//! does not keep the calls on the spare (NAMES.md N27).
+//! Probes the endpoints for which a PBX's returned server waits, so that an unplugged endpoint does
+//! not keep the calls on the standby server (NAMES.md N27).
 //!
 //! A server that returns after an outage gets the calls back only when the endpoints have
 //! registered there again. Each endpoint that is still missing is sent OPTIONS requests, and is no
@@ -33,7 +33,7 @@ pub(super) struct Liveness(BTreeMap<u64, Probe>);
 
 impl Liveness {
     /// Sends a probe if one is due. Returns false if the endpoint is gone.
-    pub(super) fn check(
+    pub(super) fn probe_and_check_alive(
         &mut self,
         cx: &mut ShardContext,
         key: CallId,

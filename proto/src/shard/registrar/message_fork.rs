@@ -1,9 +1,9 @@
 //! Forks a MESSAGE (RFC 3428) to all bindings of a user, and returns the first 2xx (RFC 3261 16.7).
 //! The other proxied requests for a user take the same path.
 //!
-//! The owner of the user's record does this. Nothing is replicated, because only a UA can cause
-//! a 200. If this member fails, the sender retransmits and the next owner derives the same
-//! branches.
+//! The owner of the user's record does this. Nothing is replicated, because a MESSAGE gets its 200
+//! only after a UA has accepted it. If this member fails, the sender retransmits and the next owner
+//! derives the same branches.
 //!
 //! A [`Fork`] is one pending request, and has a [`Branch`] for each UA. Whenever a response
 //! arrives, the bindings change or its timer fires, the fork reads the bindings again and sends the
@@ -66,9 +66,9 @@ impl ForwardedMessage {
         proxied::is_token(Callee { user: "", instance })
     }
 
-    /// Returns whether the request may have overtaken the REGISTER that creates its binding.
-    /// Returns whether this is the NOTIFY of a spare. The endpoint gets its notifications from the
-    /// active server, so a spare's end here (NAMES.md N27).
+    /// Returns whether this is the NOTIFY of a *spare*: a server of the PBX that comes after the
+    /// active one. The endpoint gets its notifications from the active server, so a spare's NOTIFY
+    /// is not forwarded (NAMES.md N27).
     fn is_notify_of_spare(
         &self,
         cx: &ShardContext,
@@ -87,6 +87,7 @@ impl ForwardedMessage {
         from_server.is_from_spare(&cx.peers, bindings)
     }
 
+    /// Returns whether the request may have overtaken the REGISTER that creates its binding.
     /// Asterisk sends the state of the mailbox to a new Contact before its 200 to the REGISTER.
     pub(super) fn may_precede_binding(&self, request: &Message) -> bool {
         *request.method() == Method::Notify && self.is_for_token()
@@ -105,7 +106,7 @@ impl ForwardedMessage {
         let mut headers = self.headers.clone();
         if *request.method() == Method::Subscribe && !is_in_dialog {
             let route = DialogRoute::for_server(request, &self.flow, out_flow);
-            route.record(&cx.ids.sealer, request, out_flow, &self.flow, &mut headers);
+            route.add_record_route(&cx.ids.sealer, request, out_flow, &self.flow, &mut headers);
         }
 
         let numbered = proxied::uri_with_number(request, binding);
@@ -181,7 +182,8 @@ struct Fork {
     branches: BTreeMap<u64, Branch>,
     /// The first 2xx, which has been forwarded, or else the best failure response.
     best: Option<Message>,
-    /// See [`proxied::follow`].
+    /// Hashes by which the request recognises its endpoint's new binding after a reconnect: see
+    /// [`proxied::follow`].
     followed: Vec<u64>,
     /// The current retransmission interval, which doubles from T1 to T2.
     interval: Duration,
@@ -194,7 +196,8 @@ impl Fork {
         self.message.bytes.len() + OVERHEAD_BYTES
     }
 
-    /// Returns whether this is a server's OPTIONS request to a Contact that it has got from us.
+    /// Returns whether this is a *qualify*: the OPTIONS request by which a server checks a Contact
+    /// that we have registered there.
     fn is_qualify(&self) -> bool {
         *self.request.method() == Method::Options && self.message.is_for_token()
     }
@@ -222,7 +225,7 @@ impl Fork {
         let targets = proxied::follow(callee, &bindings.phones(), &mut self.followed);
         let targets = target_bindings(cx, key, &bindings, targets);
         self.branches
-            .retain(|known, _| targets.iter().any(|(ua_id, _)| ua_id == known));
+            .retain(|branch_ua_id, _| targets.iter().any(|(ua_id, _)| ua_id == branch_ua_id));
 
         for &(ua_id, ref binding) in &targets {
             let new = || Branch {
@@ -310,7 +313,7 @@ impl Fork {
             _ => Reason::Rejected,
         };
         cx.admission()
-            .report_rejection(request, flow, status, reason);
+            .log_uncharged_rejection(request, flow, status, reason);
         cx.sender().respond(request, flow, status);
     }
 }
@@ -332,7 +335,8 @@ fn response_rank(response: &Message) -> Option<u16> {
     })
 }
 
-/// Returns the target bindings, each with an id that is the same for all flows of its UA.
+/// Returns the target bindings, each with an id that is the same for all flows of its UA. Their
+/// `is_there` flags are updated to whether this member can reach them.
 fn target_bindings(
     cx: &ShardContext,
     key: CallId,
@@ -345,7 +349,7 @@ fn target_bindings(
     keep_best_flows(&mut targets);
 
     let ua_id = |binding: &Binding| match binding.reg_id.and(binding.instance.as_ref()) {
-        Some(instance) if bindings.has_ways(instance) => cx.ids.position(instance),
+        Some(instance) if bindings.has_ways(instance) => cx.ids.keyed_hash(instance),
         _ => binding.phone,
     };
     targets
@@ -389,7 +393,9 @@ fn flow_to_binding(cx: &ShardContext, key: CallId, binding: &Binding) -> Option<
         .target
         .filter(|hop| has_path || !flows.is_own_listener(hop.address));
     match hop {
-        Some(hop) if hop.transport == Transport::Udp => flows.flow_near(&binding.flow, hop.address),
+        Some(hop) if hop.transport == Transport::Udp => {
+            flows.similar_flow_to(&binding.flow, hop.address)
+        }
         Some(hop) if hop.transport == Transport::Tcp => flows.connect_unnamed(&binding.flow, hop),
         _ => registered_flow,
     }
@@ -433,7 +439,8 @@ impl MessageForks {
             return;
         }
 
-        let has_room = self.make_room(key) || self.displace(cx, key, &forwarded.flow);
+        let has_room = self.evict_delivered_if_full(key)
+            || self.evict_from_busiest_source(cx, key, &forwarded.flow);
         if !has_room {
             cx.stats.rejected.count("too_many_messages");
             return reject_unavailable(cx, &request, &forwarded.flow);
@@ -455,7 +462,7 @@ impl MessageForks {
     }
 
     /// Returns a user's pending MESSAGEs, oldest first.
-    fn of(&self, key: CallId) -> Vec<ForkKey> {
+    fn pending_for_user(&self, key: CallId) -> Vec<ForkKey> {
         let first = ForkKey {
             user: key,
             transaction: 0,
@@ -469,10 +476,11 @@ impl MessageForks {
         forks.into_iter().map(|(fork_id, _)| *fork_id).collect()
     }
 
-    /// Returns whether there is capacity, after evicting a delivered MESSAGE if necessary. An
-    /// unreachable UA must not block delivery to a reachable one.
-    fn make_room(&mut self, key: CallId) -> bool {
-        let pending = self.of(key);
+    /// Returns whether there is capacity, after evicting a delivered MESSAGE if necessary. Such a
+    /// MESSAGE is pending only for the UAs that have not responded, and those must not block new
+    /// messages to the others.
+    fn evict_delivered_if_full(&mut self, key: CallId) -> bool {
+        let pending = self.pending_for_user(key);
         if pending.len() < PER_USER_MAX && self.bytes < BYTES_MAX {
             return true;
         }
@@ -487,9 +495,14 @@ impl MessageForks {
 
     /// Evicts the newest MESSAGE of the source that has most pending for this user, if that is more
     /// than the newcomer would have. Returns whether there is capacity now.
-    fn displace(&mut self, cx: &mut ShardContext, key: CallId, newcomer: &Flow) -> bool {
+    fn evict_from_busiest_source(
+        &mut self,
+        cx: &mut ShardContext,
+        key: CallId,
+        newcomer: &Flow,
+    ) -> bool {
         let mut senders: BTreeMap<Net, Vec<ForkKey>> = BTreeMap::new();
-        for fork_id in self.of(key) {
+        for fork_id in self.pending_for_user(key) {
             let source = Net::source(self.forks[&fork_id].message.flow.remote.ip());
             senders.entry(source).or_default().push(fork_id);
         }
@@ -547,7 +560,7 @@ impl MessageForks {
             return;
         }
 
-        // A spare's NOTIFY that has waited for the binding is only now recognised.
+        // A spare's NOTIFY that arrived before the endpoint's binding can be recognised only now.
         if is_owned
             && fork.branches.is_empty()
             && fork
@@ -619,7 +632,7 @@ impl MessageForks {
 
     /// Sends the pending MESSAGEs to any new bindings.
     pub(super) fn on_bindings_changed(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
-        for fork_id in self.of(key) {
+        for fork_id in self.pending_for_user(key) {
             self.advance(cx, fork_id, Recipients::New, now);
         }
     }

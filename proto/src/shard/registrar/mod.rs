@@ -1,13 +1,18 @@
-//! The registrar's location service. Each user's bindings are one named record (NAMES.md).
+//! The registrar's location service. Each user's bindings are one *named record*: a replicated
+//! record whose key any member can compute from the user's name (NAMES.md). One member at a time,
+//! its *owner*, changes it.
 //!
 //! Every REGISTER reads, updates and writes that record, so any member can own it. All other state
 //! here is lost with this member. The next owner rebuilds it from the record or from repeated
 //! requests.
 //!
-//! The response to a REGISTER is held at the gate until the record is replicated. Other shards
-//! reach the owner through the signals in [`requests`]. In the record, `phones` are the current
-//! bindings, `untold` means that the webhook has yet to report a change, and `at_servers` lists
-//! where each endpoint of a PBX is registered.
+//! The response to a REGISTER is held in a queue, the *gate*, until the record is replicated. Other
+//! shards reach the owner through the messages (*signals*) in [`requests`]. In the record, `phones`
+//! are the current bindings, `untold` means that the webhook has yet to report a change, and
+//! `at_servers` lists where each endpoint of a PBX is registered.
+//!
+//! A REGISTER that is *proxied* goes to a PBX's server first. If the PBX has several, one is
+//! *active* and gets the calls, and the others are *spares*.
 
 mod ingress;
 mod liveness;
@@ -79,7 +84,7 @@ pub(crate) struct Registrar {
     pub(crate) spares: Spares,
 }
 
-/// What is known of a REGISTER that has been at a server.
+/// The user and the server's response for a REGISTER that was proxied to a server.
 #[derive(Clone, Copy)]
 struct Proxied<'a> {
     user: &'a str,
@@ -140,7 +145,8 @@ impl Registrar {
             RegistrarRequest::Refresh { flow, bytes } => {
                 let request = Message::parse(bytes).map_err(|_| SignalError::NoCall)?;
                 if load(cx).is_refreshed_by(&request, &flow) {
-                    // A refresh adds no binding, so the user's limit does not matter.
+                    // The credentials could not be checked, so the REGISTER is not `proven` and may
+                    // only refresh. It adds no binding, so the user's limit does not matter.
                     let mut policy = policy_for(cx, &flow, Some(CONTACTS_MAX));
                     policy.proven = false;
                     let register = Register {
@@ -163,7 +169,7 @@ impl Registrar {
         Ok(())
     }
 
-    /// Handles a REGISTER that has been at a server.
+    /// Handles a REGISTER that was proxied to a server, and is to be answered with 200.
     fn on_accepted(
         &mut self,
         cx: &mut ShardContext,
@@ -182,7 +188,8 @@ impl Registrar {
             Some(outcome) => outcome.binding_s,
             None => Some(accepted.max_s),
         };
-        // A REGISTER that only a spare has had must not shorten the binding.
+        // A REGISTER that only a spare has received must not shorten the binding, which one that is
+        // not `proven` cannot do.
         policy.proven = binding_s.is_some();
 
         // The server has decided the expiry, so it replaces the registrar's own limits.
@@ -275,6 +282,7 @@ impl Registrar {
         // A UA that registers over a connection may have abandoned another one.
         let phones_before = flow.is_stream().then(|| bindings.phones());
         let is_lost = |flow: &Flow| cx.node.is_connection_lost(flow);
+        // `take` applies the REGISTER to the bindings.
         let mut response = bindings.take(request, flow, policy, is_lost);
         if let Some(outcome) = proxied.and_then(|proxied| proxied.outcome) {
             outcome.apply(&mut bindings, request, &mut response);
@@ -313,7 +321,8 @@ impl Registrar {
                 403 | 503 => Reason::Limit,
                 _ => Reason::InvalidRequest,
             };
-            cx.admission().report_rejection(request, flow, status, code);
+            cx.admission()
+                .log_uncharged_rejection(request, flow, status, code);
         }
 
         let built = build_stateless(&cx.ids.sealer, request, flow, status, reason, &fields);
@@ -427,8 +436,9 @@ impl Registrar {
     }
 }
 
-/// Returns whether the UA must refresh often, because its server drops the registration with our
-/// connection, whose end the UA cannot notice. A UA that sleeps cannot do so.
+/// Returns whether the UA must refresh often, because its registration depends on our connection to
+/// its server. The server drops the registration when that connection closes, and the UA cannot
+/// notice this. A UA that needs push notifications cannot refresh often, and is exempt.
 fn needs_server_connection(cx: &ShardContext, user: &str, request: &Message, flow: &Flow) -> bool {
     let rules = proxied::server_peer(user).and_then(|peer| cx.apps.pbx_rules().get(peer));
     let push = || PushParams::of(request.contact()?.uri.as_str());
@@ -450,8 +460,8 @@ fn policy_for(cx: &ShardContext, flow: &Flow, contacts: Option<usize>) -> Regist
     }
 }
 
-/// Sends the bindings to a call. They pass through the gate, because another member may be queried
-/// for them too (NAMES.md N9).
+/// Sends the bindings to a call. They pass through the gate, which confirms with the replicas that
+/// no other member has taken the record over and changed it (NAMES.md N9).
 fn send_bindings(
     cx: &mut ShardContext,
     key: CallId,

@@ -109,8 +109,8 @@ fn routes_of(bindings: &Bindings) -> impl Iterator<Item = Vec<String>> {
 #[derive(Debug, Default)]
 pub(super) struct Reminders {
     due: Deadlines<CallId>,
-    /// The IDs of the bindings that their server may lack or soon drop. An ID is listed once for
-    /// each extra reminder that is left.
+    /// The IDs of the bindings that get extra reminders, because their server may lack them or soon
+    /// drop them. An ID is listed once for each extra reminder that is left.
     uncertain: BTreeMap<CallId, Vec<u64>>,
     /// The index of the active server, for the targets of each route with sleeping UAs.
     active: BTreeMap<Vec<String>, usize>,
@@ -120,7 +120,8 @@ pub(super) struct Reminders {
 
 impl Reminders {
     /// Reminds the UAs of a user who is registered at a server. A takeover extends their bindings
-    /// (NAMES.md N10), so the regular reminders would come after the server's have expired.
+    /// here (NAMES.md N10), so the regular reminders would come only after their registrations at
+    /// the server have expired.
     pub(super) fn on_owned(
         &mut self,
         cx: &ShardContext,
@@ -135,11 +136,11 @@ impl Reminders {
     /// at the active one, so the others may not know its Contact.
     fn check_servers(&mut self, cx: &ShardContext, now: Instant) {
         let mut changed = Vec::new();
-        for (targets, known) in &mut self.active {
+        for (targets, last_active) in &mut self.active {
             if let Some(active) = cx.peers.active_target(targets)
-                && *known != active
+                && *last_active != active
             {
-                *known = active;
+                *last_active = active;
                 changed.push(targets.clone());
             }
         }

@@ -1,7 +1,10 @@
 //! Decides when callring responds to a server's OPTIONS request in place of an endpoint.
 //!
-//! A server sends no calls to an endpoint that has missed such a *qualify*. A call can wait for an
-//! endpoint that is reconnecting, and can wake one by push, so those must not miss it.
+//! A PBX's server checks its registered endpoints with OPTIONS requests, called *qualifies*, and
+//! sends no calls to an endpoint that has missed one. A call can wait for an endpoint that is
+//! reconnecting, and can wake a sleeping one by push, so callring responds for those.
+//!
+//! A binding's `is_there` is false once its connection is known to be closed.
 
 use std::collections::BTreeSet;
 

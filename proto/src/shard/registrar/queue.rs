@@ -1,7 +1,7 @@
 //! Queues REGISTERs that arrive faster than they can be served (FLOWS.md F7.1).
 //!
-//! In the socket buffer they would crowd out call traffic. In a registration storm each UA is
-//! served late, but only once, and none is rejected.
+//! If they were left in the socket buffer, they would crowd out call traffic. In a registration
+//! storm each UA is served late, but only once, and none is rejected.
 //!
 //! Under normal load, a REGISTER bypasses the queue. Once a burst arrives or replication is
 //! congested, they are queued and served in small batches between other inputs. A UA's retry with
@@ -54,8 +54,8 @@ impl QueuedRegister {
 /// The REGISTERs queued on one shard, oldest first.
 pub(crate) struct RegisterQueue {
     queue: VecDeque<QueuedRegister>,
-    /// Responses to our challenges. They have priority, or their nonce would become stale in the
-    /// queue.
+    /// The REGISTERs that respond to our challenges. They have priority, or their nonce would
+    /// become stale in the queue.
     retries: VecDeque<QueuedRegister>,
     /// A direct-mapped cache of the Call-ID and CSeq hashes of the expected retries.
     expected: Map<u64, u64>,
@@ -165,7 +165,8 @@ impl RegisterQueue {
         }
 
         if self.bytes >= HEAVY_BYTES_MAX && cx.sources.is_heavy(&inbound.flow) {
-            cx.admission().log_drop("over_share", &inbound.flow);
+            cx.admission()
+                .charge_and_log_drop("over_share", &inbound.flow);
         } else if self.bytes < BYTES_MAX {
             self.push(inbound, now);
         } else {

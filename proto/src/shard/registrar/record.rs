@@ -1,7 +1,9 @@
-//! A user's record: reads and writes it, holds outputs behind it, merges it and lists it.
+//! A user's record: reads and writes it, holds outputs until it is replicated, merges it and lists
+//! it.
 //!
-//! The record's owner reads and writes it. Replicas and claimants also merge it. Bindings are
-//! stored with their remaining lifetimes, so each read subtracts the age of the record.
+//! The record's owner reads and writes it. Replicas, and members that take the record over, also
+//! merge it with their own copies. Bindings are stored with their remaining lifetimes, so each read
+//! subtracts the age of the record.
 
 use bytes::Bytes;
 
@@ -51,7 +53,7 @@ pub(crate) fn try_hold(
     has_capacity
 }
 
-/// Like `try_hold`, for a task.
+/// Like `try_hold`, for a task, which starts once the record is replicated.
 pub(super) fn try_run_task(
     cx: &mut ShardContext,
     key: CallId,
@@ -74,13 +76,14 @@ pub(super) fn user_of(bindings: &Bindings) -> &str {
     bindings.aor().trim_start_matches("sip:")
 }
 
-/// Keeps one flow per UA instance: the best reachable one, or else the best (NAMES.md N18).
+/// Keeps one flow per UA instance: the first that is reachable (`is_there`), or else the first.
+/// `phones` must be sorted with the most preferred binding first (NAMES.md N18).
 pub(crate) fn keep_best_flows(phones: &mut Vec<Binding>) {
     let all = phones.clone();
-    let is_same_ua = |one: &Binding, other: &Binding| {
+    let is_same_ua = |binding: &Binding, other: &Binding| {
         let distinct_flows =
-            one.reg_id.is_some() && other.reg_id.is_some() && one.reg_id != other.reg_id;
-        distinct_flows && one.instance.is_some() && one.instance == other.instance
+            binding.reg_id.is_some() && other.reg_id.is_some() && binding.reg_id != other.reg_id;
+        distinct_flows && binding.instance.is_some() && binding.instance == other.instance
     };
 
     let mut index = 0;
@@ -104,21 +107,24 @@ fn read(state: AgedState<'_>) -> Bindings {
 }
 
 impl NamedRecordMerge for BindingsMerge {
-    fn join(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> Bytes {
-        read(one).join(read(other)).write()
+    fn join(&self, _kind: u8, left: AgedState<'_>, right: AgedState<'_>) -> Bytes {
+        read(left).join(read(right)).write()
     }
 
-    fn has_all(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> bool {
-        read(one).has_all(&read(other))
+    /// Returns whether merging `contained` into `container` would add nothing.
+    fn has_all(&self, _kind: u8, container: AgedState<'_>, contained: AgedState<'_>) -> bool {
+        read(container).has_all(&read(contained))
     }
 
-    fn inherit(&self, _: u8, state: AgedState<'_>) -> Bytes {
+    /// Returns the state with which a new owner continues. The bindings are extended, because the
+    /// previous owner may have granted refreshes that it did not replicate.
+    fn inherit(&self, _kind: u8, state: AgedState<'_>) -> Bytes {
         let mut bindings = read(state);
         bindings.inherit();
         bindings.write()
     }
 
-    fn lasts_ms(&self, _: u8, state: &[u8]) -> u32 {
+    fn lasts_ms(&self, _kind: u8, state: &[u8]) -> u32 {
         Bindings::lasts_ms(state)
     }
 }

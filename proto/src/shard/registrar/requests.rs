@@ -1,4 +1,5 @@
-//! Requests to the owner of a user's bindings. They travel as signals to the user's record key.
+//! Requests to the owner of a user's bindings. They travel as *signals*: messages that the cluster
+//! routes to the owner of a record key.
 //!
 //! Any member may receive a REGISTER or need a user's bindings, but only the owner of the record
 //! reads and changes them. A signal with the prefix `RelayPayload::CREATE` creates the record if
@@ -56,8 +57,8 @@ pub(crate) struct AcceptedRegister {
     pub(crate) requested_s: u32,
 }
 
-/// Routes the request to the owner of the user's bindings, which responds to it. The outcome
-/// follows the request, where earlier releases do not read.
+/// Routes the request to the owner of the user's bindings, which responds to it. The outcome is
+/// encoded after the request, so that a member of an earlier release ignores it.
 pub(crate) fn store_accepted(
     cx: &mut ShardContext,
     accepted: AcceptedRegister,
@@ -172,7 +173,7 @@ pub(crate) fn respond_not_registered(cx: &mut ShardContext, request_body: &[u8],
 
                 let flow = forwarded.flow;
                 cx.admission()
-                    .report_rejection(&request, &flow, 480, Reason::NotRegistered);
+                    .log_uncharged_rejection(&request, &flow, 480, Reason::NotRegistered);
                 cx.sender().respond(&request, &flow, 480);
             }
         }

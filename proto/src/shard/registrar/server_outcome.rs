@@ -2,8 +2,8 @@
 //!
 //! On a route with several servers, each REGISTER reaches only one of them. The record's
 //! `at_servers` table notes for each endpoint until when it is registered at each server, and which
-//! have refused it. [`super::spares`] derives from that table whether a server is ready for the
-//! calls.
+//! have refused it. The *active* server gets the calls, and the others are *spares*.
+//! [`super::spares`] derives from that table whether a server is ready for the calls.
 
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,8 @@ pub(crate) enum ServerVerdict {
 /// The outcome of a REGISTER on a route with several servers.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ServerOutcome {
-    /// The last part of the endpoint's token.
+    /// The ID of the endpoint among those of its user. It is the last part of the token in the
+    /// Contact that we register at the servers.
     pub(crate) endpoint: String,
     pub(crate) targets: Vec<String>,
     pub(crate) has_spares: bool,
@@ -41,7 +42,8 @@ pub(crate) struct ServerOutcome {
     pub(crate) verdict: ServerVerdict,
     /// The expiry that the endpoint gets.
     pub(crate) granted_s: u32,
-    /// The lifetime of its binding. Without one, the request cannot shorten the binding.
+    /// The lifetime of the endpoint's binding here. If it is `None`, the request cannot shorten the
+    /// binding.
     pub(crate) binding_s: Option<u32>,
 }
 
@@ -55,21 +57,22 @@ impl ServerOutcome {
     ) {
         if response.status == 200 {
             let granted_s = self.shorten_expiries(request, response);
-            self.record(bindings, granted_s);
+            self.update_table(bindings, granted_s);
             response.change = BindingChange::Fresh;
         }
     }
 
     /// Updates the endpoint's entry in the `at_servers` table.
-    fn record(&self, bindings: &mut Bindings, granted_s: u32) {
+    fn update_table(&self, bindings: &mut Bindings, granted_s: u32) {
         let endpoints = &mut bindings.at_servers.endpoints;
         let position = endpoints.iter().position(|old| old.id == self.endpoint);
         let before = match position {
             Some(index) if !self.is_active && is_placeholder(&endpoints[index]) => return,
             Some(index) => endpoints.remove(index).servers,
             None if self.is_active => Vec::new(),
-            // With only the spare's registration, the active server would seem to lack the
-            // endpoint, and lose its calls.
+            // The endpoint has no entry yet, and this response is a spare's. If only the spare's
+            // registration were recorded, the active server would seem to lack the endpoint, and
+            // would lose its calls. A placeholder is added instead.
             None => {
                 endpoints.push(self.placeholder());
                 bindings.at_servers.version += 1;
@@ -172,6 +175,7 @@ impl ServerOutcome {
     }
 }
 
+/// Returns whether an entry has no registration and expects no refresh, like a new placeholder.
 fn is_placeholder(endpoint: &EndpointAtServers) -> bool {
     endpoint.refresh_ms == 0 && endpoint.servers.iter().all(|server| server.left_ms == 0)
 }
@@ -185,7 +189,7 @@ pub(super) fn forget_unbound(bindings: &mut Bindings) {
 
     let bound = Vec::from_iter(bindings.phones().iter().map(proxied::endpoint_id));
     let table = &mut bindings.at_servers;
-    table.endpoints.retain(|known| bound.contains(&known.id));
+    table.endpoints.retain(|entry| bound.contains(&entry.id));
     if table.endpoints.len() < count {
         table.version += 1;
     }

@@ -34,14 +34,15 @@ impl<'a> ServerRequest<'a> {
         bindings: &'b mut Bindings,
     ) -> Option<(&'b mut EndpointAtServers, usize)> {
         let mut endpoints = bindings.at_servers.endpoints.iter_mut();
-        let endpoint = endpoints.find(|known| known.id == self.endpoint_id)?;
+        let endpoint = endpoints.find(|entry| entry.id == self.endpoint_id)?;
 
         let mut servers = endpoint.servers.iter();
         let index = servers.position(|server| peers.leads_to(&server.target, self.server))?;
         Some((endpoint, index))
     }
 
-    /// Returns whether the request comes from a server after the active one.
+    /// Returns whether the request comes from a *spare*: a server after the active one, on a route
+    /// that sends all calls to one server.
     pub(super) fn is_from_spare(&self, peers: &PeerTable, mut bindings: Bindings) -> bool {
         let Some((endpoint, index)) = self.find_entry(peers, &mut bindings) else {
             return false;

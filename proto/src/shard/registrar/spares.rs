@@ -1,10 +1,11 @@
-//! Tracks the endpoints that a server of their PBX does not know, and keeps a spare's
-//! notifications from them (NAMES.md N27). All state here is derived from the users' records.
+//! Tracks the endpoints that are not registered at every server of their PBX (NAMES.md N27). One
+//! server gets the calls, and the others are *spares*. All state here is derived from the users'
+//! records.
 //!
-//! A *gap* is an endpoint that one server lacks or refuses. While a preferred server waits for an
-//! endpoint that a later server knows, the later one *substitutes* for it and keeps the calls. A
-//! *review* recomputes one user's gaps from the record, and updates the counts of substitutions in
-//! the peer table.
+//! A server *knows* an endpoint if it has a valid registration of it. A *gap* is an endpoint that
+//! one server lacks or refuses. While a preferred server waits for an endpoint that a later server
+//! knows, the later one *substitutes* for it and keeps the calls. A *review* recomputes one user's
+//! gaps from the record, and updates the counts of substitutions in the peer table.
 //!
 //! A server that has been down may have lost its registrations, so they are marked as *in doubt*
 //! until it uses or accepts them again. A server *qualifies* its endpoints if it pings them with
@@ -73,7 +74,7 @@ impl Gaps {
     }
 
     /// Adds `change`, which is 1 or -1, to the peer table's count of each substitution.
-    fn count(&self, peers: &mut PeerTable, change: i32, now: Instant) {
+    fn adjust_substitution_counts(&self, peers: &mut PeerTable, change: i32, now: Instant) {
         for [preferred, substitute] in &self.substitutions {
             peers.count_substitution(preferred, substitute, change, now);
         }
@@ -148,7 +149,7 @@ impl Spares {
             return Gaps::default();
         };
 
-        old.count(peers, -1, now);
+        old.adjust_substitution_counts(peers, -1, now);
         old.substitutions
             .retain(|[preferred, _]| self.is_requalifying(peers, preferred, now));
         Gaps {
@@ -162,7 +163,7 @@ impl Spares {
     fn review(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
         let mut gaps = self.take_gaps(&mut cx.peers, key, now);
         let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
-        let mut has_changed = doubt_restarting(&cx.peers, &mut bindings);
+        let mut has_changed = mark_registrations_in_doubt(&cx.peers, &mut bindings);
         // The next review is due after the shortest of these times.
         let mut review_delays = Vec::new();
         // Each endpoint is probed through only one of its bindings.
@@ -178,7 +179,7 @@ impl Spares {
                 .at_servers
                 .endpoints
                 .iter_mut()
-                .find(|known| known.id == id && known.refresh_ms > 0)
+                .find(|entry| entry.id == id && entry.refresh_ms > 0)
             else {
                 continue;
             };
@@ -186,7 +187,7 @@ impl Spares {
             if delays_return(&cx.peers, endpoint) && !probed_endpoints.contains(&id) {
                 probed_endpoints.push(id);
                 probed_bindings.push(binding.id);
-                let is_alive = gaps.liveness.check(cx, key, &binding, now);
+                let is_alive = gaps.liveness.probe_and_check_alive(cx, key, &binding, now);
                 if !is_alive {
                     // The endpoint has gone, so no server waits for it any longer.
                     endpoint.refresh_ms = 0;
@@ -208,7 +209,7 @@ impl Spares {
         }
 
         if !gaps.missing.is_empty() || !gaps.substitutions.is_empty() {
-            gaps.count(&mut cx.peers, 1, now);
+            gaps.adjust_substitution_counts(&mut cx.peers, 1, now);
             proxied::bare_user(user_of(&bindings)).clone_into(&mut gaps.user);
             self.gaps.insert(key, gaps);
             review_delays.push(REVIEW_INTERVAL);
@@ -249,8 +250,12 @@ impl Spares {
             bindings.at_servers.version += 1;
             store_bindings(cx, key, &bindings, now);
             // A server that starts may send this before it responds to a ping.
-            let is_early = cx.peers.restarting_servers().contains(&request.server);
-            let review_at = if is_early { now + REVIEW_INTERVAL } else { now };
+            let is_still_restarting = cx.peers.restarting_servers().contains(&request.server);
+            let review_at = if is_still_restarting {
+                now + REVIEW_INTERVAL
+            } else {
+                now
+            };
             self.reviews.set(key, Some(review_at));
         }
     }
@@ -280,7 +285,7 @@ fn delays_return(peers: &PeerTable, endpoint: &EndpointAtServers) -> bool {
 }
 
 /// Marks the registrations that their servers may have lost. Returns whether any is new.
-fn doubt_restarting(peers: &PeerTable, bindings: &mut Bindings) -> bool {
+fn mark_registrations_in_doubt(peers: &PeerTable, bindings: &mut Bindings) -> bool {
     let mut has_changed = false;
     let endpoints = bindings.at_servers.endpoints.iter_mut();
 

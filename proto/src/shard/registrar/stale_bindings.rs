@@ -118,7 +118,8 @@ impl StaleBindings {
     pub(super) fn poll(&mut self, cx: &mut ShardContext, now: Instant) -> Option<StaleBinding> {
         let binding_key @ (key, _) = self.due.pop(now)?;
         let mut probe = self.open.remove(&binding_key)?;
-        // The response could be lost with the member that would receive it.
+        // Silence proves nothing if the member that has the flow is unreachable, because the
+        // response could be lost there.
         let is_usable = cx.flows(key).binding_flow(&probe.flow).as_ref() == Some(&probe.flow);
         if !cx.cluster.is_active(key) || !is_usable {
             return None;

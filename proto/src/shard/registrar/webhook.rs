@@ -173,7 +173,7 @@ impl Webhook {
         };
 
         let task = Task::post(url, &event(&bindings));
-        // The numbers wrap around, and skip that of the pushes.
+        // The task numbers wrap around, and skip the number that all push notifications use.
         self.last_task_number = self
             .last_task_number
             .checked_add(1)

@@ -1,8 +1,11 @@
 //! Executes operations on shared records (NAMES.md N23).
 //!
-//! Each shared record is a named record, and each operation is a durable task that the core runs
-//! itself. The call's shard resends the request until it gets a response. The record's owner
-//! applies it once, and responds through its gate.
+//! A *shared record* is a small replicated value that calls read and write by its name. One member
+//! at a time owns it. Each operation is a durable task of a call, which the shard runs itself
+//! instead of the runtime. The call's shard resends the request until it gets a response.
+//!
+//! The record's owner applies the request once. Its response waits in a queue, the *gate*, until
+//! the record is replicated.
 
 mod value;
 
@@ -29,8 +32,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of pending operations per shard. Further ones fail with [`TaskError::Busy`].
 const PENDING_MAX: usize = 4_096;
 
-/// The error in a minority. Unreachable members may have the record, so creating it here could
-/// steal a lock.
+/// The error for an unknown record while this member reaches only a minority. Unreachable members
+/// may have the record, so creating it here could steal a lock.
 const CUT_OFF: &str = "the record is unknown here, and too few members are reachable to confirm \
                        that it does not exist";
 const NO_MEMORY: &str = "the member that owns this record is out of memory";

@@ -28,6 +28,7 @@ struct WriteAttempt {
     /// A hash of the call and its task. It is the same in retransmissions, and becomes the version
     /// of the written value.
     hash: u64,
+    /// Whether the precondition held, so that the write was applied.
     written: bool,
 }
 
@@ -39,9 +40,11 @@ pub(super) struct SharedValue {
     value: Option<Bytes>,
     /// Milliseconds until the value expires.
     lasts_ms: u32,
-    /// Milliseconds until no replica can hold an older live value (N6) and no write can be
-    /// retransmitted.
+    /// Milliseconds for which the record must be kept, even without a value. It outlasts every
+    /// earlier value, so that an outdated replica cannot bring a removed value back (NAMES.md N6).
+    /// It also outlasts the retransmissions of the latest attempt.
     kept_ms: u32,
+    /// The recent attempts, by which a retransmitted one is recognised.
     attempts: BTreeSet<WriteAttempt>,
 }
 
@@ -87,9 +90,10 @@ impl SharedValue {
             Precondition::Always => true,
             Precondition::At(seen) => seen == self.version(),
         };
-        // A version never recurs, but the absence of a value can. So only that failed precondition
-        // must be remembered, or a late retransmission could apply a write that was reported as
-        // rejected.
+        // A write that requires a certain version and fails will always fail, because a version
+        // never recurs, so it need not be remembered. A write that requires the absence of a value
+        // (`At(None)`) is different. The value may be removed later, and a retransmission would
+        // then apply a write that was reported as rejected.
         if !written && change.only != Precondition::At(None) {
             return false;
         }
@@ -142,23 +146,25 @@ impl SharedValue {
 pub(crate) struct SharedValueMerge;
 
 impl NamedRecordMerge for SharedValueMerge {
-    fn join(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> Bytes {
-        let [one, other] = [one, other].map(SharedValue::read);
-        one.join(other).write()
+    fn join(&self, _kind: u8, left: AgedState<'_>, right: AgedState<'_>) -> Bytes {
+        let [left, right] = [left, right].map(SharedValue::read);
+        left.join(right).write()
     }
 
-    fn has_all(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> bool {
+    /// Returns whether merging `contained` into `container` would add nothing.
+    fn has_all(&self, _kind: u8, container: AgedState<'_>, contained: AgedState<'_>) -> bool {
         // Ignore the times, on which members never agree to the millisecond.
-        let one = SharedValue::read(one);
-        let both = one.clone().join(SharedValue::read(other));
-        (both.last_write, both.attempts) == (one.last_write, one.attempts)
+        let container = SharedValue::read(container);
+        let both = container.clone().join(SharedValue::read(contained));
+        (both.last_write, both.attempts) == (container.last_write, container.attempts)
     }
 
-    fn inherit(&self, _: u8, state: AgedState<'_>) -> Bytes {
+    /// Returns the state with which a new owner continues. Only its age is applied.
+    fn inherit(&self, _kind: u8, state: AgedState<'_>) -> Bytes {
         SharedValue::read(state).write()
     }
 
-    fn lasts_ms(&self, _: u8, state: &[u8]) -> u32 {
+    fn lasts_ms(&self, _kind: u8, state: &[u8]) -> u32 {
         SharedValue::read(AgedState { state, age_ms: 0 }).kept_ms
     }
 }
@@ -193,7 +199,7 @@ mod tests {
         for _ in 0..200 {
             let common = random_writes(SharedValue::default(), &mut rng);
             let [a, b, c] = [(); 3].map(|()| random_writes(common.clone(), &mut rng));
-            let join = |one: &SharedValue, other: &SharedValue| one.clone().join(other.clone());
+            let join = |left: &SharedValue, right: &SharedValue| left.clone().join(right.clone());
             assert_eq!(join(&a, &b), join(&b, &a));
             assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
             assert_eq!(join(&a, &a), a);

@@ -1,5 +1,5 @@
-//! Keeps a record of each subscription that an endpoint has at a server, and asks the endpoint to
-//! subscribe again when another server must serve it (NAMES.md N26).
+//! Keeps a replicated record of each subscription that an endpoint has at a PBX's server, and asks
+//! the endpoint to subscribe again when another server must serve it (NAMES.md N26).
 //!
 //! The subscription's own requests do not need the record: see `transport::DialogRoute`.
 //!
@@ -55,7 +55,7 @@ pub(crate) fn key_of(cx: &ShardContext, call_id: &str, tags: [Option<&str>; 2]) 
     CallId {
         position: cx
             .ids
-            .position(&format!("subscription {call_id} {subscriber} {notifier}")),
+            .keyed_hash(&format!("subscription {call_id} {subscriber} {notifier}")),
         nonce: SUBSCRIPTION.into(),
     }
 }
@@ -136,7 +136,8 @@ fn may_move(peers: &PeerTable, group: &Group, target: &str) -> bool {
         !peers.is_down(server) && own.is_some_and(|own| peers.is_substituted(target, own));
     // A server that has been silent only briefly is not replaced yet.
     let may_return = peers.keeps_endpoints(server);
-    // While a virtual IP moves, all servers miss their pings, and one seems down first.
+    // While our virtual IP moves, all servers miss their pings, and one of them is marked as down
+    // first. A target that has missed pings too may thus be no better.
     let is_target_in_doubt = peers.has_target_missed(target);
     !is_substitute && !may_return && !is_target_in_doubt
 }
@@ -157,7 +158,7 @@ fn final_notify(
         .flows(None)
         .flow_to_target(&route.endpoint, target, name)?;
 
-    let value = route.value(&cx.ids.sealer, &dialog.call_id, &flow);
+    let value = route.route_value(&cx.ids.sealer, &dialog.call_id, &flow);
     let request = RequestBuilder::new(Method::Notify, dialog.contact.as_str())
         .via(transport, address.to_string(), format!("z9hG4bK{key}"))
         .route(value)
@@ -177,11 +178,11 @@ fn final_notify(
 pub(crate) struct Subscriptions {
     /// When each subscription expires.
     expiries: Deadlines<CallId>,
-    /// Those that are not being ended, by their servers.
+    /// The subscriptions that are not being ended, by their servers.
     groups: BTreeMap<Group, BTreeSet<CallId>>,
-    /// Those that are being ended, each with the NOTIFYs sent so far.
+    /// The subscriptions that are being ended, each with the number of final NOTIFYs sent so far.
     notifies_sent: BTreeMap<CallId, u32>,
-    /// When each of those is next sent its final NOTIFY.
+    /// When the final NOTIFY of each subscription in `notifies_sent` is next sent.
     retries: Deadlines<CallId>,
     /// When the groups are next checked for a better server.
     next_round: Option<Instant>,
@@ -286,7 +287,8 @@ impl Subscriptions {
                 return cx.stats.rejected.count("memory");
             }
             Report::Accepted(mut dialog, cseq, seconds) => {
-                // Only the first SUBSCRIBE shows these.
+                // Only the first SUBSCRIBE has the Record-Route values and passes the configured
+                // route, so a refresh keeps what that one has recorded.
                 if let Some(first) = &old.dialog {
                     dialog.proxies.clone_from(&first.proxies);
                     dialog.alternatives.clone_from(&first.alternatives);

@@ -9,9 +9,10 @@ use callring_cluster::named_record::{AgedState, NamedRecordMerge};
 /// The servers that could serve a subscription, as SIP URIs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Alternatives {
-    /// Those that its route prefers, and that were down when it began.
+    /// The servers that the route prefers to the subscription's, and that were not in service when
+    /// it began.
     pub(crate) preferred: Vec<String>,
-    /// Its own, and those after it.
+    /// The subscription's own server, followed by the less preferred ones.
     pub(crate) others: Vec<String>,
 }
 
@@ -33,7 +34,8 @@ pub(crate) struct SubscriptionDialog {
 /// The replicated state. Later layouts may only append fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Subscription {
-    /// Milliseconds until no replica can hold it unexpired (N6).
+    /// Milliseconds for which the record must be kept, even after the subscription has ended. An
+    /// outdated replica could otherwise bring it back (NAMES.md N6).
     pub(super) kept_ms: u32,
     pub(super) has_ended: bool,
     /// The CSeq of the latest SUBSCRIBE that the server has accepted.
@@ -95,21 +97,23 @@ impl Subscription {
 pub(crate) struct SubscriptionMerge;
 
 impl NamedRecordMerge for SubscriptionMerge {
-    fn join(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> Bytes {
-        Subscription::read(one)
-            .join(Subscription::read(other))
+    fn join(&self, _kind: u8, left: AgedState<'_>, right: AgedState<'_>) -> Bytes {
+        Subscription::read(left)
+            .join(Subscription::read(right))
             .write()
     }
 
-    fn has_all(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> bool {
-        Subscription::read(one).precedence() >= Subscription::read(other).precedence()
+    /// Returns whether merging `contained` into `container` would add nothing.
+    fn has_all(&self, _kind: u8, container: AgedState<'_>, contained: AgedState<'_>) -> bool {
+        Subscription::read(container).precedence() >= Subscription::read(contained).precedence()
     }
 
-    fn inherit(&self, _: u8, state: AgedState<'_>) -> Bytes {
+    /// Returns the state with which a new owner continues. Only its age is applied.
+    fn inherit(&self, _kind: u8, state: AgedState<'_>) -> Bytes {
         Subscription::read(state).write()
     }
 
-    fn lasts_ms(&self, _: u8, state: &[u8]) -> u32 {
+    fn lasts_ms(&self, _kind: u8, state: &[u8]) -> u32 {
         // `kept_ms` is the first field of the state, so only that is decoded.
         postcard::from_bytes(state).unwrap_or_default()
     }

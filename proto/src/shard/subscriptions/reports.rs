@@ -1,8 +1,8 @@
 //! Reports the start, the refreshes and the end of a subscription to its record (NAMES.md N26).
 //!
-//! A report is a signal without a reply. A shard therefore keeps its reports of accepted
-//! subscriptions for a few seconds, and repeats them if a member has failed or the network may have
-//! been split meanwhile.
+//! A report is sent to the member that owns the record, and gets no reply. A shard therefore keeps
+//! its reports of accepted subscriptions for a few seconds, and repeats them if a member has failed
+//! or the network may have been split meanwhile.
 
 use std::collections::VecDeque;
 
@@ -36,8 +36,8 @@ struct SentReport {
     until: Instant,
 }
 
-/// A shard's recent reports of accepted subscriptions, oldest first. Each endpoint has its 2xx, and
-/// will not retransmit.
+/// A shard's recent reports of accepted subscriptions, oldest first. Each endpoint has already
+/// received its 2xx, so no retransmitted SUBSCRIBE would repeat a lost report.
 #[derive(Default)]
 pub(crate) struct SentReports(VecDeque<SentReport>);
 
@@ -85,7 +85,8 @@ pub(crate) fn report_end(cx: &mut ShardContext, key: CallId, now: Instant) {
     cx.send_signal(key, encode(b"", &Report::Ended), now);
 }
 
-/// Repeats the reports that a fault may have lost. A repetition changes no record that has had one.
+/// Repeats the reports that a fault may have lost. A repetition has no effect if the record has
+/// already received the report.
 pub(super) fn repeat_if_in_doubt(cx: &mut ShardContext, now: Instant) {
     let is_due = |report: &mut SentReport| report.sent_at + CHECK_AFTER <= now;
     while let Some(report) = cx.sent_reports.0.pop_front_if(is_due) {

@@ -1,5 +1,6 @@
-//! The Record-Route of a proxied subscription (SIP.md S14). It holds the way to both ends, so any
-//! member can forward the dialog's requests without a lookup.
+//! The Record-Route of a proxied subscription (SIP.md S14). It contains the endpoint's flow and the
+//! server's address, protected by a MAC, so any member can forward the dialog's requests without a
+//! lookup.
 
 use std::net::SocketAddr;
 
@@ -56,7 +57,8 @@ impl DialogRoute {
 
     /// Returns the route of a server's SUBSCRIBE, which goes from `flow` to `endpoint`.
     pub(crate) fn for_server(request: &Message, flow: &Flow, endpoint: &Flow) -> Self {
-        // A server does not listen on the source port of its connection.
+        // If the server has opened the connection, it does not listen on that source port. Its
+        // Contact then gives the port.
         let contact = if flow.is_stream() && !flow.is_ours() {
             request.contact()
         } else {
@@ -75,7 +77,7 @@ impl DialogRoute {
     }
 
     /// Returns our Route value for the side that uses `flow`.
-    pub(crate) fn value(&self, sealer: &Sealer, call_id: &str, flow: &Flow) -> String {
+    pub(crate) fn route_value(&self, sealer: &Sealer, call_id: &str, flow: &Flow) -> String {
         let mut bytes = postcard::to_stdvec(self).unwrap_or_default();
         bytes.extend(mac(sealer, call_id, &bytes));
         value_with(flow, &BASE64URL_NOPAD.encode(&bytes))
@@ -83,7 +85,7 @@ impl DialogRoute {
 
     /// Puts our Record-Route before the other header fields of `request`, which has `arrived` on
     /// one flow and leaves on `out`. Different addresses get a value each (RFC 5658).
-    pub(crate) fn record(
+    pub(crate) fn add_record_route(
         &self,
         sealer: &Sealer,
         request: &Message,
@@ -93,7 +95,7 @@ impl DialogRoute {
     ) {
         let differs =
             (out.transport(), &out.advertise) != (arrived.transport(), &arrived.advertise);
-        let first = self.value(sealer, request.call_id(), out);
+        let first = self.route_value(sealer, request.call_id(), out);
         let values = [first]
             .into_iter()
             .chain(differs.then(|| value_with(arrived, "0")));
@@ -116,10 +118,10 @@ impl DialogRoute {
                 postcard::from_bytes(route).ok()
             })?;
 
-        let is_ours = |value: &&str| param_of(value).is_some();
+        let has_our_param = |value: &&str| param_of(value).is_some();
         let rest = values
-            .skip_while(|value| !is_ours(value))
-            .skip_while(is_ours);
+            .skip_while(|value| !has_our_param(value))
+            .skip_while(has_our_param);
         Some((route, rest.map(str::to_owned).collect()))
     }
 }

@@ -1,8 +1,8 @@
 //! Notices final responses among the messages that this member sends for a call's remote owner.
 //!
-//! A member that relays a request to a call's owner keeps it, and submits it again if the owner
-//! falls silent (SIP.md S3.6). The response leaves through the same member, which is how it learns
-//! that the request has been served.
+//! A member that relays a request to a call's owner keeps it, and sends it to the next owner if the
+//! first stops responding (SIP.md S3.6). The response leaves through the same member, which is how
+//! it learns that the request has been served.
 
 use bytes::Bytes;
 
@@ -35,7 +35,7 @@ pub(crate) fn note_final_response(
         cluster.drop_kept_request(hash);
     }
 
-    let Some(key) = served_by(&ids.sealer, users, &response) else {
+    let Some(key) = record_key_of(&ids.sealer, users, &response) else {
         return;
     };
     cluster.drop_answered(key, |routed| match routed {
@@ -51,7 +51,7 @@ pub(crate) fn note_final_response(
 }
 
 /// Returns the call or registration record that a response belongs to.
-fn served_by(sealer: &Sealer, users: Option<&Users>, response: &Message) -> Option<CallId> {
+fn record_key_of(sealer: &Sealer, users: Option<&Users>, response: &Message) -> Option<CallId> {
     if response.cseq().method == Method::Register {
         return key_of_registration(sealer, users, response);
     }

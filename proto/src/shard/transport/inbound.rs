@@ -10,7 +10,7 @@ pub(crate) struct InboundRequest {
     pub(crate) flow: Flow,
     pub(crate) bytes: Bytes,
     pub(crate) request: Message,
-    /// How many members have submitted it onwards.
+    /// How many times a member has forwarded it to another that should serve it.
     pub(crate) hops: u8,
 }
 

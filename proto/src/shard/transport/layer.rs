@@ -4,6 +4,9 @@
 //! A flow names its listener by an index. That index is taken modulo the number of listeners,
 //! because the runtime uses the quotient to distinguish a listener's local addresses. An address is
 //! *shared* if it outlives the node, as a virtual IP does.
+//!
+//! An *edge* is a node that receives SIP for the members and owns no calls. `Flow::is_ours` is true
+//! for a connection that we have opened, and false for one that we have accepted.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -80,7 +83,8 @@ impl TransportLayer {
         self.listeners.iter().any(is_shared)
     }
 
-    /// Returns whether this node has a shared address, but receives on `flow` at its own.
+    /// Returns whether this node has a shared address that `flow` does not use: the flow is an
+    /// outbound connection, or its listener has an address of this node only.
     pub(crate) fn bypasses_shared_address(&self, flow: &Flow) -> bool {
         self.has_shared_address()
             && (flow.is_ours() || !self.listener(flow.listener).is_some_and(is_shared))
@@ -94,7 +98,7 @@ impl TransportLayer {
 
     /// Returns the index of the flow's listener, or of the local equivalent of another member's
     /// listener.
-    pub(crate) fn listener_like(&self, flow: &Flow) -> Option<usize> {
+    pub(crate) fn equivalent_listener_index(&self, flow: &Flow) -> Option<usize> {
         let index = usize::from(flow.listener).checked_rem(self.listeners.len())?;
         let same_transport = |listener: &Listener| listener.transport == flow.transport();
         if self.listeners.get(index).is_some_and(same_transport) {
@@ -129,7 +133,7 @@ impl TransportLayer {
     }
 
     /// Returns a flow to `remote` from the UDP listener that advertises the host `identity`.
-    pub(super) fn flow_as(&self, identity: &str, remote: SocketAddr) -> Option<Flow> {
+    pub(super) fn flow_with_identity(&self, identity: &str, remote: SocketAddr) -> Option<Flow> {
         let fits = |listener: &Listener| {
             listener.transport == Transport::Udp
                 && has_host(&listener.advertise, identity)
@@ -141,7 +145,7 @@ impl TransportLayer {
 
     /// Returns a flow to the remote end of `like` from a local listener with the same transport, if
     /// there is one.
-    pub(super) fn own_flow(&self, like: &Flow) -> Option<Flow> {
+    pub(super) fn local_equivalent(&self, like: &Flow) -> Option<Flow> {
         let own_index = (like.ingress == self.node).then_some(like.listener);
         let fits = |listener: &Listener| matches_family(&listener.advertise, like.remote);
         if own_index
@@ -155,7 +159,7 @@ impl TransportLayer {
             .zip(&self.listeners)
             .filter(|(_, listener)| listener.transport == like.transport());
         // Members list their networks in the same order, so the same index is on the same network.
-        let same_index = self.listener_like(like);
+        let same_index = self.equivalent_listener_index(like);
         let counterpart = candidates.clone().find(|(index, listener)| {
             Some(usize::from(*index)) == same_index
                 && listener.scope == Scope::Node
@@ -208,7 +212,7 @@ impl TransportLayer {
     }
 
     /// Returns whether `flow` is an outbound connection to a peer that allows only one.
-    pub(crate) fn is_single(&self, flow: &Flow) -> bool {
+    pub(crate) fn is_single_peer_connection(&self, flow: &Flow) -> bool {
         flow.is_ours() && ConnectTarget::of(flow).is_some_and(|to| self.single_peer(to).is_some())
     }
 
@@ -218,7 +222,11 @@ impl TransportLayer {
             .all()
             .filter(|peer| peer.rules.single)
             .map(|peer| PeerRules {
-                addresses: Vec::from_iter(peer.addresses.iter().map(|known| known.target.address)),
+                addresses: Vec::from_iter(
+                    peer.addresses
+                        .iter()
+                        .map(|peer_target| peer_target.target.address),
+                ),
                 ..peer.rules.clone()
             });
         self.single_peers = found.collect();

@@ -35,8 +35,8 @@ impl OwnAddresses {
         for (transport, advertise) in ours.chain(theirs) {
             let port = advertise.rsplit_once(':');
             let port = port.and_then(|(_, port)| port.parse().ok());
-            let known = ports.entry(normalise(host_of(advertise))).or_default();
-            known.push(port.unwrap_or(default_port(transport)));
+            let host_ports = ports.entry(normalise(host_of(advertise))).or_default();
+            host_ports.push(port.unwrap_or(default_port(transport)));
         }
         Self(ports)
     }

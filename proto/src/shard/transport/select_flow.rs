@@ -49,7 +49,7 @@ pub(crate) enum AddressStatus {
 
 impl AddressStatus {
     /// Returns the status of a member's addresses.
-    pub(crate) const fn at(info: &MemberInfo) -> Self {
+    pub(crate) const fn of_member(info: &MemberInfo) -> Self {
         match (info.state.is_live(), info.meta.draining) {
             (false, _) => Self::Gone,
             (true, true) => Self::Draining,
@@ -79,9 +79,11 @@ impl Reconnect {
     }
 }
 
-/// Selects flows for one call or named record, or for messages that belong to none.
+/// Selects flows for one call or other record, such as a user's bindings, or for messages that
+/// belong to none.
 pub(crate) struct FlowSelector<'a> {
-    /// The record whose shards on other members must be reachable.
+    /// The call or record that the message belongs to. Another member counts as reachable only if
+    /// its shard for this key responds.
     pub(crate) key: Option<CallId>,
     pub(crate) transport: &'a TransportLayer,
     pub(crate) node: &'a LocalNode,
@@ -120,10 +122,10 @@ impl<'a> FlowSelector<'a> {
         let is_edge = |info: &MemberInfo| info.meta.role == Role::Edge;
         let ingress = self.node.view.node(like.ingress);
         if like.ingress == self.node.view.me.node || !ingress.is_some_and(is_edge) {
-            return self.own_flow(like);
+            return self.local_equivalent(like);
         }
         self.udp_flow_at_ingress(like)
-            .or_else(|| self.same_address(like))
+            .or_else(|| self.flow_with_same_address(like))
     }
 
     /// Returns a UDP flow if its member is reachable and still has its address. The member may have
@@ -146,7 +148,7 @@ impl<'a> FlowSelector<'a> {
 
     /// Returns a flow to `remote` for a call that arrived on `like`. It uses the same socket if the
     /// address family matches, but never the same connection.
-    pub(crate) fn flow_near(&self, like: &Flow, remote: SocketAddr) -> Option<Flow> {
+    pub(crate) fn similar_flow_to(&self, like: &Flow, remote: SocketAddr) -> Option<Flow> {
         let own_flow = || self.transport.flow_to(remote);
         let like = if like.is_stream() {
             // If the connection is at an edge, the UDP socket should be there too.
@@ -182,7 +184,7 @@ impl<'a> FlowSelector<'a> {
 
         let path = self.reply_path(flow)?;
         if dialog.is_behind_nat() && !flow.is_stream() && path.advertise != flow.advertise {
-            return self.same_address(flow); // a virtual IP outlives its holder
+            return self.flow_with_same_address(flow); // a virtual IP outlives its holder
         }
         Some(path)
     }
@@ -197,7 +199,7 @@ impl<'a> FlowSelector<'a> {
         } else if is_reachable {
             Some(flow.clone())
         } else {
-            self.same_address(flow)
+            self.flow_with_same_address(flow)
         }
     }
 
@@ -208,7 +210,7 @@ impl<'a> FlowSelector<'a> {
 
     /// Returns the same advertised address on another live member, or else a flow from a local
     /// listener.
-    pub(super) fn same_address(&self, like: &Flow) -> Option<Flow> {
+    pub(super) fn flow_with_same_address(&self, like: &Flow) -> Option<Flow> {
         if is_internal(like) {
             return self.reply_path(like);
         }
@@ -227,12 +229,12 @@ impl<'a> FlowSelector<'a> {
                 ..like.clone()
             })
         });
-        other.or_else(|| self.own_flow(like))
+        other.or_else(|| self.local_equivalent(like))
     }
 
     /// Returns the local equivalent of a UDP flow. If it was another member's, the peer's identity
     /// selects the listener.
-    fn own_flow(&self, like: &Flow) -> Option<Flow> {
+    fn local_equivalent(&self, like: &Flow) -> Option<Flow> {
         if like.ingress != self.node.view.me.node
             && let Some(identity) = self.identity_at("", like.remote)
         {
@@ -240,10 +242,10 @@ impl<'a> FlowSelector<'a> {
             let hosts = [host_of(&like.advertise), identity];
             let flow = hosts
                 .iter()
-                .find_map(|host| self.transport.flow_as(host, like.remote));
-            return flow.or_else(|| self.transport.own_flow(like));
+                .find_map(|host| self.transport.flow_with_identity(host, like.remote));
+            return flow.or_else(|| self.transport.local_equivalent(like));
         }
-        self.transport.own_flow(like)
+        self.transport.local_equivalent(like)
     }
 
     // ---- peers ----
@@ -338,8 +340,8 @@ impl<'a> FlowSelector<'a> {
         }
     }
 
-    /// Returns whether `server` gets connections because of `keep_transport`. It may take their
-    /// source port for our address, and then cannot reach us in a dialog whose connection is lost.
+    /// Returns whether `server` gets connections because of `keep_transport`. It may treat their
+    /// source port as our address, and then cannot reach us in a dialog whose connection is lost.
     pub(crate) fn keeps_transport_to(&self, server: SocketAddr) -> bool {
         self.apps.pbx_rules().iter().any(|(peer, rules)| {
             !rules.keep_transport.is_empty() && self.peers.server_at(peer, server).is_some()
@@ -355,7 +357,7 @@ impl<'a> FlowSelector<'a> {
 
     /// Returns the flow to a target from the listener that advertises `identity` (FLOWS.md F8.2),
     /// or from the default listener if there is none for that transport.
-    pub(crate) fn flow_as(
+    pub(crate) fn flow_with_identity(
         &self,
         identity: Option<&str>,
         like: Option<&Flow>,
@@ -378,7 +380,7 @@ impl<'a> FlowSelector<'a> {
 
         let remote = target.address;
         let default = match like {
-            Some(like) => self.flow_near(like, remote),
+            Some(like) => self.similar_flow_to(like, remote),
             None => self.transport.flow_to(remote),
         };
 
@@ -393,7 +395,7 @@ impl<'a> FlowSelector<'a> {
         let edge = like.and_then(|like| self.edge(like.ingress));
         let at_edge = edge.and_then(|edge| udp_flow_at(edge, remote, Some(identity)));
         at_edge
-            .or_else(|| self.transport.flow_as(identity, remote))
+            .or_else(|| self.transport.flow_with_identity(identity, remote))
             .or(default)
     }
 
@@ -413,7 +415,7 @@ impl<'a> FlowSelector<'a> {
             transport: Transport::Tcp,
             address: udp.remote,
         };
-        let tcp = self.flow_as(Some(host_of(&udp.advertise)), Some(udp), target, "");
+        let tcp = self.flow_with_identity(Some(host_of(&udp.advertise)), Some(udp), target, "");
         if tcp.is_none() {
             tracing::warn!(
                 peer = peer.name,
@@ -461,12 +463,13 @@ impl<'a> FlowSelector<'a> {
         self.transport.own_addresses.has_address(address) && !self.is_peer_address("", address)
     }
 
-    /// Returns whether a peer is called there. A listener may advertise the address of a proxy.
+    /// Returns whether this host or address is a configured peer's. A listener may advertise the
+    /// address of a proxy in front of it, and that address then leads to the proxy.
     fn is_peer_address(&self, host: &str, address: SocketAddr) -> bool {
         self.peers.all().any(|peer| {
             peer.addresses
                 .iter()
-                .any(|known| known.target.address == address)
+                .any(|peer_target| peer_target.target.address == address)
                 || peer.rules.names.iter().any(|name| name.is_of(host))
         })
     }
@@ -486,7 +489,7 @@ impl<'a> FlowSelector<'a> {
     /// Returns the flow to a resolved target, for a call that arrived on `like`. `name` is the
     /// domain that was resolved.
     pub(crate) fn flow_to_target(&self, like: &Flow, target: Target, name: &str) -> Option<Flow> {
-        self.flow_as(
+        self.flow_with_identity(
             self.identity_at(name, target.address),
             Some(like),
             target,
@@ -518,6 +521,8 @@ impl<'a> FlowSelector<'a> {
     /// Selects the connection to `to` for a call that arrived on `like`. Prefers the edge that
     /// received the call, then this member, then any edge with that transport.
     fn connect_to(&self, like: Option<&Flow>, to: ConnectTarget<'_>) -> Option<Flow> {
+        // `NAMES_FLOWS` is the first version of the protocol between nodes whose frames can refer
+        // to connections.
         if self.node.common_wire() < NAMES_FLOWS {
             return None; // older members could not take over the call
         }
@@ -534,29 +539,30 @@ impl<'a> FlowSelector<'a> {
         }
 
         if let Some(peer) = self.transport.single_peer(to) {
-            return member_connection(self.connecting_member(peer, to)?, to);
+            return outbound_flow_at(self.connecting_member(peer, to)?, to);
         }
 
         like.and_then(|like| self.edge(like.ingress))
-            .and_then(|info| member_connection(info, to))
+            .and_then(|info| outbound_flow_at(info, to))
             .or_else(|| self.local_connection(to))
             .or_else(|| {
                 self.node
                     .view
                     .live()
                     .filter(|info| self.is_edge(info))
-                    .find_map(|info| member_connection(info, to))
+                    .find_map(|info| outbound_flow_at(info, to))
             })
     }
 
-    /// Returns the member that connects to a single-connection peer: the one that pings it or,
-    /// while that is silent, the next on the ring.
+    /// Returns the member that connects to a single-connection peer: the first on the hash ring at
+    /// the position of the peer's name that responds and has a suitable listener. That is normally
+    /// the member that pings the peer.
     fn connecting_member(&self, peer: &PeerRules, to: ConnectTarget<'_>) -> Option<&MemberInfo> {
-        let position = self.ids.position(&peer.name);
+        let position = self.ids.keyed_hash(&peer.name);
         let view = &self.node.view;
         let holders = view.holders(position, view.live().count());
         let can_connect = |info: &&MemberInfo| {
-            self.is_reachable(info.id.node) && member_connection(info, to).is_some()
+            self.is_reachable(info.id.node) && outbound_flow_at(info, to).is_some()
         };
         holders
             .iter()
@@ -614,7 +620,7 @@ impl<'a> FlowSelector<'a> {
         let mut to = ConnectTarget::of(like)?;
         let peer = self.transport.single_peer(to)?;
         to.identity = peer.identity.as_deref();
-        member_connection(self.connecting_member(peer, to)?, to)
+        outbound_flow_at(self.connecting_member(peer, to)?, to)
     }
 
     /// Determines how to reconnect to a UA whose connection was lost (FLOWS.md F4.3). That needs a
@@ -652,7 +658,7 @@ impl<'a> FlowSelector<'a> {
     }
 
     /// Returns whether `target` may replace the inbound connection `lost` (FLOWS.md F6.5). Only a
-    /// known sender may name another address than its own.
+    /// peer, or a sender that has presented a certificate, may name another address than its own.
     pub(crate) fn may_connect_back(&self, lost: &Flow, target: Target) -> bool {
         let source = lost.remote.ip();
         let is_own_address = target.address.ip().to_canonical() == source.to_canonical();
@@ -707,7 +713,7 @@ impl<'a> FlowSelector<'a> {
         let identity = self
             .identity_at("", address)
             .unwrap_or(host_of(&lost.advertise));
-        self.flow_as(
+        self.flow_with_identity(
             Some(identity),
             Some(lost),
             target,
@@ -767,7 +773,7 @@ impl<'a> FlowSelector<'a> {
             if info.id.node == me {
                 AddressStatus::Live // this member hands over its calls before it stops
             } else {
-                AddressStatus::at(info)
+                AddressStatus::of_member(info)
             }
         };
         let matching = self.node.view.live().filter(has_address).map(status);
@@ -818,7 +824,7 @@ fn udp_flow_at(info: &MemberInfo, remote: SocketAddr, identity: Option<&str>) ->
 }
 
 /// Returns a member's flow to `to`, given its advertised listeners.
-fn member_connection(info: &MemberInfo, to: ConnectTarget<'_>) -> Option<Flow> {
+fn outbound_flow_at(info: &MemberInfo, to: ConnectTarget<'_>) -> Option<Flow> {
     let urls = info.meta.sip.iter().map(|url| {
         let (scheme, advertise) = url.split_once("://").unwrap_or_default();
         let supported = Transport::named(scheme).unwrap_or(Transport::Udp);

@@ -4,6 +4,9 @@
 //! It also clears half-open connections. A UA whose connection was on a failed host gets no
 //! notification and would wait for minutes. The member that now has the address resets that
 //! connection (FLOWS.md F4.1). Connections that a UA has abandoned are closed too (F3.2).
+//!
+//! A flow's `ingress` is the node that has its socket or connection. `Flow::is_ours` is true for a
+//! connection that we have opened, and false for one that we have accepted.
 
 use bytes::Bytes;
 
@@ -79,7 +82,7 @@ impl Sender<'_> {
         } else if flow.is_stream() {
             return self.stats.rejected.count("flow_lost");
         } else {
-            flows.same_address(&flow)
+            flows.flow_with_same_address(&flow)
         };
         let Some(flow) = out_flow else {
             return self.stats.rejected.count("no_way_out");
@@ -151,9 +154,9 @@ impl Sender<'_> {
             return;
         }
 
-        // If another member submitted the request, its shard for this position waits for the
-        // response.
-        let position = self.ids.position(request.call_id());
+        // Another member may have received the request and forwarded it here. The key directs the
+        // response to that member's shard for the Call-ID, which is waiting for it.
+        let position = self.ids.keyed_hash(request.call_id());
         let key = position_key(position);
         let built = build_stateless(&self.ids.sealer, request, flow, status, reason, fields);
         if let Some((flow, bytes)) = built {
@@ -198,8 +201,9 @@ impl Sender<'_> {
 
     // ---- half-open connections ----
 
-    /// Requests a reset of a lost connection. Only the host that has the address knows so, so all
-    /// members that advertise it get the request.
+    /// Requests a reset of a lost connection. Only the host that now has the connection's local
+    /// address can send the reset. It is not known here which one that is, so all members that
+    /// advertise the address get the request.
     pub(crate) fn reset_if_lost(&mut self, flow: &Flow, key: CallId) {
         // Any other close has already reached the UA.
         if self.node.is_connection_lost(flow) {
@@ -235,8 +239,8 @@ impl Sender<'_> {
             .collect()
     }
 
-    /// Handles a listener's address moving to this host: its previous holder has lost its UAs
-    /// (FLOWS.md F4.6).
+    /// Handles a listener's address moving to this host: the member that had it before has lost its
+    /// UAs (FLOWS.md F4.6).
     pub(crate) fn on_address_arrived(&mut self, listener: u16, now: Instant) {
         let Some(listener) = self.transport.listener(listener) else {
             return;
@@ -262,9 +266,10 @@ impl Sender<'_> {
         }
     }
 
-    /// If the connection is on this node, the UA's end has gone, and an empty message notifies its
-    /// shard. Otherwise the UA is sent a reset. `Output::Wake` makes the runtime send the TCP
-    /// segments that cause it (FLOWS.md F4.1).
+    /// Handles the report of a half-open connection. If the connection is on this node, the UA's
+    /// end has gone, and an empty message notifies the connection's shard. Otherwise our end has
+    /// gone, and the UA is sent a reset. `Output::Wake` makes the runtime send the TCP segments
+    /// that cause it (FLOWS.md F4.1).
     pub(crate) fn on_dead_flow(&mut self, flow: Flow) {
         let bytes = Bytes::new();
         self.outbox.push(match self.node.connection_shard(&flow) {

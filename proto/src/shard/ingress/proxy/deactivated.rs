@@ -15,7 +15,7 @@ use callring_sip::method::Method;
 /// The maximum number of dialogs that one shard remembers. The oldest is evicted.
 const DIALOGS_MAX: usize = 50_000;
 
-/// The ended dialogs, each identified by the ring position of its record.
+/// The ended dialogs, each identified by a keyed hash of its Call-ID and tags.
 #[derive(Default)]
 pub(super) struct Deactivated {
     all: BTreeSet<u64>,
@@ -23,7 +23,8 @@ pub(super) struct Deactivated {
     order: VecDeque<u64>,
 }
 
-/// Returns the ring position of the subscription of a NOTIFY, or of its response.
+/// Returns the keyed hash of the dialog of a NOTIFY, or of its response. It is also the hash ring
+/// position of the subscription's record.
 fn position(cx: &ShardContext, notify: &Message) -> u64 {
     key_of(cx, notify.call_id(), [notify.to_tag(), notify.from_tag()]).position
 }

@@ -8,9 +8,11 @@
 //! forwards the request. [`response`] forwards what comes back. A REGISTER and the requests of a
 //! subscription need more, which [`register`] and [`subscription`] add.
 //!
-//! A sender is *unverified* if callring cannot authenticate it, and leaves that to the server. A
-//! server's challenge is *marked* with that server on its way to the endpoint, so that any member
-//! can send the retry with credentials there.
+//! A sender is *unverified* if callring cannot authenticate it, and leaves that to the server.
+//! Before a server's challenge is forwarded to the endpoint, it is *marked* with the ID of that
+//! server, so that any member can send the retry with credentials there.
+//!
+//! A PBX may have several servers. The *active* one gets the calls, and the others are *spares*.
 
 mod deactivated;
 mod register;
@@ -47,8 +49,8 @@ use callring_sip::stateless_proxy::{Forwarding, forward_request, upstream_via};
 use callring_sip::uri::Uri;
 
 const MAGIC_COOKIE: &str = "z9hG4bK";
-/// The Via parameter with the owner hint of the member that has the transaction. It is not part of
-/// the branch, which must be the same on every member.
+/// The Via parameter that names the member with the transaction, by a short hash of its ID. It is
+/// not part of the branch, which must be the same on every member.
 const MEMBER_PARAM: &str = "member";
 
 /// A status code, and the reason's counter label.
@@ -88,8 +90,9 @@ struct NextHop<'a> {
     flow: Flow,
 }
 
-/// Returns the Request-URI for `target`. An endpoint's digest covers its own, and a server may
-/// select the tenant by it, so it is kept unless the route changes the user.
+/// Returns the Request-URI for `target`. The endpoint's digest covers the original Request-URI, and
+/// a server may select the tenant by it. It is therefore kept, unless the route changes the user or
+/// the request is a MESSAGE.
 fn request_uri<'a>(request: &'a Message, target: &'a str) -> &'a str {
     let user = Uri::parse(target).ok().and_then(|uri| uri.user_text());
     let is_same = user.is_none() || user == request.uri().ok().and_then(|uri| uri.user_text());
@@ -100,7 +103,8 @@ fn request_uri<'a>(request: &'a Message, target: &'a str) -> &'a str {
     }
 }
 
-/// Returns the servers before `target` and from it on, without their users.
+/// Splits a route's servers into those that it prefers to `target`, and the rest. The user parts of
+/// their URIs are removed.
 fn alternatives(targets: &[String], target: &str) -> Alternatives {
     let without_user = |uri: &String| match uri.split_once(':').zip(uri.rsplit_once('@')) {
         Some(((scheme, _), (_, host))) => format!("{scheme}:{host}"),
@@ -148,8 +152,9 @@ impl Proxy<'_> {
         message.branch() == Some(self.proxy_branch(message, &sender).as_str())
     }
 
-    /// Returns the ring position whose shard keeps a transaction. An endpoint's REGISTERs meet on
-    /// one shard although their Call-IDs may differ.
+    /// Returns the hash ring position that selects the shard for a transaction. A REGISTER is
+    /// placed by its To URI, so that all of an endpoint's REGISTERs reach one shard although their
+    /// Call-IDs may differ.
     fn position_of(&self, message: &Message) -> u64 {
         let name = if *message.method() == Method::Register
             && let Ok(to) = message.to()
@@ -158,7 +163,7 @@ impl Proxy<'_> {
         } else {
             message.call_id()
         };
-        self.cx.ids.position(name)
+        self.cx.ids.keyed_hash(name)
     }
 
     /// Forwards a message to the shard that keeps its transaction. Returns false if that is this
@@ -189,7 +194,11 @@ impl Proxy<'_> {
         // The proxy does not authenticate a REGISTER. Another request may have to wait for its
         // user's credentials, or has been rejected because their lookup failed.
         if *request.method() != Method::Register
-            && self.cx.authenticator().fetch_credentials(request, flow) != LookupStatus::Ready
+            && self
+                .cx
+                .authenticator()
+                .look_up_user_or_reject(request, flow)
+                != LookupStatus::Ready
         {
             return true;
         }
@@ -229,7 +238,8 @@ impl Proxy<'_> {
             return cx.reject_unavailable(request, flow, reason);
         }
 
-        cx.admission().log_rejection(request, flow, status, reason);
+        cx.admission()
+            .charge_and_log_rejection(request, flow, status, reason);
         let extensions = unsupported(request).unwrap_or_default();
         let headers: &[(&str, &str)] = match status {
             405 => &[("Allow", ALLOW.trim_end_matches(", MESSAGE"))],
@@ -360,7 +370,7 @@ impl Proxy<'_> {
 
         let active = self.select_target(&route)?;
         let target = if *request.method() == Method::Register && route.targets.len() > 1 {
-            self.take_turn(request, flow, &route, active, now)?
+            self.select_server(request, flow, &route, active, now)?
         } else {
             Some(active)
         };
@@ -491,7 +501,13 @@ impl Proxy<'_> {
             }
             Method::Subscribe => {
                 let dialog = DialogRoute::for_endpoint(request, flow, to);
-                dialog.record(&self.cx.ids.sealer, request, &out_flow, flow, &mut headers);
+                dialog.add_record_route(
+                    &self.cx.ids.sealer,
+                    request,
+                    &out_flow,
+                    flow,
+                    &mut headers,
+                );
                 Some(Purpose::Subscription(
                     dialog,
                     alternatives(&route.targets, target),
@@ -545,7 +561,7 @@ impl Proxy<'_> {
         if exchange.is_some() || !is_direct {
             let flow = flow.clone();
             let exchange = exchange.map(Box::new);
-            let key = self.cx.ids.position(&branch);
+            let key = self.cx.ids.keyed_hash(&branch);
             self.state
                 .transactions
                 .insert(key, Transaction { flow, exchange }, now);

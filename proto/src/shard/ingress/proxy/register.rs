@@ -7,7 +7,9 @@
 //! the binding is stored in the user's record, whose owner sends the endpoint its 200.
 //!
 //! A spare's refusal must not reach an endpoint that the active server has accepted, because the
-//! endpoint might stop registering. [`super::turns`] decides which server gets each REGISTER.
+//! endpoint might stop registering. [`super::turns`] decides which server gets each REGISTER. A
+//! spare has its *turn* when a refresh goes to it instead of the active server. The *grant* is the
+//! expiry in the endpoint's 200.
 
 use bytes::Bytes;
 
@@ -79,7 +81,7 @@ impl Attempt<'_> {
 
     /// Returns the first server that is not *lost*, which means down for so long that its endpoints
     /// no longer wait for it. Returns `None` if that is the recipient.
-    fn preferred(&self, cx: &ShardContext) -> Option<&String> {
+    fn other_preferred_server(&self, cx: &ShardContext) -> Option<&String> {
         self.servers
             .targets
             .iter()
@@ -89,7 +91,7 @@ impl Attempt<'_> {
 
     /// Passes the request to the owner of the user's bindings, which sends the response. Returns
     /// `None` if To has no address-of-record.
-    fn store(
+    fn send_to_record_owner(
         &self,
         cx: &mut ShardContext,
         max_s: u32,
@@ -101,7 +103,7 @@ impl Attempt<'_> {
             flow: self.flow.clone(),
             bytes: Bytes::copy_from_slice(self.request.bytes()),
             max_s,
-            requested_s: binding(self.request).map_or(1, |(_, seconds)| seconds),
+            requested_s: first_bound_contact(self.request).map_or(1, |(_, seconds)| seconds),
         };
         store_accepted(cx, accepted, outcome, now);
         Some(())
@@ -129,7 +131,7 @@ fn expiry(message: &Message, contact: &NameAddr<'_>) -> Option<u32> {
 
 /// Returns the token and the requested expiry of the first Contact that a REGISTER adds or
 /// refreshes.
-fn binding(request: &Message) -> Option<(String, u32)> {
+fn first_bound_contact(request: &Message) -> Option<(String, u32)> {
     for contact in contacts(request) {
         let seconds = expiry(request, &contact).unwrap_or(DEFAULT_EXPIRY_S);
         if seconds > 0 {
@@ -158,7 +160,7 @@ pub(super) fn rewrite(
         },
     );
 
-    let bound = binding(request).map(|(token, _)| token);
+    let bound = first_bound_contact(request).map(|(token, _)| token);
     for contact in contacts(request) {
         let token = proxied::token(&aor, &contact);
         // An endpoint that has moved removes its old Contact, which may have the same token.
@@ -186,10 +188,11 @@ fn endpoint_id(token: &str) -> &str {
 
 /// Returns the hash under which the turns of a user at this PBX are kept.
 fn user_key(cx: &ShardContext, aor: &str, servers: &Servers) -> u64 {
-    cx.ids.position(&proxied::user_at(aor, &servers.peer))
+    cx.ids.keyed_hash(&proxied::user_at(aor, &servers.peer))
 }
 
-/// Returns `None` unless the request binds a Contact on a route with several servers.
+/// Extracts what decides the turns from a REGISTER. Returns `None` unless the request binds a
+/// Contact on a route with several servers.
 fn read_refresh(
     cx: &ShardContext,
     request: &Message,
@@ -200,7 +203,7 @@ fn read_refresh(
         return None;
     }
 
-    let (token, requested_s) = binding(request)?;
+    let (token, requested_s) = first_bound_contact(request)?;
     let aor = aor(request)?;
     let (removed, bound): (Vec<_>, Vec<_>) =
         contacts(request).partition(|contact| expiry(request, contact) == Some(0));
@@ -213,8 +216,8 @@ fn read_refresh(
 
     Some(Refresh {
         user: user_key(cx, &aor, servers),
-        call_id: cx.ids.position(request.call_id()),
-        contents: cx.ids.position(&contents),
+        call_id: cx.ids.keyed_hash(request.call_id()),
+        contents: cx.ids.keyed_hash(&contents),
         endpoint: endpoint_id(&token).to_owned(),
         cseq: request.cseq_number(),
         requested_s,
@@ -227,7 +230,7 @@ fn read_refresh(
 impl Proxy<'_> {
     /// Returns the server whose turn it is, or `None` if the request needs no server any longer.
     /// A retry with credentials goes to the server that has sent the challenge.
-    pub(super) fn take_turn(
+    pub(super) fn select_server(
         &mut self,
         request: &Message,
         flow: &Flow,
@@ -239,7 +242,8 @@ impl Proxy<'_> {
         let targets = &route.targets;
         let refresh = read_refresh(self.cx, request, flow, servers);
 
-        // The retry skips a CSeq number if the endpoint has one counter for all its requests.
+        // An endpoint that has one CSeq counter for all its requests may skip a number, so that its
+        // retry is not recognised by the CSeq. A turn that waits for credentials identifies it too.
         let open_turn = refresh
             .as_ref()
             .and_then(|refresh| self.state.turns.open_turn(refresh, now));
@@ -265,7 +269,7 @@ impl Proxy<'_> {
             Some(Turn::TimedOut(spare)) => {
                 // Forget the transaction, and treat the spare's silence as a refusal with 408.
                 let via = request.top_via().map_err(|_| BAD_REQUEST)?;
-                let key = self.cx.ids.position(&self.proxy_branch(request, &via));
+                let key = self.cx.ids.keyed_hash(&self.proxy_branch(request, &via));
                 self.state.transactions.remove(key);
 
                 let attempt = Attempt {
@@ -287,9 +291,9 @@ impl Proxy<'_> {
     /// Handles a server's 2xx.
     pub(super) fn on_registered(&mut self, attempt: Attempt<'_>, response: &Message, now: Instant) {
         self.forget_removed(attempt);
-        let Some((token, requested_s)) = binding(attempt.request) else {
+        let Some((token, requested_s)) = first_bound_contact(attempt.request) else {
             // The request only removes or queries bindings.
-            attempt.store(self.cx, DEFAULT_EXPIRY_S, None, now);
+            attempt.send_to_record_owner(self.cx, DEFAULT_EXPIRY_S, None, now);
             return;
         };
 
@@ -306,7 +310,7 @@ impl Proxy<'_> {
 
         let Some(refresh) = attempt.refresh(self.cx) else {
             // The route has only one server, so there are no turns to plan.
-            attempt.store(self.cx, seconds, None, now);
+            attempt.send_to_record_owner(self.cx, seconds, None, now);
             return;
         };
 
@@ -315,7 +319,7 @@ impl Proxy<'_> {
         let listed =
             own_contact.map(|_| tokens.map(|token| endpoint_id(&token).to_owned()).collect());
         let verdict = ServerVerdict::Accepted { seconds, listed };
-        self.conclude(attempt, &refresh, verdict, now);
+        self.record_verdict_and_store(attempt, &refresh, verdict, now);
     }
 
     /// Forgets the turns of the endpoints that the REGISTER has removed.
@@ -339,7 +343,8 @@ impl Proxy<'_> {
     }
 
     /// Accepts a request that a spare has refused, if it only repeats what the active server has
-    /// accepted. Returns whether it does so. The response then shows nothing about the password.
+    /// accepted. Returns whether it has accepted the request. The refusal then does not count as a
+    /// failed login.
     pub(super) fn hide_refusal(&mut self, attempt: Attempt<'_>, status: u16, now: Instant) -> bool {
         let refresh = attempt.refresh(self.cx);
         let Some(refresh) = refresh.filter(|refresh| self.state.turns.is_repetition(refresh, now))
@@ -355,7 +360,7 @@ impl Proxy<'_> {
             && attempt.target() != first
             && !self.state.turns.is_accepted_at(&refresh, attempt.server);
         let is_final = attempt.is_active(self.cx)
-            && attempt.preferred(self.cx).is_none()
+            && attempt.other_preferred_server(self.cx).is_none()
             && !is_outdated_spare;
         if is_final {
             self.state
@@ -364,15 +369,16 @@ impl Proxy<'_> {
             return false;
         }
 
-        self.conclude(attempt, &refresh, ServerVerdict::Refused(status), now)
+        self.record_verdict_and_store(attempt, &refresh, ServerVerdict::Refused(status), now)
             .is_some()
     }
 
-    /// Sends any other request that a spare has refused to the preferred server, whose challenge
-    /// will be stale. Returns false if the refusal is final.
+    /// Sends a request whose refusal by a spare cannot be hidden to the preferred server instead.
+    /// Credentials in it are for the spare's nonce, so they are stale there. Returns false if the
+    /// refusal is final.
     pub(super) fn retry_at_preferred(&mut self, attempt: Attempt<'_>, now: Instant) -> bool {
         let Attempt { request, flow, .. } = attempt;
-        let Some(target) = attempt.preferred(self.cx).cloned() else {
+        let Some(target) = attempt.other_preferred_server(self.cx).cloned() else {
             return false;
         };
         let Routing::Proxy(route) = self.route(request, flow) else {
@@ -384,7 +390,7 @@ impl Proxy<'_> {
 
     /// Records a server's verdict, and passes the request on to be stored and answered with 200.
     /// Returns `None` if it could not be passed on.
-    fn conclude(
+    fn record_verdict_and_store(
         &mut self,
         attempt: Attempt<'_>,
         refresh: &Refresh,
@@ -403,9 +409,11 @@ impl Proxy<'_> {
         if let Some(seconds) = active_s {
             turns.begin_round(refresh, seconds, now);
         }
-        turns.record(refresh, target, &verdict, now);
+        turns.note_verdict(refresh, target, &verdict, now);
         let granted_s = match active_s {
-            Some(seconds) => turns.grant(&self.cx.peers, refresh, targets, seconds, now),
+            Some(seconds) => {
+                turns.grant_after_active(&self.cx.peers, refresh, targets, seconds, now)
+            }
             None => turns.grant_after_spare(refresh, targets),
         };
 
@@ -427,6 +435,6 @@ impl Proxy<'_> {
                 active_s
             },
         };
-        attempt.store(self.cx, granted_s, Some(&outcome), now)
+        attempt.send_to_record_owner(self.cx, granted_s, Some(&outcome), now)
     }
 }

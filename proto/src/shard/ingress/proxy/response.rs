@@ -32,7 +32,7 @@ pub(crate) enum Arrival {
 
 /// What this shard has done with a response for which it may have kept a transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Match {
+enum TransactionMatch {
     /// The response was evaluated, forwarded or dropped.
     Handled,
     /// This shard has no transaction for it, but another member may.
@@ -94,7 +94,7 @@ impl Proxy<'_> {
             return true;
         }
 
-        // Our Via has a hint only if a member has kept a transaction.
+        // Our Via has a hint, which names a member, only if that member has kept a transaction.
         let hint = member_hint(response);
         let can_follow_via = is_udp_message(response, flow);
         if can_follow_via && hint.is_none() {
@@ -107,7 +107,7 @@ impl Proxy<'_> {
             return true;
         }
         self.state.deactivated.on_response(self.cx, response);
-        if self.match_transaction(flow, response, hint, now) == Match::Handled {
+        if self.match_transaction(flow, response, hint, now) == TransactionMatch::Handled {
             return true;
         }
 
@@ -137,10 +137,13 @@ impl Proxy<'_> {
         response: &Message,
         hint: Option<u16>,
         now: Instant,
-    ) -> Match {
-        let key = self.cx.ids.position(response.branch().unwrap_or_default());
+    ) -> TransactionMatch {
+        let key = self
+            .cx
+            .ids
+            .keyed_hash(response.branch().unwrap_or_default());
         let Some(kept) = self.state.transactions.get(key) else {
-            return Match::Unmatched;
+            return TransactionMatch::Unmatched;
         };
 
         let Some(exchange) = &kept.exchange else {
@@ -150,21 +153,21 @@ impl Proxy<'_> {
             } else {
                 self.forward_on(response, source);
             }
-            return Match::Handled;
+            return TransactionMatch::Handled;
         };
 
         if self.is_from_recipient(flow, exchange) {
-            self.finish(key, response, now);
-            return Match::Handled;
+            self.on_final_response(key, response, now);
+            return TransactionMatch::Handled;
         }
 
         // Another member may have sent a retransmission of the REGISTER to another server.
         let is_register = matches!(exchange.purpose, Purpose::Register(_));
         if is_register && hint != Some(owner_hint(self.cx.node.me().node)) {
-            return Match::Unmatched;
+            return TransactionMatch::Unmatched;
         }
         self.cx.stats.rejected.count("stray_response");
-        Match::Handled
+        TransactionMatch::Handled
     }
 
     /// Returns whether a response on `flow` comes from the recipient of the exchange's request.
@@ -202,7 +205,7 @@ impl Proxy<'_> {
     }
 
     /// Handles the final response of an exchange.
-    fn finish(&mut self, key: u64, response: &Message, now: Instant) {
+    fn on_final_response(&mut self, key: u64, response: &Message, now: Instant) {
         let Some(Transaction {
             flow,
             exchange: Some(exchange),
@@ -220,9 +223,11 @@ impl Proxy<'_> {
         let is_login_rejected = credentials.is_some() && rejects_login(response);
         let is_challenge_only = matches!(status, 401 | 407) && !is_login_rejected;
 
-        // Set if the request is a REGISTER, whose refusal by a spare server may be hidden.
+        // Set if the request is a REGISTER, whose refusal may be hidden from the endpoint if it
+        // comes from a *spare* (a server of the PBX other than the one that gets the calls).
         let attempt = exchange.attempt(&flow);
-        // A challenge to a retry counts as a refusal, because the endpoint may take it for one.
+        // A challenge to a retry counts as a refusal, because the endpoint may treat a second
+        // challenge as a wrong password.
         let is_retry = credentials.is_some_and(|credentials| credentials.is_retry);
         let is_refusal = status >= 300 && (is_retry || !is_challenge_only);
         if is_refusal
@@ -249,7 +254,7 @@ impl Proxy<'_> {
             } else {
                 Reason::Rejected
             };
-            self.cx.admission().report_server_rejection(
+            self.cx.admission().log_server_rejection(
                 request,
                 &flow,
                 exchange.recipient,

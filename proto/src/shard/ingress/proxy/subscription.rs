@@ -139,7 +139,7 @@ impl Proxy<'_> {
 
         // A NOTIFY that overtakes the 2xx establishes the subscriber's route set (RFC 6665 4.3).
         if *request.method() == Method::Notify {
-            route.record(&self.cx.ids.sealer, request, &out_flow, flow, &mut headers);
+            route.add_record_route(&self.cx.ids.sealer, request, &out_flow, flow, &mut headers);
         }
 
         let exchange = Exchange {
@@ -158,7 +158,7 @@ impl Proxy<'_> {
     }
 
     /// Sends a request to the endpoint's binding as well, in case it has registered over another
-    /// connection. Only the member that had the old one knows whether that is closed.
+    /// connection. Only the member that had the old connection knows whether it is closed.
     fn send_to_new_connection(
         &mut self,
         request: &Message,

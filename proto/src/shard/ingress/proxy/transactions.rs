@@ -33,7 +33,8 @@ pub(super) enum Purpose {
 pub(super) struct Exchange {
     pub(super) request: Message,
     pub(super) recipient: SocketAddr,
-    /// The `server_id` of the recipient, if its challenges are marked.
+    /// The `server_id` of the recipient, if that is a server. The ID is added to its challenges, so
+    /// that the endpoint's retry goes to the same server.
     pub(super) server: Option<u32>,
     /// Whether only the server authenticates the sender.
     pub(super) is_unverified: bool,

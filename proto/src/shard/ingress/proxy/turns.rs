@@ -1,10 +1,11 @@
 //! Decides which server of a PBX gets an endpoint's REGISTER, and when the next is due (NAMES.md
 //! N25).
 //!
-//! The endpoint should be registered at the active server and at every spare. callring lacks the
-//! password, however, and an endpoint may respond to only one challenge. Each REGISTER therefore
-//! reaches one server. callring shortens the *grant*, which is the expiry in the endpoint's 200, so
-//! that the endpoint refreshes often enough for all of them.
+//! The *active* server gets the calls, and the others are *spares*. The endpoint should be
+//! registered at all of them. callring lacks the password, however, and an endpoint may respond to
+//! only one challenge. Each REGISTER therefore reaches one server. callring shortens the *grant*,
+//! which is the expiry in the endpoint's 200, so that the endpoint refreshes often enough for all
+//! of them.
 //!
 //! A *round* begins when the active server accepts a REGISTER. It has at most one *turn*, in which
 //! a refresh goes to a spare instead. A spare gets a turn only if this shard knows that the active
@@ -129,7 +130,7 @@ impl Endpoint {
         continues && self.accepted.contents == refresh.contents && !refresh.removes_contact
     }
 
-    /// Returns whether the active server can do without this request.
+    /// Returns whether this request may go to a spare, because the active server does not need it.
     fn may_go_to_spare(&self, refresh: &Refresh) -> bool {
         // An endpoint that a push has woken usually has a new connection, so its REGISTER need not
         // be an exact repetition.
@@ -167,6 +168,8 @@ impl Endpoint {
         }
 
         // An endpoint may refresh after half of its grant, so a spare is due somewhat before that.
+        // A spare is also due while the active server has the registration of an endpoint that the
+        // spare lacks.
         let interval = duration(expiry_per_server(self.expiry_s(), targets)) * 3 / 8;
         let last_completed =
             |target: &String| self.outcome_at(target).and_then(LastOutcome::completed_at);
@@ -364,7 +367,7 @@ impl Turns {
     }
 
     /// Notes a server's final response.
-    pub(super) fn record(
+    pub(super) fn note_verdict(
         &mut self,
         refresh: &Refresh,
         target: &str,
@@ -408,7 +411,7 @@ impl Turns {
     }
 
     /// Returns the expiry for an endpoint that the active server has accepted for `seconds`.
-    pub(super) fn grant(
+    pub(super) fn grant_after_active(
         &mut self,
         peers: &PeerTable,
         refresh: &Refresh,
