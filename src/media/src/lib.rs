@@ -1,5 +1,6 @@
 //! The IO of media and remote applications: rtpengine, prompts, recordings, audio streams,
-//! conference rooms, webhooks and workers.
+//! conference rooms, webhooks and WebSocket workers. A *remote application* is an external program
+//! that receives a call's events and responds with commands.
 //!
 //! This crate is an internal part of `callring`. Its items may change in any release, unless
 //! `callring` re-exports them.

@@ -4,9 +4,10 @@
 //! and does so twice: once to measure it, because a WAV header needs the length, and once to read
 //! it.
 //!
-//! An engine's pcap has several RTP streams with unrelated timestamps. [`PcapMixer`] anchors each
-//! stream at the arrival time of its first packet, places later packets by their timestamps, and
-//! adds up the samples that overlap. A *position* counts samples from the start of the recording.
+//! The pcap file of a media engine (rtpengine) has several RTP streams with unrelated timestamps.
+//! [`PcapMixer`] anchors each stream at the arrival time of its first packet, places later packets
+//! by their timestamps, and adds up the samples that overlap. A *position* counts samples from the
+//! start of the recording.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
@@ -25,7 +26,7 @@ use crate::http::chunks::{self, Chunks};
 pub(crate) const SAMPLES_MAX: usize = 4 * 3_600 * RATE as usize;
 /// A stream whose RTP timestamps deviate this far from the arrival times is resynchronised.
 const DRIFT_MAX: u64 = RATE as u64;
-/// The same for prompts, whose timestamps need not advance between one and the next.
+/// Replaces [`DRIFT_MAX`] for prompts, whose timestamps need not advance between one and the next.
 const PROMPT_DRIFT_MAX: u64 = RATE as u64 / 10;
 /// No later packet has samples this far before those of an earlier one.
 const REORDERING_MAX: usize = 3 * DRIFT_MAX as usize;
@@ -67,7 +68,8 @@ impl Mixdown {
     }
 
     /// Mixes the selected audio of an engine's consecutive files, with silence for the pauses
-    /// before and after it. With two channels, the second has what goes to the selected line.
+    /// before and after it. With two channels, the first has what the selected UA sends, and the
+    /// second what it receives.
     pub(crate) fn of_pcaps(
         files: Vec<(Arc<File>, Selection)>,
         channels: u8,

@@ -1,8 +1,9 @@
-//! Reads the G.711 packets of an engine's pcap file, which may still be growing or be cut short.
+//! Reads the G.711 packets of the pcap file that a media engine (rtpengine) writes, which may still
+//! be growing or be cut short.
 //!
-//! The file has every packet that the engine has received for a call, in any codec. A
-//! [`Selection`] picks the streams of one recording by their addresses. The *inner end* of a line
-//! is the side on which the engine converts that line's audio to G.711 (see `media::lines`).
+//! The file has every packet that the engine has received for a call, in any codec. A [`Selection`]
+//! picks the streams of one recording by their addresses. A *line* is the engine's audio connection
+//! to one UA, and its *inner end* is the side on which that audio is in G.711 (see `media::lines`).
 
 use std::io::{self, ErrorKind, Read};
 use std::net::{IpAddr, SocketAddr};
@@ -28,13 +29,14 @@ const MICROS_PER_SAMPLE: u32 = 1_000_000 / RATE;
 /// The packets that belong to a recording.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Selection {
-    /// Those from these addresses.
+    /// Packets from these addresses are included.
     pub(crate) sources: Vec<SocketAddr>,
-    /// Those to the inner end with this address.
+    /// Packets to the inner end with this address are included. They carry what its UA receives.
     pub(crate) line: Option<SocketAddr>,
-    /// Those from these addresses, which are the copies of prompts.
+    /// Packets from these addresses are included. They carry copies of the prompts that were
+    /// played.
     pub(crate) prompts: Vec<SocketAddr>,
-    /// None of those to these addresses.
+    /// Packets to these addresses are excluded, even if another field selects them.
     pub(crate) ignored: Vec<SocketAddr>,
 }
 
@@ -112,7 +114,7 @@ impl<R: Read> PcapReader<R> {
     pub(crate) fn new(mut file: R) -> io::Result<Self> {
         let mut header = [0; FILE_HEADER];
         fill(&mut file, &mut header)?;
-        let is_ethernet = word(&header, LINK_TYPE_AT) == LINK_TYPE_ETHERNET;
+        let is_ethernet = u32_at(&header, LINK_TYPE_AT) == LINK_TYPE_ETHERNET;
 
         Ok(Self {
             file,
@@ -125,8 +127,8 @@ impl<R: Read> PcapReader<R> {
     /// Returns the next packet that is selected, or `None` at the end.
     pub(crate) fn next_from(&mut self, selection: &Selection) -> io::Result<Option<AudioPacket>> {
         let mut head = [0; RECORD_HEADER];
-        while fill(&mut self.file, &mut head)? && word(&head, LENGTH_AT) <= u16::MAX.into() {
-            self.record.resize(word(&head, LENGTH_AT) as usize, 0);
+        while fill(&mut self.file, &mut head)? && u32_at(&head, LENGTH_AT) <= u16::MAX.into() {
+            self.record.resize(u32_at(&head, LENGTH_AT) as usize, 0);
             if !fill(&mut self.file, &mut self.record)? {
                 break;
             }
@@ -136,8 +138,8 @@ impl<R: Read> PcapReader<R> {
             if let Some(packet) = packet
                 && let Some(kind) = selection.kind(packet.source, packet.destination)
             {
-                let seconds = word(&head, SECONDS_AT);
-                let micros = word(&head, MICROS_AT);
+                let seconds = u32_at(&head, SECONDS_AT);
+                let micros = u32_at(&head, MICROS_AT);
                 return Ok(Some(AudioPacket {
                     source: packet.source,
                     kind,
@@ -153,8 +155,8 @@ impl<R: Read> PcapReader<R> {
 }
 
 /// Reads a little-endian field of a pcap header.
-fn word(bytes: &[u8], offset: usize) -> u32 {
-    at(bytes, offset).map_or(0, u32::from_le_bytes)
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    array_at(bytes, offset).map_or(0, u32::from_le_bytes)
 }
 
 /// Fills `buffer`. Returns false at the end of the file, which can be anywhere if the engine was
@@ -166,7 +168,7 @@ fn fill(pcap: &mut impl Read, buffer: &mut [u8]) -> io::Result<bool> {
     }
 }
 
-fn at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+fn array_at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..)?.first_chunk().copied()
 }
 
@@ -183,19 +185,19 @@ struct RawPacket<'a> {
 fn decode_packet(ip: &[u8]) -> Option<RawPacket<'_>> {
     // The two addresses are at fixed offsets in an IPv4 or IPv6 header without options.
     let (source_ip, destination_ip, udp) = if ip.first()? >> 4 == 4 {
-        let address = |offset| at::<4>(ip, offset).map(IpAddr::from);
+        let address = |offset| array_at::<4>(ip, offset).map(IpAddr::from);
         (address(12)?, address(16)?, ip.get(20..)?)
     } else {
-        let address = |offset| at::<16>(ip, offset).map(IpAddr::from);
+        let address = |offset| array_at::<16>(ip, offset).map(IpAddr::from);
         (address(8)?, address(24)?, ip.get(40..)?)
     };
 
-    let source = SocketAddr::new(source_ip, u16::from_be_bytes(at(udp, 0)?));
-    let destination = SocketAddr::new(destination_ip, u16::from_be_bytes(at(udp, 2)?));
+    let source = SocketAddr::new(source_ip, u16::from_be_bytes(array_at(udp, 0)?));
+    let destination = SocketAddr::new(destination_ip, u16::from_be_bytes(array_at(udp, 2)?));
     let rtp = udp.get(8..)?;
 
     // The fixed RTP header (RFC 3550 5.1). Payload type 0 is PCMU, and 8 is PCMA.
-    let [flags, kind] = at(rtp, 0)?;
+    let [flags, kind] = array_at(rtp, 0)?;
     let decode = match kind & 0x7f {
         0 => pcm::from_ulaw,
         8 => pcm::from_alaw,
@@ -208,7 +210,7 @@ fn decode_packet(ip: &[u8]) -> Option<RawPacket<'_>> {
     let has_padding = flags & 0x20 != 0;
     let mut start = 12 + 4 * csrc_count;
     if has_extension {
-        start += 4 + 4 * usize::from(u16::from_be_bytes(at(rtp, start + 2)?));
+        start += 4 + 4 * usize::from(u16::from_be_bytes(array_at(rtp, start + 2)?));
     }
     let padding = if has_padding { *rtp.last()? } else { 0 };
     let payload = rtp.get(start..rtp.len().checked_sub(padding.into())?)?;
@@ -216,7 +218,7 @@ fn decode_packet(ip: &[u8]) -> Option<RawPacket<'_>> {
     Some(RawPacket {
         source,
         destination,
-        timestamp: u32::from_be_bytes(at(rtp, 4)?),
+        timestamp: u32::from_be_bytes(array_at(rtp, 4)?),
         payload,
         decode,
     })

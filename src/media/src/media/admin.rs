@@ -1,9 +1,9 @@
 //! The admin routes of media servers and conference rooms.
 //!
-//! Each member monitors the engines itself, so the status of an engine is combined from the
-//! [`EngineReport`]s of all members. A report also carries the operator's drain setting with a
-//! version number. Every exchange of reports merges those, so a member that missed a change catches
-//! up at the next query or gossip round.
+//! Each cluster member monitors the media servers (*engines*) itself, so the status of an engine is
+//! combined from the [`EngineReport`]s of all members. A report also carries the operator's drain
+//! setting with a version number. Every exchange of reports merges those, so a member that missed a
+//! change catches up at the next query or gossip round.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,14 +67,14 @@ pub trait MediaCluster: Clone + Send + Sync + 'static {
     fn merge(&self, remote: &[EngineReport]) -> Vec<EngineReport>;
     /// Sends this node's reports to all members, and returns theirs.
     async fn exchange_all(&self) -> Replies<Vec<EngineReport>>;
-    /// Does the same with one other member.
+    /// Sends this node's reports to one other member, and returns that member's reports.
     async fn exchange(&self, member: NodeId, time_limit: Duration) -> Option<Vec<EngineReport>>;
 }
 
 pub fn routes<C: MediaCluster>() -> Router<C> {
-    let show = async |State(cluster): State<C>| Json(list(&cluster).await);
+    let list_engines = async |State(cluster): State<C>| Json(list(&cluster).await);
     Router::new()
-        .route("/v1/media", get(show))
+        .route("/v1/media", get(list_engines))
         .route("/v1/media/drain", post(drain::<C, true>))
         .route("/v1/media/undrain", post(drain::<C, false>))
         .route("/v1/conferences", get(conferences::<C>))

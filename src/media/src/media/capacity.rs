@@ -22,12 +22,13 @@ const NO_PORTS: &str = "Ran out of ports";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Capacity {
-    /// It does.
+    /// The engine accepts new sessions.
     #[default]
     Available,
-    /// It has reached a load limit or has no free ports.
+    /// The engine has reached a load limit or has no free ports.
     Full,
-    /// It has reached its session limit without having a session, so `maxsessions` is 0.
+    /// The engine reports its session limit as reached although it has no session, so `maxsessions`
+    /// is 0. The admin API shows it as draining.
     Zero,
 }
 
@@ -72,7 +73,9 @@ async fn probe(engine: &Engine) -> Capacity {
     let offer = json!({"from-tag": "probe", "sdp": build_sdp(DISCARD_ADDR, "RTP/AVP", "0\r\n")});
 
     match session.ask("offer", offer).await {
-        Err(MediaError::Full(reason)) if reason == SESSION_LIMIT && is_idle(engine).await => {
+        Err(MediaError::Full(reason))
+            if reason == SESSION_LIMIT && has_no_sessions(engine).await =>
+        {
             Capacity::Zero
         }
         Err(MediaError::Full(_)) => Capacity::Full,
@@ -83,7 +86,7 @@ async fn probe(engine: &Engine) -> Capacity {
     }
 }
 
-async fn is_idle(engine: &Engine) -> bool {
+async fn has_no_sessions(engine: &Engine) -> bool {
     let list = json!({"command": "list", "limit": 1});
     let response = engine.request(&engine.ng.new_cookie(), &list).await;
     response.is_ok_and(|response| response["calls"].as_array().is_some_and(Vec::is_empty))

@@ -1,7 +1,9 @@
 //! Forwards DTMF digits from the media engine to calls.
 //!
-//! The engine reports each digit to every member over TCP. The owner signals the call at once. A
-//! member with a replica does so a moment later, which makes it take over if the owner has failed.
+//! The engine (rtpengine) reports each digit to every cluster member over TCP. The call's *owner*,
+//! which is the member that runs it, passes the digit to the call at once as a *signal*. A member
+//! with a replica of the call does so a moment later, which makes it take the call over if the
+//! owner has failed.
 //!
 //! A call may thus get one digit from several members. Each digit therefore has a *mark*, a hash of
 //! the engine's report that all members compute alike. All members send the digits in order, and
@@ -28,12 +30,13 @@ use crate::log;
 use crate::node::Node;
 use crate::util::spawn;
 
-/// The prefix of a UA's tag, followed by its line number. Digits from other tags are ignored.
+/// The prefix of a UA's *tag*, which is its name at the engine. The number of its *line*, the audio
+/// connection to that UA, follows. Digits from other tags are ignored.
 pub(super) const UA_TAG: &str = "phone";
 /// How long a digit is kept.
 const DIGIT_TTL: Duration = Duration::from_secs(10);
 /// The maximum number of digits kept per call; more are dropped. It is below the number of marks
-/// that a call remembers.
+/// that a call remembers, so that the call still recognises each repeated digit.
 const DIGITS_MAX: usize = 60;
 /// The delay before a non-owner signals the call, before a retry, and before reconnecting.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -72,7 +75,7 @@ pub(super) struct DtmfBuffer {
 
 /// The result of [`DtmfBuffer::record`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Recorded {
+enum RecordOutcome {
     /// The event is not a digit from a UA.
     Ignored,
     /// A task is already forwarding the call's digits.
@@ -90,21 +93,21 @@ fn parse_event(data: &Value) -> Option<(LineId, char)> {
 
 impl DtmfBuffer {
     /// Records a DTMF event of this call.
-    fn record(&self, call: CallId, data: &Value) -> Recorded {
+    fn record(&self, call: CallId, data: &Value) -> RecordOutcome {
         let Some((line, digit)) = parse_event(data) else {
-            return Recorded::Ignored;
+            return RecordOutcome::Ignored;
         };
         self.received.fetch_add(1, Relaxed);
 
         let mut calls = locked(&self.calls);
         let CallDigits { events, forwarding } = calls.entry(call).or_default();
 
-        // Events have no sequence numbers, only a timestamp in seconds, so equal ones within a
+        // Events have no sequence numbers, only a timestamp in seconds, so equal digits within a
         // second get consecutive marks. A member that connected during that second has missed some
         // of them. It uses only the lower marks, which the others have too, and so creates no
         // duplicate.
         let mut mark = hash(&[data.to_string().as_bytes()]);
-        while events.iter().any(|press| press.mark == mark) {
+        while events.iter().any(|event| event.mark == mark) {
             mark = mark.wrapping_add(1);
         }
 
@@ -119,18 +122,18 @@ impl DtmfBuffer {
         }
 
         if *forwarding {
-            return Recorded::Queued;
+            return RecordOutcome::Queued;
         }
         *forwarding = true;
-        Recorded::NeedsTask
+        RecordOutcome::NeedsTask
     }
 
     /// Records that the call has received all digits up to `mark`.
     pub(super) fn acknowledge(&self, call: CallId, mark: DigitMark) {
         if let Some(digits) = locked(&self.calls).get_mut(&call) {
             let latest_first = digits.events.iter_mut().rev();
-            for press in latest_first.skip_while(|press| press.mark != mark) {
-                press.delivered = true;
+            for event in latest_first.skip_while(|event| event.mark != mark) {
+                event.delivered = true;
             }
         }
     }
@@ -141,8 +144,8 @@ impl DtmfBuffer {
         let digits = calls.get_mut(&call)?;
         digits
             .events
-            .retain(|press| press.received_at.elapsed() < DIGIT_TTL);
-        let next = digits.events.iter().find(|press| !press.delivered).copied();
+            .retain(|event| event.received_at.elapsed() < DIGIT_TTL);
+        let next = digits.events.iter().find(|event| !event.delivered).copied();
         digits.forwarding = next.is_some();
         next
     }
@@ -151,7 +154,7 @@ impl DtmfBuffer {
         locked(&self.calls).retain(|_, digits| {
             digits
                 .events
-                .retain(|press| press.received_at.elapsed() < DIGIT_TTL);
+                .retain(|event| event.received_at.elapsed() < DIGIT_TTL);
             digits.forwarding || !digits.events.is_empty()
         });
     }
@@ -160,8 +163,8 @@ impl DtmfBuffer {
 /// Forwards a call's digits. A member without a replica keeps them, as it may still become the
 /// owner.
 async fn forward_digits(engine: Arc<Engine>, node: Node, call: CallId) {
-    let is_own = || locked(&engine.own_calls).contains(&call);
-    let mut has_call_record = is_own();
+    let is_tracked = || locked(&engine.tracked_calls).contains(&call);
+    let mut has_call_record = is_tracked();
     // The owner gets a head start.
     if !has_call_record {
         sleep(RETRY_DELAY).await;
@@ -170,23 +173,24 @@ async fn forward_digits(engine: Arc<Engine>, node: Node, call: CallId) {
     // A member without the call's record looks for it again once per ping interval.
     let mut checked_at = None;
     let mut receipt = None::<Receipt>;
-    while let Some(press) = engine.dtmf.next_pending(call) {
+    while let Some(event) = engine.dtmf.next_pending(call) {
         if !has_call_record && checked_at.is_none_or(|at: Instant| at.elapsed() > PING_INTERVAL) {
             has_call_record = role_for(&node, call).await != CallRole::Absent;
             checked_at = Some(Instant::now());
         }
 
-        if has_call_record || is_own() {
-            // The retries of one digit share its receipt.
-            receipt.take_if(|receipt| receipt.mark != press.mark);
+        if has_call_record || is_tracked() {
+            // The retries of one digit share its receipt, which shows a member without the majority
+            // that the majority handles the digit.
+            receipt.take_if(|receipt| receipt.mark != event.mark);
             let receipt =
-                receipt.get_or_insert_with(|| Receipt::new(engine.clone(), call, press.mark));
-            let digit = MediaEvent::Key(press.line, press.digit, press.mark);
+                receipt.get_or_insert_with(|| Receipt::new(engine.clone(), call, event.mark));
+            let digit = MediaEvent::Key(event.line, event.digit, event.mark);
             let result = receipt
-                .signal(&node, &digit, press.received_at.elapsed())
+                .signal(&node, &digit, event.received_at.elapsed())
                 .await;
             if result.is_ok() || is_call_gone(&result) {
-                engine.dtmf.acknowledge(call, press.mark);
+                engine.dtmf.acknowledge(call, event.mark);
                 continue;
             }
         }
@@ -237,7 +241,8 @@ async fn read_events(mut stream: TcpStream, engine: &Arc<Engine>, node: &Node) -
             }
         }
 
-        // The engine delays a digit until its previous segment is acknowledged.
+        // The engine delays a digit until its previous TCP segment is acknowledged, so delayed ACKs
+        // are turned off.
         #[cfg(target_os = "linux")]
         socket2::SockRef::from(&stream).set_tcp_quickack(true)?;
 
@@ -246,11 +251,12 @@ async fn read_events(mut stream: TcpStream, engine: &Arc<Engine>, node: &Node) -
             rest = after;
             unanswered = 0;
             if !engine.connected.swap(true, Relaxed) {
-                engine.alarm.notify_one(); // It may have restarted between two pings.
+                // The engine may have restarted between two pings.
+                engine.connectivity_changed.notify_one();
             }
 
-            if let Some(call) = engine.call_of(&message["data"]["callid"])
-                && engine.dtmf.record(call, &message["data"]) == Recorded::NeedsTask
+            if let Some(call) = engine.parse_call_key(&message["data"]["callid"])
+                && engine.dtmf.record(call, &message["data"]) == RecordOutcome::NeedsTask
             {
                 spawn(forward_digits(engine.clone(), node.clone(), call));
             }
@@ -273,7 +279,7 @@ mod tests {
                 &json!({"source_tag": tag, "event": event, "timestamp": second}),
             );
         }
-        let pending = std::iter::from_fn(|| buffer.next_pending(call).map(|press| press.mark));
+        let pending = std::iter::from_fn(|| buffer.next_pending(call).map(|event| event.mark));
         pending
             .inspect(|mark| buffer.acknowledge(call, *mark))
             .collect()

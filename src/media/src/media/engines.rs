@@ -4,8 +4,9 @@
 //! An [`Engine`] has the connections to one engine, and the state that its background tasks share
 //! with the calls. [`Engines::watch`] starts those tasks.
 //!
-//! Calls are placed by rendezvous hashing of the call key and the engine's ID. Members that agree
-//! on the state of the engines therefore select the same one, without any coordination.
+//! Calls are placed by rendezvous hashing of the call key (callring's ID of a call) and the
+//! engine's ID. Members that agree on the state of the engines therefore select the same one,
+//! without any coordination.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
@@ -119,7 +120,7 @@ pub struct Engine {
     id: EngineId,
     /// Prefixed to the call key in the engine's call IDs, since other clusters may share the
     /// engine.
-    pub(super) prefix: String,
+    pub(super) call_id_prefix: String,
     pub(super) ng: NgClient,
     /// The current address of `ng_tcp`.
     pub(super) ng_tcp: Sender<SocketAddr>,
@@ -130,19 +131,21 @@ pub struct Engine {
     pub(super) up: Sender<bool>,
     /// Whether the TCP connection for DTMF events is established.
     pub(super) connected: AtomicBool,
-    /// Notified when the engine may have lost all its calls.
-    pub(super) alarm: Notify,
+    /// Notified when the engine goes down, comes up or gets a new TCP connection. It may then have
+    /// lost all its calls.
+    pub(super) connectivity_changed: Notify,
     drain: Mutex<Drain>,
-    /// The calls for which this member has sent commands to the engine.
-    pub(super) own_calls: Mutex<BTreeSet<CallId>>,
-    /// Those of `own_calls` that are signalled when their callee stops sending media.
+    /// The calls for which this member has sent commands to the engine. They are notified if the
+    /// engine loses them.
+    pub(super) tracked_calls: Mutex<BTreeSet<CallId>>,
+    /// Those of `tracked_calls` that are signalled when their callee stops sending media.
     pub(super) monitored: Mutex<BTreeSet<CallId>>,
     /// The calls of all members, from the engine's last listing.
     pub(super) listed: Mutex<HashSet<CallId>>,
     pub(super) dtmf: DtmfBuffer,
-    /// The tasks that send the remaining parts of long prompts.
+    /// A long prompt is sent in several segments. These tasks send the segments after the first.
     pub(super) feeds: Feeds,
-    /// The pacing and the size of the datagrams with those parts.
+    /// The pacing and the size of the datagrams that carry prompt segments.
     pub(super) segments: SegmentPath,
     /// The counters for [`EngineReport`]: `deaths`, `swept` and `refused`.
     pub(super) deaths: AtomicU64,
@@ -159,16 +162,16 @@ impl Engine {
         Ok(Self {
             config: config.clone(),
             id: (hash(&[config.name().as_bytes()]) >> 32) as EngineId,
-            prefix: format!("{cluster}-"),
+            call_id_prefix: format!("{cluster}-"),
             ng: NgClient::open(current.ng).await?,
             ng_tcp: Sender::new(current.ng_tcp),
             capacity: Sender::default(),
             permits: Semaphore::new(COMMANDS_MAX),
             up: Sender::new(resolved.is_ok()),
             connected: AtomicBool::default(),
-            alarm: Notify::new(),
+            connectivity_changed: Notify::new(),
             drain: Mutex::default(),
-            own_calls: Mutex::default(),
+            tracked_calls: Mutex::default(),
             monitored: Mutex::default(),
             listed: Mutex::default(),
             dtmf: DtmfBuffer::default(),
@@ -212,21 +215,25 @@ impl Engine {
     }
 
     /// Returns the call key in an engine's call ID, if the call belongs to this cluster.
-    pub(super) fn call_of(&self, name: &Value) -> Option<CallId> {
-        name.as_str()?.strip_prefix(&self.prefix)?.parse().ok()
+    pub(super) fn parse_call_key(&self, name: &Value) -> Option<CallId> {
+        name.as_str()?
+            .strip_prefix(&self.call_id_prefix)?
+            .parse()
+            .ok()
     }
 
-    /// Sends a command and retransmits it until the engine responds or is declared down.
+    /// Sends a command with this cookie (its transaction ID), and retransmits it until the engine
+    /// responds or is declared down.
     pub(super) async fn request(&self, cookie: &str, command: &Value) -> Result<Value, MediaError> {
         let request = async {
             let _permit = self.permits.acquire().await;
             self.ng.request(cookie, command).await
         };
-        self.result_of(request).await
+        self.await_response(request).await
     }
 
     /// Awaits the response to a request for as long as the engine is up, and interprets it.
-    pub(super) async fn result_of(
+    pub(super) async fn await_response(
         &self,
         request: impl Future<Output = Value>,
     ) -> Result<Value, MediaError> {
@@ -266,7 +273,7 @@ impl Engine {
         key: CallId,
         mut command: Value,
     ) -> Result<Value, MediaError> {
-        command["call-id"] = format!("{}{key}", self.prefix).into();
+        command["call-id"] = format!("{}{key}", self.call_id_prefix).into();
         self.request(&self.ng.new_cookie(), &command).await
     }
 
@@ -284,7 +291,7 @@ impl Engine {
             connected: self.is_connected(),
             capacity: *self.capacity.borrow(),
             drain: *locked(&self.drain),
-            calls: locked(&self.own_calls).len() as u64,
+            calls: locked(&self.tracked_calls).len() as u64,
             deaths: self.deaths.load(Relaxed),
             refused: self.rejected.load(Relaxed),
             keys: self.dtmf.received.load(Relaxed),
@@ -298,7 +305,8 @@ impl Engine {
 pub struct Engines(pub(super) Arc<[Arc<Engine>]>);
 
 impl Engines {
-    /// Returns the directory in which rooms are recorded.
+    /// Returns the directory in which conference rooms are recorded: the first `recording_dir` of
+    /// any engine.
     pub(super) fn recording_dir(&self) -> Option<PathBuf> {
         self.0
             .iter()
@@ -307,7 +315,7 @@ impl Engines {
 
     /// Rejects media addresses that are an engine's control port. A caller could otherwise make an
     /// engine relay crafted packets to it.
-    pub(super) fn may_send_to(
+    pub(super) fn reject_control_ports(
         &self,
         targets: impl IntoIterator<Item = SocketAddr>,
     ) -> Result<(), MediaError> {
@@ -340,7 +348,8 @@ impl Engines {
         Ok(Self(all.into()))
     }
 
-    /// Monitors the engines and signals the node's calls, until the returned set is dropped.
+    /// Monitors the engines, and notifies calls of DTMF digits and lost sessions, until the
+    /// returned set is dropped.
     #[must_use]
     pub fn watch(&self, node: &Node) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
@@ -370,10 +379,10 @@ impl Engines {
     /// Returns the engine with this ID, if it is still configured.
     #[must_use]
     pub fn by_id(&self, id: EngineId) -> Option<&Engine> {
-        self.shared(id).map(Arc::as_ref)
+        self.arc_by_id(id).map(Arc::as_ref)
     }
 
-    pub(super) fn shared(&self, id: EngineId) -> Option<&Arc<Engine>> {
+    pub(super) fn arc_by_id(&self, id: EngineId) -> Option<&Arc<Engine>> {
         self.0.iter().find(|engine| engine.id() == id)
     }
 
@@ -419,15 +428,16 @@ impl Engines {
         is_draining && all.any(|other| other.accepts_calls() && other.has_capacity())
     }
 
-    /// Returns whether the call can stay on `engine`.
+    /// Returns whether the call can stay on `engine`: the engine still has the call, and its calls
+    /// are not being moved elsewhere.
     pub async fn keeps(&self, engine: &Engine, key: CallId) -> bool {
         !self.should_evacuate(engine) && engine.has(key).await
     }
 
-    /// Stops tracking the call on every engine except this one.
-    pub(super) fn track_only(&self, key: CallId, id: Option<EngineId>) {
+    /// Stops tracking the call on every engine except the one with this ID.
+    pub(super) fn untrack_on_other_engines(&self, key: CallId, id: Option<EngineId>) {
         for other in self.0.iter().filter(|engine| Some(engine.id()) != id) {
-            locked(&other.own_calls).remove(&key);
+            locked(&other.tracked_calls).remove(&key);
         }
     }
 

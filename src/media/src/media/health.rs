@@ -1,11 +1,12 @@
-//! Checks that a media engine is up and still has its calls, and signals the calls that it has
-//! lost.
+//! Checks that a media engine (rtpengine) is up and still has its calls, and signals the calls that
+//! it has lost. A *signal* is a message to a call. It is delivered to the call's *owner*, which is
+//! the member that runs the call.
 //!
 //! [`ping_loop`] decides whether the engine is up. [`monitor_calls`] signals [`MediaEvent::Lost`]
 //! to all calls of an engine that has failed, is draining or may have restarted. Otherwise it
 //! checks a few calls in each round. The signal is harmless to a call whose session is intact,
-//! since the call checks that itself before it moves. Signals are sent at a limited rate, because
-//! one failure affects every call on the engine.
+//! since the call checks its session before it moves to another engine. Signals are sent at a
+//! limited rate, because one failure affects every call on the engine.
 
 use std::collections::{BTreeSet, HashSet};
 use std::io::{self, ErrorKind};
@@ -32,7 +33,7 @@ use crate::util::JoinSetExt as _;
 const PING_INTERVAL: Duration = Duration::from_millis(200);
 /// An engine is declared down after this many missed pings in a row.
 const MISSES_MAX: u8 = 3;
-/// How often the engine's call list is compared with ours.
+/// How often the engine's call list is compared with the calls that this member tracks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of calls that are checked individually in each round.
 const CHECKED_MAX: usize = 50;
@@ -70,8 +71,8 @@ pub(crate) async fn ping_once(to: SocketAddr, cookie: &str) -> io::Result<()> {
 }
 
 /// Returns an error once the engine's TCP port is closed. The first attempt follows one ping
-/// interval. Pings alone do not suffice: a host limits its ICMP errors, and the RTP of audio
-/// streams can use them all up.
+/// interval. UDP pings alone may not detect a dead engine at once. Its host limits the rate of ICMP
+/// errors, and the RTP that audio streams still send to the dead engine can use up that rate.
 async fn tcp_refusal(engine: &Engine) -> io::Error {
     loop {
         sleep(PING_INTERVAL).await;
@@ -115,7 +116,7 @@ pub(super) async fn ping_loop(engine: Arc<Engine>) {
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => MISSES_MAX,
             // A response to any other command shows that the engine is alive.
             _ if engine.ng.responses.load(Relaxed) != responses => 0,
-            // A stall of our own does not count as a miss.
+            // The timeout has fired late, so this node has stalled. That does not count as a miss.
             _ if began.elapsed() > ping_timeout * 3 / 2 => missed,
             _ => missed.saturating_add(1),
         };
@@ -123,7 +124,7 @@ pub(super) async fn ping_loop(engine: Arc<Engine>) {
         let up = missed < MISSES_MAX;
         if up != engine.is_up() {
             engine.up.send_replace(up);
-            engine.alarm.notify_one();
+            engine.connectivity_changed.notify_one();
             if up {
                 log::info!(%address, "media engine is up again");
             } else {
@@ -141,6 +142,7 @@ pub(super) async fn ping_loop(engine: Arc<Engine>) {
 pub(super) enum CallRole {
     /// This member owns the call.
     Owner,
+    /// This member has a copy of the call's record, but does not own the call.
     Replica,
     /// This member has no record of the call.
     Absent,
@@ -172,64 +174,72 @@ pub(super) fn is_call_gone(result: &Result<(), SignalError>) -> bool {
 
 /// Signals the calls that must move to another engine, repeatedly until they have moved.
 pub(super) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: Node) {
-    // The index in `own_calls` of the calls that the current round checks.
+    // The index in `tracked_calls` of the calls that the current round checks.
     let mut offset = 0;
     loop {
-        let alarmed = timeout(CHECK_INTERVAL, engine.alarm.notified())
-            .await
-            .is_ok();
-        let own = locked(&engine.own_calls).clone();
+        let has_connectivity_changed =
+            timeout(CHECK_INTERVAL, engine.connectivity_changed.notified())
+                .await
+                .is_ok();
+        let tracked = locked(&engine.tracked_calls).clone();
 
-        let may_have_restarted = || alarmed && engine.is_up();
+        let may_have_restarted = || has_connectivity_changed && engine.is_up();
         if engines.should_evacuate(&engine) || may_have_restarted() {
-            signal_all_lost(&engine, &node, &own).await;
+            signal_tracked_and_listed_calls(&engine, &node, &tracked).await;
             continue;
         }
 
         // A long response is fragmented, and some networks drop fragments, hence the timeout.
-        let listed = timeout(CHECK_INTERVAL, list(&engine)).await.ok().flatten();
+        let listed = timeout(CHECK_INTERVAL, list_calls(&engine))
+            .await
+            .ok()
+            .flatten();
         let mut lost = Vec::new();
 
-        offset = if offset + CHECKED_MAX < own.len() {
+        offset = if offset + CHECKED_MAX < tracked.len() {
             offset + CHECKED_MAX
         } else {
             0
         };
-        for key in own.into_iter().skip(offset).take(CHECKED_MAX) {
+        for key in tracked.into_iter().skip(offset).take(CHECKED_MAX) {
             let is_listed = listed.as_ref().is_some_and(|listed| listed.contains(&key));
             let role = role_for(&node, key).await;
             if matches!(role, CallRole::Replica | CallRole::Absent) {
-                locked(&engine.own_calls).remove(&key);
+                locked(&engine.tracked_calls).remove(&key);
             } else if !is_listed && engine.is_up() && !engine.has(key).await {
                 lost.push(key); // An engine drops long-idle calls.
             }
         }
 
-        lost.retain(|key| locked(&engine.own_calls).contains(key));
-        signal_lost(&engine, &node, lost).await;
+        lost.retain(|key| locked(&engine.tracked_calls).contains(key));
+        signal_lost_in_batches(&engine, &node, lost).await;
         if let Some(listed) = listed {
             *locked(&engine.listed) = listed;
         }
     }
 }
 
-/// Signals this member's `own` calls on the engine, and then those of the other members, whose
-/// owner may have failed together with the engine.
-async fn signal_all_lost(engine: &Arc<Engine>, node: &Node, own: &BTreeSet<CallId>) {
-    signal_lost(engine, node, own.iter().copied().collect()).await;
+/// Signals the calls that this member tracks on the engine, and then the other calls in the
+/// engine's last listing. The owner of those may have failed together with the engine.
+async fn signal_tracked_and_listed_calls(
+    engine: &Arc<Engine>,
+    node: &Node,
+    tracked: &BTreeSet<CallId>,
+) {
+    signal_lost_in_batches(engine, node, tracked.iter().copied().collect()).await;
 
     let mut others = std::mem::take(&mut *locked(&engine.listed));
-    others.retain(|key| !own.contains(key));
+    others.retain(|key| !tracked.contains(key));
     if !others.is_empty() {
         sleep(HEAD_START).await;
-        signal_lost(engine, node, others.into_iter().collect()).await;
+        signal_lost_in_batches(engine, node, others.into_iter().collect()).await;
     }
 }
 
 /// Lists this cluster's calls on the engine, as many as fit in a datagram.
-pub(super) async fn list(engine: &Engine) -> Option<HashSet<CallId>> {
+pub(super) async fn list_calls(engine: &Engine) -> Option<HashSet<CallId>> {
     // Each entry has the prefix, 32 digits of the call key and the framing of bencode.
-    let limit = ng::DATAGRAM_MAX / (engine.prefix.len() + 48).max(64);
+    let limit = ng::DATAGRAM_MAX / (engine.call_id_prefix.len() + 48).max(64);
     let command = json!({"command": "list", "limit": limit});
     let response = engine
         .request(&engine.ng.new_cookie(), &command)
@@ -237,18 +247,22 @@ pub(super) async fn list(engine: &Engine) -> Option<HashSet<CallId>> {
         .ok()?;
 
     let names = response["calls"].as_array()?.iter();
-    Some(names.filter_map(|name| engine.call_of(name)).collect())
+    Some(
+        names
+            .filter_map(|name| engine.parse_call_key(name))
+            .collect(),
+    )
 }
 
 /// Signals the calls that their media is lost, and stops tracking those that this member no longer
 /// owns.
-async fn signal_lost(engine: &Arc<Engine>, node: &Node, calls: Vec<CallId>) {
+async fn signal_lost_in_batches(engine: &Arc<Engine>, node: &Node, calls: Vec<CallId>) {
     let mut signals = JoinSet::new();
     for batch in calls.chunks(BATCH_SIZE) {
         for &key in batch {
             let engine = engine.clone();
             let node = node.clone();
-            signals.spawn_boxed(async move { signal_one_lost(&engine, &node, key).await });
+            signals.spawn_boxed(async move { signal_lost_or_untrack(&engine, &node, key).await });
         }
 
         sleep(BATCH_PAUSE).await;
@@ -260,8 +274,10 @@ async fn signal_lost(engine: &Arc<Engine>, node: &Node, calls: Vec<CallId>) {
     signals.detach_all(); // Each ends within seconds.
 }
 
-async fn signal_one_lost(engine: &Engine, node: &Node, key: CallId) {
-    let is_no_longer_own = if role_for(node, key).await == CallRole::Absent {
+/// Signals the loss to one call, unless this member has no record of it. The call is no longer
+/// tracked if it has ended or this member does not own it.
+async fn signal_lost_or_untrack(engine: &Engine, node: &Node, key: CallId) {
+    let should_untrack = if role_for(node, key).await == CallRole::Absent {
         true
     } else {
         let result = signal_call(node, key, &MediaEvent::Lost {}).await;
@@ -269,7 +285,7 @@ async fn signal_one_lost(engine: &Engine, node: &Node, key: CallId) {
         is_call_gone(&result) || role_for(node, key).await == CallRole::Replica
     };
 
-    if is_no_longer_own {
-        locked(&engine.own_calls).remove(&key);
+    if should_untrack {
+        locked(&engine.tracked_calls).remove(&key);
     }
 }

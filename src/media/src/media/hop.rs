@@ -1,15 +1,21 @@
-//! An extra pair of tags on the engine, through which a line's inner end exchanges its media.
-//! The terms *line*, *tag* and *inner end* are explained in [`lines`](super::lines).
+//! Creates and deletes *hops*: extra pairs of tags on the engine, through which a line's inner end
+//! exchanges its media.
+//!
+//! A *tag* is rtpengine's name for one party of a call. A *line* is the audio connection to one UA,
+//! and its *inner end* is the tag that faces away from the UA and always uses G.711 (see
+//! [`lines`](super::lines)). A *stream* is an RTP socket at a cluster member, which leads to a bot,
+//! a speech recogniser or a conference room.
 //!
 //! A line gets such a hop in these cases:
 //! - It is bridged to a line with another payload type for telephone-event, which the hop converts.
-//!   rtpengine 10.5 lets all inner ends use the same one, but 26.0 keeps that of the UA.
+//!   rtpengine 10.5 lets all inner ends use the same one, but 26.0 keeps the UA's payload type.
 //! - It has a listen-only stream beside another destination. That stream subscribes to the hop,
 //!   which unlike a UA's tag always has plain G.711 and is never renegotiated.
 //! - It sends to a stream during a recording, because the engine records only what it receives.
 //!
-//! A hop also connects a bot that has followed a line into a room to that line's *seat*, which is
-//! its stream at the room's host. Members then need no RTP between them.
+//! A hop is also used when a line that has a bot enters a conference room. It connects the bot's
+//! stream to the line's *seat*, which is its stream at the member that mixes the room. The two
+//! streams may be at different members, which then need no RTP between them.
 //!
 //! A hop is never modified. [`Hops::update`] deletes it and creates another if its plan changes.
 
@@ -23,10 +29,11 @@ use serde_json::json;
 use super::sdp::{INNER_FLAGS, Law, inner_sdp};
 use super::{EngineSession, MediaError};
 
-/// The first payload type that an engine assigns, and the only one that release 3bb3eee uses.
+/// The first dynamic payload type that an engine assigns. callring release 3bb3eee uses no other
+/// for the telephone-event of inner ends.
 pub(super) const DEFAULT_PAYLOAD_TYPE: u8 = 96;
 
-/// A copy of the audio that one line sends.
+/// A copy of the audio that one line sends into a hop, for a listen-only stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tap {
     pub(super) sender: LineId,
@@ -34,17 +41,19 @@ pub(super) struct Tap {
     pub(super) target: SocketAddr,
 }
 
-/// The number of a hop's own tags. Those of its taps have the indexes that follow.
+/// The number of a hop's sides. Their tags have the indexes 0 and 1, and the tags of its taps
+/// follow.
 const SIDES: usize = 2;
 
-/// Stands for the sender in a [`Tap`] of the audio that a line gets from its stream.
+/// The value of [`Tap::sender`] for the audio that a line receives from its stream, which no other
+/// line has sent.
 pub(super) const STREAM_SIDE: LineId = 0;
 
 /// What a hop connects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HopPlan {
-    /// The two lines, the lower first. A hop to a stream has the same line twice, and that of a
-    /// room's bot has the ID of the seat twice.
+    /// The two lines, the lower first. A hop to a stream has the same line twice. A hop between a
+    /// bot and a seat has the seat's ID twice.
     pub(super) lines: [LineId; 2],
     /// The address to which each side sends.
     pub(super) targets: [SocketAddr; 2],
@@ -58,7 +67,7 @@ pub(super) struct HopPlan {
 pub(super) struct HopAddresses {
     /// The address to which that line's inner end sends.
     pub(super) near: SocketAddr,
-    /// The address that faces its partner or its stream.
+    /// The address on the other side, which faces the bridged line or the stream.
     pub(super) far: SocketAddr,
 }
 
@@ -76,7 +85,7 @@ struct Hop {
     /// The prefix of its tags.
     name: String,
     plan: HopPlan,
-    /// The engine's address on each side, and then that of each tap.
+    /// The engine's address on each side, followed by its address for each tap.
     addresses: Vec<SocketAddr>,
 }
 
@@ -214,7 +223,8 @@ impl Hops {
         })
     }
 
-    /// Returns whether the engine lacks the hop with this ID, which another owner has replaced.
+    /// Returns whether another owner of the call, as during a partition, has replaced the hop of
+    /// this line or seat. The engine then lacks the hop's tag, or sends from it to another address.
     pub(super) async fn is_replaced(
         &self,
         session: &EngineSession<'_>,

@@ -1,4 +1,6 @@
-//! Signals a relayed call whose callee has stopped sending RTP, so that it probes its server.
+//! Detects that the callee of a call has stopped sending RTP through the engine (rtpengine). The
+//! call is then notified by a *signal*, and probes the callee's server to find out whether it has
+//! failed.
 //!
 //! This task queries the engine for the time of each side's last packet. It compares the two sides
 //! with each other, so the engine's clock need not agree with this node's.
@@ -15,15 +17,16 @@ use serde_json::{Value, json};
 use super::{Engine, locked};
 use crate::node::Node;
 
-/// The interval between rounds, and the calls that each queries.
+/// The interval between rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The most calls that one round queries.
 const CALLS_PER_ROUND: usize = 100;
 /// The seconds by which the callee's last packet must precede the caller's. The engine reports
 /// whole seconds.
 const SILENCE_S: u64 = 2;
 
 /// Returns the time of the callee's last packet if the caller has continued without it.
-fn stopped_at(response: &Value) -> Option<u64> {
+fn callee_stopped_at(response: &Value) -> Option<u64> {
     let last_packet_at = |side: &str| {
         response["tags"]
             .as_object()?
@@ -50,8 +53,8 @@ pub(super) async fn monitor(engine: Arc<Engine>, node: Node) {
 
         let calls: Vec<CallId> = {
             let mut monitored = locked(&engine.monitored);
-            let own = locked(&engine.own_calls);
-            monitored.retain(|key| own.contains(key));
+            let tracked = locked(&engine.tracked_calls);
+            monitored.retain(|key| tracked.contains(key));
             signalled.retain(|key, _| monitored.contains(key));
             monitored
                 .range((cursor, Unbounded))
@@ -68,13 +71,14 @@ pub(super) async fn monitor(engine: Arc<Engine>, node: Node) {
             let response = engine
                 .request_uncached(key, json!({"command": "query"}))
                 .await;
-            let Some(at) = response.ok().as_ref().and_then(stopped_at) else {
+            let Some(at) = response.ok().as_ref().and_then(callee_stopped_at) else {
                 continue;
             };
             if signalled.get(&key) == Some(&at) {
                 continue;
             }
 
+            // The node sends a signal with the first prefix only if it reaches a majority.
             let signal = [Signal::WITH_MAJORITY, Signal::MEDIA_STOPPED].concat();
             if node.signal(key, signal).await.is_ok() {
                 signalled.insert(key, at);

@@ -1,13 +1,19 @@
 //! The state of a call's lines on its engine, and where the audio of each must go.
 //!
 //! This file sends no commands. It derives the wanted destinations, hops and routes from the table,
-//! and [`lines`](super::lines), which explains *line* and *inner end*, applies them to the engine.
+//! and [`lines`](super::lines) applies them to the engine (rtpengine).
+//!
+//! A *line* is the audio connection to one UA. Its *inner end* is the side that faces away from the
+//! UA and always uses G.711. Its *partner* is the line that it is bridged to. The table is stored
+//! in the *memo*, which is the media state in the call's replicated record.
 //!
 //! A *stream* is an RTP socket at some member, which leads to a bot, a speech recogniser or a
 //! conference room. A line has at most one main stream, and can have listen-only ones beside it.
-//! Streams are identified by a [`LineId`] too: by default, that of the line to which they belong.
-//! A stream's [`Route`] gives its host the addresses from which the engine sends to it. *Hops* and
-//! their *taps* are explained in [`hop`](super::hop).
+//! Streams are identified by a [`LineId`] too: by default, that of the line to which they belong. A
+//! stream's [`Route`] gives that member the addresses from which the engine sends to the socket.
+//!
+//! A *hop* is an extra relay inside the engine, between an inner end and its destination. A *tap*
+//! copies one direction of a hop's audio to a listen-only stream (see [`hop`](super::hop)).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -44,8 +50,9 @@ pub(super) struct LineState {
     pub(super) layout: SdpLayout,
     /// `None` until the UA has answered our first offer.
     pub(super) mode: Option<StreamMode>,
-    /// Our `a=crypto` line for the next engine. It has the current tag and suite and, where that is
-    /// safe, the current key, because some UAs never accept a second one.
+    /// The `a=crypto` attribute to offer if the call moves to another engine. It has the current
+    /// crypto tag and suite. Where that is safe it has the current key too, because some UAs never
+    /// accept a second key.
     pub(super) key: Option<String>,
     /// The line to which it is bridged.
     pub(super) partner: Option<LineId>,
@@ -106,8 +113,9 @@ pub(super) struct LineTable {
     pub(super) lines: BTreeMap<LineId, LineState>,
     /// Whether the inner ends use PCMA, following the first UA.
     pub(super) is_alaw: bool,
-    /// Whether to use the alternative fingerprint hash. A browser repeats the DTLS handshake only
-    /// for a new fingerprint, and an engine that has lost a call still has the same certificate.
+    /// Whether DTLS fingerprints use SHA-384 in place of SHA-256. It is toggled when the lines are
+    /// rebuilt on the same engine. That engine still has the same certificate, and a browser
+    /// repeats the DTLS handshake only for a new fingerprint.
     pub(super) has_other_digest: bool,
     pub(super) hops: Hops,
     /// The attached streams, by ID.
@@ -118,7 +126,8 @@ pub(super) struct LineTable {
     pub(super) is_recording: bool,
     /// Set while this node sends a digit. The line's inner end then exchanges RTP with this node.
     pub(super) digit_source: Option<DigitSource>,
-    /// The destinations that another owner has replaced, each with its replacement.
+    /// Maps a destination in this table to the address at which the engine really sends. They
+    /// differ if another owner of the call has attached its own stream during a partition.
     pub(super) replaced: BTreeMap<SocketAddr, SocketAddr>,
 }
 
@@ -149,8 +158,8 @@ impl LineTable {
         self.has_other_digest = is_same_engine && !self.has_other_digest;
     }
 
-    /// Returns the line's `a=crypto` line for the next engine.
-    pub(super) fn key(&self, line: LineId) -> Option<String> {
+    /// Returns the `a=crypto` attribute to offer for this line after a move to another engine.
+    pub(super) fn crypto_attribute(&self, line: LineId) -> Option<String> {
         self.lines.get(&line)?.key.clone()
     }
 
@@ -226,30 +235,31 @@ impl LineTable {
         })
     }
 
-    fn stream_in(&self, line: LineId, role: StreamRole) -> Option<(LineId, AttachedStream)> {
+    fn stream_with_role(&self, line: LineId, role: StreamRole) -> Option<(LineId, AttachedStream)> {
         self.streams_of(line)
             .find(|(_, stream)| stream.attachment.role == role)
     }
 
     fn main_stream(&self, line: LineId) -> Option<StreamEnd> {
-        let (_, stream) = self.stream_in(line, StreamRole::Main)?;
+        let (_, stream) = self.stream_with_role(line, StreamRole::Main)?;
         Some(stream.end)
     }
 
     /// Returns how the line's main stream is attached, if it is two-way, as to a bot or a room.
     pub(super) fn two_way_attachment(&self, line: LineId) -> Option<Attachment> {
-        let (_, stream) = self.stream_in(line, StreamRole::Main)?;
+        let (_, stream) = self.stream_with_role(line, StreamRole::Main)?;
         stream.end.listen.is_none().then_some(stream.attachment)
     }
 
-    /// Returns the taps of the line's listen-only streams. `other` sends their outbound track.
-    fn taps(&self, line: LineId, other: LineId) -> Vec<Tap> {
+    /// Returns the taps of the line's listen-only streams. `far_side` is the sender of the audio
+    /// that the UA receives: the line's partner, or [`STREAM_SIDE`] if it has none.
+    fn taps(&self, line: LineId, far_side: LineId) -> Vec<Tap> {
         let mut taps = Vec::new();
         for (_, AttachedStream { end, attachment }) in self.streams_of(line) {
-            // The main stream of an unbridged line is the hop's target.
-            let is_target = attachment.role == StreamRole::Main && other == STREAM_SIDE;
+            // The main stream of an unbridged line is the hop's own destination, and needs no tap.
+            let is_target = attachment.role == StreamRole::Main && far_side == STREAM_SIDE;
             if !is_target && let Some(tracks) = end.listen {
-                for (sender, has_track) in [line, other].into_iter().zip(tracks.flags()) {
+                for (sender, has_track) in [line, far_side].into_iter().zip(tracks.flags()) {
                     if has_track {
                         taps.push(Tap {
                             sender,
@@ -307,11 +317,12 @@ impl LineTable {
         })
     }
 
-    /// Returns the hop between the line's seat, which is its stream at a room's host, and a bot
-    /// that has followed it into the room. The hop is filed under the seat's ID.
+    /// Returns the hop that lets a line's bot take part in the line's conference room. It connects
+    /// the bot's stream to the line's *seat*, which is its stream at the member that mixes the
+    /// room. The hop is stored under the seat's ID.
     pub(super) fn wanted_bot_hop(&self, line: LineId) -> Option<HopPlan> {
-        let (_, bot) = self.stream_in(line, StreamRole::RoomBot)?;
-        let (seat_id, seat) = self.stream_in(line, StreamRole::Main)?;
+        let (_, bot) = self.stream_with_role(line, StreamRole::RoomBot)?;
+        let (seat_id, seat) = self.stream_with_role(line, StreamRole::Main)?;
         (seat_id != line).then(|| HopPlan {
             lines: [seat_id; 2],
             targets: [bot.end.address, seat.end.address],
@@ -320,14 +331,16 @@ impl LineTable {
         })
     }
 
-    /// Returns the addresses of that hop: towards the bot, and towards the seat.
+    /// Returns the addresses of the hop in [`Self::wanted_bot_hop`]: towards the bot, and towards
+    /// the seat.
     pub(super) fn bot_hop_addresses(&self, line: LineId) -> Option<[SocketAddr; 2]> {
         let seat = self.wanted_bot_hop(line)?.lines[0];
         let hop = self.hops.addresses(seat)?;
         Some([hop.near, hop.far])
     }
 
-    /// Returns the route of the stream with this ID. It has no sources if that is not attached.
+    /// Returns the route of the stream with this ID. The route has no sources if the stream is not
+    /// attached.
     pub(super) fn route(&self, id: LineId, is_paused: bool) -> Route {
         let Attachment { line, role, .. } = self.attachment(id);
         let mut route = Route {

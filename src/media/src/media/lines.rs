@@ -2,9 +2,10 @@
 //!
 //! A *line* is the audio connection to one UA. rtpengine names each party of a session by a *tag*,
 //! and each line is a pair of tags: the UA, and an *inner end* that uses plain G.711 with
-//! telephone-event, whatever the UA's codec. An inner end sends to the inner end of the line that
-//! it is bridged to, to its audio stream, or else to itself, where the media is blocked. Bridging
-//! thus changes only where inner ends send, and a recording contains every UA in G.711.
+//! telephone-event, whatever the UA's codec. An inner end sends to the inner end of its *partner*,
+//! which is the line that it is bridged to. Without a partner it sends to its audio stream, or else
+//! to itself, where the media is blocked. Bridging thus changes only where inner ends send, and a
+//! recording contains every UA in G.711.
 //!
 //! A *filter* is a switch of the engine that blocks or silences what a tag sends. A *hop* is a
 //! further pair of tags that some lines need between the inner end and its destination (see
@@ -12,8 +13,10 @@
 //!
 //! The methods change the [`LineTable`], and then send the commands that make the engine match it.
 //!
-//! A stream is *replaced* if another owner of the call, on the other side of a partition, has
-//! attached a different one to the line. The engine then differs from this owner's table.
+//! A *stream* is an RTP socket at a cluster member, which leads to a bot, a speech recogniser or a
+//! conference room. During a partition, each side can have an *owner* of the call, which is the
+//! member that runs it. A stream is *replaced* if the other owner has attached a different stream
+//! to the line. The engine then differs from this owner's table.
 
 use std::net::SocketAddr;
 
@@ -35,7 +38,7 @@ use super::{DISCARD_ADDR, EngineSession, MediaError, hash};
 /// Without this flag an engine allocates new ports whenever an address changes.
 const SAME_PORTS: &str = "port latching";
 /// Packets, and thus digits, are accepted only from the source of the first ones.
-const STRICT: &str = "strict source";
+const STRICT_SOURCE: &str = "strict source";
 /// The parts of an SDP in which the engine must put its own address.
 const OWN_ADDRESS: [&str; 2] = ["origin", "session-connection"];
 
@@ -47,13 +50,14 @@ fn inner_tag(line: LineId) -> String {
     format!("inner{line}")
 }
 
-/// Returns whether the UA has given the default payload type to its codec or its events. The engine
-/// then cannot assign it, so the UA's payload types are offered to the inner end as well.
+/// Returns whether the UA uses [`DEFAULT_PAYLOAD_TYPE`] for its codec or for telephone-event. The
+/// engine then cannot assign that number itself, so the UA's payload types are offered to the inner
+/// end as well.
 fn uses_default_payload_type(sdp: &EndpointSdp) -> bool {
     sdp.payload_types.contains(&DEFAULT_PAYLOAD_TYPE)
 }
 
-/// Operates on a call's lines during one step.
+/// Operates on a call's lines during one *step*, which is one media operation of the call.
 pub(super) struct Lines<'a> {
     pub(super) session: EngineSession<'a>,
     pub(super) table: &'a mut LineTable,
@@ -68,7 +72,7 @@ impl Lines<'_> {
     }
 
     /// Queries the address at which the engine receives from the line's inner end.
-    async fn inner_end(&self, line: LineId) -> Result<SocketAddr, MediaError> {
+    async fn query_inner_address(&self, line: LineId) -> Result<SocketAddr, MediaError> {
         self.session.local_address(&inner_tag(line)).await
     }
 
@@ -90,11 +94,12 @@ impl Lines<'_> {
         self.session.ask(&command, fields).await.map(drop)
     }
 
-    /// Returns whether the engine has each line of the table, at the recorded address. It may
-    /// instead have the leftovers of a move whose owner failed.
+    /// Returns whether the engine has each line of the table, at the recorded address. The engine
+    /// may instead have other lines under the same tags, if an owner failed while it was moving the
+    /// call to that engine.
     pub(super) async fn exist_on_engine(&self) -> bool {
         for (line, state) in &self.table.lines {
-            if self.inner_end(*line).await != Ok(state.inner) {
+            if self.query_inner_address(*line).await != Ok(state.inner) {
                 return false;
             }
         }
@@ -120,12 +125,14 @@ impl Lines<'_> {
                 continue;
             }
 
-            // With streams, another address may be that of a replacement, which stays (SIP.md S12).
+            // If the call has streams, an unexpected address may belong to a stream that another
+            // owner has attached. That stream stays, or the two owners would keep taking the audio
+            // from each other (SIP.md S12).
             let is_plain_bridge = state.partner.is_some() && self.table.streams.is_empty();
             if is_plain_bridge || actual.is_some_and(is_unconnected) {
                 self.connect_inner(line).await?;
-                // The state of its filters is unknown too. With the stored state inverted,
-                // `set_filters` sends that state again.
+                // The state of the line's filters on the engine is unknown too. `set_filters` sends
+                // only differences, so inverting the stored state makes it send every filter.
                 self.line_mut(line)?.open_filters = state.open_filters.inverted();
             }
         }
@@ -133,8 +140,8 @@ impl Lines<'_> {
         self.set_filters().await
     }
 
-    /// Stores the layout of a line for which the engine has received an offer. A new line is added
-    /// to the table.
+    /// Stores the SDP layout of a line for which the engine has received an offer. A new line is
+    /// added to the table.
     async fn store_line(
         &mut self,
         line: LineId,
@@ -142,7 +149,7 @@ impl Lines<'_> {
     ) -> Result<&mut LineState, MediaError> {
         if !self.table.lines.contains_key(&line) {
             let state = LineState {
-                inner: self.inner_end(line).await?,
+                inner: self.query_inner_address(line).await?,
                 layout: SdpLayout::default(),
                 mode: None,
                 key: None,
@@ -166,8 +173,9 @@ impl Lines<'_> {
             .partner
             .and_then(|partner| self.table.lines.get(&partner))
         {
-            // In-band tones cannot be removed in time, so the audio is silenced. It is never
-            // blocked: the digits would wait for the missing packets and be sent later.
+            // A partner whose digits are hidden may send them as in-band tones. Those cannot be
+            // removed in time, so all its audio is silenced. Silenced audio is never blocked as
+            // well: the digits would wait for the missing packets and be sent later.
             let has_events = partner.mode.is_some_and(|mode| mode.has_events);
             let is_silenced = partner.hides_digits && !has_events;
             return OpenFilters {
@@ -250,7 +258,7 @@ impl Lines<'_> {
         };
         let mut flags = vec![SAME_PORTS];
         if !sdp.params.has_ice {
-            flags.push(STRICT);
+            flags.push(STRICT_SOURCE);
         }
 
         let offer = json!({
@@ -278,14 +286,17 @@ impl Lines<'_> {
         let current = self.table.hops.payload_type(line);
         let mut offered = self.submit_offer(line, sdp).await?;
         if is_reoffer && offered != current {
-            // rtpengine 12.5 alternates between two numbers, and a change needs a new hop.
+            // rtpengine 12.5 alternates between two payload types from one offer to the next. A
+            // second offer restores the current one, which avoids creating a new hop.
             offered = self.submit_offer(line, sdp).await?;
         }
 
         let may_use_default = sdp.mode.has_events && uses_default_payload_type(sdp);
         if may_use_default && offered != DEFAULT_PAYLOAD_TYPE && current == DEFAULT_PAYLOAD_TYPE {
-            // rtpengine 10.5 accepts the default even if it offered another number. Release 3bb3eee
-            // relies on that when it takes the call over. Later engines drop the UA's events.
+            // Try to keep the default payload type, because a member that runs callring release
+            // 3bb3eee uses no other after it takes the call over. rtpengine 10.5 accepts the
+            // default even if it offered another number. Later engines drop telephone-event from
+            // the answer, and then get the offer again.
             let response = self.answer_from_inner(line, sdp.mode, current).await?;
             let answer = response["sdp"].as_str().unwrap_or_default();
             if answer.contains("telephone-event") {
@@ -303,6 +314,7 @@ impl Lines<'_> {
         self.set_hop(lines, self.table.wanted_hop(line)).await
     }
 
+    /// Makes `wanted` the only hop of these lines. With `None`, it deletes their hops.
     async fn set_hop(
         &mut self,
         lines: [LineId; 2],
@@ -315,13 +327,14 @@ impl Lines<'_> {
             .await
     }
 
-    pub(super) fn inner_address(&mut self, line: LineId) -> Result<SocketAddr, MediaError> {
+    /// Returns the table's address of the line's inner end, without querying the engine.
+    pub(super) fn stored_inner_address(&mut self, line: LineId) -> Result<SocketAddr, MediaError> {
         Ok(self.line_mut(line)?.inner)
     }
 
-    /// Returns where the line's audio goes, if another owner has replaced its stream or that of its
-    /// partner.
-    async fn replacement(&self, line: LineId) -> Result<Option<SocketAddr>, MediaError> {
+    /// Returns the address to which the line's inner end really sends, if another owner has
+    /// replaced a stream of this line or of its partner.
+    async fn replacement_address(&self, line: LineId) -> Result<Option<SocketAddr>, MediaError> {
         let expected = self.table.destination(line);
         let partner = self.table.lines.get(&line).and_then(|state| state.partner);
         let has_stream = |line| self.table.streams_of(line).next().is_some();
@@ -336,7 +349,7 @@ impl Lines<'_> {
 
     /// Returns whether another owner has replaced any stream of the line.
     pub(super) async fn is_replaced(&self, line: LineId) -> Result<bool, MediaError> {
-        if self.replacement(line).await?.is_some() {
+        if self.replacement_address(line).await?.is_some() {
             return Ok(true);
         }
         match self.table.wanted_bot_hop(line) {
@@ -350,12 +363,13 @@ impl Lines<'_> {
         }
     }
 
-    /// Keeps this step from attaching a replaced stream again (SIP.md S12). It notes where the
-    /// engine now sends, and [`Self::answer_from_inner`] uses that address in place of the table's.
-    pub(super) async fn keep_replacements(&mut self) {
+    /// Keeps this step from attaching a replaced stream again, which would take the audio away from
+    /// the other owner's stream (SIP.md S12). It notes where the engine now sends, and
+    /// [`Self::answer_from_inner`] uses that address in place of the table's.
+    pub(super) async fn keep_other_owners_streams(&mut self) {
         for line in Vec::from_iter(self.table.lines.keys().copied()) {
-            // The step itself detects a failed engine.
-            if let Ok(Some(actual)) = self.replacement(line).await {
+            // An error is ignored, because the step's own commands detect a failed engine.
+            if let Ok(Some(actual)) = self.replacement_address(line).await {
                 self.table
                     .replaced
                     .insert(self.table.destination(line), actual);
@@ -377,7 +391,7 @@ impl Lines<'_> {
 
         let before = previous.map(|stream| stream.attachment);
         let after = stream.map(|stream| stream.attachment);
-        // The filters must be closed whenever the inner end sends to itself.
+        // The line that loses this stream may now send to itself, so its filters are closed first.
         if before.is_some() && before != after {
             self.set_filters().await?;
         }
@@ -404,12 +418,12 @@ impl Lines<'_> {
         if let Some(plan) = self.table.wanted_bot_hop(line) {
             self.set_hop(plan.lines, Some(plan)).await?;
         }
-        self.reconnect(line).await.map(drop)
+        self.update_hop_and_connect(line).await.map(drop)
     }
 
     /// Updates the line's hop and connects its inner end, and that of its partner if the hop has
     /// changed. Returns the response of [`Self::connect_inner`] for this line.
-    async fn reconnect(&mut self, line: LineId) -> Result<Value, MediaError> {
+    async fn update_hop_and_connect(&mut self, line: LineId) -> Result<Value, MediaError> {
         if self.update_hop(line).await? == HopUpdate::Changed
             && let Some(partner) = self.line_mut(line)?.partner
         {
@@ -448,11 +462,12 @@ impl Lines<'_> {
         self.table.hops.set_payload_type(line, events);
         self.set_filters().await?;
 
-        let response = self.reconnect(line).await?;
+        let response = self.update_hop_and_connect(line).await?;
         let answer = response["sdp"].as_str().unwrap_or_default();
 
-        // Another engine restarts the rollover counter, so it may reuse the key only with new SSRCs
-        // (RFC 3711 9.1). rtpengine 10.5 picks them when it renumbers payload types.
+        // Choose the SRTP key that is offered if the call moves to another engine. That engine
+        // restarts the rollover counter, so reusing the current key is safe only with new SSRCs
+        // (RFC 3711 9.1). rtpengine 10.5 picks new SSRCs when it renumbers payload types.
         let crypto_line = answer.lines().find(|line| line.starts_with("a=crypto:"));
         let key = match crypto_line {
             Some(key) if is_renumbered && self.replaces_ssrcs(line).await? => Some(key.to_owned()),
@@ -466,7 +481,8 @@ impl Lines<'_> {
     }
 
     /// Returns whether the engine gives transcoded streams their own SSRCs, as 10.5 does and 12.5
-    /// does not. Engines report no version, but the later ones have more statistics.
+    /// does not. Engines report no version, so this checks for the statistics `stats_out`, which
+    /// only the later ones have.
     async fn replaces_ssrcs(&self, line: LineId) -> Result<bool, MediaError> {
         let stream = self.session.query_stream(&ua_tag(line)).await?;
         Ok(stream.get("stats").is_some() && stream.get("stats_out").is_none())
@@ -512,7 +528,7 @@ impl Lines<'_> {
         });
 
         // rtpengine 10.5 tags the UA at once. Later engines wait for its answer, and would start
-        // another branch if a repeated offer had the unknown tag.
+        // another branch if a repeated offer named the UA's tag before they know it.
         if !self.has_line(line) {
             offer["to-tag"] = ua_tag(line).into();
         }
@@ -568,33 +584,37 @@ impl Lines<'_> {
     }
 
     /// Connects two lines, so that each UA receives the other's audio.
-    pub(super) async fn bridge(&mut self, one: LineId, other: LineId) -> Result<(), MediaError> {
+    pub(super) async fn bridge(&mut self, first: LineId, second: LineId) -> Result<(), MediaError> {
         // Neither line changes unless both exist.
-        self.line_mut(other)?;
-        self.line_mut(one)?.partner = Some(other);
-        self.line_mut(other)?.partner = Some(one);
+        self.line_mut(second)?;
+        self.line_mut(first)?.partner = Some(second);
+        self.line_mut(second)?.partner = Some(first);
 
-        self.reconnect_pair(one, other).await
+        self.reconnect_pair(first, second).await
     }
 
     /// Ends the bridge between two lines.
-    pub(super) async fn separate(&mut self, one: LineId, other: LineId) -> Result<(), MediaError> {
+    pub(super) async fn separate(
+        &mut self,
+        first: LineId,
+        second: LineId,
+    ) -> Result<(), MediaError> {
         // Neither line changes unless both exist.
-        self.line_mut(other)?;
-        self.line_mut(one)?.partner = None;
-        self.line_mut(other)?.partner = None;
+        self.line_mut(second)?;
+        self.line_mut(first)?.partner = None;
+        self.line_mut(second)?.partner = None;
 
         // Close the filters before an inner end sends to itself.
         self.set_filters().await?;
-        self.reconnect_pair(one, other).await
+        self.reconnect_pair(first, second).await
     }
 
-    /// Connects two lines whose partners have changed to their new destinations.
-    async fn reconnect_pair(&mut self, one: LineId, other: LineId) -> Result<(), MediaError> {
-        self.update_hop(one).await?;
-        self.update_hop(other).await?;
-        self.connect_inner(one).await?;
-        self.connect_inner(other).await?;
+    /// Connects two lines to their new destinations, after they have been bridged or separated.
+    async fn reconnect_pair(&mut self, first: LineId, second: LineId) -> Result<(), MediaError> {
+        self.update_hop(first).await?;
+        self.update_hop(second).await?;
+        self.connect_inner(first).await?;
+        self.connect_inner(second).await?;
 
         self.set_filters().await
     }
@@ -631,7 +651,8 @@ impl Lines<'_> {
         let inner = self.line_mut(line)?.inner;
         let (sender, source) = DtmfSender::connect(inner).await.map_err(failed)?;
 
-        // A successor that repeats the step has another address.
+        // A new owner that repeats this step sends from another address. Its commands need other
+        // cookies, or the engine would replay its cached responses instead of executing them.
         self.session.vary_cookies(source);
         self.table.digit_source = Some(DigitSource {
             line,
@@ -656,19 +677,21 @@ impl Lines<'_> {
 
     /// Stops the line's prompt, and its copy for a recording.
     pub(super) async fn stop(&mut self, line: LineId) -> Result<(), MediaError> {
-        self.stop_tag(&ua_tag(line)).await?;
-        self.set_copied(line, false).await
+        self.stop_playback(&ua_tag(line)).await?;
+        self.set_prompt_copy(line, false).await
     }
 
-    async fn stop_tag(&mut self, tag: &str) -> Result<(), MediaError> {
+    async fn stop_playback(&mut self, tag: &str) -> Result<(), MediaError> {
         match player::stop(&mut self.session, tag).await {
             Err(MediaError::Lost) => Err(MediaError::Lost),
             _ => Ok(()), // It returns an error if nothing has played.
         }
     }
 
-    /// Prepares the tag that gets a copy of the line's next prompt, or stops the previous copy.
-    pub(super) async fn set_copied(
+    /// Sets whether the line's next prompt is also played to a second tag, so that a recording
+    /// includes it (see [`prompt_copy`]). It creates that tag if needed, or stops the previous
+    /// copy.
+    pub(super) async fn set_prompt_copy(
         &mut self,
         line: LineId,
         is_copied: bool,
@@ -682,7 +705,7 @@ impl Lines<'_> {
         };
 
         if copy.is_playing && !is_copied {
-            self.stop_tag(&prompt_copy::tag(line)).await?;
+            self.stop_playback(&prompt_copy::tag(line)).await?;
         }
 
         copy.is_playing = is_copied;
@@ -692,7 +715,8 @@ impl Lines<'_> {
 
     /// Deletes the line from the engine, with its hops and its copy of prompts.
     pub(super) async fn remove(&mut self, line: LineId) -> Result<(), MediaError> {
-        // Streams with an ID of their own outlast the line, and continue on their party's next.
+        // The line's streams are only detached here. One with an ID of its own outlasts the line,
+        // and continues on the next line of the same party.
         if let Some(plan) = self.table.wanted_bot_hop(line) {
             self.set_hop(plan.lines, None).await?;
         }

@@ -1,12 +1,13 @@
 //! The state of a call's media session between two steps, and its stored form.
 //!
 //! A *step* is one media operation of a call, such as an answer or a prompt. It runs as a task
-//! without state of its own, so that a successor can repeat it. The *memo* is the state that a step
-//! returns to the call, and that the call passes to the next step.
+//! without state of its own, so that a member that takes the call over can repeat it. The *memo* is
+//! the state that a step returns to the call, and that the call passes to the next step.
 //!
 //! The steps work with a [`Memo`]. Its bytes in the call's record have three parts: [`StoredBase`],
-//! [`StoredSection`] and tagged extension fields. Members of other releases read them, so the first
-//! two are frozen, and anything new needs a tag.
+//! [`StoredSection`] and tagged extension fields. Members that run other releases read these bytes.
+//! The layout of the first two parts must therefore never change, and new state needs an extension
+//! field.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -37,18 +38,21 @@ const SIDE_STREAMS: Tag = 5;
 /// next step.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Memo {
-    /// The engine that has the call's lines.
+    /// The engine (rtpengine) that has the call's *lines*, which are the audio connections to its
+    /// UAs.
     pub(super) engine: Option<EngineId>,
     pub(super) table: LineTable,
     /// The recording in progress.
     pub(super) recording: Option<RecordingFile>,
-    /// The engines that were full for the step that the call is trying to complete.
+    /// The engines that have rejected the call because they were full. They are skipped until an
+    /// engine has produced SDP for the call, or a move has failed.
     pub(super) full_engines: Vec<EngineId>,
     /// The next RTP sequence number of each line to which digits were sent.
     pub(super) digit_sequences: BTreeMap<LineId, u16>,
-    /// The call's audio streams at their hosts.
+    /// The call's audio streams, each with the member that has its socket.
     pub(super) streams: StoredStreams,
-    /// The lines whose latest prompt has several segments, so that a successor must continue it.
+    /// The lines whose latest prompt is too long for one engine command and is sent in segments.
+    /// After a takeover, the new owner must send the remaining segments.
     pub(super) segmented_lines: BTreeSet<LineId>,
 }
 
@@ -73,7 +77,7 @@ impl Memo {
             attachments: fields.get(ATTACHMENTS)?.unwrap_or_default(),
             prompt_copies: fields.get(PROMPT_COPIES)?.unwrap_or_default(),
             is_recording: base.recording.is_some(),
-            // These two last for only one step.
+            // These two fields are valid for only one step, and are not stored.
             digit_source: None,
             replaced: BTreeMap::new(),
         };
@@ -124,7 +128,7 @@ impl Memo {
         Ok([postcard::to_stdvec(&(base, section))?, fields.encode()].concat())
     }
 
-    /// Encodes the state for which the frozen parts have no place.
+    /// Encodes the state that is in neither [`StoredBase`] nor [`StoredSection`].
     fn extension_fields(&self) -> Extensions {
         let mut fields = Extensions::default();
         if let Some(recording) = &self.recording {

@@ -4,8 +4,8 @@
 //! - `engines`, `ng`, `health` and `capacity` connect to the engines and monitor them.
 //! - `task` executes one media operation of a call, which is called a *step*. `memo` is the state
 //!   between steps, and `session` sends the commands of one.
-//! - `lines` connects the UAs of a call that plays or collects audio. `relay` serves calls that
-//!   only pass their media through an engine.
+//! - `lines` manages one audio connection (*line*) for each UA of a call that plays or collects
+//!   audio. `relay` serves calls that only pass their media through an engine.
 
 pub mod admin;
 mod bencode;

@@ -1,4 +1,4 @@
-//! Deletes orphaned sessions from a media engine. One member scans each engine.
+//! Deletes orphaned sessions from a media engine (rtpengine). One cluster member scans each engine.
 //!
 //! Calls delete their own sessions, so this covers calls that were lost with all their replicas.
 //! Other clusters' sessions are left alone.
@@ -14,7 +14,7 @@ use callring_proto::io::{ControlRequest, ControlResponse};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use super::health::{is_call_gone, list, signal_call};
+use super::health::{is_call_gone, list_calls, signal_call};
 use super::{Engine, locked};
 use crate::log;
 use crate::node::Node;
@@ -45,7 +45,8 @@ pub(super) async fn sweep(engine: Arc<Engine>, node: Node) {
 /// responsible, or if the result would be unreliable.
 async fn find_orphans(engine: &Engine, node: &Node) -> Option<HashSet<CallId>> {
     let view = node.view();
-    // The member at the engine's position on the hash ring is responsible.
+    // The engine's ID is mapped to a point on the cluster's hash ring. The first member for that
+    // point is responsible.
     let responsible = view
         .places(u64::from(engine.id()) << 32, 1)
         .first()
@@ -55,15 +56,16 @@ async fn find_orphans(engine: &Engine, node: &Node) -> Option<HashSet<CallId>> {
         return None;
     }
 
-    let Ok(Some(listed)) = timeout(engine.config.sweep, list(engine)).await else {
+    let Ok(Some(listed)) = timeout(engine.config.sweep, list_calls(engine)).await else {
         return None;
     };
 
     let mut orphans = HashSet::new();
     for key in listed {
-        let is_ours = locked(&engine.own_calls).contains(&key);
-        // The signal is harmless to a live call, which finds that it can stay.
-        if !is_ours && is_call_gone(&signal_call(node, key, &MediaEvent::Lost {}).await) {
+        let is_tracked = locked(&engine.tracked_calls).contains(&key);
+        // The cluster is asked whether the call exists by sending it the event `Lost`. That is
+        // harmless to a live call, which checks its session and stays on the engine.
+        if !is_tracked && is_call_gone(&signal_call(node, key, &MediaEvent::Lost {}).await) {
             orphans.insert(key);
         }
     }

@@ -2,8 +2,8 @@
 //! accessible.
 //!
 //! Each engine gets a test call without SIP, made with the code that real calls use. It bridges two
-//! lines, records them if an application needs recordings, and sends a digit over RTP to see
-//! whether the engine reports it.
+//! *lines* (the audio connections to two UAs), records them if an application needs recordings, and
+//! sends a digit over RTP to see whether the engine reports it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -142,7 +142,8 @@ async fn set_up(engine: &Arc<Engine>, lines: &mut Lines<'_>) -> Result<(), Media
     }
 
     // From 12.5, the engine can crash if `stop media` arrives as it reads the end of a prompt. The
-    // repetitions take 32 s, which exceeds `CALL_TIMEOUT`.
+    // prompt is therefore repeated for 32 s, which exceeds `CALL_TIMEOUT`, so it cannot end during
+    // the test.
     let player = Player::new(engine.clone(), &mut lines.session, ua_tag(CALLER), |_| {});
     player.start_loop(AudioFile::silence(100), 32_000).await?;
     lines.stop(CALLER).await?;
@@ -228,7 +229,7 @@ async fn read_report(session: &EngineSession<'_>, reports: &mut TcpStream) -> bo
     {
         let mut rest = &buffer[..];
         while let Some((_, message, after)) = bencode::read(rest) {
-            if engine.call_of(&message["data"]["callid"]) == Some(session.key) {
+            if engine.parse_call_key(&message["data"]["callid"]) == Some(session.key) {
                 return true;
             }
             rest = after;

@@ -1,7 +1,9 @@
-//! Lets a recording include a line's prompts.
+//! Lets a recording include the prompts of a *line*, which is the audio connection to one UA.
 //!
-//! An engine records only the packets that it receives. Each such prompt is therefore also played
-//! to a further tag, which sends to its own port, where the media is blocked.
+//! An engine (rtpengine) records only the packets that it receives, and a prompt is only sent. A
+//! prompt that must be recorded is therefore also played to a further *tag* (a party of the call on
+//! the engine). That tag's address is the engine's own port, where the packets are recorded and
+//! then blocked.
 
 use std::net::SocketAddr;
 
@@ -26,7 +28,8 @@ pub(super) fn tag(line: LineId) -> String {
     format!("copy{line}")
 }
 
-/// Returns the tag on the other side, which an engine requires.
+/// Returns the tag that makes the offer which the copy's tag answers. It exists only because the
+/// engine requires a second party.
 fn peer_tag(line: LineId) -> String {
     format!("sink{line}")
 }

@@ -1,13 +1,14 @@
-//! Delivers recordings.
+//! Starts, stops and delivers recordings.
 //!
-//! An engine writes a call's packets to a pcap file, which members read through `recording_dir`. A
-//! [`RecordingFile`] locates that file and lists the addresses of the streams in it. The call keeps
-//! it as a string, called its *place*. The terms *line* and *inner end* are explained in
-//! [`lines`](super::lines).
+//! An engine (rtpengine) writes a call's packets to a pcap file, which members read through
+//! `recording_dir`. A [`RecordingFile`] locates that file and lists the addresses of the streams in
+//! it. After the recording has stopped, the call keeps that information as a JSON string, called
+//! its *place*. A *line* is the audio connection to one UA, and its *inner end* is the side that
+//! carries the UA's audio in G.711 (see [`lines`](super::lines)).
 //!
 //! When a recording ends, [`RecordingUploader`] mixes its pcaps into a WAV file, posts that to the
-//! application, and deletes the pcaps that no other recording needs. A successor may repeat the
-//! task, so a missing pcap means that the recording has been delivered.
+//! application, and deletes the pcaps that no other recording needs. A member that takes the call
+//! over may repeat the task, so a missing pcap means that the recording has been delivered.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -50,9 +51,11 @@ const STREAMING_MB: u32 = 4;
 /// The limit on each of a recording's lists of addresses.
 const SOURCES_MAX: usize = 64;
 const RESPONSE_MAX: usize = 65_536;
-/// The time in which a room's host has written its last audio.
+/// The wait before a conference room's files are read, so that the member that mixes the room can
+/// write its last audio.
 const FLUSH_TIME: Duration = Duration::from_secs(1);
-/// The longest wait for the directory of an engine that does not respond, whose mount may hang.
+/// The time limit for a file lookup in the directory of an engine that does not respond. That
+/// directory may be a network mount that hangs.
 const LOOKUP_TIME: Duration = Duration::from_millis(200);
 
 /// The location of a recording, and the streams in it to mix.
@@ -71,9 +74,11 @@ pub(super) struct RecordingFile {
 /// The packets of a file that are neither from nor to an inner end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SideStreams {
-    /// The source of the copies of each line's prompts.
+    /// The address from which each line's prompts are played a second time, so that the engine
+    /// records them.
     prompts: Vec<(LineId, SocketAddr)>,
-    /// The destinations of the audio between rooms and their bots, which the rooms' mixes include.
+    /// The destinations of the audio that passes between a conference room and a bot. Those packets
+    /// are left out, because the room's mix already includes that audio.
     bot_hops: Vec<SocketAddr>,
 }
 
@@ -176,7 +181,7 @@ impl RecordingFile {
         };
 
         let pcap = recording.path(engine);
-        let shown = pcap.clone().unwrap_or_else(|| (&recording.file).into());
+        let path_for_error = pcap.clone().unwrap_or_else(|| (&recording.file).into());
         let opened = spawn_blocking(move || File::open(pcap.ok_or(ErrorKind::InvalidFilename)?));
         let Err(error) = opened.await.map_err(io::Error::other).flatten() else {
             return Ok(recording);
@@ -186,12 +191,13 @@ impl RecordingFile {
         Err(MediaError::Refused(format!(
             "cannot read {}: {error}; recording_dir in [[media]] must be the engine's \
              --recording-dir",
-            shown.display()
+            path_for_error.display()
         )))
     }
 
     /// Stops the recording and adds the number of this `task` to the file's name, because rtpengine
-    /// 12.5 writes all recordings of a call to one path. A successor may repeat the task.
+    /// 12.5 writes all recordings of a call to one path. A member that takes the call over may
+    /// repeat the task.
     pub(super) async fn stop(self, mut session: EngineSession<'_>, task: u32) -> Self {
         let is_stopped = session.ask("stop recording", json!({})).await.is_ok();
 
@@ -237,8 +243,8 @@ impl RecordingFile {
         add_new(&mut self.side_streams.bot_hops, bot_hops.flatten());
     }
 
-    /// Returns the pcap's path on this member. Returns `None` if the engine named any other kind of
-    /// file.
+    /// Returns the pcap's path on this member. Returns `None` unless the engine has named a `.pcap`
+    /// file of this cluster, directly inside a `pcaps` directory.
     pub(super) fn path(&self, engine: &Engine) -> Option<PathBuf> {
         let (engine_dir, name) = self.file.rsplit_once("/pcaps/")?;
         let dir = engine
@@ -247,13 +253,15 @@ impl RecordingFile {
             .as_deref()
             .unwrap_or(Path::new(engine_dir));
 
-        let is_ours = name.starts_with(&engine.prefix) && name.ends_with(".pcap");
-        (is_ours && !name.contains('/')).then(|| dir.join("pcaps").join(name))
+        let is_pcap_of_this_cluster =
+            name.starts_with(&engine.call_id_prefix) && name.ends_with(".pcap");
+        (is_pcap_of_this_cluster && !name.contains('/')).then(|| dir.join("pcaps").join(name))
     }
 }
 
-/// Returns the paths that a pcap's metadata can have. It stays in `tmp` if the engine has crashed.
-fn metadata(pcap: &Path) -> [PathBuf; 2] {
+/// Returns the paths that a pcap's metadata file can have. The file stays in `tmp` if the engine
+/// has crashed.
+fn metadata_paths(pcap: &Path) -> [PathBuf; 2] {
     let stem = pcap.file_stem().unwrap_or_default().display();
     [("metadata", "txt"), ("tmp", "tmp")].map(|(dir, extension)| {
         pcap.with_file_name(format!("../{dir}/rtpengine-meta-{stem}.{extension}"))
@@ -267,7 +275,7 @@ fn rename_once(from: &Path, to: &Path) -> io::Result<()> {
     }
 
     fs::rename(from, to)?;
-    for (from, to) in metadata(from).iter().zip(metadata(to)) {
+    for (from, to) in metadata_paths(from).iter().zip(metadata_paths(to)) {
         let _ = fs::rename(from, to);
     }
 
@@ -276,13 +284,13 @@ fn rename_once(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Deletes a pcap and its metadata, which contains the SDP.
 pub(super) fn remove(pcap: &Path) -> io::Result<()> {
-    for path in metadata(pcap) {
+    for path in metadata_paths(pcap) {
         let _ = fs::remove_file(path);
     }
     fs::remove_file(pcap)
 }
 
-/// Runs the task [`DELIVER`](callring_apps::media_commands::DELIVER).
+/// Runs the task [`DELIVER_RECORDING`](callring_apps::media_commands::DELIVER_RECORDING).
 pub(super) struct RecordingUploader {
     engines: Engines,
     apps: Arc<RemoteApps>,
@@ -370,7 +378,7 @@ impl RecordingUploader {
 
         let pauses_ms = [source.leading_pause_ms, source.trailing_pause_ms];
         let audio = self
-            .mix(move || Mixdown::of_pcaps(files, channels, pauses_ms))
+            .mix_within_memory_limit(move || Mixdown::of_pcaps(files, channels, pauses_ms))
             .await
             .map_err(|error| format!("cannot read {pcaps:?}: {error}"))?;
         let duration_ms = u32::try_from(pcm::duration_ms(WAV_HEADER + audio.bytes, channels))?;
@@ -380,7 +388,7 @@ impl RecordingUploader {
         // An application without a destination for recordings may record only to get a transcript.
         let is_only_transcribed = source.is_transcribed && !app.config.settings.recordings;
         if !is_only_transcribed {
-            self.deliver(&run, &delivery, Upload::of_call(&id), &audio, last_pcap)
+            self.store_or_post(&run, &delivery, Upload::of_call(&id), &audio, last_pcap)
                 .await?;
         }
 
@@ -409,7 +417,7 @@ impl RecordingUploader {
     }
 
     /// Runs `measure` on a blocking thread, within the memory limit.
-    async fn mix(
+    async fn mix_within_memory_limit(
         &self,
         measure: impl FnOnce() -> io::Result<Mixdown> + Send + 'static,
     ) -> io::Result<Mixdown> {
@@ -417,8 +425,8 @@ impl RecordingUploader {
         spawn_blocking(measure).await?
     }
 
-    /// Uploads each recording of the conference with these IDs that has files. If the room
-    /// continues, those are the first `finished` ones.
+    /// Uploads each recording of the conference with these IDs that has files. `finished` is set if
+    /// the room continues, and limits the upload to that many recordings from the start.
     async fn upload_room(
         &self,
         run: &TaskRun,
@@ -444,7 +452,7 @@ impl RecordingUploader {
             };
             let files = Arc::new(files);
             let mixed = files.clone();
-            let audio = self.mix(move || mixed.mix()).await?;
+            let audio = self.mix_within_memory_limit(move || mixed.mix()).await?;
 
             let key = match index {
                 0 => format!("{id}-{start_ms}"),
@@ -454,7 +462,7 @@ impl RecordingUploader {
                 key: &key,
                 conference: Some(RecordedConference { id: &id, index }),
             };
-            self.deliver(run, delivery, upload, &audio, Some(&path))
+            self.store_or_post(run, delivery, upload, &audio, Some(&path))
                 .await?;
 
             if let Err(error) = spawn_blocking(move || files.remove()).await? {
@@ -465,7 +473,7 @@ impl RecordingUploader {
     }
 
     /// Delivers one file, to the storage of a TwiML application or else to the `recordings` URL.
-    async fn deliver(
+    async fn store_or_post(
         &self,
         run: &TaskRun,
         delivery: &RecordingDelivery,
@@ -475,7 +483,9 @@ impl RecordingUploader {
     ) -> Result<(), BoxError> {
         let app = self.app(delivery)?;
         let Some(twiml) = &app.twiml else {
-            return self.post(app, run, delivery, upload, audio, pcap).await;
+            return self
+                .post_to_url(app, run, delivery, upload, audio, pcap)
+                .await;
         };
 
         let hasher = app.sid_hasher(&self.apps).await;
@@ -495,7 +505,7 @@ impl RecordingUploader {
 
     /// Posts one file to the `recordings` URL. If the server rejects its size, the WAV file is
     /// saved next to `pcap`, and that counts as delivered.
-    async fn post(
+    async fn post_to_url(
         &self,
         app: &RemoteApp,
         run: &TaskRun,
@@ -598,7 +608,7 @@ mod tests {
             fs::create_dir_all(dir.join(folder)).unwrap();
         }
         let [from, to] = ["pcaps/a.pcap", "pcaps/a-7.pcap"].map(|name| dir.join(name));
-        fs::write(&metadata(&from)[0], "SDP").unwrap();
+        fs::write(&metadata_paths(&from)[0], "SDP").unwrap();
         for content in ["first", "second"] {
             fs::write(&from, content).unwrap();
             rename_once(&from, &to).unwrap();

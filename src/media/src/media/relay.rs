@@ -1,5 +1,5 @@
-//! The task of relayed calls: passes one UA's SDP through the engine and returns the SDP for the
-//! other. Codecs are not changed.
+//! The task of relayed calls: passes one UA's SDP through the engine (rtpengine) and returns the
+//! SDP for the other. Codecs are not changed.
 //!
 //! A relay *session* is a pair of tags on an engine, one for the caller and one for a callee. A
 //! call has several when it forks or is transferred. The task has no state of its own: the call
@@ -46,7 +46,8 @@ struct RelayMemo {
     branch: Option<Branch>,
 }
 
-/// Makes a session a branch of a forked call on the engine. Branches share the caller's ports.
+/// The state of a session that the engine treats as one branch of a forked call. Branches share the
+/// caller's ports.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Branch {
     /// The number in the caller's tag.
@@ -73,7 +74,7 @@ impl RelayMemo {
         }))
     }
 
-    /// Encodes the frozen layout, which is the engine and the number, and then the branch.
+    /// Encodes the engine and the number, which every release reads, and then the branch.
     fn encode(self) -> postcard::Result<Vec<u8>> {
         postcard::to_stdvec(&(self.engine, self.number, self.branch))
     }
@@ -126,7 +127,8 @@ pub(super) fn add(tasks: Tasks, engines: &Engines, prompts: Arc<PromptCache>) ->
     tasks.with(TASK, move |task| run(engines.clone(), hold.clone(), task))
 }
 
-/// Plays a route's `hold` file during a redial.
+/// Plays a route's `hold` file to the caller during a *redial*, in which the call dials a
+/// replacement for a callee that has failed.
 struct HoldPlayer {
     prompts: Arc<PromptCache>,
     errors: ServiceErrors,
@@ -197,7 +199,7 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
     };
 
     if result.is_ok()
-        && let Some(engine) = engines.shared(memo.engine)
+        && let Some(engine) = engines.arc_by_id(memo.engine)
     {
         if context.is_monitored {
             locked(&engine.monitored).insert(run.key);
@@ -254,9 +256,10 @@ async fn create(
     for engine in candidates {
         let memo = RelayMemo::new(engine.id(), request.number, sibling_memo);
         match execute(engines, run, request, context.profile.as_ref(), memo).await {
-            // The call stays tracked, so that it is signalled if the sibling was deleted too.
+            // A full engine may have deleted the whole call, including the sibling session. The
+            // call stays tracked there, so that the health check reports that loss to it.
             Err(MediaError::Full(_)) if Some(engine.id()) == sibling_engine => {}
-            Err(MediaError::Full(_)) => drop(locked(&engine.own_calls).remove(&run.key)),
+            Err(MediaError::Full(_)) => drop(locked(&engine.tracked_calls).remove(&run.key)),
             result => return Some(Executed { memo, result }),
         }
     }
@@ -279,7 +282,7 @@ async fn execute(
         return Ok(StepResult::Nothing);
     }
     if let RelayOp::Offer(sdp) | RelayOp::Answer(sdp) = operation {
-        engines.may_send_to(targets(&sdp.description))?;
+        engines.reject_control_ports(targets(&sdp.description))?;
     }
 
     let mut session = EngineSession::new(engine, run, request.number);
@@ -300,7 +303,8 @@ async fn execute(
         .map(StepResult::Described)
 }
 
-/// Deletes the call on the engine, or only this session if one of the `others` continues there.
+/// Deletes the call on the engine, or only this session if another continues there. `others` has
+/// the memos of the call's sessions that continue.
 async fn free(
     mut session: EngineSession<'_>,
     memo: RelayMemo,
@@ -406,7 +410,7 @@ fn answer_fields(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo
     fields
 }
 
-/// Returns towards whom the engine uses ICE lite, so that the browser is always the controlling
+/// Returns the sides on which the engine uses ICE lite, so that a browser is always the controlling
 /// agent. With full ICE, restarting one stream causes a role conflict that stops the others.
 ///
 /// `backward` is the engine's name for the offerer's side, and `forward` for the recipient's.
@@ -422,7 +426,8 @@ fn ice_lite(offer: &RelayedSdp, recipient: Option<&LegProfile>) -> Option<&'stat
     }
 }
 
-/// Builds the fields of an `offer` command for a recipient that must keep `profile`.
+/// Builds the fields of an `offer` command. `profile` has the transport protocol and the key
+/// exchange that the offer's recipient must keep.
 fn offer_fields(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo) -> Value {
     let mut fields = common_fields(sdp, memo, sdp.by);
     let from_browser = sdp.is_browsers();

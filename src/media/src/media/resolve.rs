@@ -69,7 +69,7 @@ pub(super) async fn refresh_loop(engine: Arc<Engine>) {
     }
 }
 
-/// Updates the engine's addresses. Returns that of `ng` if it has changed.
+/// Updates the engine's addresses. Returns the new `ng` address if that has changed.
 async fn refresh(engine: &Engine) -> io::Result<Option<SocketAddr>> {
     let found = resolve(&engine.config).await?;
     engine.ng_tcp.send_replace(found.ng_tcp);

@@ -1,5 +1,6 @@
-//! Translates SDP between a UA and its line on the media engine. The engine sees one audio stream
-//! with one codec. The UA's other streams are restored, as rejected, in the SDP that it receives.
+//! Translates SDP between a UA and its line on the media engine (rtpengine). The engine sees one
+//! audio stream with one codec. The UA's other streams are restored, as rejected, in the SDP that
+//! it receives.
 //!
 //! A *line* is the audio connection to one UA, and its *inner end* is the side that uses plain
 //! G.711 (see [`lines`](super::lines)). [`EndpointSdp::parse`] reduces a UA's SDP for the engine,
@@ -50,10 +51,10 @@ const LAYOUT_MAX: usize = 512;
 const STREAMS_MAX: usize = 15;
 const FORMATS_MAX: usize = 64;
 
-/// The ng flags for SDP whose address is on the engine itself. The engine keeps its ports, sends
-/// only to that address and accepts packets only from it. `asymmetric` cannot replace the last
-/// flag: with it, rtpengine 12.5 accepts only the first source that it ever saw. 10.5 ignores
-/// `endpoint-learning` unless it is given as a flag.
+/// The flags of an engine command whose SDP callring has built itself, such as the SDP of an inner
+/// end. The engine keeps its ports, sends only to that address and accepts packets only from it.
+/// `asymmetric` cannot replace the last flag: with it, rtpengine 12.5 accepts only the first source
+/// that it ever saw. 10.5 ignores `endpoint-learning` unless it is given as a flag.
 pub(super) const INNER_FLAGS: [&str; 3] =
     ["port latching", "strict source", "endpoint-learning-off"];
 
@@ -73,7 +74,8 @@ impl Law {
     }
 }
 
-/// The parts of a UA's SDP around its audio stream that ours must mirror (RFC 3264 6).
+/// The parts of a UA's SDP, other than the audio formats, that the SDP sent to that UA must mirror
+/// (RFC 3264 6).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SdpLayout {
     /// The SDP that rejects the streams before the audio stream.
@@ -84,7 +86,8 @@ pub(super) struct SdpLayout {
     mid: Option<String>,
     is_bundled: bool,
     /// Many UAs offer telephone-event at 8 kHz beside a codec with another clock rate. The engine
-    /// would drop it, so it receives this encoding name instead.
+    /// would drop that format. The SDP for the engine therefore has this encoding name instead,
+    /// which has the codec's clock rate.
     events_as: Option<String>,
 }
 
@@ -117,7 +120,8 @@ pub(super) struct OfferParams {
     pub(super) has_dtls: bool,
     pub(super) is_muxed: bool,
     pub(super) is_v6: bool,
-    /// Our `a=crypto` line, if it must be kept.
+    /// The `a=crypto` attribute that the offer must use, when a line is rebuilt after its engine
+    /// has failed or drained.
     pub(super) key: Option<String>,
 }
 
@@ -157,14 +161,18 @@ pub(super) struct EndpointSdp {
 }
 
 /// Builds SDP with one audio stream at this address.
-pub(super) fn build_sdp(at: SocketAddr, profile: &str, rest: &str) -> String {
-    let host = format!("IN IP{} {}", if at.is_ipv4() { 4 } else { 6 }, at.ip());
-    let port = at.port();
+pub(super) fn build_sdp(address: SocketAddr, profile: &str, rest: &str) -> String {
+    let host = format!(
+        "IN IP{} {}",
+        if address.is_ipv4() { 4 } else { 6 },
+        address.ip()
+    );
+    let port = address.port();
     format!("v=0\r\no=- 1 1 {host}\r\ns=-\r\nc={host}\r\nt=0 0\r\nm=audio {port} {profile} {rest}")
 }
 
 /// Builds SDP for G.711 at this address, with telephone-event under each of `events`.
-pub(super) fn inner_sdp(at: SocketAddr, law: Law, events: &[u8], direction: &str) -> String {
+pub(super) fn inner_sdp(address: SocketAddr, law: Law, events: &[u8], direction: &str) -> String {
     let mut formats = (law as u8).to_string();
     let mut attributes = String::new();
     for number in events {
@@ -173,7 +181,7 @@ pub(super) fn inner_sdp(at: SocketAddr, law: Law, events: &[u8], direction: &str
     }
 
     let rest = format!("{formats}\r\n{attributes}{direction}\r\n");
-    build_sdp(at, "RTP/AVP", &rest)
+    build_sdp(address, "RTP/AVP", &rest)
 }
 
 /// Returns the payload type of telephone-event at 8 kHz in the engine's SDP.
@@ -203,7 +211,7 @@ pub(super) fn with_new_key(line: &str) -> Option<String> {
 }
 
 /// Returns the rest of the first line that starts with `name`.
-fn value<'a>(lines: &[&'a str], name: &str) -> Option<&'a str> {
+fn value_after<'a>(lines: &[&'a str], name: &str) -> Option<&'a str> {
     lines.iter().find_map(|line| line.strip_prefix(name))
 }
 
@@ -267,7 +275,7 @@ fn formats(stream: &[&str], payload_types: &[u8]) -> String {
 
     for number in payload_types {
         for name in [format!("a=rtpmap:{number} "), format!("a=fmtp:{number} ")] {
-            text.extend(value(stream, &name).map(|value| format!("{name}{value}\r\n")));
+            text.extend(value_after(stream, &name).map(|value| format!("{name}{value}\r\n")));
         }
     }
     text
@@ -295,9 +303,9 @@ fn rejected_streams(streams: &[Stream]) -> String {
 /// Returns the destination addresses for RTP and RTCP.
 fn targets(lines: &[&str], port: u16) -> Option<[SocketAddr; 2]> {
     let last_address = |text: &str| text.rsplit(' ').next()?.parse::<IpAddr>().ok();
-    let host = last_address(value(lines, "c=")?)?;
+    let host = last_address(value_after(lines, "c=")?)?;
 
-    let rtcp = match value(lines, "a=rtcp:") {
+    let rtcp = match value_after(lines, "a=rtcp:") {
         Some(text) => (host, text.split(' ').next()?.parse().ok()?),
         None => (host, port.saturating_add(1)),
     };
@@ -309,16 +317,16 @@ impl EndpointSdp {
     /// `preferred` that the UA lists, or else the UA's own first choice.
     pub(super) fn parse(text: &str, preferred: &[u8]) -> Result<Self, MediaError> {
         let sdp = Description::parse(text);
-        let found =
-            (0..sdp.streams.len().min(STREAMS_MAX)).find_map(|at| Self::of(&sdp, at, preferred));
+        let found = (0..sdp.streams.len().min(STREAMS_MAX))
+            .find_map(|index| Self::parse_stream(&sdp, index, preferred));
         found.ok_or_else(|| {
             MediaError::Refused("the endpoint's SDP has no supported audio stream".into())
         })
     }
 
     /// Parses the stream with this index, if an engine can serve it.
-    fn of(sdp: &Description, at: usize, preferred: &[u8]) -> Option<Self> {
-        let stream = &sdp.streams[at];
+    fn parse_stream(sdp: &Description, index: usize, preferred: &[u8]) -> Option<Self> {
+        let stream = &sdp.streams[index];
         if stream.kind != "audio" || !stream.is_rtp() {
             return None;
         }
@@ -338,14 +346,14 @@ impl EndpointSdp {
                 .chain(&sdp.session)
                 .map(|line| line.trim_end()),
         );
-        let has = |name| value(&lines, name).is_some();
+        let has = |name| value_after(&lines, name).is_some();
 
         let params = OfferParams {
             profile: profile.to_owned(),
             formats: formats(&lines, &payload_types).replace(DEFAULT_EVENTS, events),
-            layout: SdpLayout::of(sdp, at, events_as)?,
-            // Use ICE only with DTLS. Other UAs work without it, and then need no ICE restart on a
-            // move.
+            layout: SdpLayout::of(sdp, index, events_as)?,
+            // Use ICE only with DTLS. Other UAs work without ICE, and then need no ICE restart when
+            // the call moves to another engine.
             has_ice: has("a=ice-ufrag:") && has("a=fingerprint:") && !has("a=ice-lite"),
             has_dtls: has("a=fingerprint:") && profile.contains("SAVP"),
             is_muxed: has("a=rtcp-mux"),
@@ -398,10 +406,12 @@ impl EndpointSdp {
 }
 
 impl SdpLayout {
-    fn of(sdp: &Description, at: usize, events_as: Option<String>) -> Option<Self> {
-        let before = rejected_streams(&sdp.streams[..at]);
-        let after = rejected_streams(&sdp.streams[at + 1..]);
-        let mid = sdp.streams[at].mid();
+    /// Returns the layout around the audio stream with this index, or `None` if it exceeds
+    /// [`LAYOUT_MAX`].
+    fn of(sdp: &Description, index: usize, events_as: Option<String>) -> Option<Self> {
+        let before = rejected_streams(&sdp.streams[..index]);
+        let after = rejected_streams(&sdp.streams[index + 1..]);
+        let mid = sdp.streams[index].mid();
         let bundle = sdp
             .session
             .iter()

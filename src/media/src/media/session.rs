@@ -1,9 +1,10 @@
-//! The commands of one step of one call on its engine. A *step* is one media operation, such as an
-//! answer or a prompt.
+//! Sends the commands of one step of one call to its engine (rtpengine). A *step* is one media
+//! operation, such as an answer or a prompt.
 //!
-//! A successor repeats a step that the previous owner has not completed. The cookies of the
-//! commands are therefore derived from the call, the step and the command's position in it. The
-//! engine replays its response to a cookie that it has seen, so nothing is executed twice.
+//! A member that takes a call over repeats the step that the previous owner has not completed. Each
+//! command has a *cookie*, which is its transaction ID. The cookies are derived from the call, the
+//! step and the command's position in it. The engine replays its response to a cookie that it has
+//! seen, so nothing is executed twice.
 
 use std::net::SocketAddr;
 
@@ -54,12 +55,13 @@ fn keeps_dtls_on_ice_restart(sdp: &str) -> bool {
 }
 
 impl<'a> EngineSession<'a> {
-    /// Starts the call's step with this number. Until [`EngineSession::free`], this member signals
+    /// Starts the call's step with this number, and tracks the call on this engine. Until
+    /// [`EngineSession::free`], this member signals
     /// [`Lost`](callring_apps::media_commands::MediaEvent::Lost) to the call if the engine loses
     /// it.
     #[must_use]
     pub fn new(engine: &'a Engine, run: &TaskRun, number: u32) -> Self {
-        locked(&engine.own_calls).insert(run.key);
+        locked(&engine.tracked_calls).insert(run.key);
 
         // The two sides of a partition may use one number for different steps.
         let step = hash(&[&run.task.payload]) >> 32;
@@ -83,15 +85,17 @@ impl<'a> EngineSession<'a> {
         }
     }
 
-    /// Queries the state of this tag's RTP stream. It is null if the engine does not know the tag.
+    /// Queries the state of the RTP stream of a *tag*, which is rtpengine's name for one party of a
+    /// call. The result is null if the engine does not know the tag.
     pub(super) async fn query_stream(&self, tag: &str) -> Result<Value, MediaError> {
         let query = json!({"command": "query", "from-tag": tag});
         let response = self.engine.request_uncached(self.key, query).await?;
         Ok(response["tags"][tag]["medias"][0]["streams"][0].clone())
     }
 
-    /// Queries the address on which the engine receives from this tag. The engine's SDP has its
-    /// public NAT address, which it may be unable to reach itself.
+    /// Queries the address on which the engine receives from this tag. The address in the engine's
+    /// SDP cannot be used instead: behind NAT it is the public one, which the engine itself may be
+    /// unable to reach.
     pub(super) async fn local_address(&self, tag: &str) -> Result<SocketAddr, MediaError> {
         let stream = self.query_stream(tag).await?;
         parse_address(&stream["local address"], &stream["local port"]).ok_or_else(|| {
@@ -105,8 +109,9 @@ impl<'a> EngineSession<'a> {
         Ok(parse_address(&endpoint["address"], &endpoint["port"]))
     }
 
-    /// Makes the engine execute the following commands even if a previous owner has sent them with
-    /// another `variant`.
+    /// Adds `variant` to the cookies of the following commands. If a previous owner has sent those
+    /// commands with another `variant`, the engine executes them again instead of replaying its
+    /// responses.
     pub(super) fn vary_cookies(&mut self, variant: impl std::fmt::Display) {
         self.cookie = format!("{}-{variant}", self.cookie);
     }
@@ -130,7 +135,7 @@ impl<'a> EngineSession<'a> {
     pub(super) fn prepare(&mut self, command: &str, mut fields: Value) -> (String, Value) {
         self.commands_sent += 1;
         fields["command"] = command.into();
-        fields["call-id"] = format!("{}{}", self.engine.prefix, self.key).into();
+        fields["call-id"] = format!("{}{}", self.engine.call_id_prefix, self.key).into();
 
         // An offer or answer without `TOS` would reset the call to the engine's default.
         if let (Some(dscp), "offer" | "answer") = (self.engine.config.dscp, command) {
@@ -173,7 +178,7 @@ impl<'a> EngineSession<'a> {
 
     /// Deletes the call on the engine after `after_s` seconds. Errors are ignored.
     pub async fn free(mut self, after_s: u32) {
-        locked(&self.engine.own_calls).remove(&self.key);
+        locked(&self.engine.tracked_calls).remove(&self.key);
         let _ = self.ask("delete", json!({"delete-delay": after_s})).await;
     }
 }

@@ -1,4 +1,5 @@
-//! Measures the silence at the end of a recording, by reading what the engine adds to its pcap.
+//! Measures the silence at the end of a recording, by reading what the engine (rtpengine) appends
+//! to the recording's pcap file.
 //!
 //! Each measurement reads only the packets since the previous one. If none of them has sound, the
 //! silence grows by the time that has passed on this node, so it also grows while no packet
@@ -20,8 +21,9 @@ const THRESHOLD: usize = 256;
 /// A recording that is not measured for this long is forgotten, and read from its start if needed.
 const IDLE_MAX: Duration = Duration::from_mins(2);
 
-/// The state of each recording after its latest measurement. A successor starts without it, so it
-/// ignores a time without packets before the takeover.
+/// The state of each recording after its latest measurement. A member that takes a call over starts
+/// without this state. Its first measurement uses only the packets in the file, so it misses the
+/// time since the last packet.
 #[derive(Clone, Default)]
 pub(super) struct SilenceDetector(Arc<Mutex<HashMap<(PathBuf, Selection), Measurement>>>);
 

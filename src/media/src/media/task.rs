@@ -6,7 +6,11 @@
 //! next step or repeat this one.
 //!
 //! If the engine has failed or is full, the step's changes are discarded and the call gets
-//! [`StepResult::Lost`]. It then requests a move, which rebuilds its lines on another engine.
+//! [`StepResult::Lost`]. It then requests a *move*, which rebuilds its lines on another engine.
+//!
+//! An *engine* is an rtpengine instance, and a *line* is its audio connection to one UA. A *stream*
+//! is an RTP socket that leads to a bot, a speech recogniser or a conference room. The member that
+//! has that socket is the stream's *host*.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,7 +41,8 @@ use crate::util::spawn_blocking;
 
 /// How long a draining engine keeps a moved call, so that its UAs have time to follow.
 const OVERLAP_S: u32 = 2;
-/// The length of [`SILENCE`]. The engine plays twice as much, which outlasts a takeover.
+/// The length of the prompt [`SILENCE`]. The engine is asked to play twice as much, so that RTP
+/// keeps flowing if a takeover delays the next prompt.
 const SILENCE_MS: u32 = 60_000;
 
 /// Runs the task [`MEDIA_STEP`].
@@ -54,7 +59,8 @@ pub fn with_media_tasks(tasks: Tasks, engines: &Engines, apps: &Arc<RemoteApps>)
     add_media_tasks(tasks, engines, &Streams::new(apps, engines))
 }
 
-/// Like [`with_media_tasks`], with streams that other members can reach.
+/// Like [`with_media_tasks`], but uses the given `streams` instead of creating its own. The caller
+/// can then pass other members' requests to [`Streams::serve`].
 pub fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Streams>) -> Tasks {
     let apps = &streams.apps;
     let uploader = Arc::new(RecordingUploader::new(engines.clone(), apps.clone()));
@@ -157,7 +163,7 @@ impl MediaRunner {
             }
         };
 
-        self.engines.track_only(run.key, memo.engine);
+        self.engines.untrack_on_other_engines(run.key, memo.engine);
         streams.update_routes(&memo.table, step.engine_check).await;
         memo.streams = stored_streams;
 
@@ -167,7 +173,7 @@ impl MediaRunner {
 
     /// Returns the SDP, unless it would make an engine send to a control port.
     fn check_targets(&self, sdp: EndpointSdp) -> Result<EndpointSdp, MediaError> {
-        self.engines.may_send_to(sdp.targets)?;
+        self.engines.reject_control_ports(sdp.targets)?;
         Ok(sdp)
     }
 }
@@ -209,7 +215,8 @@ impl<'a> StepRun<'a> {
     }
 
     /// Like `lines`, but selects an engine if the call has none, or else checks that the engine
-    /// still has the call's lines. An `offer` would silently recreate a call that it has lost.
+    /// still has the call's lines. Without that check, an `offer` command would silently recreate a
+    /// call that the engine has lost.
     async fn checked_lines(&mut self) -> Result<Lines<'_>, MediaError> {
         if self.memo.engine.is_none() {
             self.memo.engine = self.candidates().first().map(|engine| engine.id());
@@ -223,9 +230,10 @@ impl<'a> StepRun<'a> {
         self.lines()
     }
 
-    /// If this step connects a line again without giving it another destination, makes it keep the
-    /// streams that another owner has attached. See [`Lines::keep_replacements`].
-    async fn keep_replacements(&mut self) {
+    /// Keeps a step that only renegotiates or reconnects a line from overwriting the streams that
+    /// another owner of the call has attached during a partition. See
+    /// [`Lines::keep_other_owners_streams`].
+    async fn keep_other_owners_streams(&mut self) {
         use MediaStep::{Accept, Answer, Offer, Record, SendDigit};
 
         let reconnects = matches!(
@@ -233,12 +241,12 @@ impl<'a> StepRun<'a> {
             Answer(..) | Offer(..) | Accept(..) | Record(_) | SendDigit(..)
         );
         if reconnects && let Ok(mut lines) = self.lines() {
-            lines.keep_replacements().await;
+            lines.keep_other_owners_streams().await;
         }
     }
 
     async fn execute(&mut self, streams: &mut StreamSteps<'_>) -> Result<StepResult, MediaError> {
-        self.keep_replacements().await;
+        self.keep_other_owners_streams().await;
 
         let mut result = StepResult::Nothing;
         match self.request.step {
@@ -258,8 +266,8 @@ impl<'a> StepRun<'a> {
                 let sdp = self.runner.check_targets(sdp)?;
                 self.checked_lines().await?.accept(line, sdp).await?;
             }
-            MediaStep::Join(one, other) => self.lines()?.bridge(one, other).await?,
-            MediaStep::Part(one, other) => self.lines()?.separate(one, other).await?,
+            MediaStep::Join(first, second) => self.lines()?.bridge(first, second).await?,
+            MediaStep::Part(first, second) => self.lines()?.separate(first, second).await?,
             MediaStep::Play(line, ref name) => result = self.play(line, name).await?,
             MediaStep::Stop(line) => {
                 self.runner.streams.prompts.on_stopped(self.run.key);
@@ -284,7 +292,8 @@ impl<'a> StepRun<'a> {
                 }
                 self.memo = Memo::default();
             }
-            // The call checks its session, and names the last digit that it has received.
+            // The call's owner checks and repairs the session, as after a takeover. `mark`
+            // identifies the last DTMF digit that the call has received.
             MediaStep::Attend(mark) => {
                 if let Some((engine, mark)) = self.engine().zip(mark) {
                     engine.dtmf.acknowledge(self.run.key, mark);
@@ -351,10 +360,11 @@ impl<'a> StepRun<'a> {
         result.map(StepResult::Plays)
     }
 
-    /// Lets the engine repeat a short silence, which needs neither segments nor much of its memory.
+    /// Lets the engine repeat one second of silence. That fits into one command and takes little of
+    /// the engine's memory.
     async fn play_silence(&mut self, line: LineId) -> Result<StepResult, MediaError> {
         self.memo.segmented_lines.remove(&line);
-        self.lines()?.set_copied(line, false).await?;
+        self.lines()?.set_prompt_copy(line, false).await?;
 
         let player = self.player(line, SILENCE)?;
         let audio = AudioFile::silence(1_000);
@@ -362,6 +372,7 @@ impl<'a> StepRun<'a> {
         Ok(StepResult::Plays(SILENCE_MS))
     }
 
+    /// Plays a loaded prompt to the line's UA, and a copy for the recording if that is requested.
     /// Returns the time until the prompt's end, in ms.
     async fn start_prompt(
         &mut self,
@@ -373,7 +384,7 @@ impl<'a> StepRun<'a> {
         let offset_ms = self.options.offset_ms % duration_ms;
 
         let is_copied = self.options.is_recorded;
-        let prepared = self.lines()?.set_copied(line, is_copied).await;
+        let prepared = self.lines()?.set_prompt_copy(line, is_copied).await;
         self.tolerate_refused_copy(prepared)?;
 
         self.memo.segmented_lines.remove(&line);
@@ -390,10 +401,11 @@ impl<'a> StepRun<'a> {
         Ok(duration_ms - offset_ms)
     }
 
-    /// Reports that a recording lacks a prompt. The endpoint still gets it.
+    /// Reports and ignores the engine's refusal to play a prompt's copy for a recording. The
+    /// recording then lacks the prompt, but the UA still gets it. Other errors are returned.
     fn tolerate_refused_copy(&self, result: Result<(), MediaError>) -> Result<(), MediaError> {
         if let Err(error @ MediaError::Refused(_)) = &result {
-            self.report_recording(error);
+            self.report_recording_error(error);
             return Ok(());
         }
         result
@@ -404,16 +416,17 @@ impl<'a> StepRun<'a> {
         let began = tokio::time::Instant::now();
         self.checked_lines().await?.restore().await?;
 
-        // A prompt of one segment is already at the engine, and needs no feed.
+        // A long prompt is sent in segments, which this member must now continue. A prompt of one
+        // segment is already complete at the engine.
         for prompt in &self.options.playing {
             if !self.memo.segmented_lines.contains(&prompt.line) {
                 continue;
             }
 
             let end = began + Duration::from_millis(prompt.remaining_ms);
-            let own = self.player(prompt.line, &prompt.name)?;
+            let ua_player = self.player(prompt.line, &prompt.name)?;
             let copy = self.copy_player(prompt.line, &prompt.name)?;
-            for player in [own].into_iter().chain(copy) {
+            for player in [ua_player].into_iter().chain(copy) {
                 let cache = self.runner.streams.prompts.clone();
                 let load = loading::audio(
                     cache,
@@ -436,24 +449,25 @@ impl<'a> StepRun<'a> {
     }
 
     fn player(&self, line: LineId, name: &str) -> Result<Player, MediaError> {
-        self.player_for(ua_tag(line), name)
+        self.player_for_tag(ua_tag(line), name)
     }
 
-    /// Returns the player of a prompt's copy, if the line's latest prompt has one.
+    /// Returns the player that copies a prompt into the recording, if the line's latest prompt is
+    /// copied.
     fn copy_player(&self, line: LineId, name: &str) -> Result<Option<Player>, MediaError> {
         match self.memo.table.prompt_copies.get(&line) {
             Some(copy) if copy.is_playing => {
-                self.player_for(prompt_copy::tag(line), name).map(Some)
+                self.player_for_tag(prompt_copy::tag(line), name).map(Some)
             }
             _ => Ok(None),
         }
     }
 
-    fn player_for(&self, tag: String, name: &str) -> Result<Player, MediaError> {
+    fn player_for_tag(&self, tag: String, name: &str) -> Result<Player, MediaError> {
         let engine = self
             .memo
             .engine
-            .and_then(|id| self.runner.engines.shared(id))
+            .and_then(|id| self.runner.engines.arc_by_id(id))
             .ok_or(MediaError::Lost)?;
         let mut session = self.session(engine);
         session.vary_cookies(&tag);
@@ -513,11 +527,12 @@ impl<'a> StepRun<'a> {
 
     async fn record(&mut self) -> Result<(), MediaError> {
         let started = RecordingFile::start(&mut self.lines()?).await;
-        self.memo.recording = Some(started.inspect_err(|error| self.report_recording(error))?);
+        self.memo.recording =
+            Some(started.inspect_err(|error| self.report_recording_error(error))?);
         Ok(())
     }
 
-    fn report_recording(&self, error: &MediaError) {
+    fn report_recording_error(&self, error: &MediaError) {
         let app = self.runner.apps.app(&self.request.app);
         if let (Some(app), MediaError::Refused(reason)) = (app, error) {
             app.recording_failed(self.run.key, &format!("cannot record: {reason}"));
@@ -607,7 +622,7 @@ impl<'a> StepRun<'a> {
         let mut offers = Vec::new();
         for (line, text) in ua_sdps {
             if let Ok(mut sdp) = lines.table.parse_offer(text) {
-                sdp.params.key = self.memo.table.key(*line);
+                sdp.params.key = self.memo.table.crypto_attribute(*line);
                 offers.push((*line, lines.first_offer(*line, sdp.params).await?));
             }
         }

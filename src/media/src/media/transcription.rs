@@ -1,4 +1,5 @@
-//! Transcribes the audio that an upload has saved in `recording_dir`, one part in each task.
+//! Transcribes a recording, one part in each task. The task that delivered the recording has saved
+//! its audio as PCMU in `recording_dir`.
 //!
 //! Long audio is cut at a quiet moment, so that no word is split. Each task returns the offset of
 //! the next part, which the call passes to the next task. A last task without an offset deletes the
@@ -22,7 +23,8 @@ use crate::remote::{RemoteApp, RemoteApps};
 use crate::util::{blocking, spawn_blocking};
 
 const SECOND: usize = RATE as usize;
-/// The longest part. Longer audio is cut in its quietest window between the next two times.
+/// The longest part. Longer audio is cut in its quietest window between [`CUT_FROM`] and
+/// [`CUT_UNTIL`]. All three are in samples.
 const PART_MAX: usize = 130 * SECOND;
 const CUT_FROM: usize = 100 * SECOND;
 const CUT_UNTIL: usize = 120 * SECOND;
@@ -58,7 +60,8 @@ fn read_part(path: &Path, offset: u64) -> io::Result<(Vec<i16>, Option<u64>)> {
     Ok((samples, Some(offset + length as u64)))
 }
 
-/// Transcribes the job's next part. Each error has been reported.
+/// Transcribes the job's next part. An error that it returns is already in the node's service
+/// errors.
 async fn transcribe_part(
     app: &RemoteApp,
     call: CallId,
@@ -92,7 +95,7 @@ async fn transcribe_part(
             ..Clip::default()
         };
         part.text = app
-            .transcribe(call, clip)
+            .transcribe_recording_part(call, clip)
             .await
             .map_err(|error| error.to_string())?
             .text;

@@ -1,9 +1,10 @@
 //! The built-in *agent*, which responds to the events of an application that has `stream` or
 //! `conference`, and no `url`.
 //!
-//! With `stream`, it connects each call to a bot, and hangs up when the bot closes the stream. With
-//! `conference`, that module responds first. The responses are the JSON that a webhook would send.
-//! A failure is returned as [`DeliveryOutcome::Bug`], which makes the call run its `fallback`.
+//! With `stream`, it connects each call's audio to a *bot* (an external WebSocket server), and
+//! hangs up when the bot closes the stream. With `conference`, the module `conference` gets each
+//! event first. The responses are the JSON that a webhook would send. A failure is returned as
+//! [`DeliveryOutcome::Bug`], which makes the call run its `fallback`.
 
 use std::sync::Weak;
 
@@ -15,7 +16,8 @@ use super::conference::RoomResponse;
 use super::{RemoteApp, RemoteApps};
 use crate::util::wall;
 
-/// The default `fallback` of such an application.
+/// The default `fallback` commands of an application that the agent or the TwiML interpreter
+/// serves.
 pub(super) const FALLBACK: &str = r#"[{"reject":{"status":503}},{"hangup":{}}]"#;
 
 pub(super) async fn respond(
@@ -34,7 +36,8 @@ pub(super) async fn respond(
     }
 
     let event: Value = serde_json::from_str(&delivery.body).unwrap_or_default();
-    // Only the fallback adds a second leg.
+    // The agent dials no second leg. If there is one, the `fallback` commands have dialled it, and
+    // the agent does not interfere.
     let has_one_leg = event["legs"]
         .as_object()
         .is_some_and(|legs| legs.len() == 1);

@@ -1,4 +1,4 @@
-//! The WebSocket URL of a bot.
+//! The URL of a *bot*, which is an external WebSocket server that exchanges audio with calls.
 
 use std::fmt;
 

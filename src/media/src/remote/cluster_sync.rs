@@ -34,8 +34,8 @@ const ADVERTISE_INTERVAL: Duration = Duration::from_millis(300);
 const ADVERTISEMENT_TTL: Duration = Duration::from_secs(1);
 /// A short delay that batches changes, and lets a departed worker's last responses be sent first.
 const DEBOUNCE: Duration = Duration::from_millis(2);
-/// How long another member's event waits for a worker's slot before that member tries another
-/// worker.
+/// How long an event from another member waits for a local worker to have a free *slot* (capacity
+/// for one event). That member then tries another worker.
 pub(super) const SLOT_WAIT: Duration = Duration::from_millis(100);
 /// The queue length per member, and the size at which a batch is closed.
 const QUEUE_MAX: usize = 2_048;
@@ -146,19 +146,20 @@ fn expire_advertisements(app: &RemoteApp) {
 
 impl RemoteApps {
     pub(crate) fn paths(&self) -> &MemberPaths {
-        &self.members.paths
+        &self.cluster_sync.paths
     }
 
-    /// Waits for the node, whose recovered calls can run tasks before [`Self::serve`] is called.
+    /// Waits until [`Self::serve`] has been given the node. Calls that the node has recovered from
+    /// its store can run tasks before that.
     pub(super) async fn started_node(&self) -> &Node {
-        self.members.node.wait().await
+        self.cluster_sync.node.wait().await
     }
 
-    /// Advertises this node's workers and watchers to the other members, and maintains the indexes
-    /// of the storages, for as long as it is polled.
+    /// Advertises this node's workers and watchers to the other members, and maintains the index of
+    /// each TwiML application's storage, for as long as it is polled.
     pub async fn serve(self: Arc<Self>, node: Node) {
-        let members = &self.members;
-        drop(members.node.set(node)); // A repeated call keeps the first node.
+        let sync = &self.cluster_sync;
+        drop(sync.node.set(node)); // A repeated call keeps the first node.
         let node = self.started_node().await;
 
         let mut indexers = JoinSet::new();
@@ -175,7 +176,7 @@ impl RemoteApps {
             let view = node.view();
             let live = view.live().map(|member| member.id.node);
             let others: Vec<NodeId> = live.filter(|member| *member != view.me.node).collect();
-            locked(&members.outboxes).retain(|member, _| others.contains(member));
+            locked(&sync.outboxes).retain(|member, _| others.contains(member));
 
             for ((name, app), was_active) in self.apps.iter().zip(&mut was_active) {
                 let capacities = app.pool.local_capacities();
@@ -188,7 +189,7 @@ impl RemoteApps {
                         has_watchers,
                     };
                     for member in &others {
-                        members.send(*member, &message);
+                        sync.send(*member, &message);
                     }
                 }
                 *was_active = is_active;
@@ -196,7 +197,7 @@ impl RemoteApps {
                 expire_advertisements(app);
             }
 
-            let _ = timeout(ADVERTISE_INTERVAL, members.changed.notified()).await;
+            let _ = timeout(ADVERTISE_INTERVAL, sync.changed.notified()).await;
             sleep(DEBOUNCE).await;
         }
     }
@@ -232,7 +233,7 @@ impl RemoteApps {
                 app.pool.set_remote_workers(from, capacities);
             }
             SyncMessage::Job { app, worker, job } => {
-                spawn(self.clone().relay(from, app, worker, job));
+                spawn(self.clone().deliver_forwarded_job(from, app, worker, job));
             }
             SyncMessage::JobResult {
                 app,
@@ -253,14 +254,20 @@ impl RemoteApps {
     }
 
     /// Delivers another member's event to a local worker.
-    async fn relay(self: Arc<Self>, from: NodeId, app: String, worker: u64, job: WorkerJob) {
+    async fn deliver_forwarded_job(
+        self: Arc<Self>,
+        from: NodeId,
+        app: String,
+        worker: u64,
+        job: WorkerJob,
+    ) {
         let key = job.key.clone();
         let now = Instant::now();
         let criteria = WorkerCriteria {
             version: job.version.clone(),
             avoid_worker: None,
-            only: Some(worker),
-            since: now.checked_sub(job.waited).unwrap_or(now),
+            only_worker: Some(worker),
+            waiting_since: now.checked_sub(job.waited).unwrap_or(now),
         };
 
         let attempt = async {
@@ -275,10 +282,10 @@ impl RemoteApps {
                 .await
                 .ok()
                 .flatten()?;
-            lease.send(job, &self.members).await
+            lease.send(job, &self.cluster_sync).await
         };
         let attempt = attempt.await;
-        self.members.send(
+        self.cluster_sync.send(
             from,
             &SyncMessage::JobResult {
                 app,

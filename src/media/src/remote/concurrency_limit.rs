@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use super::health::RetryHistory;
 use super::locked;
 
-/// The maximum number of delivery runs per node, over all destinations. A destination may hold no
-/// more than remain free, so some capacity is always left for the next.
+/// The maximum number of delivery runs per node, over all destinations. One destination may hold no
+/// more runs than remain free, so some capacity is always left for another destination.
 pub(super) const RUNS_MAX: usize = 3_072;
 /// The spacing between retries of events that were not admitted. Each retry costs a record update.
 const RETRY_GAP: Duration = Duration::from_millis(1);
@@ -54,8 +54,9 @@ struct LimitState {
     last_retry: Option<Instant>,
 }
 
-/// The next unused `try` of a call's event. A run takes it over from the run that it replaces,
-/// whose count never reaches the call's record.
+/// The next unused attempt number of a call's event, which a request carries as `try`. A cancelled
+/// run never stores its count in the call's record, so the run that replaces it takes this counter
+/// over.
 ///
 /// The event's number is in the upper 32 bits, so the count of a later event always exceeds that of
 /// an earlier one.
@@ -72,7 +73,7 @@ impl NextTry {
 
         // The value of an earlier event gives 0, and that of a later one does not fit.
         match u32::try_from(before.saturating_sub(event_base)) {
-            Ok(known) => known.max(tries),
+            Ok(stored) => stored.max(tries),
             Err(_) => tries,
         }
     }
@@ -83,7 +84,7 @@ impl NextTry {
 pub(super) struct Load {
     /// The requests that await a response.
     pub(super) in_flight: usize,
-    /// The admitted runs that have no such request.
+    /// The admitted runs that have no request in flight.
     pub(super) waiting: usize,
 }
 

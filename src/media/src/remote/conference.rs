@@ -18,7 +18,7 @@ use crate::config_reader::{Section, Sourced, Validator};
 const PIN_DIGITS_MAX: usize = 32;
 const SPOKEN_PROMPT: &str = "say:Please enter the PIN, and then press the hash key.";
 
-/// The settings of such an application, validated.
+/// The room settings of an application with `conference`, validated.
 #[derive(Clone)]
 pub(crate) struct RoomConfig {
     app: &'static str,
@@ -34,7 +34,7 @@ impl std::fmt::Debug for RoomConfig {
     }
 }
 
-/// The same settings as written.
+/// The settings of [`RoomConfig`] as written.
 #[derive(Clone, Debug)]
 pub(super) struct RawRoom {
     pub(super) options: Option<Sourced<Value>>,
@@ -156,7 +156,8 @@ impl RoomConfig {
     /// Responds to one event of a call.
     pub(super) fn respond(&self, event: &Value, tally: &PinTally, now_s: u64) -> RoomResponse {
         let dialled = || Uri::parse(event["uri"].as_str()?).ok()?.user_text();
-        // The room is the configured one, that of a PIN entry in progress, or the dialled user.
+        // The room's name is the configured one. Otherwise it is the name that a PIN entry in
+        // progress has stored, or else the user part of the dialled URI.
         let named = self.options["name"]
             .as_str()
             .or(event["state"]["room"].as_str());
@@ -175,7 +176,8 @@ impl RoomConfig {
             return RoomResponse::Failed("expected a room's name of 1 to 64 bytes".into());
         }
 
-        // A wrong PIN also counts if its caller has left. Only the fallback adds a second leg.
+        // A wrong PIN must be counted even if its caller has hung up, so a call without legs is
+        // handled too. A second leg means that the `fallback` commands have taken over.
         if let Some(pin) = &self.pin
             && legs <= 1
         {

@@ -1,5 +1,6 @@
 //! Parses and validates the `[app.NAME]` tables of remote applications, without opening the files
-//! that they name.
+//! that they name. A *remote application* gets a call's events by webhook, or through *workers*
+//! that connect to a node by WebSocket.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -33,7 +34,7 @@ const TIMEOUT_MS_DEFAULT: u64 = 3_000;
 const PATIENCE_S_DEFAULT: u64 = 20;
 const MAX_ASKED_DEFAULT: u64 = 256;
 const LEGLESS_S_DEFAULT: u64 = 86_400;
-/// Their maximums.
+/// The maximums of the numeric keys.
 const TIMEOUT_MS_MAX: u64 = 30_000;
 const PATIENCE_S_MAX: u64 = 3_600;
 const MAX_ASKED_MAX: u64 = 65_536;
@@ -75,14 +76,16 @@ pub struct RemoteConfig {
 }
 
 impl RemoteConfig {
-    /// Returns whether the node responds to the application's events itself.
+    /// Returns whether the node's built-in agent responds to the application's events. That is the
+    /// case with `stream` or `conference`, and neither `url` nor `twiml_url`.
     pub fn is_agent(&self) -> bool {
         self.urls.is_empty()
             && self.twiml.is_none()
             && (!self.streams.urls.is_empty() || self.room.is_some())
     }
 
-    /// Returns the bots of a `stream` command with these URLs.
+    /// Returns the WebSocket URLs for a `stream` command: those `given` in the command, or else the
+    /// configured ones.
     pub(crate) fn stream_urls(&self, given: &[String]) -> Result<Vec<BotUrl>, String> {
         let parse = |index: usize, url: &str| {
             BotUrl::parse(url, self.allow_plain).map_err(|reason| format!("url[{index}]: {reason}"))
@@ -279,7 +282,8 @@ fn adapt_to_twiml(check: &mut Validator, url: &Sourced<String>, config: &mut Rem
         .as_ref()
         .is_some_and(|twiml| twiml.settings.has_storage);
 
-    // The fallback must not overtake a request that is still within its time.
+    // The `fallback` commands start when `patience` has passed. That must not happen while a
+    // request is still within its `timeout`.
     settings.patience = settings
         .patience
         .max(settings.timeout + Duration::from_secs(5));
@@ -386,8 +390,8 @@ fn dial_pattern(check: &mut Validator, given: &Sourced<String>) -> Option<Regex>
 
 fn app_name(check: &mut Validator, given: &Sourced<String>) -> &'static str {
     let name = &given.value;
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(fits) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
         check.error(
             given,
             format!(

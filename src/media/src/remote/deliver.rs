@@ -1,8 +1,10 @@
 //! The runtime tasks of webhook applications: delivering one event with retries, and sending a
-//! signal to another call. They keep no durable state, because the call's record holds the event.
+//! *signal* (a message) to another call. They keep no durable state, because the call's record
+//! holds the event.
 //!
-//! A *run* of the delivery task makes attempts for a limited time, by HTTP or to workers. It ends
-//! with the application's response, with a permanent failure ([`DeliveryOutcome::Bug`]), or with
+//! A *run* of the delivery task makes attempts for a limited time, by HTTP or to *workers*, which
+//! are processes of the application that are connected by WebSocket. It ends with the application's
+//! response, with a permanent failure ([`DeliveryOutcome::Bug`]), or with
 //! [`DeliveryOutcome::Later`], after which the call starts another run.
 
 use std::fmt::Display;
@@ -52,7 +54,8 @@ pub(super) struct DeliveryRun<'a> {
     /// The number of attempts so far, which the next request carries as `try`.
     pub(super) tries: u32,
     next_try: NextTry,
-    /// Set by [`refresh_event`] when the call has changed the event.
+    /// Set by [`refresh_event`] when the call has changed the event, so that this run's copy must
+    /// not be sent again.
     is_outdated: Arc<AtomicBool>,
     began: Instant,
 }
@@ -162,8 +165,8 @@ fn log_exchange(
         target: EXCHANGE_TARGET,
         key = %call,
         event,
-        body = body.map(|json| app.shown(json)).as_deref(),
-        response = response.map(|json| app.shown(json)).as_deref(),
+        body = body.map(|json| app.without_passwords(json)).as_deref(),
+        response = response.map(|json| app.without_passwords(json)).as_deref(),
         "event delivered"
     );
 }
@@ -193,10 +196,10 @@ impl DeliveryRun<'_> {
     }
 
     /// Masks the digits in text from the application, if it may repeat secret ones.
-    pub(super) fn masked(&self, text: &[u8]) -> Vec<u8> {
+    pub(super) fn redacted_for_log(&self, text: &[u8]) -> Vec<u8> {
         let is_secret = |byte: &u8| self.delivery.secret && byte.is_ascii_digit();
         let mask = |byte: &u8| if is_secret(byte) { b'?' } else { *byte };
-        self.app.quotable(text).iter().map(mask).collect()
+        self.app.quotable_body(text).iter().map(mask).collect()
     }
 
     /// Reports an attempt at `target` that started at `began`. `error` describes a failure in more
@@ -215,10 +218,11 @@ impl DeliveryRun<'_> {
             AttemptOutcome::Answered(text) => {
                 errors.succeeded(&service, began);
                 let start = &text.as_bytes()[..text.len().min(QUOTED_BYTES)];
-                let start = self.masked(&self.app.outlet.client.settings().redact(start));
+                let start = self.redacted_for_log(&self.app.outlet.client.settings().redact(start));
                 errors.keep_response(&service, self.call, &start);
             }
-            // This is routine while the application is upgraded.
+            // The application does not support the call's state version, which is routine while it
+            // is upgraded.
             AttemptOutcome::Failed(FailureKind::Misdirected, _) => {}
             AttemptOutcome::Failed(_, reason) | AttemptOutcome::PermanentFailure(reason) => {
                 errors.report(&service, Some(self.call), &error.unwrap_or(reason));
@@ -263,6 +267,8 @@ impl DeliveryRun<'_> {
             match outcome {
                 AttemptOutcome::Answered(text) => return DeliveryOutcome::Answered(text),
                 AttemptOutcome::PermanentFailure(reason) => return DeliveryOutcome::Bug(reason),
+                // A strike is a failure of this event while other calls succeed, which shows that
+                // the event itself is the cause.
                 AttemptOutcome::Failed(_, reason) if self.history.strikes >= STRIKES => {
                     return DeliveryOutcome::Bug(format!(
                         "{reason}, {STRIKES} times while other calls succeed"
@@ -309,12 +315,12 @@ impl DeliveryRun<'_> {
         let criteria = WorkerCriteria {
             version: version.clone(),
             avoid_worker: self.history.avoid_worker,
-            only: None,
-            since: self.began,
+            only_worker: None,
+            waiting_since: self.began,
         };
 
-        // Lease first, so that an event whose state version no worker supports does not hold a
-        // permit.
+        // Reserve a worker before taking a concurrency permit. Otherwise an event whose state
+        // version no worker supports would hold a permit while it waits.
         let Ok(lease) = timeout_at(deadline, pool.lease(criteria)).await else {
             let error = match version {
                 Some(version) => format!("none is free that supports state_version {version}"),
@@ -343,7 +349,7 @@ impl DeliveryRun<'_> {
         };
 
         let worker = lease.worker;
-        let outcome = lease.send(job, &self.apps.members).await?;
+        let outcome = lease.send(job, &self.apps.cluster_sync).await?;
 
         self.history.avoid_worker = Some(worker);
         let now = Instant::now();
@@ -362,7 +368,7 @@ impl DeliveryRun<'_> {
 /// Runs the task [`SEND_SIGNAL`](callring_apps::remote::task_payloads::SEND_SIGNAL).
 pub(super) async fn send_signal(apps: Arc<RemoteApps>, task: TaskRun) -> Result<Vec<u8>, BoxError> {
     let CallToCallSignal { to, word: signal } = postcard::from_bytes(&task.task.payload)?;
-    let node = apps.members.node().ok_or("this node is starting")?;
+    let node = apps.cluster_sync.node().ok_or("this node is starting")?;
     let is_new_call = false;
     let permit = apps.signals.admit(task.key, is_new_call, &apps.capacity);
     let _permit = permit.map_err(|_| "too many `tell` messages are in flight")?;

@@ -1,7 +1,9 @@
-//! Recognises `dial_to` patterns that do not restrict the host.
+//! Recognises `dial_to` patterns that do not restrict the host. Those regular expressions limit the
+//! URIs that an application may dial.
 //!
 //! It derives texts that a pattern matches, puts another host into them, and applies the pattern
-//! again. A warning therefore has a target that proves it, but an unusual pattern can get none.
+//! again. Each warning therefore names a URI that the pattern wrongly allows. An unusual pattern
+//! may leave the host open and still get no warning.
 
 use callring_proto::sip::Uri;
 use regex_lite::Regex;
@@ -25,12 +27,13 @@ const SAMPLES_MAX: usize = 64;
 
 /// Returns a warning with a remedy if `pattern` allows a host that it does not name.
 pub(super) fn check(pattern: &Regex) -> Option<String> {
-    // Like the engine, the parser knows classes and case only in ASCII.
+    // Like `regex_lite`, which applies the pattern, this parser supports classes and case only in
+    // ASCII.
     let mut parser = ParserBuilder::new().unicode(false).utf8(false).build();
     let samples = samples(&parser.parse(pattern.as_str()).ok()?);
 
     let mut targets = samples.iter().flat_map(|sample| with_other_hosts(sample));
-    let target = targets.find(|target| leads_to_other_host(target) && pattern.is_match(target))?;
+    let target = targets.find(|target| targets_other_host(target) && pattern.is_match(target))?;
     Some(format!(
         "this pattern allows any host, as in {target}; end it with `@`, the host and `$`, as in \
          '^sip:\\+49\\d+@trunk\\.example\\.com$'"
@@ -99,7 +102,7 @@ fn with_other_hosts(sample: &str) -> Vec<String> {
     variants
 }
 
-fn leads_to_other_host(target: &str) -> bool {
+fn targets_other_host(target: &str) -> bool {
     let is_other = |uri: Uri<'_>| {
         let host = uri.param("maddr").unwrap_or(uri.host.as_str()); // RFC 3263 4
         uri.is_sip() && OTHER_HOSTS.iter().any(|other| host.ends_with(other))

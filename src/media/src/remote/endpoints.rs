@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest Retry-After that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
-/// The reason for the status 500 from an application without `retry_errors`.
+/// The failure reason for the status 500, if the application has `retry_errors = false`.
 const HANDLER_FAILED: &str = "HTTP status 500; see the output of the application";
 
 /// Equivalent webhook URLs, in order of preference.
@@ -48,7 +48,7 @@ impl Endpoints {
         self.urls.len()
     }
 
-    pub(super) fn down(&self) -> usize {
+    pub(super) fn down_count(&self) -> usize {
         locked(&self.health)
             .iter()
             .filter(|breaker| !breaker.is_up())
@@ -62,7 +62,7 @@ impl Endpoints {
         permits: &'a Semaphore,
     ) -> Option<(usize, SemaphorePermit<'a>)> {
         // The lock of the queue, once this event is the first in it.
-        let mut turn = None;
+        let mut queue_guard = None;
         loop {
             let permit = permits.acquire().await.ok()?;
             let now = Instant::now();
@@ -71,12 +71,13 @@ impl Endpoints {
             }
             drop(permit);
 
-            // Only the first event in the queue polls. Another also wakes up when its backoff ends.
+            // Only the first event in the queue polls. Any other waits until it is first, or until
+            // one of its backoffs ends.
             let pauses = (0..self.count()).filter_map(|endpoint| history.at(endpoint).retry_at);
             match pauses.filter(|end| *end > now).min() {
-                _ if turn.is_some() => sleep(POLL_INTERVAL).await,
-                Some(end) => turn = timeout_at(end, self.queue.lock()).await.ok(),
-                None => turn = Some(self.queue.lock().await),
+                _ if queue_guard.is_some() => sleep(POLL_INTERVAL).await,
+                Some(end) => queue_guard = timeout_at(end, self.queue.lock()).await.ok(),
+                None => queue_guard = Some(self.queue.lock().await),
             }
         }
     }
@@ -92,7 +93,7 @@ impl Endpoints {
             .filter(is_available)
             .min_by_key(|at| history.at(*at).failures)?;
 
-        health[endpoint].begin(now);
+        health[endpoint].on_attempt_start(now);
         Some(endpoint)
     }
 
@@ -127,7 +128,7 @@ impl Endpoints {
         let attempt = match result {
             Ok(Ok(response)) if response.status().is_success() => classify_response(&response),
             Ok(Ok(response)) => {
-                let response = response.map(|body| run.masked(&body).into());
+                let response = response.map(|body| run.redacted_for_log(&body).into());
                 pause = retry_after(&response);
                 error = Some(describe_response(url, &response));
 

@@ -45,7 +45,7 @@ pub(super) enum FailureKind {
     NotRunning,
     /// The application is unreachable or temporarily unavailable.
     Unavailable,
-    /// The application does not support this state version.
+    /// The application does not support the version of the call's application state.
     Misdirected,
     /// The connection broke before the response. The event may have caused that.
     ConnectionBroken,
@@ -120,7 +120,7 @@ impl CircuitBreaker {
     }
 
     /// Notes that an attempt starts. If that is a probe, the next is due after the interval.
-    pub(super) fn begin(&mut self, now: Instant) {
+    pub(super) fn on_attempt_start(&mut self, now: Instant) {
         self.next_probe = self.next_probe.map(|_| now + PROBE_INTERVAL);
     }
 
@@ -156,8 +156,9 @@ impl CircuitBreaker {
                 history.first_failure_at = Some(now);
                 history.strikes = 0;
             } else if self.last_success > history.first_failure_at {
-                // Count its first failure too. A few such events must not open the breaker for all
-                // others.
+                // Another event has succeeded since this one first failed, so this is a strike. The
+                // first failure then counts as one too. Strikes do not count against the endpoint,
+                // or a few bad events would open the breaker for all others.
                 history.strikes = history.strikes.max(1) + 1;
                 return;
             }
@@ -216,7 +217,7 @@ mod tests {
                 position: 0,
                 nonce: number.into(),
             };
-            health.begin(now);
+            health.on_attempt_start(now);
             health.record(
                 call,
                 &mut histories[usize::from(number)],

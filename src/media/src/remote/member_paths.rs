@@ -34,9 +34,9 @@ const WITNESSES_MAX: usize = 3;
 
 /// A request on an indirect path. An empty one is a ping.
 pub(crate) enum Indirect {
-    /// This member is the witness for a request to that member.
+    /// This member is the witness, and must forward the request to the member with this ID.
     To(NodeId, Bytes),
-    /// A witness has forwarded the request of that member.
+    /// A witness has forwarded a request from the member with this ID.
     From(NodeId, Bytes),
 }
 
@@ -78,7 +78,8 @@ async fn send(
         return node.query_member(to, request).await;
     };
 
-    // A member of an earlier release responds with an error in JSON.
+    // A member of an earlier release cannot forward. It responds with an error in JSON, which lacks
+    // the prefix that is checked below.
     let response = node
         .query_member(witness, encode(FORWARD, to, &request))
         .await?;
@@ -111,7 +112,8 @@ async fn search(node: Node, to: NodeId, path: watch::Sender<Path>) {
         let node = node.clone();
         let (delay, ping) = match witness {
             None => (Duration::ZERO, encode(FORWARDED, view.me.node, &[])),
-            // A path that works is kept, because each change repeats the open requests.
+            // Other witnesses are pinged later than the current one, so that a path that works is
+            // kept. Each change of path repeats the open requests.
             Some(_) if current.is_some() && witness != current => (SEARCH_AFTER, Bytes::new()),
             Some(_) => (DIRECT_LEAD, Bytes::new()),
         };
@@ -163,7 +165,7 @@ impl MemberPaths {
     }
 
     /// Starts to look for another path, because the direct link has reported an error.
-    pub(crate) fn suspect(&self, node: &Node, to: NodeId) {
+    pub(crate) fn search_for_path(&self, node: &Node, to: NodeId) {
         start_search(node, to, &self.path(node, to));
     }
 

@@ -1,5 +1,7 @@
-//! Delivers call events to webhook applications, by HTTP or to WebSocket workers on any member.
-//! Only the built-in `agent`, `conference` and `twiml` interpret events.
+//! Delivers call events to webhook applications, by HTTP or to WebSocket workers on any member. A
+//! *worker* is a process of an application that connects to a member and handles events over that
+//! connection. A *watcher* is a client that only observes events. Only the built-in modules
+//! `agent`, `conference` and `twiml` interpret events.
 //!
 //! `deliver` runs the attempts for one event within a `concurrency_limit`. It sends them to the
 //! URLs in `endpoints`, or to a worker from the `pool`, and `health` judges their outcomes.
@@ -76,10 +78,11 @@ const RESPONSE_BYTES_MAX: usize = 48 * 1024;
 pub struct RemoteApps {
     apps: BTreeMap<&'static str, Arc<RemoteApp>>,
     /// The queues of messages about workers and watchers to the other members.
-    members: ClusterSync,
-    /// The node-wide capacity for delivery runs.
+    cluster_sync: ClusterSync,
+    /// The node-wide limit on delivery *runs*. A run is one execution of the task that delivers an
+    /// event, with its retries.
     capacity: Semaphore,
-    /// Limits the signals that calls send to each other.
+    /// Limits the concurrent signals (messages) that calls send to each other.
     signals: ConcurrencyLimit,
     stream_capacity: OnceLock<Weak<dyn StreamCapacity>>,
 }
@@ -179,16 +182,18 @@ impl RemoteApp {
             .report(&self.recording_service(), Some(call), error);
     }
 
-    /// Returns an event or a response as it may be logged or shown.
-    fn shown<'a>(&self, json: &'a str) -> Cow<'a, str> {
+    /// Returns an event or a response for logs and watchers. The passwords in a TwiML application's
+    /// JSON are hidden.
+    fn without_passwords<'a>(&self, json: &'a str) -> Cow<'a, str> {
         match self.twiml {
             Some(_) => hide_passwords(json),
             None => Cow::Borrowed(json),
         }
     }
 
-    /// Returns what an error may quote of the body of one of the application's responses.
-    fn quotable<'a>(&self, body: &'a [u8]) -> &'a [u8] {
+    /// Returns the body of an application's response for an error message, or a placeholder if it
+    /// may contain a transcript that must not be logged.
+    fn quotable_body<'a>(&self, body: &'a [u8]) -> &'a [u8] {
         if self.config.speech.is_confidential() && !body.is_empty() {
             b"(hidden without `log_transcripts`)"
         } else {
@@ -219,7 +224,7 @@ impl RemoteApp {
             let load = destination.limit.load();
             stats.in_flight += load.in_flight;
             stats.waiting += load.waiting;
-            stats.urls_down += destination.endpoints.down();
+            stats.urls_down += destination.endpoints.down_count();
         }
         stats
     }
@@ -248,7 +253,7 @@ impl RemoteApps {
 
         Ok(Arc::new(Self {
             apps,
-            members: ClusterSync::default(),
+            cluster_sync: ClusterSync::default(),
             capacity: Semaphore::new(RUNS_MAX),
             signals: ConcurrencyLimit::new(RUNS_MAX),
             stream_capacity: OnceLock::new(),
@@ -313,7 +318,7 @@ impl RemoteApps {
 
     /// Returns the node, once it has started.
     pub(crate) fn node(&self) -> Option<&Node> {
-        self.members.node()
+        self.cluster_sync.node()
     }
 
     pub fn apps(&self) -> impl Iterator<Item = &Arc<RemoteApp>> {

@@ -1,8 +1,9 @@
 //! One application's pool of WebSocket workers on all members: their free slots, the events that
 //! wait for one, and the jobs in flight.
 //!
-//! A worker advertises its *slots*, which is the number of events that it handles at once. An event
-//! takes a [`Lease`] on one slot, and is then sent as a *job*.
+//! A *worker* is a process of the application that is connected to one member. It advertises its
+//! *slots*, which is the number of events that it handles at once. An event takes a [`Lease`] on
+//! one slot, and is then sent as a *job*.
 //!
 //! Each member counts only its own leases, so several may lease the same slot of a remote worker.
 //! The member to which that worker is connected decides: it takes a lease of its own for each
@@ -60,9 +61,9 @@ pub(super) struct WorkerCriteria {
     /// The worker at which the event has just failed.
     pub(super) avoid_worker: Option<u64>,
     /// If set, only this local worker is eligible, because another member has selected it.
-    pub(super) only: Option<u64>,
+    pub(super) only_worker: Option<u64>,
     /// When the event started waiting. The oldest is served first, regardless of its member.
-    pub(super) since: Instant,
+    pub(super) waiting_since: Instant,
 }
 
 #[derive(Clone)]
@@ -81,7 +82,7 @@ struct PoolWorker {
     last_used: Option<Instant>,
     /// The time of its last timeout, unless it has responded in time since.
     timed_out_at: Option<Instant>,
-    /// The same for any kind of failure.
+    /// The time of its last failure of any kind, unless a later attempt has not failed.
     failed_at: Option<Instant>,
     /// When its member last reported that other members' jobs occupy all its slots.
     full_at: Option<Instant>,
@@ -143,8 +144,8 @@ impl PoolState {
     fn choose(&self, criteria: &WorkerCriteria) -> Option<u64> {
         let eligible = self.workers.iter().filter(|(id, worker)| {
             let is_selected = criteria
-                .only
-                .is_none_or(|only| only == **id && worker.is_local());
+                .only_worker
+                .is_none_or(|only_worker| only_worker == **id && worker.is_local());
             is_selected && worker.supports(criteria.version.as_ref())
         });
 
@@ -198,7 +199,7 @@ impl WorkerPool {
     }
 
     /// Applies `change`, then assigns the free slots to waiting events.
-    fn change(&self, change: impl FnOnce(&mut PoolState)) {
+    fn update_and_assign(&self, change: impl FnOnce(&mut PoolState)) {
         let mut served = Vec::new();
         let mut state = locked(&self.state);
         change(&mut state);
@@ -233,8 +234,9 @@ impl WorkerPool {
     /// Waits for a free slot.
     pub(super) async fn lease(&self, criteria: WorkerCriteria) -> Option<Lease> {
         let (waiter, lease) = oneshot::channel();
-        self.change(|PoolState { waiting, .. }| {
-            let index = waiting.partition_point(|(other, _)| other.since <= criteria.since);
+        self.update_and_assign(|PoolState { waiting, .. }| {
+            let index =
+                waiting.partition_point(|(other, _)| other.waiting_since <= criteria.waiting_since);
             waiting.insert(index, (criteria, waiter));
         });
         lease.await.ok()
@@ -254,7 +256,7 @@ impl WorkerPool {
     }
 
     pub(super) fn set_capacity(&self, id: u64, capacity: WorkerCapacity) {
-        self.change(|state| {
+        self.update_and_assign(|state| {
             if let Some(worker) = state.workers.get_mut(&id) {
                 worker.capacity = capacity;
             }
@@ -263,7 +265,7 @@ impl WorkerPool {
 
     /// Removes a worker. Its jobs fail immediately, so that they are retried.
     pub(super) fn leave(&self, id: u64) {
-        self.change(|state| drop(state.workers.remove(&id)));
+        self.update_and_assign(|state| drop(state.workers.remove(&id)));
     }
 
     /// Returns the capacity of each local worker.
@@ -281,7 +283,7 @@ impl WorkerPool {
         member: NodeId,
         capacities: BTreeMap<u64, WorkerCapacity>,
     ) {
-        self.change(|PoolState { workers, .. }| {
+        self.update_and_assign(|PoolState { workers, .. }| {
             let is_at_member = |worker: &PoolWorker| match worker.route {
                 WorkerRoute::Remote(host) => host == member,
                 WorkerRoute::Local(_) => false,
@@ -301,11 +303,13 @@ impl WorkerPool {
         key: &EventKey,
         attempt: Option<AttemptOutcome>,
     ) -> bool {
-        let waiter = self.with(id, |worker| worker.jobs.remove(key)).flatten();
+        let waiter = self
+            .with_worker(id, |worker| worker.jobs.remove(key))
+            .flatten();
         waiter.is_some_and(|waiter| waiter.send(attempt).is_ok())
     }
 
-    fn with<T>(&self, id: u64, work: impl FnOnce(&mut PoolWorker) -> T) -> Option<T> {
+    fn with_worker<T>(&self, id: u64, work: impl FnOnce(&mut PoolWorker) -> T) -> Option<T> {
         locked(&self.state).workers.get_mut(&id).map(work)
     }
 }
@@ -315,12 +319,12 @@ impl Lease {
     pub(super) async fn send(
         mut self,
         mut job: WorkerJob,
-        members: &ClusterSync,
+        cluster_sync: &ClusterSync,
     ) -> Option<AttemptOutcome> {
         let (waiter, result) = oneshot::channel();
         self.key = Some(job.key.clone());
         // The worker may have left, or have changed its versions, since it was leased.
-        let route = self.pool.with(self.worker, |worker| {
+        let route = self.pool.with_worker(self.worker, |worker| {
             if !worker.supports(job.version.as_ref()) {
                 return None;
             }
@@ -334,7 +338,7 @@ impl Lease {
             WorkerRoute::Local(events) => events.try_send(job.body).is_ok(),
             WorkerRoute::Remote(member) => {
                 time_limit += 3 * SLOT_WAIT; // That member's timeout should fire first.
-                members.send(
+                cluster_sync.send(
                     member,
                     &SyncMessage::Job {
                         app: self.pool.app.into(),
@@ -358,7 +362,7 @@ impl Lease {
             Ok(Ok(None)) => {
                 let full_at = Some(Instant::now());
                 self.pool
-                    .with(self.worker, |worker| worker.full_at = full_at);
+                    .with_worker(self.worker, |worker| worker.full_at = full_at);
                 return None;
             }
             Ok(Err(_)) => {
@@ -372,7 +376,7 @@ impl Lease {
         let timed_out_at =
             matches!(attempt, AttemptOutcome::Failed(FailureKind::Timeout, _)).then(Instant::now);
         let failed_at = matches!(attempt, AttemptOutcome::Failed(..)).then(Instant::now);
-        self.pool.with(self.worker, |worker| {
+        self.pool.with_worker(self.worker, |worker| {
             worker.timed_out_at = timed_out_at;
             worker.failed_at = failed_at;
         });
@@ -382,12 +386,13 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.pool.change(|state| {
+        self.pool.update_and_assign(|state| {
             let Some(worker) = state.workers.get_mut(&self.worker) else {
                 return;
             };
             worker.leases = worker.leases.saturating_sub(1);
-            // A successor may have sent the same event again.
+            // A later lease may have sent the same event again. Its entry is still open, and must
+            // stay.
             if let Some(key) = &self.key
                 && worker.jobs.get(key).is_some_and(oneshot::Sender::is_closed)
             {
@@ -415,18 +420,18 @@ mod tests {
                 .capacity
                 .slots = 1;
         }
-        let since = Instant::now();
+        let waiting_since = Instant::now();
         let criteria = WorkerCriteria {
             version: None,
             avoid_worker: None,
-            only: None,
-            since,
+            only_worker: None,
+            waiting_since,
         };
         assert_eq!(state.choose(&criteria), Some(1));
         state
             .workers
             .entry(1)
-            .and_modify(|worker| worker.failed_at = Some(since));
+            .and_modify(|worker| worker.failed_at = Some(waiting_since));
         assert_eq!(state.choose(&criteria), Some(2));
     }
 }

@@ -20,7 +20,7 @@ const STANDARD_PREFIX: &str = "whsec_";
 pub(super) struct Secrets(Arc<[Secret]>);
 
 struct Secret {
-    /// The key for `Callring-Signature`, which is the text of the secret.
+    /// The key for `Callring-Signature`. It is the text of the secret, without Base64 decoding.
     text: Key,
     /// The key for `webhook-signature`.
     standard: Key,
@@ -133,17 +133,17 @@ impl Secrets {
         let random = || format!("{:016x}", getrandom::u64().unwrap_or(time));
         let id = id.map_or_else(|| random() + &random(), str::to_owned);
 
-        let mut own = vec![format!("t={time}")];
+        let mut callring_parts = vec![format!("t={time}")];
         let mut standard = Vec::new();
         for secret in self.0.iter() {
             let tag = mac(&secret.text, &format!("{time}."), body);
-            own.push(format!("v1={}", HEXLOWER.encode(tag.as_ref())));
+            callring_parts.push(format!("v1={}", HEXLOWER.encode(tag.as_ref())));
             let tag = mac(&secret.standard, &format!("{id}.{time}."), body);
             standard.push(format!("v1,{}", BASE64.encode(tag.as_ref())));
         }
 
         vec![
-            ("callring-signature".into(), own.join(", ")),
+            ("callring-signature".into(), callring_parts.join(", ")),
             ("webhook-id".into(), id),
             ("webhook-timestamp".into(), time.to_string()),
             ("webhook-signature".into(), standard.join(" ")),

@@ -11,7 +11,8 @@ use super::health::{AttemptOutcome, FailureKind};
 pub struct DeliveryCounters {
     /// The attempts, by outcome.
     pub tries: BTreeMap<&'static str, u64>,
-    /// The results of delivery runs, by outcome.
+    /// The results of the tasks that deliver events, by outcome. One task can make several
+    /// attempts.
     pub events: BTreeMap<&'static str, u64>,
     /// The total duration of the successful attempts.
     pub(crate) response_time: Duration,
@@ -27,14 +28,14 @@ pub(crate) struct SpeechCounters {
     pub(crate) time: Duration,
 }
 
-/// The connections to bots, by cause.
+/// The WebSocket connections of audio streams to their external servers (*bots*), by cause.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConnectionCounters {
     /// The first connections of streams.
     pub(crate) new: u64,
-    /// Those after the loss of a bot's connection.
+    /// The connections that were made after a bot's connection was lost.
     pub(crate) bot_lost: u64,
-    /// Those after the loss of a stream's host.
+    /// The connections that were made after the member that hosted the stream was lost.
     pub(crate) node_lost: u64,
 }
 
@@ -47,7 +48,7 @@ pub(crate) struct StreamCounters {
     /// The messages from bots that were invalid or exceeded the queue.
     pub(crate) ignored: usize,
     pub(crate) rooms: usize,
-    /// They are among the `open` streams.
+    /// The participants of rooms. Each also counts as an `open` stream.
     pub(crate) participants: usize,
     pub(crate) rejected_participants: usize,
 }

@@ -1,4 +1,5 @@
-//! Parses and validates the stream settings in `[app.NAME]`.
+//! Parses and validates the settings of audio streams in `[app.NAME]`. A stream exchanges a call's
+//! audio with a *bot*, which is an external WebSocket server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,11 +16,15 @@ const STREAMS_MAX: u64 = 20_000;
 /// For how long a bot may send nothing, unless `timeout_ms` is set.
 const QUIET_DEFAULT: Duration = Duration::from_secs(60);
 
-/// What happens when a connection ends without a close frame, and its server keeps accepting.
+/// What happens when a connection ends without a close frame, and the bot's server still accepts
+/// connections.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum OnDisconnect {
+    /// The stream connects again.
     Resume,
+    /// The stream connects again, unless the previous connection ended in the same way.
     ResumeOnce,
+    /// The stream ends.
     End,
 }
 
@@ -55,7 +60,7 @@ pub struct StreamConfig {
     pub(crate) quiet_max: Duration,
 }
 
-/// The same settings as written.
+/// The settings of [`StreamConfig`] as written.
 #[derive(Clone, Debug)]
 pub(super) struct RawStreams {
     pub(super) urls: Vec<Sourced<String>>,

@@ -1,6 +1,6 @@
-//! Streams events and their responses to watchers as server-sent events. A slow watcher misses
-//! events, and never delays a call. Application state, transcripts and secret digits are never
-//! included.
+//! Streams an application's events and its responses to *watchers*, which are API clients that only
+//! observe, as server-sent events. A slow watcher misses events, and never delays a call.
+//! Application state, transcripts and secret digits are never included.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -50,7 +50,7 @@ impl RemoteApps {
 
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         all.push(sender.downgrade());
-        self.members.changed.notify_one();
+        self.cluster_sync.changed.notify_one();
         Some((sender, events))
     }
 
@@ -71,7 +71,11 @@ impl RemoteApps {
             && let Some(data) = redacted_event(delivery, outcome)
         {
             let data = data.to_string();
-            let text = format!("id: {call}/{}\ndata: {}\n\n", delivery.n, app.shown(&data));
+            let text = format!(
+                "id: {call}/{}\ndata: {}\n\n",
+                delivery.n,
+                app.without_passwords(&data)
+            );
             app.watchers.broadcast(&text.clone().into());
 
             let message = SyncMessage::WatchedEvent {
@@ -79,7 +83,7 @@ impl RemoteApps {
                 text,
             };
             for member in members {
-                self.members.send(member, &message);
+                self.cluster_sync.send(member, &message);
             }
         }
     }

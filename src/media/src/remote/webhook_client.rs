@@ -20,7 +20,7 @@ pub struct WebhookClient {
     pub client: Client,
     pub(super) secrets: Mutex<Secrets>,
     /// The URLs in the application's settings.
-    own_urls: Vec<Url>,
+    configured_urls: Vec<Url>,
 }
 
 /// Returns the Authorization header for `USER:PASSWORD`.
@@ -52,7 +52,7 @@ impl WebhookClient {
         config.speech.check_keys()?;
 
         let others = [&config.cdr, &config.recordings, &config.tts_url];
-        let own_urls = config
+        let configured_urls = config
             .urls
             .iter()
             .chain(others.into_iter().flatten())
@@ -62,19 +62,20 @@ impl WebhookClient {
         Ok(Self {
             client: client.with_settings(settings),
             secrets: Mutex::new(Secrets::read(config)?),
-            own_urls: own_urls.cloned().collect(),
+            configured_urls: configured_urls.cloned().collect(),
         })
     }
 
-    /// Returns the header fields of a WebSocket upgrade request to `url`, which is written `text`.
-    /// The rule of [`WebhookClient::get`] applies to Authorization.
+    /// Returns the header fields of a WebSocket upgrade request to `url`. `text` is that URL as it
+    /// was written, which is what gets signed. Authorization is added under the same condition as
+    /// in [`WebhookClient::get`].
     pub(crate) fn upgrade_headers(&self, url: &Url, text: &str) -> Vec<(String, String)> {
         let secrets = locked(&self.secrets).clone();
         let settings = self.client.settings();
         let mut headers = secrets.sign(None, wall().as_secs(), text.as_bytes());
         headers.extend(secrets.sign_as_twilio(text));
 
-        let authorization = settings.authorization(url, Some(&self.own_urls));
+        let authorization = settings.authorization(url, Some(&self.configured_urls));
         headers.extend(authorization.map(|value| ("authorization".into(), value.into())));
         headers.push((
             "user-agent".into(),
@@ -120,7 +121,7 @@ impl WebhookClient {
             body: body.unwrap_or_default().into(),
         };
         self.client
-            .exchange_once((method, url), &self.own_urls, content, DOCUMENT_MAX)
+            .exchange_once((method, url), &self.configured_urls, content, DOCUMENT_MAX)
             .await
     }
 
@@ -151,7 +152,7 @@ impl WebhookClient {
         max_bytes: usize,
     ) -> Result<Response<Bytes>, HttpError> {
         let target = (Method::GET, url);
-        let own = Some(&*self.own_urls);
+        let own = Some(&*self.configured_urls);
         let content = &mut || Content::new(headers, Bytes::new());
         self.client.exchange(target, own, content, max_bytes).await
     }

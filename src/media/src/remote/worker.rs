@@ -1,5 +1,7 @@
-//! The WebSocket connection of one worker, after the handshake. It sends events, and receives
-//! capacity advertisements and responses.
+//! The WebSocket connection of one *worker*, after the handshake. A worker is a process of an
+//! application that connects to a node to handle call events. The node sends events, and receives
+//! the responses. The worker also advertises its *slots*, the number of events that it handles at
+//! once.
 //!
 //! The WebSocket library is synchronous, so it works on memory buffers, and
 //! `WorkerConnection::run` moves the bytes between those and the socket. While the worker does not
@@ -143,7 +145,8 @@ impl WorkerConnection {
             };
 
             tokio::select! {
-                // Stop reading from a worker that does not read, or `stale` replies would pile up.
+                // Stop reading from a worker that does not read. Each late response causes a
+                // `stale` message to the worker, and those would pile up.
                 read = reader.read_buf(incoming), if unwritten < MESSAGE_BYTES_MAX => {
                     unanswered_pings = 0;
                     let read = read.ok().filter(|count| *count > 0).ok_or(BROKEN);
@@ -173,7 +176,7 @@ impl WorkerConnection {
     }
 
     fn send(&mut self, message: Message) {
-        let _ = self.socket.send(message); // Writing to the pipe cannot fail.
+        let _ = self.socket.send(message); // Writing to the buffer cannot fail.
     }
 
     /// Processes all complete messages that have been received.
@@ -221,7 +224,7 @@ impl WorkerConnection {
         }
 
         self.app.pool.set_capacity(self.id, self.capacity.clone());
-        self.apps.members.changed.notify_one();
+        self.apps.cluster_sync.changed.notify_one();
         Ok(())
     }
 
@@ -243,6 +246,6 @@ impl WorkerConnection {
 impl Drop for WorkerConnection {
     fn drop(&mut self) {
         self.app.pool.leave(self.id);
-        self.apps.members.changed.notify_one();
+        self.apps.cluster_sync.changed.notify_one();
     }
 }

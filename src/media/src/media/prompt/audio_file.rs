@@ -1,7 +1,9 @@
-//! Converts a WAV or MP3 file to G.711, which every tested engine plays evenly.
+//! Converts a WAV or MP3 file to G.711, which every tested version of the media engine (rtpengine)
+//! plays at an even pace.
 //!
 //! rtpengine 10.5 sends a WAV file in bursts, 12.5 cannot decode MP3, and 26.0 plays MP3 at the
-//! wrong speed. An engine would also accept a playlist, and open the files and URLs in it.
+//! wrong speed. Passing a file on unconverted would also be unsafe: an engine accepts a playlist,
+//! and opens the files and URLs in it.
 
 use std::io::Cursor;
 use std::ops::RangeInclusive;
@@ -18,7 +20,7 @@ use super::wav::{self, Wav};
 use crate::audio::pcm::{self, RATE};
 
 const RATES: RangeInclusive<u32> = 4_000..=384_000;
-/// Two hours.
+/// The most samples that are decoded from an MP3 file: two hours.
 const SAMPLES_MAX: usize = 2 * 3_600 * RATE as usize;
 /// Concatenated MP3 files may differ in their sample rate. Each change needs a new filter.
 const RATE_CHANGES_MAX: usize = 1_000;
@@ -324,11 +326,15 @@ mod tests {
     #[test]
     fn mp3_conversion_is_bounded() {
         let frame = |header: [u8; 4], size: usize| [&header[..], &vec![0; size - 4]].concat();
-        let (one, other) = (
+        let (at_24_khz, at_22_khz) = (
             frame([0xff, 0xf3, 0x14, 0xc0], 24),
             frame([0xff, 0xf3, 0x10, 0xc0], 26),
         );
-        let file = [one.repeat(3), [other, one].concat().repeat(600)].concat();
+        let file = [
+            at_24_khz.repeat(3),
+            [at_22_khz, at_24_khz].concat().repeat(600),
+        ]
+        .concat();
         let cancelled = AudioFile::convert(&file.clone().into(), &|| false);
         assert!(cancelled.unwrap_err().contains("cancelled"));
         assert!(

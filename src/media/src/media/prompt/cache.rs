@@ -4,9 +4,9 @@
 //! the same load. An expired entry is loaded again, with its entity tag. If the file is unchanged,
 //! the previous conversion is kept.
 //!
-//! A server can forbid reuse with `Cache-Control`. Such a prompt is loaded for each call into the
-//! call's *own* entry, whose [`Key`] includes the call. That entry is kept only until the call
-//! plays it.
+//! A server can forbid reuse with `Cache-Control`. Such a prompt is loaded for each call into a
+//! *per-call* entry, whose [`Key`] includes the call. That entry is kept only until the call plays
+//! it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -31,15 +31,15 @@ const BYTES_MAX: usize = 128 << 20;
 const ENTRIES_MAX: usize = 1_024;
 /// How long a file or URL is used before it is loaded again.
 const FILE_TTL: Duration = Duration::from_secs(10);
-/// The same for synthesised speech.
+/// How long synthesised speech is used before it is requested again.
 const SPEECH_TTL: Duration = Duration::from_hours(1);
 /// Limits the concurrent conversions, each of which occupies a core. Files from `LARGE_BYTES` take
 /// seconds, and have their own limit.
 static CONVERSIONS: Semaphore = Semaphore::const_new(4);
 static LARGE_CONVERSIONS: Semaphore = Semaphore::const_new(2);
 const LARGE_BYTES: usize = 1 << 20;
-/// The time for loading and converting a prompt. It is below the 15 s of a media step, so that the
-/// step fails with the cause and is not repeated.
+/// The time for loading and converting a prompt. It is below the 15 s limit of the task that plays
+/// the prompt, so that the task fails with the cause and is not repeated.
 const TIME_LIMIT: Duration = Duration::from_secs(13);
 
 /// A converted prompt.
@@ -179,18 +179,23 @@ impl Entry {
     }
 }
 
-/// The shared entry of a prompt that is not reusable is never played. It is the previous version
-/// for the next load, which then needs no conversion.
+/// All cached prompts.
+///
+/// A prompt that is not reusable still has a shared entry, which is never played. The next load
+/// uses it as the previous version, and needs no conversion if the file is unchanged.
 #[derive(Default)]
 struct Entries(HashMap<Key, Entry>);
 
 impl Entries {
-    /// Returns a call's `own` key if the prompt is not reusable, or else the shared key.
-    fn select(&self, own: &Key) -> Key {
-        let shared = own.shared();
-        let known = self.0.get(&shared).and_then(Entry::prompt);
-        if self.0.contains_key(own) || known.is_some_and(|prompt| !prompt.is_reusable()) {
-            own.clone()
+    /// Returns the `per_call` key if it has an entry or the prompt is not reusable, or else the
+    /// shared key.
+    fn select(&self, per_call: &Key) -> Key {
+        let shared = per_call.shared();
+        let shared_prompt = self.0.get(&shared).and_then(Entry::prompt);
+        if self.0.contains_key(per_call)
+            || shared_prompt.is_some_and(|prompt| !prompt.is_reusable())
+        {
+            per_call.clone()
         } else {
             shared
         }
@@ -198,7 +203,7 @@ impl Entries {
 
     /// Returns the load of the entry `key`, and the prompt that the shared entry had until now. An
     /// entry that is missing, has failed or has expired gets a new load, which has not started yet.
-    fn load(&mut self, key: &Key, now: Instant) -> (Load, Option<Prompt>) {
+    fn get_or_renew(&mut self, key: &Key, now: Instant) -> (Load, Option<Prompt>) {
         let previous = self.0.get(&key.shared()).and_then(Entry::prompt).cloned();
         let new = || Entry::new(&key.name, now);
         let entry = self.0.entry(key.clone()).or_insert_with(new);
@@ -214,35 +219,37 @@ impl Entries {
         (entry.load.clone(), previous)
     }
 
-    /// Notes that the load of the entry `key`, for the call with the key `own`, has finished.
-    fn on_loaded(&mut self, key: &Key, own: &Key, prompt: &Prompt) {
+    /// Notes that the load of the entry `key` has finished. `per_call` is the per-call key of the
+    /// call that requested the load, and may equal `key`.
+    fn on_loaded(&mut self, key: &Key, per_call: &Key, prompt: &Prompt) {
         let Some(entry) = self.0.get_mut(key) else {
             return;
         };
 
-        // However long it took, the call that waits for it must find it.
+        // The entry must not have expired during a slow load, because the waiting call has yet to
+        // play it.
         let now = Instant::now();
         entry.expires_at = entry.expires_at.max(now + FILE_TTL);
         let expires_at = entry.expires_at;
 
         // A prompt with a short `max_age` gets two entries: the shared one expires with that age,
-        // and the call's own lasts until the call plays it.
+        // and the per-call one lasts until the call plays it.
         let short_max_age = prompt.max_age.filter(|max_age| *max_age < FILE_TTL);
-        let is_own_entry = key == own;
+        let is_per_call_entry = key == per_call;
         match short_max_age {
             // A configured file belongs to no call, and needs no second entry.
-            _ if is_own_entry && own.call.is_none() => {}
-            Some(max_age) if is_own_entry => {
+            _ if is_per_call_entry && per_call.call.is_none() => {}
+            Some(max_age) if is_per_call_entry => {
                 self.0
                     .insert(key.shared(), Entry::loaded(prompt, now + max_age));
             }
             Some(max_age) => {
                 entry.expires_at = now + max_age;
                 self.0
-                    .insert(own.clone(), Entry::loaded(prompt, expires_at));
+                    .insert(per_call.clone(), Entry::loaded(prompt, expires_at));
             }
             // The server now permits reuse, so other calls may share this load.
-            None if is_own_entry => {
+            None if is_per_call_entry => {
                 self.0
                     .insert(key.shared(), Entry::loaded(prompt, expires_at));
             }
@@ -257,7 +264,7 @@ pub(in crate::media) struct PromptCache {
     requests: RequestLimits,
 }
 
-fn own_key(app: &RemoteApp, call: CallId, name: &str) -> Key {
+fn per_call_key(app: &RemoteApp, call: CallId, name: &str) -> Key {
     Key::new(app.config.settings.name, name, Some(call))
 }
 
@@ -271,7 +278,7 @@ impl PromptCache {
     ) -> Result<Prompt, String> {
         let source = |etag: Option<String>| async move {
             if let Some(twiml) = &app.twiml
-                && let Some(audio) = twiml.own_prompt(name).await
+                && let Some(audio) = twiml.recording_as_prompt(name).await
             {
                 return audio
                     .map(Source::from)
@@ -288,46 +295,56 @@ impl PromptCache {
             .await
         };
 
-        let own = own_key(app, call, name);
+        let per_call = per_call_key(app, call, name);
         let log_name = display_name(&app.config, name);
-        let key = locked(&self.entries).select(&own);
-        let prompt = self.get_or_load(&key, &own, &log_name, &source).await?;
+        let key = locked(&self.entries).select(&per_call);
+        let prompt = self
+            .get_or_load(&key, &per_call, &log_name, &source)
+            .await?;
 
-        if key == own || prompt.is_reusable() {
+        if key == per_call || prompt.is_reusable() {
             Ok(prompt)
         } else {
             // The server forbids reuse, and the shared load may have been another call's request.
-            self.get_or_load(&own, &own, &log_name, &source).await
+            self.get_or_load(&per_call, &per_call, &log_name, &source)
+                .await
         }
     }
 
-    /// Like `load`, for a prompt that is played at once.
-    pub(super) async fn take(
+    /// Like `load`, for a prompt that is played at once. It removes the call's per-call entry.
+    pub(super) async fn load_for_playing(
         &self,
         app: &RemoteApp,
         call: CallId,
         name: &str,
     ) -> Result<AudioFile, String> {
         let prompt = self.load(app, call, name).await?;
-        locked(&self.entries).0.remove(&own_key(app, call, name));
+        locked(&self.entries)
+            .0
+            .remove(&per_call_key(app, call, name));
         Ok(prompt.audio)
     }
 
-    /// Like `take`, and decodes the prompt.
+    /// Like `load_for_playing`, and decodes the prompt.
     pub(in crate::media) async fn samples(
         &self,
         app: &RemoteApp,
         call: CallId,
         name: &str,
     ) -> Result<Vec<i16>, String> {
-        let audio = self.take(app, call, name).await?;
+        let audio = self.load_for_playing(app, call, name).await?;
         crate::util::blocking(move || Ok::<_, String>(audio.samples())).await
     }
 
     /// Returns a prompt if it is loaded and has not expired.
-    pub(super) fn get(&self, app: &RemoteApp, call: CallId, name: &str) -> Option<Prompt> {
+    pub(super) fn get_if_loaded(
+        &self,
+        app: &RemoteApp,
+        call: CallId,
+        name: &str,
+    ) -> Option<Prompt> {
         let mut entries = locked(&self.entries);
-        let key = entries.select(&own_key(app, call, name));
+        let key = entries.select(&per_call_key(app, call, name));
         let entry = entries.0.get_mut(&key)?;
         entry.used_at = Instant::now();
 
@@ -340,20 +357,20 @@ impl PromptCache {
     /// Notes that a call plays a prompt now.
     pub(super) fn on_playing(&self, app: &RemoteApp, call: CallId, name: &str) {
         let mut entries = locked(&self.entries);
-        let own = own_key(app, call, name);
-        entries.0.remove(&own);
-        if let Some(entry) = entries.0.get_mut(&own.shared()) {
+        let per_call = per_call_key(app, call, name);
+        entries.0.remove(&per_call);
+        if let Some(entry) = entries.0.get_mut(&per_call.shared()) {
             entry.is_played = true;
         }
     }
 
-    /// Keeps a prompt that has not been played for a call that needs it after this `delay`. Creates
-    /// its entry if it is about to be loaded.
+    /// Extends the life of a prompt that has not been played yet, because a call will need it after
+    /// `delay`. It creates the entry if the prompt is about to be loaded.
     pub(super) fn reserve(&self, app: &RemoteApp, call: CallId, name: &str, delay: Duration) {
         let mut entries = locked(&self.entries);
         let now = Instant::now();
-        let key = entries.select(&own_key(app, call, name));
-        entries.load(&key, now); // This creates or renews the entry.
+        let key = entries.select(&per_call_key(app, call, name));
+        entries.get_or_renew(&key, now);
 
         let has_short_max_age = |prompt: &Prompt| {
             key.call.is_none() && prompt.max_age.is_some_and(|age| age < FILE_TTL)
@@ -366,7 +383,7 @@ impl PromptCache {
         }
     }
 
-    /// Drops what has been loaded ahead for one call alone, because its prompts have been stopped.
+    /// Drops the call's per-call entries, because its prompts have been stopped.
     pub(in crate::media) fn on_stopped(&self, call: CallId) {
         locked(&self.entries)
             .0
@@ -385,11 +402,11 @@ impl PromptCache {
     async fn get_or_load<F: Future<Output = Result<Source, String>>>(
         &self,
         key: &Key,
-        own: &Key,
+        per_call: &Key,
         log_name: &str,
         source: &impl Fn(Option<String>) -> F,
     ) -> Result<Prompt, String> {
-        let (current, previous) = locked(&self.entries).load(key, Instant::now());
+        let (current, previous) = locked(&self.entries).get_or_renew(key, Instant::now());
 
         let init = || async move {
             let deadline = Instant::now() + TIME_LIMIT;
@@ -403,7 +420,7 @@ impl PromptCache {
             });
 
             let prompt = converted.map_err(|error| format!("{log_name}: {error}"))?;
-            locked(&self.entries).on_loaded(key, own, &prompt);
+            locked(&self.entries).on_loaded(key, per_call, &prompt);
             Ok(prompt)
         };
 
@@ -432,7 +449,7 @@ mod tests {
     use crate::audio::pcm::wav;
 
     fn entry(cache: &PromptCache, name: &str, now: Instant) -> (Load, Option<Prompt>) {
-        locked(&cache.entries).load(&Key::new("a", name, None), now)
+        locked(&cache.entries).get_or_renew(&Key::new("a", name, None), now)
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Loads prompts in the background, so that no media step waits for a slow server.
+//! Loads prompts in the background, so that no *step* (media operation of a call) waits for a slow
+//! server.
 //!
 //! A step waits only [`STEP_WAIT`] for its prompt. If that is not enough, the load continues and
 //! the call waits for it in a separate task, [`await_any`]. A step also starts loading the prompts
@@ -22,7 +23,7 @@ use crate::util::spawn;
 const STEP_WAIT: Duration = Duration::from_millis(30);
 
 /// Starts the loads, which continue if the receiver is dropped. Each result has its name's index.
-fn start<'a>(
+fn start_loads<'a>(
     cache: &Arc<PromptCache>,
     app: &Arc<RemoteApp>,
     call: CallId,
@@ -45,7 +46,7 @@ pub(in crate::media) async fn audio(
     call: CallId,
     name: String,
 ) -> Result<AudioFile, String> {
-    cache.take(&app, call, &name).await
+    cache.load_for_playing(&app, call, &name).await
 }
 
 /// The state of the prompt that a step must play.
@@ -64,12 +65,13 @@ pub(in crate::media) async fn for_step(
     options: &StepOptions,
 ) -> Result<StepPrompt, String> {
     let upcoming = options.upcoming.as_deref();
-    let prompt = match (cache.get(app, call, name), upcoming) {
+    let prompt = match (cache.get_if_loaded(app, call, name), upcoming) {
         (Some(prompt), _) => Some(prompt),
-        // An earlier release has started the step, and expects it to wait.
+        // A step without `upcoming` was started by an earlier release, which expects the step to
+        // wait for the load.
         (None, None) => Some(cache.load(app, call, name).await?),
         (None, Some(_)) => {
-            let mut results = start(cache, app, call, std::iter::once(name));
+            let mut results = start_loads(cache, app, call, std::iter::once(name));
             let loaded = timeout(STEP_WAIT, results.recv()).await.ok().flatten();
             loaded.map(|(_, result)| result).transpose()?
         }
@@ -84,8 +86,8 @@ pub(in crate::media) async fn for_step(
         }
     }
 
-    let missing = upcoming.filter(|next| cache.get(app, call, next).is_none());
-    start(cache, app, call, missing);
+    let missing = upcoming.filter(|next| cache.get_if_loaded(app, call, next).is_none());
+    start_loads(cache, app, call, missing);
 
     Ok(match prompt {
         Some(prompt) => StepPrompt::Ready(prompt.audio),
@@ -93,7 +95,8 @@ pub(in crate::media) async fn for_step(
     })
 }
 
-/// Runs the task [`LOAD_PROMPT`](callring_apps::media_commands::LOAD_PROMPT).
+/// Runs the task [`LOAD_PROMPT`](callring_apps::media_commands::LOAD_PROMPT). It returns the index
+/// and the result of the first of its prompts whose load ends.
 pub(in crate::media) async fn await_any(
     cache: Arc<PromptCache>,
     apps: Arc<RemoteApps>,
@@ -102,7 +105,7 @@ pub(in crate::media) async fn await_any(
     let (app, names): PromptLoad = postcard::from_bytes(&run.task.payload)?;
     let app = apps.app(&app).ok_or("no such application on this node")?;
 
-    let mut results = start(&cache, app, run.key, names.iter().map(String::as_str));
+    let mut results = start_loads(&cache, app, run.key, names.iter().map(String::as_str));
     let (index, result) = results.recv().await.ok_or("no prompt is loading")?;
     if let Err(reason) = &result {
         app.prompt_failed(run.key, &display_name(&app.config, &names[index]), reason);

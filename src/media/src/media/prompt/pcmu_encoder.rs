@@ -16,19 +16,16 @@ const HALF_WIDTH: u32 = 16;
 const PHASES: u32 = 64;
 
 /// Keeps eight partial sums, because the compiler may not reorder one sum to vectorise it.
-fn dot_product(one: &[f32], other: &[f32]) -> f32 {
-    let (chunks, rest) = one.as_chunks::<8>();
-    let (other_chunks, other_rest) = other.as_chunks::<8>();
+fn dot_product(samples: &[f32], taps: &[f32]) -> f32 {
+    let (chunks, rest) = samples.as_chunks::<8>();
+    let (tap_chunks, tap_rest) = taps.as_chunks::<8>();
 
     let mut sums = [0.0; 8];
-    for (chunk, other_chunk) in chunks.iter().zip(other_chunks) {
-        sums = std::array::from_fn(|index| sums[index] + chunk[index] * other_chunk[index]);
+    for (chunk, tap_chunk) in chunks.iter().zip(tap_chunks) {
+        sums = std::array::from_fn(|index| sums[index] + chunk[index] * tap_chunk[index]);
     }
 
-    let products = rest
-        .iter()
-        .zip(other_rest)
-        .map(|(left, right)| left * right);
+    let products = rest.iter().zip(tap_rest).map(|(left, right)| left * right);
     products.chain(sums).sum()
 }
 

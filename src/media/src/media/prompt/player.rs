@@ -1,12 +1,14 @@
-//! Plays a prompt on an engine.
+//! Plays a prompt on a media engine (rtpengine).
 //!
-//! The audio is sent inside `play media` commands, so a long prompt is cut into
-//! [`Segment`]s of one datagram each. The media step sends the first. A background task, called a
+//! The audio is sent inside `play media` commands, so a long prompt is cut into [`Segment`]s of one
+//! datagram each. The task that starts the prompt sends the first. A background task, called a
 //! *feed*, sends each of the others when the engine is about to need it.
 //!
-//! Each start or stop of a prompt gives the endpoint's tag a new label on the engine, and a feed
-//! ends when it finds another label. That fences an owner that was replaced while it was cut off or
-//! paused, and lets a last survivor continue.
+//! A *tag* is the engine's name for one party of a call. Each start or stop of a prompt gives the
+//! endpoint's tag a new *label* on the engine, and a feed ends when it finds another label there. A
+//! member that has lost the call while it was cut off or paused therefore stops when the new owner
+//! plays or stops a prompt. The check needs only the engine, so the last surviving member can still
+//! continue its prompts.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -25,7 +27,8 @@ use crate::media::{Engine, EngineSession, MediaError, locked};
 use crate::node::Node;
 use crate::util::spawn;
 
-/// The time for which a step retransmits the first segment. It is below the 15 s of a step.
+/// The time for which the first segment is retransmitted. It is below the 15 s limit of the task
+/// that starts the prompt.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// A feed checks the label this long, plus a round trip, before a segment is due.
 const CHECK_LEAD: Duration = Duration::from_millis(100);
@@ -33,7 +36,8 @@ const CHECK_LEAD: Duration = Duration::from_millis(100);
 const CHECK_VALIDITY: Duration = Duration::from_secs(1);
 /// The interval of checks while the engine is down or the endpoint has the call on hold.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The delay that a feed recovers at one boundary. A whole frame would cut off a packet.
+/// The most delay that a late feed recovers at one *boundary*, where one segment replaces the
+/// previous one. Recovering a whole frame would cut off a packet.
 const CATCH_UP: Duration = Duration::from_millis(5);
 
 /// This member's feeds on one engine, by call and tag. A message on its channel ends a feed.
@@ -68,7 +72,7 @@ pub(in crate::media) async fn stop(
 pub(in crate::media) enum Playback {
     /// The engine has the audio up to its end.
     Complete,
-    /// A feed sends further segments, which a successor must continue.
+    /// A feed sends further segments, which a member that takes the call over must continue.
     Segmented,
 }
 
@@ -168,8 +172,8 @@ impl Player {
         }
     }
 
-    /// Also ends the feed when `node` gives up the call. An owner of release 2c442610 or earlier
-    /// sets no label.
+    /// Also ends the feed when `node` no longer owns the call. The label alone is not enough,
+    /// because a new owner that runs release 2c442610 or earlier sets none.
     pub(in crate::media) fn while_owned_by(self, node: Option<Node>) -> Self {
         Self { node, ..self }
     }
@@ -247,7 +251,8 @@ impl Player {
         if let SendOutcome::Started(_) = outcome
             && let Some(fields) = self.command.as_object_mut()
         {
-            // A later segment must not overwrite the label of a successor.
+            // Only the first segment sets the label. A later one could overwrite the label of a new
+            // owner.
             fields.remove("set-label");
             self.cookie = self.engine.ng.new_cookie();
         }
@@ -317,8 +322,9 @@ impl Player {
                 },
                 // The next iteration tries again.
                 Ok(SendOutcome::TimedOut) => {}
-                // A hold, a hang-up or a stall of the engine may have begun since the check.
-                Err(error) => match self.check().await? {
+                // The command may have failed because of a hold, a hang-up or a stall of the engine
+                // since the last check. It is an error only if the tag is still ready.
+                Err(error) => match self.query_tag_state().await? {
                     TagState::Ready => return Err(error),
                     TagState::Unavailable | TagState::Replaced => {
                         self.cookie = self.engine.ng.new_cookie();
@@ -334,7 +340,7 @@ impl Player {
 
         while Instant::now() < schedule.end {
             let checked_at = Instant::now();
-            match self.check().await? {
+            match self.query_tag_state().await? {
                 TagState::Replaced => break,
                 TagState::Unavailable => sleep(CHECK_INTERVAL).await,
                 TagState::Ready => {
@@ -349,7 +355,7 @@ impl Player {
     }
 
     /// Queries whether this player may still send to its tag.
-    async fn check(&self) -> Result<TagState, MediaError> {
+    async fn query_tag_state(&self) -> Result<TagState, MediaError> {
         if let Some(node) = &self.node
             && let Ok(CallRole::Replica | CallRole::Absent) =
                 timeout(CHECK_LEAD / 2, role_for(node, self.key)).await

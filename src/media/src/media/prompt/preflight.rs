@@ -30,8 +30,8 @@ pub async fn check(subject: &str, app: &RemoteConfig, client: &WebhookClient) ->
     }
     let is_limited = files.len() >= FILES_MAX;
 
-    let known: BTreeSet<String> = prompts.iter().map(|(_, name)| name.clone()).collect();
-    files.retain(|name| !known.contains(name));
+    let configured_names: BTreeSet<String> = prompts.iter().map(|(_, name)| name.clone()).collect();
+    files.retain(|name| !configured_names.contains(name));
     prompts.extend(files.into_iter().map(|name| ("sounds", name)));
 
     let mut findings = Vec::new();
@@ -104,7 +104,7 @@ fn find_files(sounds: &Path, within: &Path, names: &mut Vec<String>) {
         let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
         if names.len() >= FILES_MAX {
             return;
-        } else if AUDIO_EXTENSIONS.split(' ').any(|known| extension == known) {
+        } else if AUDIO_EXTENSIONS.split(' ').any(|audio| extension == audio) {
             names.push(path.to_string_lossy().into_owned());
         } else if path.iter().count() < DEPTH_MAX {
             find_files(sounds, &path, names);

@@ -1,4 +1,5 @@
-//! Cuts a prompt into overlapping segments, each of which fits into one ng datagram.
+//! Cuts a prompt into overlapping segments, each of which fits into one command datagram for the
+//! media engine (rtpengine).
 //!
 //! An engine has no queue of prompts, so each segment replaces the previous one at a *boundary*.
 //! The audio after the boundary is played only if no replacement arrives, as during a takeover.
@@ -54,8 +55,8 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    /// Returns the segment that starts at frame `start`. Boundaries do not depend on it, so that an
-    /// engine with `--player-cache` gets the same segments for all calls.
+    /// Returns the segment that starts at frame `start`. Boundaries do not depend on `start`, so
+    /// that an engine with `--player-cache` gets the same segments for all calls.
     pub(super) fn cut(audio: &AudioFile, start: u32, size: SegmentSize) -> Self {
         let is_last = size.holds(audio, start);
         let boundary = (!is_last).then(|| (start + 1).next_multiple_of(size.stride));

@@ -1,5 +1,5 @@
-//! Sends the segments of prompts to one engine. A *segment* is the part of a prompt that fits into
-//! one `play media` command (see [`segment`](super::segment)).
+//! Sends the segments of prompts to one media engine (rtpengine). A *segment* is the part of a
+//! prompt that fits into one `play media` command (see [`segment`](super::segment)).
 //!
 //! A full segment is a datagram of almost 64 kB, which causes two problems:
 //! - An engine's socket buffers only a few of them, so [`send`] paces the segments of all calls.
@@ -61,9 +61,8 @@ impl SegmentPath {
 /// The result of [`send`].
 #[derive(Clone, Copy)]
 pub(super) enum SendOutcome {
-    /// The segment has started at this time. It is the time of the response minus one round trip,
-    /// so that a command which is sent some time later reaches the engine equally far into the
-    /// audio.
+    /// The segment has started at this time, which is the time of the response minus one round
+    /// trip. A command that is sent N ms after this time reaches the engine N ms into the audio.
     Started(Instant),
     /// The engine has not responded in time. It may still have received the segment.
     TimedOut,
@@ -78,13 +77,13 @@ pub(super) async fn send(
 ) -> Result<SendOutcome, MediaError> {
     let message = bencode::write_with_blob(cookie, command, file);
     let spacing = SPACING * message.len() as u32 / DATAGRAM_MAX as u32;
-    let request = engine.result_of(engine.ng.exchange(cookie, &message));
+    let request = engine.await_response(engine.ng.exchange(cookie, &message));
     let mut request = std::pin::pin!(request);
 
     // The response shows that the engine has read the datagram, so the next may follow at once.
-    let turn = engine.segments.pacing.lock().await;
+    let pacing_guard = engine.segments.pacing.lock().await;
     let mut response = timeout(spacing, &mut request).await;
-    drop(turn);
+    drop(pacing_guard);
 
     // The rest of the wait holds up no other segment.
     if response.is_err() {
@@ -108,7 +107,7 @@ async fn responds(engine: &Engine, padding: usize) -> bool {
 }
 
 /// Returns whether the engine responds to small datagrams but not to large ones. A stall of the
-/// engine can explain one such result, so it takes two.
+/// engine could cause that result once, so the test must give it twice.
 pub(in crate::media) async fn drops_fragments(engine: &Engine) -> bool {
     for _ in 0..2 {
         if responds(engine, PROBE_BYTES).await || !responds(engine, 0).await {

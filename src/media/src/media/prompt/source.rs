@@ -67,7 +67,8 @@ fn max_age(response: &Response<Bytes>) -> Option<Duration> {
     limits.min().map(Duration::from_secs)
 }
 
-/// Separates the login from a URL, if it has one. Only a TwiML application may use logins.
+/// Separates the login (`USER:PASSWORD`) from a URL, if it has one. Only a TwiML application may
+/// use logins.
 fn parse_url(app: &RemoteConfig, name: &str) -> Result<(Url, Option<String>), &'static str> {
     if app.twiml.is_some()
         && let Ok(target) = Target::resolve("", name, true)
@@ -127,7 +128,9 @@ pub(super) async fn load(
         if name.contains("://") && Speech::parse(name).is_none() {
             download(app, client, limits, name, etag).await
         } else {
-            fetch(app, client, limits, name).await.map(Source::from)
+            load_non_url(app, client, limits, name)
+                .await
+                .map(Source::from)
         }
     };
 
@@ -153,7 +156,7 @@ pub(super) async fn load_file(path: &str) -> Result<Bytes, String> {
 }
 
 /// Loads a prompt that is not a URL.
-async fn fetch(
+async fn load_non_url(
     app: &RemoteConfig,
     client: &WebhookClient,
     limits: &RequestLimits,
@@ -178,7 +181,7 @@ async fn fetch(
         let dir = app.sounds.clone();
         let dir = dir.ok_or("the application has no `sounds` directory")?;
         let name = name.to_owned();
-        return spawn_blocking(move || read(&dir, &name)).await?;
+        return spawn_blocking(move || read_inside_dir(&dir, &name)).await?;
     };
 
     let limit = limits.of(app.settings.name, SAY_PREFIX.to_owned());
@@ -262,7 +265,7 @@ fn ringing() -> Bytes {
 }
 
 /// Reads a file in `dir`. Neither `..` nor a symbolic link may lead out of that directory.
-fn read(dir: &Path, name: &str) -> Result<Bytes, BoxError> {
+fn read_inside_dir(dir: &Path, name: &str) -> Result<Bytes, BoxError> {
     const OUTSIDE: &str = "not a file inside the `sounds` directory";
     let is_plain = Path::new(name)
         .components()
@@ -316,7 +319,7 @@ mod tests {
         std::fs::write(dir.join("en/a"), "a").unwrap();
         std::fs::write(&secret, "b").unwrap();
         std::os::unix::fs::symlink(&secret, dir.join("link")).unwrap();
-        assert_eq!(read(&dir, "en/a").unwrap(), "a");
+        assert_eq!(read_inside_dir(&dir, "en/a").unwrap(), "a");
         for name in [
             "../secret",
             "link",
@@ -325,7 +328,7 @@ mod tests {
             "",
             "a\0",
         ] {
-            assert!(read(&dir, name).is_err(), "{name}");
+            assert!(read_inside_dir(&dir, name).is_err(), "{name}");
         }
         std::fs::remove_dir_all(top).unwrap();
     }

@@ -1,11 +1,12 @@
-//! The owner's side of a stream: selects its host, sends requests to it and detects its failure.
+//! The side of an audio stream at the call's *owner*, the member that runs the call. It selects the
+//! stream's host, sends requests to that host and detects its failure.
 //!
 //! The *host* is the member that has the stream's sockets. It is usually the call's owner, but the
 //! stream stays there when the call moves. A random *token* identifies the stream at its host.
 //!
 //! [`HostMonitor`] polls each host that has streams of this member's calls. A host has failed if it
 //! replies to no request for [`SILENT_INTERVALS`], or if its port is closed. The calls of its
-//! streams are then signalled, so that they open them again.
+//! streams then get a *signal* (a message to a call), which makes them open new streams.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -34,20 +35,22 @@ use crate::util::{locked, spawn};
 
 /// The interval between the checks of a host, and between retries.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// A host has failed after this many intervals without a reply to any request. A stall of this
-/// node counts as one.
+/// A host has failed after this many intervals without a reply to any request. A stall of this node
+/// counts as only one interval, however long it is.
 const SILENT_INTERVALS: u32 = 7;
-/// The same limit while the sides of a partition merge. Healthy members then take new incarnations
-/// and reconnect.
+/// Replaces [`SILENT_INTERVALS`] while the sides of a partition merge. Healthy members then rejoin
+/// the cluster as new incarnations and reconnect, which delays their replies.
 const MERGE_INTERVALS: u32 = 50;
-/// A ping and a request through a third member take this many round trips.
+/// If the direct link to a host has failed, a third member forwards requests to it. The ping that
+/// finds that path and the request itself take this many round trips.
 const INDIRECT_ROUND_TRIPS: u32 = 4;
 /// For how long requests to a failed host fail without being sent.
 const FAILED_FOR: Duration = Duration::from_secs(2);
 /// The number of members that are asked to host a stream.
 pub(super) const CANDIDATES_MAX: usize = 8;
-/// The signal about a lost stream is tried this often at `INTERVAL`, and then ten times less often.
-const FAST_SIGNALS: u64 = 100;
+/// The number of attempts to signal a lost stream that are [`INTERVAL`] apart. Later attempts are
+/// ten times as far apart.
+const FAST_SIGNAL_ATTEMPTS: u64 = 100;
 
 /// Identifies a stream at its host. It is stored in the call's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,11 +66,11 @@ pub(super) enum Placement {
         handle: StreamHandle,
         address: SocketAddr,
     },
-    /// A room has rejected the leg, or the stream has ended. The call gets this phase.
+    /// A conference room has rejected the leg, or the stream has ended. The call gets this phase.
     Declined(StreamPhase),
 }
 
-/// The call and the line to which a stream belongs.
+/// The call to which a stream belongs, and the stream's ID within that call.
 #[derive(Clone, Copy)]
 pub(crate) struct StreamOwner {
     pub(crate) call: CallId,
@@ -75,9 +78,9 @@ pub(crate) struct StreamOwner {
 }
 
 /// The streams at one host, by token.
-type Monitored = BTreeMap<u64, StreamOwner>;
+type MonitoredStreams = BTreeMap<u64, StreamOwner>;
 
-/// The end of a request to a member.
+/// When the latest request to a member ended, and whether it got a reply.
 #[derive(Clone, Copy)]
 struct LastRequest {
     at: Instant,
@@ -95,14 +98,15 @@ struct LastReply {
 #[derive(Default)]
 pub(super) struct HostMonitor {
     /// A task checks each host that has an entry.
-    streams: Mutex<HashMap<NodeId, Monitored>>,
+    streams: Mutex<HashMap<NodeId, MonitoredStreams>>,
     /// The most recent request to each host.
     last_requests: Mutex<HashMap<NodeId, LastRequest>>,
     /// The most recent reply from any member.
     last_reply: Mutex<Option<LastReply>>,
 }
 
-/// Returns the time that a reply of `host` can spend on the links of a third member.
+/// Returns the extra time to allow for a reply of `host` that a third member forwards. It is based
+/// on the slowest link of this node.
 fn indirect_delay(node: &Node, host: NodeId) -> Duration {
     let links = node.fabric_stats().links;
     let has_third_member = links.iter().any(|link| link.member.node != host);
@@ -142,7 +146,7 @@ impl HostMonitor {
     }
 
     /// Sends a request to another member. Returns `None` if that member has left or failed.
-    async fn ask(
+    async fn request_remote(
         &self,
         node: &Node,
         paths: &MemberPaths,
@@ -155,7 +159,7 @@ impl HostMonitor {
             .filter(|member| member.state != MemberState::Left)?;
         let address = host_info.cluster_addr;
         let has_replied = self.has_replied(host, FAILED_FOR);
-        // A host that the view has as down is still asked for as long as it replies.
+        // A host that the membership view lists as down is still asked for as long as it replies.
         if !host_info.state.is_live() && !has_replied {
             return None;
         }
@@ -200,8 +204,9 @@ impl HostMonitor {
             return false;
         }
 
-        // A firewall that rejects the packets of one link also reports a closed port.
-        paths.suspect(node, host);
+        // A firewall that rejects the packets of one link also reports a closed port. The host may
+        // then be alive, so look for a path through a third member first.
+        paths.search_for_path(node, host);
         sleep(INTERVAL + indirect_delay(node, host)).await;
         !paths.is_indirect(node, host)
     }
@@ -213,8 +218,8 @@ impl HostMonitor {
         let mut limit = SILENT_INTERVALS;
         while silent_intervals < limit {
             let view = node.view();
-            let has_changed = incarnations.iter().any(|member| view.is_gone(*member));
-            if has_changed || self.has_reconnected(view.me) {
+            let has_new_incarnation = incarnations.iter().any(|member| view.is_gone(*member));
+            if has_new_incarnation || self.has_reconnected(view.me) {
                 limit = MERGE_INTERVALS;
             }
 
@@ -265,7 +270,7 @@ pub(super) async fn request(
     let request = [REQUEST_PREFIX, &serde_json::to_vec(request).ok()?].concat();
     let reply = streams
         .monitor
-        .ask(node, streams.apps.paths(), host, request.into());
+        .request_remote(node, streams.apps.paths(), host, request.into());
     serde_json::from_slice(&reply.await?).ok()
 }
 
@@ -302,7 +307,8 @@ fn candidates(node: &Node, call: CallId) -> Vec<NodeId> {
         view.live()
             .filter(|member| member.takes_calls() || member.id == view.me),
     );
-    // Draining members come last. This member precedes the others, whose order varies by call.
+    // Draining members come last. This member precedes the others. Mixing in a part of the call's
+    // key gives each call its own order of those, which spreads the load.
     hosts.dyn_sort_by_key(|member| {
         (
             member.meta.draining,
@@ -406,7 +412,7 @@ impl StreamHandle {
     ) -> Option<HostStatus> {
         let start = || {
             spawn(monitor(streams.clone(), self.host));
-            Monitored::new()
+            MonitoredStreams::new()
         };
 
         locked(&streams.monitor.streams)
@@ -428,7 +434,8 @@ impl StreamHandle {
         self.token = 0;
     }
 
-    /// Closes the stream in the background. A host that misses this finds out by itself.
+    /// Closes the stream in the background. If the request is lost, the host finds out from the
+    /// outcome of its periodic signals to the call.
     pub(crate) fn close(self, streams: &Arc<Streams>, release: Release) {
         self.stop_monitoring(streams);
         let close = match release {
@@ -466,7 +473,8 @@ impl StreamHandle {
 /// Sends the signal about a lost stream, and retries after errors that may be temporary.
 async fn signal_loss(node: Node, call: CallId, signal: StreamSignal) {
     for attempt in 0_u64.. {
-        // A signal that is not urgent fails at a member without the majority.
+        // A signal that is not urgent fails at a member without the majority. That is intended,
+        // because a signal can cause a takeover (SIP.md S12).
         let is_urgent = false;
         let Err(error) = node.signal(call, signal_body(signal, is_urgent)).await else {
             return;
@@ -477,7 +485,7 @@ async fn signal_loss(node: Node, call: CallId, signal: StreamSignal) {
             SignalError::NoCall
             | SignalError::Ended
             | SignalError::Refused(SignalRejection::Forbidden) => return,
-            _ if attempt == FAST_SIGNALS => {
+            _ if attempt == FAST_SIGNAL_ATTEMPTS => {
                 log::warn!(
                     key = %call,
                     %error,
@@ -485,8 +493,8 @@ async fn signal_loss(node: Node, call: CallId, signal: StreamSignal) {
                 );
             }
             // The shard is overloaded or has stopped. After the fast attempts, that is final.
-            SignalError::Mute if attempt > FAST_SIGNALS => return,
-            _ if attempt > FAST_SIGNALS => sleep(10 * INTERVAL).await,
+            SignalError::Mute if attempt > FAST_SIGNAL_ATTEMPTS => return,
+            _ if attempt > FAST_SIGNAL_ATTEMPTS => sleep(10 * INTERVAL).await,
             _ => sleep(INTERVAL).await,
         }
     }

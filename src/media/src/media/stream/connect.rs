@@ -1,4 +1,5 @@
-//! Connects to the first of a stream's bots that accepts, also before the stream is opened.
+//! Connects an audio stream to a *bot*, an external WebSocket server that exchanges audio with the
+//! call. A stream can have several bot URLs, and uses the first that accepts the connection.
 //!
 //! A call can connect to its bot before it is answered. That *early* connection waits here until
 //! the call's stream takes it. The streams of a node also share which URLs have just failed, and
@@ -27,6 +28,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 const EARLY_MAX: Duration = Duration::from_secs(10);
 /// A URL is tried after the others for this long after it has failed.
 const AVOID_FOR: Duration = Duration::from_secs(10);
+/// The most failed URLs that are remembered.
 const AVOIDED_MAX: usize = 1_024;
 
 /// A connection that was made before its call was answered.
@@ -63,7 +65,7 @@ impl<'a> ConnectContext<'a> {
         Self {
             bots: &stream.bots,
             app: &stream.app,
-            call: stream.new.call,
+            call: stream.params.call,
         }
     }
 }
@@ -91,8 +93,8 @@ pub(super) fn report_failure(context: ConnectContext<'_>, url: &BotUrl, error: &
     app.errors.report(&service, Some(call), &error);
 }
 
-/// Tries each URL once, from the one at `first`, but none after `deadline`. Those that have failed
-/// recently come last.
+/// Tries each URL once, beginning at the index `first`, and stops after `deadline`. The URLs that
+/// have failed recently come last.
 async fn try_each(
     context: ConnectContext<'_>,
     urls: &[BotUrl],
@@ -131,13 +133,17 @@ async fn try_each(
     Err(last_error)
 }
 
-/// Takes the call's early connection, or tries the URLs in turn until `patience_s` has passed.
+/// Takes the call's early connection, or tries the URLs in turn for as long as the application's
+/// setting `patience_s` allows.
 pub(super) async fn connect(stream: &HostedStream, first: usize) -> Result<ConnectedBot, String> {
     let app = &*stream.app;
-    let call = stream.new.call;
+    let call = stream.params.call;
     let early = locked(&stream.bots.early).remove(&call);
     if let Some(EarlyConnection { connection, url }) = early
-        && let Some(index) = stream.urls.iter().position(|known| known.text == url)
+        && let Some(index) = stream
+            .urls
+            .iter()
+            .position(|candidate| candidate.text == url)
     {
         return Ok(ConnectedBot {
             connection,

@@ -1,4 +1,6 @@
-//! One WebSocket connection to a bot: the upgrade, pings, and the limits on both directions.
+//! One WebSocket connection to a bot: the upgrade, pings, and the limits on both directions. A
+//! *bot* is an external server that exchanges audio with a call, in Twilio's Media Streams
+//! protocol.
 //!
 //! The WebSocket library is synchronous, so it works on memory buffers, and this file moves the
 //! bytes between those and the socket. Time is counted in the stream's *ticks* of 20 ms. Each tick
@@ -32,13 +34,14 @@ const PARSE_BYTES: usize = 512;
 const BYTES_PER_TICK: usize = 8_000;
 /// A message counts at least this much against that rate.
 const MESSAGE_COST: usize = 128;
-/// The connection fails if this much is waiting for the socket. It is a minute of one track.
+/// The connection fails if this much is waiting for the socket. It is about a minute of audio in
+/// one direction.
 const UNSENT_BYTES_MAX: usize = 1 << 20;
 /// The close codes of a restart or an error (RFC 6455 7.4). The others end the stream.
 const FAILURE_CODES: [u16; 11] = [
     1001, 1002, 1003, 1006, 1007, 1009, 1010, 1011, 1012, 1013, 1014,
 ];
-/// The time that a bot gets to handle `stop`.
+/// The time that a bot gets to handle the `stop` message, which ends a stream.
 const STOP_DELAY: Duration = Duration::from_millis(250);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -46,7 +49,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) enum Disconnect {
     /// The bot has closed it on purpose.
     Normal,
-    /// It was closed without a close frame, by a handler that has returned or by a crash.
+    /// It was closed without a close frame. The bot's handler may have returned, or the bot may
+    /// have crashed.
     Dropped,
     Failed(String),
 }
@@ -265,7 +269,7 @@ impl Connection {
     }
 
     /// Gives the bot time to handle `stop`, and closes normally. Many bots stop reading at their
-    /// first failure to send.
+    /// first failure to send, so an immediate close could make them miss `stop`.
     pub(super) async fn close_after_stop(mut self) {
         let _ = timeout(STOP_DELAY, async { while self.receive().await.is_ok() {} }).await;
         self.close(CloseCode::Normal).await;

@@ -1,10 +1,15 @@
-//! The streams that this member hosts, and the requests with which their calls control them.
+//! The audio streams that this member hosts, and the requests with which their calls control them.
+//!
+//! A *stream* exchanges RTP with a call's media engine (rtpengine). It leads to a *bot* (an
+//! external WebSocket server), to a speech recogniser or to a *seat*, which is a leg's place in a
+//! conference room. The member that has its sockets is its *host*.
 //!
 //! A stream stays at its host when its call moves to another owner, so the owner addresses it by a
 //! random *token* in a [`HostRequest`]. A request never waits for the stream's task. It changes the
-//! stream's [`SharedState`], which the task reads at its next tick.
+//! stream's [`SharedState`], which the task reads at its next tick, every 20 ms.
 //!
-//! Updates carry a version, so that one from a former owner cannot undo one from its successor.
+//! Updates carry a version, so that a late update from a former owner cannot undo an update from
+//! the current owner.
 
 use std::collections::HashMap;
 use std::io;
@@ -49,9 +54,11 @@ pub(crate) struct NewStream {
     /// A random number that identifies the stream at its host.
     pub(crate) token: u64,
     pub(crate) spec: StreamSpec,
-    /// The URL that a previous host was connected to. It is empty if that is unknown.
+    /// Set if the stream continues one that was lost. It has the URL that the previous host was
+    /// connected to, or is empty if that is unknown.
     pub(crate) resumes: Option<String>,
-    /// Set if the host recognises its speech, in place of connecting to a bot.
+    /// Set if the host sends the stream's audio to a speech recogniser, in place of connecting to a
+    /// bot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) speech: Option<SpeechOptions>,
 }
@@ -59,22 +66,23 @@ pub(crate) struct NewStream {
 /// A change that one media step makes to a stream.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct StreamUpdate {
-    /// The owner's epoch and the step's number. An update with a lower pair is ignored.
+    /// The owner's epoch, which increases with each change of owner, and the number of the call's
+    /// media operation (*step*). An update with a lower pair is ignored.
     pub(crate) version: (u32, u32),
     pub(crate) route: Route,
     pub(crate) digits: String,
-    /// The membership, for a stream to a room.
+    /// The participant's settings, for a stream to a conference room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) participant: Option<Participant>,
     /// Whether the call's engine has failed, so that the last audio has not reached the endpoint.
     #[serde(default)]
     pub(crate) has_lost_engine: bool,
-    /// The current `collect`, for a stream that recognises speech.
+    /// The options of the current `collect` command, for a stream that recognises speech.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) speech: Option<SpeechOptions>,
 }
 
-/// A request to a host. The numbers are tokens, and the addresses are those of the engine.
+/// A request to a host. Each `u64` is a stream's token, and each address is that of the engine.
 #[derive(Serialize, Deserialize)]
 pub(super) enum HostRequest {
     /// Opens a stream, unless a repeated request has already done so.
@@ -103,7 +111,7 @@ pub(crate) struct HostStatus {
 }
 
 impl HostStatus {
-    /// Returns a status that no host has reported.
+    /// Builds a status locally, for a stream whose host has reported none.
     pub(super) fn in_phase(phase: StreamPhase, token: u64) -> Self {
         let status = StreamStatus {
             token,
@@ -152,11 +160,12 @@ pub(super) struct SharedState {
     pub(super) route: Option<Route>,
     /// The DTMF digits that the task has not passed on yet.
     pub(super) digits: String,
-    /// The `collect` that the status belongs to.
+    /// The options of the `collect` command that the status belongs to.
     pub(super) speech: SpeechOptions,
     /// Whether the last update has reported a failed engine.
     pub(super) lacks_engine: bool,
-    /// Whether any update has done so since the last tick. The last audio must then be sent again.
+    /// Whether any update since the last tick has reported a failed engine. The last audio must
+    /// then be sent again.
     pub(super) must_rewind: bool,
     /// Set when the call no longer uses the stream.
     pub(super) release: Option<Release>,
@@ -164,7 +173,7 @@ pub(super) struct SharedState {
     pub(super) bot: Option<SeatBot>,
     /// The version of the last update.
     pub(super) version: Option<(u32, u32)>,
-    /// Whether that update has connected the stream to an engine.
+    /// Whether the last update has connected the stream to an engine.
     is_attached: bool,
 }
 
@@ -183,7 +192,7 @@ type Table = Arc<Mutex<HashMap<u64, Weak<HostedStream>>>>;
 /// A stream at its host. It is listed for as long as its task runs.
 pub(super) struct HostedStream {
     /// The parameters with which it was opened.
-    pub(super) new: NewStream,
+    pub(super) params: NewStream,
     pub(super) app: Arc<RemoteApp>,
     pub(super) bots: Arc<Bots>,
     pub(super) urls: Vec<BotUrl>,
@@ -199,7 +208,7 @@ pub(super) struct HostedStream {
 
 impl Drop for HostedStream {
     fn drop(&mut self) {
-        locked(&self.table).remove(&self.new.token);
+        locked(&self.table).remove(&self.params.token);
         locked(&self.app.stream_counters).open -= 1;
     }
 }
@@ -221,7 +230,8 @@ impl HostedStream {
         Ok(SocketAddr::new(socket.local_addr()?.ip(), self.port))
     }
 
-    /// Returns a reporter that signals its call about the stream with this token.
+    /// Returns a reporter that notifies this stream's call of changes, and names the stream by
+    /// `token`.
     pub(super) fn reporter(self: &Arc<Self>, token: u64) -> Reporter {
         Reporter::new(self.clone(), token)
     }
@@ -229,7 +239,7 @@ impl HostedStream {
     /// Asks the engines whether another owner of the call has replaced or ended the stream.
     pub(super) fn is_replaced(&self) -> impl Future<Output = bool> + use<> {
         let engines = self.engines.clone();
-        let call = self.new.call;
+        let call = self.params.call;
         let port = self.port;
         let is_attached = locked(&self.state).is_attached;
         async move { is_attached && has_detached(&engines, call, port).await }
@@ -242,9 +252,9 @@ impl HostedStream {
         update: &StreamUpdate,
         participant: &Participant,
     ) -> Option<()> {
-        let (phase, mut report) = rooms.with(|rooms, _| {
-            rooms.update(self.new.token, update.version, participant);
-            rooms.status(self.new.token)
+        let (phase, mut report) = rooms.with_rooms(|rooms, _| {
+            rooms.update(self.params.token, update.version, participant);
+            rooms.status(self.params.token)
         })?;
 
         let bot = locked(&self.state).bot.clone();
@@ -260,7 +270,7 @@ impl HostedStream {
         let mut state = locked(&self.state);
         state.status.phase = phase;
         state.status.connections = 1;
-        state.status.url = self.new.spec.urls.concat();
+        state.status.url = self.params.spec.urls.concat();
         state.report.room = Some(report);
         Some(())
     }
@@ -275,8 +285,8 @@ impl HostedStream {
         let mut state = locked(&self.state);
         let is_outdated = state.version.is_some_and(|last| update.version < last);
         if !is_outdated {
-            // A successor repeats a step under the same number, and its digits must not be sent
-            // twice.
+            // A new owner repeats an unfinished step under the same number, and its digits must not
+            // be sent twice.
             let (_, step) = update.version;
             let is_repeated = state
                 .version
@@ -307,7 +317,7 @@ impl HostedStream {
         })
     }
 
-    fn row(&self) -> StreamRow {
+    fn admin_row(&self) -> StreamRow {
         let StreamStatus {
             member, url, phase, ..
         } = locked(&self.state).status.clone();
@@ -320,7 +330,7 @@ impl HostedStream {
         };
 
         let leg = self
-            .new
+            .params
             .spec
             .parameters
             .get("callring_leg")
@@ -332,7 +342,7 @@ impl HostedStream {
             member,
             url,
             state: state.into(),
-            listen: self.new.spec.listen,
+            listen: self.params.spec.listen,
         }
     }
 }
@@ -354,7 +364,7 @@ impl Host {
     pub fn rows(&self) -> Vec<(CallId, StreamRow)> {
         let all = Vec::from_iter(locked(&self.table).values().filter_map(Weak::upgrade));
         all.iter()
-            .map(|stream| (stream.new.call, stream.row()))
+            .map(|stream| (stream.params.call, stream.admin_row()))
             .collect()
     }
 
@@ -377,7 +387,7 @@ impl Host {
             locked(&stream.state).release.get_or_insert(reason);
             streams
                 .rooms
-                .with(|rooms, now| rooms.remove(token, reason == Release::Ended, now));
+                .with_rooms(|rooms, now| rooms.remove(token, reason == Release::Ended, now));
         }
     }
 
@@ -457,7 +467,7 @@ impl Host {
 
         locked(&app.stream_counters).open += 1;
         let stream = Arc::new(HostedStream {
-            new: new.clone(),
+            params: new.clone(),
             app: app.clone(),
             bots: streams.bots.clone(),
             urls,
@@ -476,7 +486,9 @@ impl Host {
         Ok((stream, socket))
     }
 
-    /// Opens a stream to a bot or a recogniser. A bot's signals have the token `reports_as`.
+    /// Opens a stream to a bot or a recogniser, and starts its task. A bot's stream names itself to
+    /// the call by the token `reports_as`. That is its own token or, for a bot in a room, the token
+    /// of the participant's seat.
     pub(super) fn open(
         &self,
         streams: &Streams,

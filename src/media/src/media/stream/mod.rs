@@ -1,8 +1,10 @@
 //! Audio streams between calls and bots (SIP.md S12), or conference rooms (S15).
 //!
-//! A stream's *host* is the member that has its RTP socket and its WebSocket. `host` holds those
-//! streams, and runs one `task` for each on the `threads`. The call's owner uses `client` to reach
-//! the host, which may be another member, and to detect its failure.
+//! A *bot* is an external WebSocket server that receives a call's audio and may send audio back. A
+//! stream's *host* is the cluster member that has its RTP socket and its WebSocket. The module
+//! `host` holds the streams of this member, and runs one `task` for each on the `threads`. The
+//! call's *owner*, which is the member that runs the call, uses `client` to reach the host and to
+//! detect its failure. The host may be another member.
 
 mod attachment;
 mod client;
@@ -38,7 +40,7 @@ use super::prompt::PromptCache;
 use crate::remote::member_paths::{Indirect, forward};
 use crate::remote::{RemoteApp, RemoteApps, StreamCapacity};
 
-/// A node's part in audio streams, as their host and as the owner of their calls.
+/// A node's state for audio streams, both as their host and as the owner of their calls.
 pub struct Streams {
     pub apps: Arc<RemoteApps>,
     pub(super) prompts: Arc<PromptCache>,
@@ -48,12 +50,12 @@ pub struct Streams {
     rooms: RoomHost,
     engines: Engines,
     /// Lets a method that has only `&self` start a task.
-    me: Weak<Self>,
+    weak_self: Weak<Self>,
 }
 
 impl Streams {
     pub fn new(apps: &Arc<RemoteApps>, engines: &Engines) -> Arc<Self> {
-        let streams = Arc::new_cyclic(|me| Self {
+        let streams = Arc::new_cyclic(|weak_self| Self {
             apps: apps.clone(),
             prompts: Arc::default(),
             host: Host::default(),
@@ -61,14 +63,17 @@ impl Streams {
             bots: Arc::default(),
             rooms: RoomHost::new(engines.recording_dir()),
             engines: engines.clone(),
-            me: me.clone(),
+            weak_self: weak_self.clone(),
         });
         apps.set_stream_capacity(Arc::<Self>::downgrade(&streams));
         streams
     }
 
     /// Serves another member's request about streams, rooms or workers. Returns `None` if it is for
-    /// another subsystem, which a forwarded request therefore cannot reach.
+    /// another subsystem.
+    ///
+    /// If the link between two members has failed, a third member forwards their requests.
+    /// Forwarded requests are served only here, so they cannot reach another subsystem.
     pub fn serve(
         &self,
         sender: NodeId,

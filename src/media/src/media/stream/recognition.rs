@@ -1,8 +1,13 @@
-//! Runs the stream that recognises a leg's speech, at its host (SIP.md S12.1).
+//! Runs the audio stream that recognises a leg's speech, at the member that has the stream's RTP
+//! socket (SIP.md S12.1).
 //!
 //! The [`Endpointer`] finds where each utterance in the RTP begins and ends. This task sends a
 //! finished utterance to the recogniser, and reports the transcript to the call. The stream can
-//! serve several `collect` commands in turn, which [`SpeechOptions::number`] tells apart.
+//! serve several of the application's `collect` commands in turn, which [`SpeechOptions::number`]
+//! tells apart.
+//!
+//! After audio may have been lost, the endpointer *settles*: it discards speech until the next
+//! pause, so that a fragment of an utterance does not become the result.
 
 use std::convert::Infallible;
 use std::net::UdpSocket;
@@ -51,12 +56,12 @@ impl RecognitionTask {
         options: SpeechOptions,
     ) -> Self {
         let mut endpointer = Endpointer::new(options.pause_ms);
-        if options.is_renewed || stream.new.resumes.is_some() {
+        if options.is_renewed || stream.params.resumes.is_some() {
             endpointer.settle();
         }
 
         let task = Self {
-            reporter: stream.reporter(stream.new.token),
+            reporter: stream.reporter(stream.params.token),
             stream,
             socket,
             options,
@@ -69,7 +74,7 @@ impl RecognitionTask {
             last_packet_at: 0,
         };
 
-        // The step that opens the stream fetches this status, so it needs no signal.
+        // The call fetches this status when it opens the stream, so it needs no notification.
         let mut state = locked(&task.stream.state);
         let url = task.stream.app.config.speech.stt_url.as_ref();
         state.status.url = url.map(ToString::to_string).unwrap_or_default();
@@ -100,7 +105,8 @@ impl RecognitionTask {
         }
     }
 
-    /// Publishes a new stage and signals the call, unless the call has started another `collect`.
+    /// Stores a new stage in the stream's status and notifies the call, unless the call has started
+    /// another `collect`.
     fn report(&mut self, phase: StreamPhase, stage: SpeechStage) {
         let mut state = locked(&self.stream.state);
         if state.speech.number == self.options.number
@@ -148,6 +154,7 @@ impl RecognitionTask {
         self.reporter
             .check_rtp(&mut state.report, self.last_packet_at, now);
         self.endpointer.set_prompted(state.speech.is_prompted);
+        // The call's first update sets both the version and the route.
         let has_route = state.version.is_some();
         drop(state);
 
@@ -200,14 +207,14 @@ impl RecognitionTask {
             && let Some(samples) = self.endpointer.take_utterance()
         {
             let app = self.stream.app.clone();
-            let call = self.stream.new.call;
+            let call = self.stream.params.call;
             let clip = Clip {
                 samples: samples.into(),
                 language: self.options.language.clone(),
                 hints: self.options.hints.clone(),
             };
             self.request = Some(Box::pin(async move {
-                app.recognise(call, clip)
+                app.recognise_utterance(call, clip)
                     .await
                     .map_err(|error| error.to_string())
             }));

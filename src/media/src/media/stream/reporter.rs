@@ -20,7 +20,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use super::host::HostedStream;
 use crate::util::spawn;
 
-/// The call probes its endpoint after each period of this many ms without RTP.
+/// After each period of this many ms without RTP, the call is notified and probes its SIP endpoint.
 const RTP_TIMEOUT_MS: u64 = 30_000;
 /// While signals fail, the engines are queried after each period of this many ms without RTP.
 const ENGINE_CHECK_AFTER_MS: u64 = 2_000;
@@ -43,7 +43,7 @@ impl Reporter {
     /// Creates a reporter whose signals name the stream by `token`.
     pub(super) fn new(stream: Arc<HostedStream>, token: u64) -> Self {
         Self {
-            state: StreamReporter::new(stream.new.call, (stream.new.line, token)),
+            state: StreamReporter::new(stream.params.call, (stream.params.line, token)),
             stream,
             unchecked_since: 0,
             pending: None,
@@ -86,7 +86,7 @@ impl Reporter {
     /// Sends a signal in the background. The outcome of an earlier one is no longer awaited.
     fn send(&mut self, body: Vec<u8>, now: u64) {
         let node = self.stream.node.clone();
-        let call = self.stream.new.call;
+        let call = self.stream.params.call;
         let (sender, pending) = oneshot::channel();
         self.pending = Some(pending);
 
@@ -100,7 +100,8 @@ impl Reporter {
         spawn(async move {
             let mut outcome = node.signal(call, body).await;
 
-            // The call would reject the token of a replaced stream, if the signal reached it.
+            // During a partition, the call may have replaced this stream with one at another host.
+            // If the signal could reach the call, the call would reject this stream's token.
             let is_unreachable = matches!(outcome, Err(SignalError::NoOwner | SignalError::Mute));
             if is_unreachable
                 && let Some(is_replaced) = replacement_check

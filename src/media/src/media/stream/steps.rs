@@ -1,10 +1,14 @@
-//! The media steps of audio streams: they attach a stream at its host to a line on the engine, and
-//! keep the host's route up to date.
+//! Opens, attaches and closes a call's audio streams, within one *step* (media operation) of the
+//! call.
+//!
+//! A *stream* is an RTP socket that leads to a bot, a speech recogniser or a conference room. Its
+//! *host* is the member that has that socket. A *line* is the audio connection of the engine
+//! (rtpengine) to one UA.
 //!
 //! A stream has two ends that fail independently: its socket at the host, and its line on the
 //! engine. [`StreamSteps::ensure`] therefore repairs whichever is missing. The *route* gives the
-//! host the engine's addresses for that line. A stream is *replaced* if another owner, on the other
-//! side of a partition, has attached a different one to the line.
+//! host the engine's addresses for that line. A stream is *replaced* if another owner of the call,
+//! on the other side of a partition, has attached a different one to the line.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,7 +33,7 @@ use crate::media::lines::Lines;
 /// The most bytes of a URL that are stored.
 const URL_MAX: usize = 256;
 
-/// What the session state stores of a stream. It outlives the engine.
+/// What the session state stores of a stream. It is kept when the call moves to another engine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::media) struct StoredStream {
     handle: StreamHandle,
@@ -46,36 +50,39 @@ pub(in crate::media) type StoredStreams = BTreeMap<LineId, StoredStream>;
 pub(in crate::media) enum EngineCheck {
     NotChecked,
     HasCall,
-    /// The audio that the hosts have sent last may be lost too.
+    /// The engine has lost the call, so the audio that the hosts have sent last may be lost too.
     LostCall,
 }
 
 /// Operates on a call's streams during one step.
 pub(in crate::media) struct StreamSteps<'a> {
+    /// The node's streams, through which requests reach the hosts.
     pub(in crate::media) hosts: &'a Arc<Streams>,
     pub(in crate::media) run: &'a TaskRun,
     pub(in crate::media) request: &'a MediaRequest,
+    /// This call's streams, by ID.
     pub(in crate::media) streams: &'a mut StoredStreams,
 }
 
 impl StreamSteps<'_> {
-    /// Returns the owner's epoch and the step's number, by which a host orders requests.
+    /// Returns the owner's epoch, which increases with each change of owner, and the step's number.
+    /// That is the pair by which a host orders requests.
     const fn version(&self) -> (u32, u32) {
         (self.run.epoch, self.request.number)
     }
 
     /// Finds a host for the stream with this ID. It opens a stream or joins a room, unless a host
-    /// still has the `kept` one.
-    async fn place(
+    /// still has the `existing` stream.
+    async fn find_host(
         &self,
         id: LineId,
         engine: SocketAddr,
-        kept: Option<StreamHandle>,
+        existing: Option<StreamHandle>,
         wanted: &StreamRequest,
         options: &StepOptions,
     ) -> Result<Placement, String> {
         if options.participant.is_none()
-            && let Some(handle) = kept
+            && let Some(handle) = existing
             && let Some(address) = handle.locate(self.hosts, engine).await
         {
             return Ok(Placement::Hosted { handle, address });
@@ -99,7 +106,7 @@ impl StreamSteps<'_> {
                     participant,
                     version: self.version(),
                 };
-                join(self.hosts, request, kept).await
+                join(self.hosts, request, existing).await
             }
             None if options.has_ended => Ok(Placement::Declined(StreamPhase::Closed)),
             None => {
@@ -121,23 +128,25 @@ impl StreamSteps<'_> {
         let attachment = options.attachment.unwrap_or(Attachment::main(id));
         let line = attachment.line;
         let stored = self.streams.get(&id).cloned();
-        let engine = lines.inner_address(line)?;
+        let engine = lines.stored_inner_address(line)?;
+        // A replaced stream is opened again only if the call requests that with `reclaims`.
+        // Otherwise two owners would keep taking the audio from each other (SIP.md S12).
         let is_replaced = stored.is_some() && wanted.reclaims && lines.is_replaced(line).await?;
-        let kept = match &stored {
+        let existing = match &stored {
             Some(stored) if !is_replaced => Some(stored.handle),
             _ => None,
         };
 
-        let placement = self.place(id, engine, kept, wanted, options).await;
+        let placement = self.find_host(id, engine, existing, wanted, options).await;
         let (handle, address) = match placement.map_err(MediaError::Refused)? {
             Placement::Hosted { handle, address } => (handle, address),
             Placement::Declined(phase) => return Ok(HostStatus::in_phase(phase, 0)),
         };
 
         // A new stream takes the place of the stored one.
-        if kept != Some(handle) {
+        if existing != Some(handle) {
             if stored.is_some() {
-                self.forget_replaced(&lines, line).await?;
+                self.invalidate_if_replaced(&lines, line).await?;
             }
             if let Some(previous) = &stored
                 && options.participant.is_some()
@@ -150,7 +159,8 @@ impl StreamSteps<'_> {
             self.streams.insert(id, StoredStream { handle, url, route });
         }
 
-        // A successor that repeats the step may have opened the stream elsewhere.
+        // A new owner that repeats this step may have opened the stream at another address. Its
+        // commands then need other cookies, or the engine would replay its cached responses.
         lines.session.vary_cookies(address);
         let listen = wanted.spec.listen;
         let stream = (attachment.role != StreamRole::Detached).then_some(AttachedStream {
@@ -163,9 +173,9 @@ impl StreamSteps<'_> {
             digits: wanted.digits.clone(),
             participant: options.participant.clone(),
             speech: options.speech.clone(),
-            ..self.update_of(lines.table.route(id, wanted.is_paused))
+            ..self.route_update(lines.table.route(id, wanted.is_paused))
         };
-        let Some(mut reply) = self.send(id, update).await else {
+        let Some(mut reply) = self.send_update(id, update).await else {
             return Ok(HostStatus::in_phase(StreamPhase::Connecting, handle.token));
         };
 
@@ -184,10 +194,14 @@ impl StreamSteps<'_> {
         Ok(reply)
     }
 
-    /// Invalidates all streams of a line that has several, if they are replaced, so that the next
-    /// step of each opens a new one. This must happen now: once one of them is attached again, the
-    /// engine no longer shows that the others are replaced.
-    async fn forget_replaced(&mut self, lines: &Lines<'_>, line: LineId) -> Result<(), MediaError> {
+    /// If a line has several streams and another owner has replaced them, invalidates them all. The
+    /// next step of each stream then opens a new one. This must happen now: once one of them is
+    /// attached again, the engine no longer shows that the others are replaced.
+    async fn invalidate_if_replaced(
+        &mut self,
+        lines: &Lines<'_>,
+        line: LineId,
+    ) -> Result<(), MediaError> {
         let ids = Vec::from_iter(lines.table.streams_of(line).map(|(id, _)| id));
         if ids.len() > 1 && lines.is_replaced(line).await? {
             for (_, stream) in self.streams.iter_mut().filter(|(id, _)| ids.contains(id)) {
@@ -215,14 +229,14 @@ impl StreamSteps<'_> {
             if route != stream.route || engine_check != EngineCheck::NotChecked {
                 let update = StreamUpdate {
                     has_lost_engine: engine_check == EngineCheck::LostCall,
-                    ..self.update_of(route)
+                    ..self.route_update(route)
                 };
-                self.send(id, update).await;
+                self.send_update(id, update).await;
             }
         }
     }
 
-    const fn update_of(&self, route: Route) -> StreamUpdate {
+    const fn route_update(&self, route: Route) -> StreamUpdate {
         StreamUpdate {
             version: self.version(),
             route,
@@ -235,7 +249,7 @@ impl StreamSteps<'_> {
 
     /// Sends an update to the stream's host, and stores the route and the reported URL. Returns
     /// `None` if the stream is unknown or lost.
-    async fn send(&mut self, id: LineId, update: StreamUpdate) -> Option<HostStatus> {
+    async fn send_update(&mut self, id: LineId, update: StreamUpdate) -> Option<HostStatus> {
         let stream = self.streams.get_mut(&id)?;
         stream.route = update.route.clone();
         let owner = StreamOwner {

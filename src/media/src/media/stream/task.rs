@@ -1,10 +1,11 @@
-//! Runs one stream at its host: moves audio between the RTP socket and a bot, and connects to the
-//! next bot when that one fails.
+//! Runs one audio stream at its *host*, the member that has its sockets. It moves audio between the
+//! RTP socket and a *bot* (an external WebSocket server), and connects to the next bot URL when
+//! that bot fails.
 //!
 //! The bot protocol and the audio queue are in [`Session`], which does no IO. The task must serve
-//! the RTP socket and its ticks in every phase, also while it has no bot, so each wait goes through
-//! [`StreamTask::next_input`]. That returns a [`Release`] as its error once the call no longer uses
-//! the stream, which ends the task.
+//! the RTP socket and its 20 ms ticks in every phase, also while it has no bot, so each wait goes
+//! through [`StreamTask::next_input`]. That returns a [`Release`] as its error once the call no
+//! longer uses the stream, which ends the task.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -37,14 +38,15 @@ use crate::util::{locked, spawn};
 
 /// The time without a bot after which the `hold` prompt starts.
 const HOLD_AFTER: Duration = Duration::from_millis(300);
-/// The time in which a process that has died closes its listening socket.
+/// The time in which a bot's process that has crashed closes its listening socket.
 const EXIT_TIME: Duration = Duration::from_millis(100);
 /// A stream fails when this many connections in a row were lost before `STABLE_AFTER`.
 const LOSSES_MAX: u32 = 10;
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// The limit on the bytes that one stream has queued: ten minutes.
 const QUEUE_BYTES_MAX: usize = 4_800_000;
-/// That limit while all the node's queues together exceed `NODE_QUEUE_BYTES_MAX`: ten seconds.
+/// Replaces [`QUEUE_BYTES_MAX`] while all the node's queues together exceed `NODE_QUEUE_BYTES_MAX`:
+/// ten seconds.
 const REDUCED_QUEUE_BYTES_MAX: usize = 80_000;
 const NODE_QUEUE_BYTES_MAX: usize = 128 << 20;
 /// The number of different errors that are reported for the messages of one stream.
@@ -76,8 +78,8 @@ impl StreamTask {
         ticks: Ticks,
     ) -> Self {
         let session = Session::new(
-            stream.new.spec.listen.map(Tracks::flags),
-            stream.new.token as u32,
+            stream.params.spec.listen.map(Tracks::flags),
+            stream.params.token as u32,
         );
         Self {
             stream,
@@ -93,14 +95,17 @@ impl StreamTask {
     /// Runs until the call no longer uses the stream.
     pub(super) async fn run(mut self) -> Result<Infallible, Release> {
         // Wait for the call's first update, which follows the attachment of the stream to the
-        // engine. A bot may close the call's previous connection as soon as it gets a new one.
+        // engine. Connecting earlier could end a conversation that the call still uses, because a
+        // bot may close the call's previous connection as soon as it gets a new one.
         while locked(&self.stream.state).version.is_none() {
             self.next_input().await?;
         }
 
         let end = self.serve_bots().await?;
         if end == StreamPhase::Closed && self.session.is_playing() {
-            // The call must store the end now, or the next host would resume the stream.
+            // The bot has ended the stream, but its last audio is still playing. The call must
+            // store that end now. If this host failed meanwhile, the next would otherwise resume
+            // the stream.
             locked(&self.stream.state).report.has_ended = true;
             self.reporter.state.on_report();
         }
@@ -137,12 +142,15 @@ impl StreamTask {
         // Whether the previous connection has ended without a close frame.
         let mut was_dropped = false;
 
-        // The previous host's bot may still have the conversation.
-        let is_previous = |url: &BotUrl| stream.new.resumes == Some(url.to_string());
-        let mut first = stream.urls.iter().position(is_previous).unwrap_or(0);
+        // Begin with the URL that the previous host used, since that bot may still have the
+        // conversation's state.
+        let is_previous = |url: &BotUrl| stream.params.resumes == Some(url.to_string());
+        let mut first_url = stream.urls.iter().position(is_previous).unwrap_or(0);
 
         loop {
-            let connected = self.wait_for(Box::pin(connect(&stream, first))).await?;
+            let connected = self
+                .serve_rtp_until(Box::pin(connect(&stream, first_url)))
+                .await?;
             let ConnectedBot {
                 mut connection,
                 url_index,
@@ -153,10 +161,10 @@ impl StreamTask {
 
             let url = &stream.urls[url_index];
             let began = Instant::now();
-            let end = self.serve(&mut connection, url).await;
+            let end = self.serve_bot(&mut connection, url).await;
             if matches!(end, Err(Release::Ended)) {
                 self.session.stop();
-                self.pass_messages(&mut connection);
+                self.send_queued_messages(&mut connection);
             }
 
             match end {
@@ -198,14 +206,14 @@ impl StreamTask {
 
             self.set_phase(StreamPhase::Connecting);
             // The first two losses are retried at once.
-            self.wait_for(sleep(RETRY_DELAY * losses.saturating_sub(2)))
+            self.serve_rtp_until(sleep(RETRY_DELAY * losses.saturating_sub(2)))
                 .await?;
-            first = url_index + 1;
+            first_url = url_index + 1;
         }
     }
 
     /// Returns whether a connection without a close frame counts as ended on purpose. `was_dropped`
-    /// is whether the previous one had none either.
+    /// is whether the previous connection also ended without one.
     async fn is_deliberate_end(
         &mut self,
         url: &BotUrl,
@@ -233,7 +241,7 @@ impl StreamTask {
     }
 
     /// Serves the RTP socket without a bot until `work` completes.
-    async fn wait_for<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Release> {
+    async fn serve_rtp_until<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Release> {
         let mut work = pin!(work);
         let mut hold_at = Some(Instant::now() + HOLD_AFTER);
         loop {
@@ -250,7 +258,7 @@ impl StreamTask {
     /// Counts a new connection, and starts the bot protocol on it.
     fn on_connected(&mut self, url: &BotUrl) {
         let app = &self.stream.app;
-        let new = &self.stream.new;
+        let new = &self.stream.params;
         let connection_number = {
             let status = &mut locked(&self.stream.state).status;
             status.url = url.to_string();
@@ -299,7 +307,7 @@ impl StreamTask {
     }
 
     /// Exchanges audio with one bot until its connection ends.
-    async fn serve(
+    async fn serve_bot(
         &mut self,
         connection: &mut Connection,
         url: &BotUrl,
@@ -312,7 +320,7 @@ impl StreamTask {
 
         self.on_connected(url);
         loop {
-            self.pass_messages(connection);
+            self.send_queued_messages(connection);
             let result = tokio::select! {
                 input = self.next_input() => match input? {
                     Input::Tick => connection.on_tick(),
@@ -328,7 +336,7 @@ impl StreamTask {
         }
     }
 
-    fn pass_messages(&mut self, connection: &mut Connection) {
+    fn send_queued_messages(&mut self, connection: &mut Connection) {
         while let Some(message) = self.session.poll_message() {
             connection.send(message);
         }
@@ -352,7 +360,7 @@ impl StreamTask {
         };
 
         let app = &self.stream.app;
-        let call = self.stream.new.call;
+        let call = self.stream.params.call;
         locked(&app.stream_counters).ignored += 1;
         if self.errors.len() < ERRORS_MAX && !self.errors.contains(&error) {
             let service = Service::new(ServiceKind::Stream, url).invalid_responses();

@@ -15,7 +15,7 @@ use super::ticks::Schedule;
 /// Another thread is started, up to one per core, when each has this many streams.
 const STREAMS_PER_THREAD: usize = 250;
 
-/// A thread's runtime. Each stream holds a clone, and their number is the thread's load.
+/// A thread's runtime. Each stream holds a clone, so the number of clones is the thread's load.
 #[derive(Clone)]
 pub(super) struct Thread {
     pub(super) runtime: Arc<Handle>,
@@ -51,7 +51,8 @@ impl Threads {
     }
 
     fn start(&mut self) -> io::Result<Thread> {
-        // An idle thread sleeps until the next batch, so that single packets do not wake it.
+        // An idle thread sleeps until the schedule's next time for polling the sockets, so that
+        // single packets do not wake it.
         let schedule = Schedule::start();
         let runtime = Builder::new_current_thread()
             .enable_all()

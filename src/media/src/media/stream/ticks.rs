@@ -1,5 +1,6 @@
-//! The schedule of a stream thread. All its streams share one tick per frame, and their sockets are
-//! served in batches, because a wake-up costs more than a packet.
+//! The schedule of a thread that runs audio streams. All its streams share one *tick* per audio
+//! frame. Their sockets are served together at fixed times, called *batches*, because waking the
+//! thread costs more than handling a packet.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll};
@@ -15,7 +16,8 @@ const FRAME: Duration = Duration::from_millis(FRAME_MS);
 /// interval needs fewer wake-ups, but delays the audio in both directions. It divides [`FRAME`], so
 /// that each tick coincides with a batch.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);
-/// tokio rounds a deadline up to this. A batch starts so much later, and then includes the tick.
+/// tokio rounds a deadline up to this. A batch is delayed by the same amount, so that the timer of
+/// a tick has fired when its batch starts.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
 /// The times of one thread's ticks and batches.

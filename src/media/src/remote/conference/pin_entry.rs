@@ -1,9 +1,9 @@
 //! Prompts a caller for the PIN, and checks it within the limits that all calls share.
 //!
-//! The rate limits are token buckets in a *shared record*, which all calls read and write through
-//! the `shared` command. A right and a wrong PIN take the same steps: a read, a conditional write
-//! and any wait. The caller gets the result only after them, so neither parallel calls nor an early
-//! hangup yield a guess that is not counted.
+//! The rate limits are token buckets in a *shared record*, a replicated value that the calls on all
+//! members read and write through the `shared` command. A right and a wrong PIN take the same
+//! steps: a read, a conditional write and any wait. The caller gets the result only after them, so
+//! neither parallel calls nor an early hangup yield a guess that is not counted.
 //!
 //! Like a webhook, this module keeps no state of a call between its events. A response stores an
 //! [`EntryState`] in the call, and the next event brings it back:
@@ -32,7 +32,8 @@ use crate::util::locked;
 /// The caller is hung up after this many wrong or missing PINs.
 const TRIES_MAX: u64 = 3;
 const RECORD: &str = "wrong-pins";
-/// The fail2ban filter does not match this target, because the source may be a trunk.
+/// The fail2ban filter does not match this log target. The source of a wrong PIN may be a trunk,
+/// which must not be banned.
 const LOG_TARGET: &str = "callring::pin";
 
 /// One application's wrong PINs at this member.
@@ -41,7 +42,7 @@ pub(crate) struct PinTally {
     pub(crate) wrong: AtomicUsize,
     pub(crate) refused: AtomicUsize,
     /// Replaces the shared record while that is unavailable.
-    local: Mutex<PinBuckets>,
+    local_buckets: Mutex<PinBuckets>,
 }
 
 /// The state of a call that has not entered yet. Earlier releases use only `room` and `tries`.
@@ -59,7 +60,7 @@ struct EntryState {
 #[derive(Serialize, Deserialize)]
 struct Attempt {
     is_right: bool,
-    /// The fingerprint of the buckets that have admitted it.
+    /// The hash of the token buckets as they were when they admitted this attempt.
     admitted_by: Option<String>,
     wait_s: u64,
 }
@@ -99,7 +100,7 @@ impl PinEntry<'_> {
             }),
             "digits" => self.on_digits(stored()?),
             "shared" => self.on_buckets(stored()?),
-            "timer" if self.event["name"] == "pin" => self.proceed(stored()?, 0),
+            "timer" if self.event["name"] == "pin" => self.continue_entry(stored()?, 0),
             _ => return None,
         })
     }
@@ -108,7 +109,7 @@ impl PinEntry<'_> {
         let digits = self.event["digits"].as_str().unwrap_or_default();
         if digits.is_empty() {
             state.attempt = None;
-            return self.proceed(state, 0);
+            return self.continue_entry(state, 0);
         }
 
         let is_right = bool::from(digits.as_bytes().ct_eq(self.pin.as_bytes()));
@@ -134,22 +135,23 @@ impl PinEntry<'_> {
                 error,
                 "cannot count wrong PINs in the cluster; counting on this node"
             );
-            let admission = self.admit_and_count(&mut locked(&self.tally.local), &state);
+            let admission = self.admit_and_count(&mut locked(&self.tally.local_buckets), &state);
             return match admission {
-                PinAdmission::Allowed { wait_s } => self.proceed(state, wait_s),
+                PinAdmission::Allowed { wait_s } => self.continue_entry(state, wait_s),
                 PinAdmission::Refused { scope } => self.refuse(&state, scope),
             };
         }
 
         let mut buckets = PinBuckets::deserialize(&self.event["value"]).unwrap_or_default();
         let current = Some(fingerprint(&json!(buckets)));
-        // A right PIN changes no bucket. If its write has failed but the buckets are still the
-        // same, it has lost only to another right PIN, and need not write again.
+        // A right PIN writes the buckets back unchanged. If its conditional write has failed but
+        // the buckets are still the same, the conflicting write was for another right PIN. The
+        // attempt is then still admitted, and need not write again.
         if let Some(attempt) = &state.attempt {
             let is_admitted = attempt.is_right && attempt.admitted_by == current;
             if self.event["written"] == true || is_admitted {
                 let wait_s = attempt.wait_s;
-                return self.proceed(state, wait_s);
+                return self.continue_entry(state, wait_s);
             }
         }
 
@@ -159,7 +161,7 @@ impl PinEntry<'_> {
         };
         // A caller that has entered no PIN yet is prompted at once.
         let Some(attempt) = &mut state.attempt else {
-            return self.proceed(state, 0);
+            return self.continue_entry(state, 0);
         };
 
         attempt.admitted_by = current;
@@ -190,7 +192,7 @@ impl PinEntry<'_> {
     }
 
     /// Lets an admitted caller enter, or prompts it. The result of a PIN is delayed by `wait_s`.
-    fn proceed(&self, mut state: EntryState, wait_s: u64) -> Value {
+    fn continue_entry(&self, mut state: EntryState, wait_s: u64) -> Value {
         match &state.attempt {
             _ if !self.has_caller() => json!({}),
             Some(_) if wait_s > 0 => json!({"do": [{"timer": {"pin": wait_s}}]}),

@@ -13,7 +13,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// This many buckets fit in the 8 KiB of a shared record.
+/// This many buckets fit in the 8 KiB of the replicated record that holds them.
 const BUCKETS_MAX: usize = 300;
 /// Every bucket is full again after this time.
 pub(super) const REFILL_MAX_S: u64 = 900;
@@ -29,24 +29,28 @@ struct Limit {
     wait_max_s: u64,
 }
 
+/// For one From number at one origin. The origin is a configured peer, a user or a source network.
 const CALLER: Limit = Limit {
     scope: "caller",
     burst: 10,
     interval_s: 60,
     wait_max_s: 0,
 };
+/// For one user or source network that is not a configured peer.
 const SOURCE: Limit = Limit {
     scope: "source",
     burst: 20,
     interval_s: 30,
     wait_max_s: 0,
 };
+/// For the calls from one configured peer, such as a trunk, to one room.
 const PEER_ROOM: Limit = Limit {
     scope: "peer_room",
     burst: 20,
     interval_s: 6,
     wait_max_s: 30,
 };
+/// For all calls from one configured peer.
 const PEER: Limit = Limit {
     scope: "peer",
     burst: 40,
@@ -65,7 +69,8 @@ const APPLICATION: Limit = Limit {
     wait_max_s: 30,
 };
 
-/// The fields of `incoming` that identify a caller. A call from an earlier release lacks them.
+/// The fields of the event `incoming` that identify a caller. A call from an earlier release lacks
+/// them.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PinCaller {
@@ -170,7 +175,8 @@ impl PinBuckets {
             counted.push((key, full_at));
         }
 
-        // Only other buckets are evicted, so the application's limit always holds.
+        // The buckets of this attempt are never evicted. They include the application's bucket, so
+        // that limit always holds.
         while self.0.len() + counted.len() > BUCKETS_MAX
             && let Some((fullest, _)) = self.0.iter().min_by_key(|(_, at)| **at)
         {

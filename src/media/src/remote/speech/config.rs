@@ -43,7 +43,7 @@ impl SpeechConfig {
     }
 }
 
-/// The same settings as written.
+/// The settings of [`SpeechConfig`] as written.
 #[derive(Clone, Debug)]
 pub(crate) struct RawSpeech {
     stt_url: Option<Sourced<String>>,

@@ -23,7 +23,8 @@ use crate::service_errors::{Service, ServiceKind};
 use crate::util::{Finding, locked, spawn_blocking};
 
 const RESPONSE_MAX: usize = 1 << 20;
-/// Few recordings are transcribed at once, so that the server stays available to callers.
+/// The most recordings that are transcribed at once. It is low, so that the server stays available
+/// for the utterances of waiting callers.
 const RECORDINGS_MAX: usize = 4;
 /// The seconds between the attempts for a recording.
 const RETRY_DELAYS_S: [u64; 6] = [1, 4, 10, 15, 15, 15];
@@ -71,7 +72,7 @@ fn language_code(tag: &str) -> String {
 }
 
 /// Returns a `multipart/form-data` body (RFC 7578) with the fields that are not empty.
-fn form(boundary: &str, fields: &[(&str, String)], samples: &[i16]) -> Vec<u8> {
+fn multipart_form(boundary: &str, fields: &[(&str, String)], samples: &[i16]) -> Vec<u8> {
     let part = |name| format!("--{boundary}\r\nContent-Disposition: form-data; name=\"{name}\"");
     let mut body = Vec::new();
     for (name, value) in fields.iter().filter(|(_, value)| !value.is_empty()) {
@@ -91,7 +92,7 @@ fn form(boundary: &str, fields: &[(&str, String)], samples: &[i16]) -> Vec<u8> {
 }
 
 /// Returns the words of a recogniser's text on one line, or nothing if it has only markers.
-fn words(text: &str) -> String {
+fn normalise_text(text: &str) -> String {
     let text = text
         .replace(char::is_control, " ")
         .replace("[BLANK_AUDIO]", " ");
@@ -141,7 +142,7 @@ fn parse(body: &[u8]) -> Result<Transcript, SpeechError> {
     };
 
     let mut transcript = Transcript::default();
-    transcript.text = words(text);
+    transcript.text = normalise_text(text);
     transcript.confidence = confidence(&response).and_then(Number::from_f64);
     Ok(transcript)
 }
@@ -175,7 +176,7 @@ async fn request(
         getrandom::u64().map_err(|error| failed(&error))?
     );
     let content_type = format!("multipart/form-data; boundary={boundary}");
-    let body = spawn_blocking(move || form(&boundary, &fields, &clip.samples)).await;
+    let body = spawn_blocking(move || multipart_form(&boundary, &fields, &clip.samples)).await;
 
     let post = Post {
         url,
@@ -191,7 +192,7 @@ async fn request(
     parse(&Box::pin(post.send(client)).await?)
 }
 
-async fn within(
+async fn with_timeout(
     limit: Duration,
     request: impl Future<Output = Result<Transcript, SpeechError>>,
 ) -> Result<Transcript, SpeechError> {
@@ -231,7 +232,7 @@ impl RemoteApp {
     }
 
     /// Recognises an utterance. Its caller waits, so there is only one attempt.
-    pub(crate) async fn recognise(
+    pub(crate) async fn recognise_utterance(
         &self,
         call: CallId,
         clip: Clip,
@@ -243,13 +244,13 @@ impl RemoteApp {
             request(config, &self.outlet, clip).await
         };
 
-        let result = within(config.stt_timeout, limited).await;
+        let result = with_timeout(config.stt_timeout, limited).await;
         self.report_recognition(call, began, &result);
         result
     }
 
     /// Recognises a part of a recording, and retries while the server is unavailable.
-    pub(crate) async fn transcribe(
+    pub(crate) async fn transcribe_recording_part(
         &self,
         call: CallId,
         clip: Clip,
@@ -261,7 +262,7 @@ impl RemoteApp {
         loop {
             let permit = self.recogniser.recordings.acquire().await;
             let began = Instant::now();
-            let result = within(limit, request(config, &self.outlet, clip.clone())).await;
+            let result = with_timeout(limit, request(config, &self.outlet, clip.clone())).await;
             drop(permit);
 
             self.report_recognition(call, began, &result);
@@ -288,7 +289,7 @@ pub async fn preflight(
         ..Clip::default()
     };
 
-    let finding = match within(config.stt_timeout, request(config, client, clip)).await {
+    let finding = match with_timeout(config.stt_timeout, request(config, client, clip)).await {
         Ok(_) => {
             let ms = began.elapsed().as_millis();
             Finding::ok(
@@ -318,13 +319,21 @@ mod tests {
             "...",
             "<unk>",
         ] {
-            assert_eq!(words(blank), "", "{blank}");
+            assert_eq!(normalise_text(blank), "", "{blank}");
         }
         for text in ["Yes (really).", "(555)", "はい"] {
-            assert_eq!(words(text), text);
+            assert_eq!(normalise_text(text), text);
         }
-        assert_eq!(words(" Sales,\n please. [BLANK_AUDIO]\n"), "Sales, please.");
-        assert!(Value::from(words(&"ä\"".repeat(9_000))).to_string().len() <= TEXT_MAX + 2);
+        assert_eq!(
+            normalise_text(" Sales,\n please. [BLANK_AUDIO]\n"),
+            "Sales, please."
+        );
+        assert!(
+            Value::from(normalise_text(&"ä\"".repeat(9_000)))
+                .to_string()
+                .len()
+                <= TEXT_MAX + 2
+        );
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub fn is_twilio_voice(voice: &str) -> bool {
 /// Returns the server's voice for a prompt, unless neither the prompt nor the table has one.
 fn voice<'a>(voices: &'a BTreeMap<String, String>, speech: Speech<'a>) -> Option<&'a str> {
     let entry = |key: &str| voices.get(&key.to_lowercase()).map(String::as_str);
-    let own = Some(speech.voice).filter(|voice| !voice.is_empty() && !is_twilio_voice(voice));
+    let requested = Some(speech.voice).filter(|voice| !voice.is_empty() && !is_twilio_voice(voice));
     let primary = speech.language.split(['-', '_']).next().unwrap_or_default();
     let by_language = || {
         [speech.language, primary, "default"]
@@ -37,7 +37,7 @@ fn voice<'a>(voices: &'a BTreeMap<String, String>, speech: Speech<'a>) -> Option
 
     // A mapping of the requested voice comes first, then a voice that the server may know, and
     // then a mapping of the language.
-    entry(speech.voice).or(own).or_else(by_language)
+    entry(speech.voice).or(requested).or_else(by_language)
 }
 
 /// Returns an audio file of at most `bytes_max`. The caller applies the timeout.

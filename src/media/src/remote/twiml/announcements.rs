@@ -1,4 +1,4 @@
-//! Requests the documents of an announcement to a whole conference.
+//! Fetches the TwiML documents of an announcement to a whole conference, and returns their prompts.
 
 use callring_apps::media_commands::Speech;
 use callring_twiml::{Announcement, Params, Request, Target};

@@ -13,7 +13,7 @@ use super::{Twiml, is_unsent, now, send};
 use crate::log;
 use crate::remote::RemoteApps;
 
-/// For how many ms a callback is retried that has never been sent.
+/// For how many ms a callback is retried while it cannot reach the application's server.
 const CALLBACK_TIME_MS: u64 = 300_000;
 /// For how many ms a callback of release 0.1.1 waits for its recording.
 const UPLOAD_TIME_MS: u64 = 60_000;
@@ -35,8 +35,8 @@ impl Twiml {
         mut request: Request,
     ) -> Result<Option<Request>, BoxError> {
         let recording = self.storage()?.await_recording(sid).await?;
-        // Unless the call has held the callback back until its uploads were done, one may still
-        // come.
+        // Release 0.1.1 queues the callback without waiting for the call's uploads, so a missing
+        // recording may still be stored.
         let may_still_be_uploaded = !queued.after_uploads && now() < queued.at + UPLOAD_TIME_MS;
         if recording.is_none() && may_still_be_uploaded {
             return Err("the recording is not stored yet".into());

@@ -12,7 +12,7 @@ use crate::remote::config::{NodeFeatures, RemoteConfig};
 /// The default `timeout_ms`, which is Twilio's.
 pub(in crate::remote) const TIMEOUT_MS: u64 = 15_000;
 
-/// The settings of such an application, validated.
+/// The settings of a TwiML application, validated.
 #[derive(Clone, Debug)]
 pub struct TwimlConfig {
     pub settings: Settings,
@@ -20,16 +20,17 @@ pub struct TwimlConfig {
     pub urls: Vec<Url>,
     /// The peers whose parties may transfer a call, or `*`.
     pub refer_from: Vec<String>,
-    /// The origin that gets the requests for the resources that callring lacks.
+    /// The origin to which REST API requests are forwarded if callring lacks their resource.
     pub upstream: Option<String>,
     /// The origins of the web pages that may use the REST API, or `*`.
     pub cors_origins: Vec<String>,
-    /// Whether a request that a previous owner may have sent is sent again.
-    pub(super) repeats: bool,
+    /// Whether a member that takes a call over repeats a request that the previous owner may have
+    /// sent.
+    pub(super) repeats_after_takeover: bool,
     pub(super) storage: Option<StorageConfig>,
 }
 
-/// The same settings as written.
+/// The settings of [`TwimlConfig`] as written.
 #[derive(Clone, Debug)]
 pub(in crate::remote) struct RawTwiml {
     urls: RawUrls,
@@ -74,7 +75,7 @@ impl RawTwiml {
         self.urls.voice.as_ref()
     }
 
-    /// Reports each setting, for an application without `twiml_url`.
+    /// Reports each TwiML setting as an error. It is called for an application without `twiml_url`.
     fn reject_all(&self, check: &mut Validator) {
         let own = [
             &self.account_sid,
@@ -220,7 +221,7 @@ impl RawTwiml {
             refer_from: self.refer_from(check, node.peers),
             upstream: self.upstream(check, app),
             cors_origins: self.cors_origins(check),
-            repeats: check.choice(self.on_takeover.as_ref(), &on_takeover, true),
+            repeats_after_takeover: check.choice(self.on_takeover.as_ref(), &on_takeover, true),
             storage: self.storage.validate(check, app.allow_plain),
         })
     }

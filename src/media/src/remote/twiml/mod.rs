@@ -1,7 +1,7 @@
 //! Drives the TwiML interpreter: sends its requests, and keeps its recordings.
 //!
-//! A handler may charge a card, so a request is sent again only if it has never left this node, or
-//! if the call has a new owner.
+//! An application's handler may have side effects, such as charging a card. A request is therefore
+//! sent again only if it has never left this node, or if another member has taken the call over.
 //!
 //! TwiML is Twilio's XML language for call control. The interpreter, in `callring_twiml`, does no
 //! IO. For each event, [`Twiml::respond`] fetches the document that it requests, if any, and
@@ -113,7 +113,7 @@ async fn send(
         Ok(Ok(response)) => {
             let quoted = response
                 .clone()
-                .map(|body| app.quotable(&body).to_vec().into());
+                .map(|body| app.quotable_body(&body).to_vec().into());
             AttemptOutcome::Failed(FailureKind::ErrorResponse, describe_response(&url, &quoted))
         }
         Ok(Err(error)) if is_unsent(error) => {
@@ -123,7 +123,7 @@ async fn send(
         Err(_) => AttemptOutcome::Failed(FailureKind::Timeout, timed_out.to_string()),
     };
 
-    // Paths may have IDs, so only the server is a service.
+    // Errors are grouped by server and not by URL, because paths may contain IDs.
     let service = Service::new(ServiceKind::Application, &url.host_and_port());
     match &attempt {
         AttemptOutcome::Failed(_, error) => app.errors.report(&service, call, error),
@@ -141,7 +141,8 @@ impl RemoteApp {
         let node = apps.started_node().await;
         move |text| {
             self.outlet.keyed_hash(text).unwrap_or_else(|| {
-                // No Call-ID has a line break, so no caller can learn this hash from a call's key.
+                // A call's key contains the hash of its Call-ID under the same cluster key. No
+                // Call-ID has a line break, so a caller cannot obtain this hash by choosing one.
                 let text = format!("recording\n{}\n{text}", self.config.settings.name);
                 node.keyed_hash(text.as_bytes())
             })
@@ -192,7 +193,7 @@ impl Twiml {
         token: &str,
         delivery: &EventDelivery,
     ) -> Result<Reply, String> {
-        if delivery.tries > 0 && !self.config.repeats {
+        if delivery.tries > 0 && !self.config.repeats_after_takeover {
             return Err("the call's previous owner may have sent the request".to_owned());
         }
 
@@ -252,7 +253,8 @@ impl Twiml {
         let key = &call.to_string();
         // The `fallback` commands may record under any name.
         let name = RecordingName::parse(&part.name).unwrap_or_else(|| RecordingName {
-            // The audio needs no password, so its SID must not follow from the CallSid.
+            // A recording can be downloaded without a password, so its SID must not be derivable
+            // from the CallSid.
             sid: recording_sid(&call_sid(key, 0), hasher(&format!("{call} {}", part.name))),
             leg: 0,
             source: "RecordVerb".to_owned(),
@@ -295,7 +297,7 @@ impl Twiml {
     }
 
     /// Returns the audio of a prompt, if that is the URL of one of the application's recordings.
-    pub(crate) async fn own_prompt(&self, url: &str) -> Option<Result<Bytes, String>> {
+    pub(crate) async fn recording_as_prompt(&self, url: &str) -> Option<Result<Bytes, String>> {
         let settings = &self.config.settings;
         let start = format!(
             "{}/{API_VERSION}/Accounts/{}/Recordings/",

@@ -1,4 +1,5 @@
-//! Parses and validates the URLs of incoming calls, an account's numbers and its numbering plan.
+//! Parses and validates a TwiML application's URLs for incoming calls, its phone numbers and its
+//! numbering plan.
 
 use callring_twiml::{NumberingPlan, PhoneNumber, Target, plain_number};
 
@@ -20,7 +21,7 @@ pub(super) struct RawUrls {
 /// An `[[app.NAME.number]]` as written.
 #[derive(Clone, Debug)]
 struct RawNumber {
-    /// It is empty if the table lacks it.
+    /// The value of `phone_number`, or an empty string if the table lacks that key.
     number: Sourced<String>,
     name: Option<Sourced<String>>,
     urls: RawUrls,
@@ -78,7 +79,7 @@ impl RawUrls {
             .flatten()
     }
 
-    /// Returns the `defaults` with these settings.
+    /// Returns `defaults`, overridden by the settings that are given here.
     pub(super) fn validate(
         &self,
         checker: &mut UrlChecker<'_>,
@@ -176,7 +177,7 @@ impl RawNumbers {
 
         let mut all = Vec::<PhoneNumber>::new();
         for raw in self.numbers.iter().take(NUMBERS_MAX) {
-            let mut own = raw.urls.validate(checker, defaults.clone());
+            let mut phone_number = raw.urls.validate(checker, defaults.clone());
             let Some(number) = plain_number(&raw.number.value) else {
                 let text = "expected a `phone_number` such as \"+4930123456\"";
                 checker.check.error(&raw.number, text);
@@ -189,13 +190,13 @@ impl RawNumbers {
                     .error(&raw.number, "the application has this number already");
             }
 
-            own.name = raw
+            phone_number.name = raw
                 .name
                 .as_ref()
                 .map_or(&number, |name| &name.value)
                 .clone();
-            own.number = number;
-            all.push(own);
+            phone_number.number = number;
+            all.push(phone_number);
         }
         all
     }

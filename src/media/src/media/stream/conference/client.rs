@@ -1,4 +1,5 @@
-//! Finds the host of a room for the calls that enter or leave it.
+//! Finds the *host* of a conference room, which is the member that mixes it, for the calls that
+//! enter or leave the room.
 //!
 //! No member keeps a directory of rooms. Instead, all members rank the possible hosts of a room
 //! alike, and the host is the first that *serves* it, which means that calls have lately used its
@@ -34,11 +35,11 @@ use crate::util::{JoinSetExt as _, spawn};
 
 /// The interval at which a host checks whether a room must move.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How often in that interval it checks whether it is draining.
+/// How often within [`CHECK_INTERVAL`] a host checks whether it is draining.
 const DRAIN_CHECKS: u32 = 5;
 /// The time in which the participants of a lost host reach the next.
 const RESUME_TIME: Duration = Duration::from_secs(3);
-/// How often an exit waits that long for a member that does not respond.
+/// How often an exit waits for [`RESUME_TIME`] while a member does not respond.
 const EXIT_WAITS_MAX: usize = 5;
 
 /// A member that may host a room.
@@ -51,16 +52,17 @@ struct Candidate {
 
 /// The reply of a member that would accept a room.
 #[derive(Clone, Copy)]
-struct Probed {
+struct ProbeReply {
     presence: Presence,
-    /// False for release 0.1.1, which signals a room's calls until they have moved to the first
-    /// member that accepts it.
+    /// Whether a room can stay at this member although another ranks before it. It is false for
+    /// release 0.1.1, which moves a room's calls to the first member that accepts the room.
     can_keep_room: bool,
 }
 
 /// Returns the members that may host a room, in order.
 fn candidates(node: &Node, app: &str, room: &str) -> Vec<Candidate> {
     let view = node.view();
+    // `known` means that the member's `meta` comes from its current incarnation.
     let members = view
         .live()
         .filter(|member| member.known && member.meta.role == Role::Member);
@@ -76,6 +78,7 @@ fn candidates(node: &Node, app: &str, room: &str) -> Vec<Candidate> {
     });
     hosts.truncate(CANDIDATES_MAX);
 
+    // This member is always a candidate. Marking it as draining makes it the last resort.
     if hosts.iter().all(|candidate| candidate.host != view.me.node) {
         hosts.push(Candidate {
             host: view.me.node,
@@ -87,14 +90,19 @@ fn candidates(node: &Node, app: &str, room: &str) -> Vec<Candidate> {
 
 /// Asks a member whether it has a room. Returns `None` if it would not accept the room.
 /// A member that is draining accepts only if the `candidate` is marked as draining too.
-async fn probe(streams: &Streams, candidate: Candidate, app: &str, room: &str) -> Option<Probed> {
+async fn probe(
+    streams: &Streams,
+    candidate: Candidate,
+    app: &str,
+    room: &str,
+) -> Option<ProbeReply> {
     let Candidate { host, is_draining } = candidate;
     let name = (app.to_owned(), room.to_owned());
 
     let message = HostRequest::Room(RoomRequest::Locate(name.clone(), is_draining));
     match request(streams, host, &message).await? {
         HostReply::Room(RoomReply::Located(presence)) => {
-            return Some(Probed {
+            return Some(ProbeReply {
                 presence,
                 can_keep_room: true,
             });
@@ -114,26 +122,27 @@ async fn probe(streams: &Streams, candidate: Candidate, app: &str, room: &str) -
     } else {
         Presence::Absent
     };
-    Some(Probed {
+    Some(ProbeReply {
         presence,
         can_keep_room: false,
     })
 }
 
 /// Returns the index of the member that a participant asks first: the first that serves the room,
-/// or else the host of its seat `kept`, or else the first of all.
-async fn preferred(
+/// or else the host of the seat that the leg already has (`kept`), or else the first of all.
+async fn preferred_index(
     streams: &Streams,
     candidates: &[Candidate],
     join: &Join,
     kept: Option<StreamHandle>,
 ) -> usize {
-    // All are asked at once, and no reply is awaited from a member behind the room's host.
+    // All candidates are asked at once. No reply is awaited from a member that ranks after the
+    // room's host.
     let start_probe = |candidate: &Candidate| {
         let (sender, reply) = oneshot::channel();
         let app = join.new.app.clone();
         let room = join.participant.room.clone();
-        if let Some(streams) = streams.me.upgrade() {
+        if let Some(streams) = streams.weak_self.upgrade() {
             let candidate = *candidate;
             spawn(async move {
                 let _ = sender.send(probe(&streams, candidate, &app, &room).await);
@@ -143,7 +152,7 @@ async fn preferred(
     };
     let replies = Vec::from_iter(candidates.iter().map(start_probe));
 
-    let mut preferred = 0;
+    let mut preferred_index = 0;
     for (index, reply) in replies.into_iter().enumerate() {
         let Ok(Some(probed)) = reply.await else {
             continue;
@@ -152,17 +161,18 @@ async fn preferred(
         let is_served = probed.presence == Presence::Served;
         let has_kept_seat = kept.is_some_and(|kept| kept.host == candidates[index].host);
         if is_served || has_kept_seat {
-            // If it runs release 0.1.1, the room goes to the first member that accepts it.
-            preferred = if probed.can_keep_room { index } else { 0 };
+            // If that member runs release 0.1.1, the room goes to the first member that accepts it.
+            preferred_index = if probed.can_keep_room { index } else { 0 };
         }
         if is_served {
             break;
         }
     }
-    preferred
+    preferred_index
 }
 
-/// Sends a request to all members. A reply is `None` if its member has not responded.
+/// Sends a request to all live members, and returns each member's name with its reply. A reply is
+/// `None` if its member has not responded.
 pub(super) async fn ask_all(
     streams: &Arc<Streams>,
     message: RoomRequest,
@@ -175,8 +185,9 @@ pub(super) async fn ask_all(
             let message = message.clone();
             let name = view.name(host).to_string();
             replies.spawn_boxed(async move {
-                // A request is sent again if the path to its member changes meanwhile. Before one
-                // that must not be repeated, an empty check therefore finds the path.
+                // An open request is sent again if its path changes, as when a failed link is
+                // bypassed through a third member. A request that must not be repeated is therefore
+                // preceded by a harmless one, which finds the path.
                 let must_not_repeat = matches!(
                     *message,
                     HostRequest::Room(RoomRequest::Play(..) | RoomRequest::Record(..))
@@ -192,7 +203,8 @@ pub(super) async fn ask_all(
     replies.join_all().await
 }
 
-/// Seats a participant at the room's host, and keeps the seat `kept` if that is there.
+/// Seats a participant at the room's host. `kept` is the seat that the leg already has, which is
+/// reused if it is at that host.
 pub(in crate::media::stream) async fn join(
     streams: &Streams,
     join: Join,
@@ -207,7 +219,7 @@ pub(in crate::media::stream) async fn join(
     // The members that are not draining form the first group, and the others the second.
     for group in all.chunk_by(|left, right| left.is_draining == right.is_draining) {
         // The preferred member moves to the front, and the others keep their order.
-        let first = preferred(streams, group, &join, kept).await;
+        let first = preferred_index(streams, group, &join, kept).await;
         let mut order = group.to_vec();
         order[..=first].rotate_right(1);
 
@@ -240,19 +252,20 @@ pub(in crate::media::stream) async fn join(
     Err(report_refusal(app, join.new.call, &error))
 }
 
-/// Returns whether a member before this one serves the room, or would relieve this one of it in a
-/// drain.
+/// Returns whether the room must leave this member. That is the case if a member that ranks earlier
+/// serves the room too. It is also the case if this member is draining, and one that is not
+/// draining would accept the room.
 async fn must_move(streams: &Streams, node: &Node, app: &str, room: &str) -> bool {
     let all = candidates(node, app, room);
     let me = node.member_id().node;
-    let Some(own) = all.iter().position(|candidate| candidate.host == me) else {
+    let Some(own_rank) = all.iter().position(|candidate| candidate.host == me) else {
         return false;
     };
 
-    for candidate in &all[..own] {
-        let relieves = all[own].is_draining && !candidate.is_draining;
+    for candidate in &all[..own_rank] {
+        let can_take_over = all[own_rank].is_draining && !candidate.is_draining;
         let probed = probe(streams, *candidate, app, room).await;
-        if probed.is_some_and(|probed| relieves || probed.presence == Presence::Served) {
+        if probed.is_some_and(|probed| can_take_over || probed.presence == Presence::Served) {
             return true;
         }
     }
@@ -263,8 +276,8 @@ async fn must_move(streams: &Streams, node: &Node, app: &str, room: &str) -> boo
 /// Signals the calls of a room at this member whenever the room must move.
 pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> Infallible {
     loop {
-        // A drain cuts this wait short. The calls that it hands over move to another host at once,
-        // so the room's other calls must follow without delay.
+        // A drain of this member cuts this wait short. The calls that the drain hands over move
+        // their seats to another host at once, so the room's other calls must follow without delay.
         for _ in 0..DRAIN_CHECKS {
             sleep(CHECK_INTERVAL / DRAIN_CHECKS).await;
             if streams.apps.node().is_some_and(is_draining) {
@@ -277,7 +290,7 @@ pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> Infallible
         };
         let (app, name, _) = &key;
         if must_move(&streams, node, app, name).await {
-            streams.rooms.with(|rooms, now| {
+            streams.rooms.with_rooms(|rooms, now| {
                 if let Some(room) = rooms.get(&key).filter(|room| room.is_open()) {
                     room.request_move(now);
                 }
@@ -289,10 +302,11 @@ pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> Infallible
 
 /// The effect of an exit on its room.
 enum ExitOutcome {
-    /// No member that was asked knows it.
+    /// No member that was asked knows the effect.
     Unknown,
     Continues,
-    /// The room with these IDs has ended with the exit.
+    /// The room has ended with the exit. It has several IDs if several conferences have merged into
+    /// it.
     Ended(Vec<u64>),
 }
 
@@ -314,9 +328,10 @@ struct ExitReplies {
     is_complete: bool,
 }
 
-/// Reports an exit to the members in order, up to one that serves the room and knows the outcome.
-/// A previous host may still have a copy of the room, and may rank before the present one.
-/// A member whose copy is [`Presence::Stale`] is asked only if `trusts_stale` is true.
+/// Reports an exit to the members in order, until one serves the room and knows the outcome. The
+/// first reply is not enough, because a previous host may still have an outdated copy of the room
+/// and may rank before the present host. A member whose copy is [`Presence::Stale`] is asked only
+/// if `trusts_stale` is true.
 async fn report_exit(
     streams: &Streams,
     node: &Node,
@@ -328,7 +343,8 @@ async fn report_exit(
     let mut outcome = ExitOutcome::Unknown;
     let mut is_complete = true;
     for Candidate { host, .. } in candidates(node, &exit.app, &exit.room) {
-        // A member that has just begun to drain must reply too.
+        // A member that has just begun to drain must reply too, so the candidate is marked as
+        // draining.
         let candidate = Candidate {
             host,
             is_draining: true,

@@ -1,11 +1,13 @@
-//! Lists and controls the rooms of the whole cluster, for the API and the admin interface.
+//! Lists and controls the conference rooms of the whole cluster, for the API and the admin
+//! interface. A room's *host* is the member that mixes it.
 //!
 //! No member keeps a directory of rooms, so each request asks all members. A room that is moving
-//! has participants at two hosts, and each host reports its *part*. A room whose host has just
-//! failed is at no member until its participants have reached the next, and [`list_complete`] waits
-//! for that.
+//! has participants at two hosts, and each host reports a [`Conference`] with its own *part* of
+//! them. A room whose host has just failed is at no member until its participants have reached the
+//! next, and [`list_complete`] waits for that.
 //!
-//! An action on one participant is signalled to its call. An action on a room goes to its hosts.
+//! An action on one participant is sent to its call, as a *signal*. An action on a room goes to its
+//! hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,7 +41,8 @@ use crate::util::wall;
 const REHOST_TIME: Duration = Duration::from_secs(3);
 /// The time from the takeover of a call until its leg has entered its room again.
 const REJOIN_TIME: Duration = Duration::from_secs(1);
-/// After this many seconds at a host, a room has no participants left at members that rank behind.
+/// All members rank the possible hosts of a room alike. Once a room has been at one host for this
+/// many seconds, it has no participants left at members that rank after that host.
 const SETTLED_AFTER_S: u64 = 6;
 /// The interval at which an incomplete list is collected again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -154,7 +157,7 @@ impl Conference {
         let seats = room.seats.iter().filter(|(_, seat)| is_listed(seat));
         let mut participants = Vec::from_iter(seats.map(|(token, seat)| describe(*token, seat)));
         participants
-            .dyn_sort_by(|one, other| (&one.call, &one.leg).cmp(&(&other.call, &other.leg)));
+            .dyn_sort_by(|left, right| (&left.call, &left.leg).cmp(&(&right.call, &right.leg)));
 
         let recording = room.state.recording_phase();
         Self {
@@ -184,7 +187,8 @@ async fn query_hosts(streams: &Arc<Streams>, query: &RoomQuery) -> ConferencesRe
         replies = ask_all(streams, request(RoomRequest::ListRinging)).await;
     }
 
-    // Release 0.1.1 refuses that request, and has no ringing legs.
+    // Release 0.1.1 refuses `ListRinging`. It has no ringing legs, so its reply to `List` is
+    // complete.
     let is_refused = |reply: &Option<HostReply>| matches!(reply, Some(HostReply::Refused(_)));
     if !query.has_ringing || replies.iter().any(|(_, reply)| is_refused(reply)) {
         replies.retain(|(_, reply)| !is_refused(reply));
@@ -211,7 +215,8 @@ pub async fn list(streams: &Arc<Streams>, query: &RoomQuery) -> ConferencesRespo
     };
     let view = node.view();
 
-    // One round misses a participant that moves between the replies of its two hosts.
+    // The hosts are queried twice. A participant that moves during one round can be missed, if its
+    // new host replies before the move and its old host after it.
     let earlier = query_hosts(streams, query).await;
     let mut response = query_hosts(streams, query).await;
     add_missed(&mut response.conferences, earlier.conferences);
@@ -268,7 +273,8 @@ pub async fn list_complete(
         .ok_or_else(|| unavailable("the node is starting"))?;
 
     let deadline = Instant::now() + 2 * REHOST_TIME;
-    // A list that is requested from this time on has the legs that were looking for a new host.
+    // By this time, the legs of a failed host are expected to have rejoined elsewhere. A list that
+    // is requested later includes them.
     let mut settled_at = Instant::now();
     loop {
         let asked_at = Instant::now();
@@ -287,7 +293,7 @@ pub async fn list_complete(
                 .map_err(unavailable)?;
         }
 
-        // The list stands without the missing members once their participants have had time to
+        // The list is accepted without the missing members once their participants have had time to
         // rejoin.
         if has_just_failed || has_ownerless_calls(node).await {
             settled_at = Instant::now() + REJOIN_TIME;
@@ -315,7 +321,8 @@ fn is_complete(query: &RoomQuery, rooms: &[Conference], missing: &[NodeId]) -> b
     }
 }
 
-/// Returns whether calls await their takeover, before which their legs enter no new host.
+/// Returns whether any calls have lost their owner and await a takeover. Their legs cannot rejoin a
+/// room until then.
 async fn has_ownerless_calls(node: &Node) -> bool {
     let shards = node.query_shards(ControlRequest::Summary).await;
     shards
@@ -362,9 +369,9 @@ pub fn merge(parts: Vec<Conference>) -> Option<Conference> {
     parts.into_iter().reduce(|mut all, part| {
         all.participants.extend(part.participants);
         all.participants
-            .dyn_sort_by(|one, other| (&one.call, &one.leg).cmp(&(&other.call, &other.leg)));
+            .dyn_sort_by(|left, right| (&left.call, &left.leg).cmp(&(&right.call, &right.leg)));
         all.participants
-            .dedup_by(|one, other| (&one.call, &one.leg) == (&other.call, &other.leg));
+            .dedup_by(|left, right| (&left.call, &left.leg) == (&right.call, &right.leg));
         all.size = all.participants.len();
         all
     })
@@ -401,7 +408,8 @@ impl Control {
             ));
         }
 
-        // A participant's call has its state, so it can be changed while the room has no host.
+        // A participant's settings are stored in its call, so they can be changed while the room
+        // has no host.
         let needs_lookup = app.is_none() || action.is_none();
         let rooms = if needs_lookup {
             find(streams, app.clone(), &name).await?
@@ -477,8 +485,8 @@ fn recording_outcome(
     hosts: &[&str],
     replies: Vec<(String, Option<HostReply>)>,
 ) -> Result<(), HttpError> {
-    // It stays `None` if no member has the room, and is true if the change has had an effect at
-    // any.
+    // This stays `None` if no member has the room, and is true if the change has had an effect at
+    // any member.
     let mut has_changed = None;
     for (member, reply) in replies {
         match reply {

@@ -2,8 +2,8 @@
 //!
 //! The rules of a room are in [`Rooms`], which does no IO. This file keeps that state behind a
 //! lock, applies the requests of all members to it, and starts one [`RoomTask`] for each room. A
-//! *seat* is one leg's place in a room. It is also a stream of this host, and has that stream's
-//! token.
+//! *seat* is one leg's place in a room. It is also an audio stream with an RTP socket at this
+//! member, and is identified by that stream's random *token*.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,17 +35,18 @@ pub(in crate::media::stream) struct Join {
     pub(in crate::media::stream) new: NewStream,
     pub(in crate::media::stream) engine: SocketAddr,
     pub(in crate::media::stream) participant: Participant,
-    /// The owner's epoch and the step's number.
+    /// The epoch of the call's owner, which increases with each change of owner, and the number of
+    /// the call's media operation. A request with a lower pair is outdated.
     pub(in crate::media::stream) version: (u32, u32),
 }
 
-/// The name of an application, and that of one of its rooms.
+/// The name of an application, and the name of one of its rooms.
 type RoomName = (String, String);
 
 /// The token of a seat that the leg already has at this member, and would keep.
 type KeptSeat = Option<u64>;
 
-/// Whether the sender asks even if this member is draining.
+/// Whether this member must serve the request even if it is draining.
 type DespiteDrain = bool;
 
 /// A request about a room. The fields are positional, because other releases read them as JSON.
@@ -71,7 +72,7 @@ pub(in crate::media::stream) enum RoomRequest {
     Record(RoomName, RecordingChange),
     /// Ends the conference with this ID if it has only ringing legs.
     EndRinging(RoomName, u64),
-    /// Like `List`, with the legs that are ringing and the rooms that have no others.
+    /// Like `List`, but includes ringing legs, and the rooms that have only ringing legs.
     ListRinging(Option<String>, Option<String>),
 }
 
@@ -103,9 +104,11 @@ pub(in crate::media::stream) enum RoomReply {
     /// The token of the seat, and the address at which the engine reaches it.
     Seated(u64, SocketAddr),
     Full,
-    /// Whether the member serves the room.
+    /// The reply to `Probe`: the member would accept the room. The value is true if its presence is
+    /// [`Presence::Served`].
     Accepts(bool),
-    /// The room's IDs if it has ended with the exit, none if it has not, or `None` if unknown.
+    /// The reply to `Leave`: the room's IDs if it has ended because the leg left, an empty list if
+    /// it continues, or `None` if this member does not know.
     Outcome(Option<Vec<u64>>),
     /// Whether the request had an effect.
     Done(bool),
@@ -162,7 +165,10 @@ impl RoomHost {
     }
 
     /// Calls `change` with the rooms and the time.
-    pub(in crate::media::stream) fn with<T>(&self, change: impl FnOnce(&mut Rooms, u64) -> T) -> T {
+    pub(in crate::media::stream) fn with_rooms<T>(
+        &self,
+        change: impl FnOnce(&mut Rooms, u64) -> T,
+    ) -> T {
         change(&mut locked(&self.table).rooms, self.now())
     }
 
@@ -198,17 +204,17 @@ impl RoomHost {
             }
             RoomRequest::Locate((app, name), _) => RoomReply::Located(self.presence(app, name)),
             RoomRequest::Leave(call, exit) => {
-                if let Some(token) = self.with(|rooms, _| rooms.token_of(*call, exit)) {
+                if let Some(token) = self.with_rooms(|rooms, _| rooms.token_of(*call, exit)) {
                     streams.host.release(streams, token, Release::Ended);
                 }
-                RoomReply::Outcome(self.with(|rooms, _| rooms.outcome(*call, exit)))
+                RoomReply::Outcome(self.with_rooms(|rooms, _| rooms.outcome(*call, exit)))
             }
             RoomRequest::End((app, name), id) => {
-                self.with(|rooms, now| rooms.end((app, name), *id, now));
+                self.with_rooms(|rooms, now| rooms.end((app, name), *id, now));
                 RoomReply::Done(true)
             }
             RoomRequest::EndRinging((app, name), id) => {
-                self.with(|rooms, _| rooms.end_ringing(app, name, *id));
+                self.with_rooms(|rooms, _| rooms.end_ringing(app, name, *id));
                 RoomReply::Done(true)
             }
             RoomRequest::Play((app, name), prompts) => {
@@ -216,10 +222,10 @@ impl RoomHost {
                     let call = room.participants().next().map(|(_, seat)| seat.call);
                     call.is_some_and(|call| room.play(call, prompts.clone()))
                 };
-                RoomReply::Done(self.with_occupied(app, name, play) == Some(true))
+                RoomReply::Done(self.with_occupied_room(app, name, play) == Some(true))
             }
             RoomRequest::Record((app, name), change) => {
-                match self.with_occupied(app, name, |room| room.change_recording(*change)) {
+                match self.with_occupied_room(app, name, |room| room.change_recording(*change)) {
                     Some(has_effect) => RoomReply::Done(has_effect),
                     None => RoomReply::Located(Presence::Absent),
                 }
@@ -236,7 +242,7 @@ impl RoomHost {
     }
 
     fn presence(&self, app: &str, name: &str) -> Presence {
-        self.with(|rooms, now| {
+        self.with_rooms(|rooms, now| {
             let key = rooms.find((app, name), Room::is_open);
             match key.and_then(|key| rooms.get(&key)) {
                 None => Presence::Absent,
@@ -247,13 +253,13 @@ impl RoomHost {
     }
 
     /// Calls `change` with the open room of this name, if that has a participant.
-    fn with_occupied<T>(
+    fn with_occupied_room<T>(
         &self,
         app: &str,
         name: &str,
         change: impl FnOnce(&mut Room) -> T,
     ) -> Option<T> {
-        self.with(|rooms, _| {
+        self.with_rooms(|rooms, _| {
             let key = rooms.find((app, name), |room| {
                 room.is_open() && room.has_participants()
             })?;
@@ -269,7 +275,7 @@ impl RoomHost {
             app.is_none_or(|app| app == room_app) && name.is_none_or(|name| name == room_name)
         };
 
-        self.with(|rooms, now| {
+        self.with_rooms(|rooms, now| {
             rooms
                 .open()
                 .filter(|(key, room)| {
@@ -280,12 +286,13 @@ impl RoomHost {
         })
     }
 
-    /// Seats a participant, unless it still has the seat `kept` or the request is a repetition.
+    /// Seats a participant, unless it still has its previous seat `kept` or the request is a
+    /// repetition.
     fn join(&self, streams: &Streams, join: &Join, kept: Option<u64>) -> io::Result<RoomReply> {
         let Join { new, engine, .. } = join;
         for token in kept.into_iter().chain([new.token]) {
             if let Some(stream) = streams.host.find(token)
-                && self.with(|rooms, _| rooms.status(token)).is_some()
+                && self.with_rooms(|rooms, _| rooms.status(token)).is_some()
             {
                 return Ok(RoomReply::Seated(token, stream.address_towards(*engine)?));
             }
@@ -320,7 +327,7 @@ impl RoomHost {
 
         let task = table.tasks.entry(key.clone()).or_insert_with(|| {
             let (sender, arrivals) = mpsc::unbounded_channel();
-            if let Some(streams) = streams.me.upgrade() {
+            if let Some(streams) = streams.weak_self.upgrade() {
                 thread
                     .runtime
                     .spawn_boxed(RoomTask::new(streams, app, key, arrivals).run(thread.schedule));

@@ -1,7 +1,8 @@
-//! Conference rooms (SIP.md S15). A participant is an audio stream whose host mixes it with others.
+//! Conference rooms (SIP.md S15). Each participant has an audio stream to the room's *host*, which
+//! is the cluster member that mixes the room.
 //!
-//! `host` has the rooms of this member, and runs one `task` for each. `client` finds a room's host
-//! for a call, and `control` serves the API and the admin interface.
+//! The module `host` has the rooms of this member, and runs one `task` for each. `client` finds a
+//! room's host for a call, and `control` serves the API and the admin interface.
 
 pub(super) mod client;
 pub mod control;

@@ -1,6 +1,9 @@
-//! Records a room in `recording_dir`. Each host appends PCMU to a file of its own, whose name has
-//! the time of its first sample, so the files of a room that has moved add up to one recording.
-//! A pause is written as silence. A recording that is started after a stop has the next index.
+//! Records a conference room in `recording_dir`.
+//!
+//! The member that mixes a room is its *host*, and a room can move between hosts. Each host appends
+//! PCMU to a file of its own, whose name has the time of its first sample. The files of a room that
+//! has moved can therefore be combined into one recording. A pause is written as silence. A
+//! recording that is started after a stop has the next index.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -25,7 +28,7 @@ use crate::util::{spawn, spawn_blocking, wall};
 const SAMPLES_PER_MS: usize = RATE as usize / 1_000;
 /// Silence in PCMU.
 const SILENCE: u8 = 0xff;
-/// The samples that are written at once, and that the death of a host loses: 200 ms.
+/// The samples that are written at once: 200 ms. A host that crashes loses its unwritten samples.
 const CHUNK_SAMPLES: usize = 200 * SAMPLES_PER_MS;
 /// The chunks that may wait for the disk: 30 s.
 const QUEUE_MAX: usize = 150;
@@ -85,22 +88,26 @@ struct Chunk {
 
 /// The file that is being written.
 #[derive(Clone)]
-struct Position {
+struct CurrentFile {
     path: PathBuf,
     /// The Unix time at which its audio ends.
     end_ms: u64,
 }
 
 /// Appends a chunk to the current file, or starts another if the chunk does not continue it.
-fn append(stem: &Path, position: Option<Position>, chunk: &Chunk) -> io::Result<Position> {
+fn append(
+    stem: &Path,
+    current_file: Option<CurrentFile>,
+    chunk: &Chunk,
+) -> io::Result<CurrentFile> {
     let length_ms = (chunk.samples.len() / SAMPLES_PER_MS) as u64;
 
     // The other side of a partition may have uploaded and deleted the file.
-    let (mut file, mut position) = if let Some(position) = position
-        && chunk.end_ms.abs_diff(position.end_ms + length_ms) <= DRIFT_MAX_MS
-        && let Ok(file) = File::options().append(true).open(&position.path)
+    let (mut file, mut current_file) = if let Some(current_file) = current_file
+        && chunk.end_ms.abs_diff(current_file.end_ms + length_ms) <= DRIFT_MAX_MS
+        && let Ok(file) = File::options().append(true).open(&current_file.path)
     {
-        (file, position)
+        (file, current_file)
     } else {
         let start_ms = chunk.end_ms.saturating_sub(length_ms);
         let path = PathBuf::from(format!("{}{start_ms}.ulaw", stem.display()));
@@ -111,7 +118,7 @@ fn append(stem: &Path, position: Option<Position>, chunk: &Chunk) -> io::Result<
             .open(&path)?;
         (
             file,
-            Position {
+            CurrentFile {
                 path,
                 end_ms: start_ms,
             },
@@ -119,13 +126,13 @@ fn append(stem: &Path, position: Option<Position>, chunk: &Chunk) -> io::Result<
     };
 
     file.write_all(&chunk.samples)?;
-    position.end_ms += length_ms;
-    Ok(position)
+    current_file.end_ms += length_ms;
+    Ok(current_file)
 }
 
 /// Returns whether the file has been deleted, which follows the upload of its recording.
-async fn is_uploaded(position: Option<Position>) -> bool {
-    let Some(Position { path, .. }) = position else {
+async fn is_uploaded(current_file: Option<CurrentFile>) -> bool {
+    let Some(CurrentFile { path, .. }) = current_file else {
         return false;
     };
     matches!(
@@ -153,11 +160,13 @@ async fn write_chunks(
         .join(prefix(app.config.settings.name, room, index))
         .into();
 
-    let mut position = None;
+    let mut current_file = None;
     let mut has_failed = false;
     while let Some(chunk) = chunks.recv().await {
-        // No member would upload or delete a new file, unless the room continues here.
-        if is_uploaded(position.clone()).await {
+        // If the file is gone, the other side of a partition has uploaded the recording. A new file
+        // would then never be uploaded or deleted, unless the room continues at this host. So wait,
+        // and stop writing if this host drops the room meanwhile.
+        if is_uploaded(current_file.clone()).await {
             sleep(RELEASE_TIME).await;
             if chunks.is_closed() {
                 return;
@@ -165,10 +174,10 @@ async fn write_chunks(
         }
 
         let stem = stem.clone();
-        let current = position.take();
+        let current = current_file.take();
         let written = spawn_blocking(move || append(&stem, current, &chunk)).await;
         match written.map_err(io::Error::other).flatten() {
-            Ok(next) => position = Some(next),
+            Ok(next) => current_file = Some(next),
             Err(error) if !has_failed => {
                 has_failed = true;
                 let error = format!("cannot record a room in {}: {error}", dir.display());
@@ -307,7 +316,8 @@ impl RoomFiles {
     }
 }
 
-/// Returns the sum of the files in a range of positions. Each file has its own range.
+/// Returns the sum of the files' samples in the range `block`. Ranges count samples from the start
+/// of the recording, and each track has the range that its file covers.
 fn mix_block(tracks: &[(Range<usize>, File)], block: Range<usize>) -> io::Result<Vec<i16>> {
     let mut mixed = vec![0_i16; block.len()];
     for (range, file) in tracks {
@@ -333,10 +343,10 @@ mod tests {
     async fn files_of_several_hosts_are_placed_in_time() {
         let dir = std::env::temp_dir().join(format!("callring-rooms-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
-        let write = |id, position, end| {
+        let write = |id, current_file, end| {
             append(
                 &dir.join(prefix("a", id, 0)),
-                position,
+                current_file,
                 &Chunk {
                     end_ms: end,
                     samples: vec![0xfe; 8],
@@ -344,10 +354,10 @@ mod tests {
             )
             .unwrap()
         };
-        let position = write(1, None, 1_001);
-        let position = write(1, Some(position), 1_100);
+        let current_file = write(1, None, 1_001);
+        let current_file = write(1, Some(current_file), 1_100);
         // The host has stalled, and another has had a part of the room under another ID.
-        write(1, Some(position), 2_001);
+        write(1, Some(current_file), 2_001);
         write(2, None, 1_002);
         write(3, None, 1_001);
         let mixed = RoomFiles::find(&dir, "a", &[1, 2], None).unwrap()[&0]

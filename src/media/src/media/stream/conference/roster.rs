@@ -1,8 +1,9 @@
-//! A copy of what a room's task needs of the room, so that it mixes without the table's lock.
+//! A snapshot of a conference room for the task that mixes it. With the snapshot, the task need not
+//! hold the lock on the member's table of rooms while it mixes.
 //!
 //! A *seat* is one leg's place in a room, and is identified by a token. Each seat has a channel in
-//! the mixer, and a second one if its leg has brought a bot. A channel's *audience* is the set of
-//! channels that receive its audio.
+//! the mixer, and a second one if its leg has a *bot* (an external WebSocket server that exchanges
+//! audio with the room). A channel's *audience* is the set of channels that receive its audio.
 
 use std::collections::BTreeMap;
 
@@ -37,9 +38,10 @@ pub(super) fn mixer_audience(audience: RoomAudience) -> Audience {
 pub(super) struct SeatMix {
     pub(super) audience: Audience,
     pub(super) ringing: Option<Ringing>,
-    /// The bot to which the host connects.
+    /// The bot to which the member that mixes the room connects itself.
     pub(super) hosted_bot: Option<RoomBot>,
-    /// Whether a bot's RTP arrives from the second source of the seat's route.
+    /// Whether the leg had a bot before it entered the room. The engine sends that bot's RTP to the
+    /// seat's socket, from the second source address of the seat's route.
     pub(super) has_following_bot: bool,
     pub(super) bot_audience: Audience,
 }
@@ -77,7 +79,7 @@ pub(super) struct Roster {
     pub(super) is_mixed: bool,
     /// The recording that is running or paused.
     pub(super) recording: Option<RecordingId>,
-    /// Whether that gets the room's audio, and not silence.
+    /// Whether the recording gets the room's audio. A paused one gets silence.
     pub(super) is_recording: bool,
 }
 

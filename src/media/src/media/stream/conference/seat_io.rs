@@ -1,10 +1,13 @@
-//! The IO of one seat in a room's task: its socket, its bot and its signals to the call.
+//! The IO of one seat in the task that mixes a conference room: its socket, its bot and its signals
+//! (notifications) to the call.
 //!
 //! A *seat* is one leg's place in a room. It has one channel in the mixer for the leg, and a second
-//! if the leg has brought a bot. There are two kinds of bots:
-//! - A *following* bot was connected before the leg entered. Its RTP comes from the engine, to the
-//!   seat's socket.
-//! - A *hosted* bot is connected by the room's host, and exchanges RTP with it over loopback.
+//! if the leg has a *bot*, an external WebSocket server that exchanges audio with the room. There
+//! are two kinds of bots:
+//! - A *following* bot was connected before the leg entered. Its RTP comes from the call's media
+//!   engine (rtpengine), to the seat's socket.
+//! - A *hosted* bot is connected by the room's *host*, the member that mixes the room, and
+//!   exchanges RTP with it over loopback.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -25,9 +28,10 @@ use crate::util::locked;
 
 /// The most packets that are read from one socket per tick: 800 a second.
 const PACKETS_PER_TICK: usize = 16;
-/// For how long a participant gets no packets from a room without audio, because its music is about
-/// to start. baresip 1.0 can drop all packets of a source that follows only a few of another.
-const QUIET_TIME: Duration = Duration::from_secs(1);
+/// For how long a new participant gets no packets from a room that has no audio yet, because its
+/// waiting music is about to start. If baresip 1.0 gets only a few packets from one RTP source, it
+/// can drop all packets of the next source.
+const INITIAL_QUIET_TIME: Duration = Duration::from_secs(1);
 
 /// A bot to which this host has connected. Its stream exchanges RTP with `socket` as if that were
 /// an engine.
@@ -99,7 +103,7 @@ impl SeatIo {
     pub(super) fn new(stream: Arc<HostedStream>, socket: UdpSocket, thread: Thread) -> Self {
         locked(&stream.app.stream_counters).participants += 1;
         Self {
-            reporter: stream.reporter(stream.new.token),
+            reporter: stream.reporter(stream.params.token),
             stream,
             socket,
             opened: Instant::now(),
@@ -112,7 +116,7 @@ impl SeatIo {
     }
 
     pub(super) fn token(&self) -> u64 {
-        self.stream.new.token
+        self.stream.params.token
     }
 
     fn now(&self) -> u64 {
@@ -135,7 +139,7 @@ impl SeatIo {
 
     /// Returns the socket for its leg's mix, unless the leg gets no packets.
     pub(super) fn leg_socket(&self, room_has_audio: bool) -> Option<&UdpSocket> {
-        let is_due = room_has_audio || self.opened.elapsed() > QUIET_TIME;
+        let is_due = room_has_audio || self.opened.elapsed() > INITIAL_QUIET_TIME;
         (is_due && self.mix.ringing.is_none()).then_some(&self.socket)
     }
 
@@ -215,7 +219,8 @@ impl SeatIo {
         if has_rtp {
             self.last_packet_at = now;
         }
-        // The backlog of a long stall does not show that the call still uses the seat.
+        // After a long stall of this node, the socket may hold old packets. Those do not show that
+        // the call still uses the seat, so RTP counts only once the socket is empty.
         if has_rtp && is_drained {
             self.reporter.state.on_rtp(now);
         }
@@ -240,10 +245,12 @@ impl SeatIo {
             token: getrandom::u64().map_err(io::Error::other)?,
             spec: bot.spec.clone(),
             resumes: bot.has_connected.then(String::new),
-            ..self.stream.new.clone()
+            ..self.stream.params.clone()
         };
-        let own = socket.local_addr()?;
-        let stream = streams.host.open(streams, &new, own, self.token())?;
+        let mixer_address = socket.local_addr()?;
+        let stream = streams
+            .host
+            .open(streams, &new, mixer_address, self.token())?;
 
         let route = |source| Route {
             sources: [Some(source), None],
@@ -251,13 +258,13 @@ impl SeatIo {
             ..Route::default()
         };
         let mut state = locked(&stream.state);
-        state.route = Some(route(own));
+        state.route = Some(route(mixer_address));
         // A stream's task waits for its first update, and no call sends one to this stream.
         state.version = Some((0, 0));
         let hosted = HostedBot {
             token: new.token,
             socket,
-            route: route(stream.address_towards(own)?),
+            route: route(stream.address_towards(mixer_address)?),
         };
         Ok((hosted, Arc::downgrade(&stream)))
     }

@@ -1,4 +1,5 @@
-//! Runs one room at its host: reads the participants' sockets, mixes and sends every 20 ms.
+//! Runs one conference room at its *host*, the member that mixes it. At each *tick*, every 20 ms,
+//! it reads the participants' sockets, mixes a frame and sends it.
 //!
 //! The room's state is in the host's table, where requests change it. At each tick, the task takes
 //! those changes under the table's lock, and then works on its own copy. A *seat* is one leg's
@@ -31,7 +32,7 @@ use crate::util::{locked, spawn};
 const BURST_MAX: u64 = 5;
 /// The most lists of prompts that wait for an earlier one to load.
 const LOADS_MAX: usize = 32;
-/// The frequencies of the tone at an entry, and in reverse at an exit.
+/// The two frequencies of the tone that announces an entry. An exit plays them in reverse order.
 const TONE_HZ: [u32; 2] = [1_200, 1_600];
 
 /// Prompts on their way to the mixer: their names, or the samples of one.
@@ -60,7 +61,7 @@ pub(super) struct RoomTask {
     mixer: Mixer,
     /// Whether the room has started, or has had a prompt.
     has_audio: bool,
-    /// Whether it has a ringback tone or early media.
+    /// Whether the room gets a ringback tone or early media from a ringing leg.
     has_ringing: bool,
     recorder: Option<RoomRecorder>,
 }
@@ -158,7 +159,7 @@ impl RoomTask {
             // After a stall, the most recent of the missed frames are sent at once.
             let first_slot = next_slot.max(slot.saturating_sub(BURST_MAX - 1));
             for due in first_slot..=slot {
-                self.send(due);
+                self.mix_and_send(due);
             }
             next_slot = slot + 1;
         }
@@ -186,7 +187,8 @@ impl RoomTask {
     /// unregisters this task. One hold of the lock covers both, so no seat is sent to a task that
     /// ends.
     fn take_changes(&mut self) -> RoomChanges {
-        // The clock is read first, so that a stall in between cannot make the use look recent.
+        // The seats' last use is computed as `now - unused_for`. The clock is read first, so that a
+        // stall between the two readings cannot make that use look more recent than it was.
         let now = self.streams.rooms.now();
         let unused_for = self.seats.values().map(SeatIo::unused_for).min();
 
@@ -295,7 +297,7 @@ impl RoomTask {
             let receivers = self
                 .streams
                 .rooms
-                .with(|rooms, _| Some(rooms.room_of(*token)?.digit_receivers(*token)));
+                .with_rooms(|rooms, _| Some(rooms.room_of(*token)?.digit_receivers(*token)));
             for receiver in receivers.unwrap_or_default() {
                 for digit in digits.chars() {
                     self.mixer.send_digit(receiver, digit);
@@ -305,7 +307,7 @@ impl RoomTask {
     }
 
     /// Mixes one frame, and sends it to the seats and the recorder.
-    fn send(&mut self, slot: u64) {
+    fn mix_and_send(&mut self, slot: u64) {
         let seats = &self.seats;
         let has_audio = self.has_audio || self.has_ringing;
         let frame = self.mixer.mix(slot, |id, to, packet| {

@@ -1,5 +1,6 @@
-//! Stores ended calls and conferences. While the storage fails, they wait in this node's memory, so
-//! that their calls can send their callbacks and end.
+//! Stores the *resources* of ended calls and conferences, which are their JSON objects in Twilio's
+//! REST API. While the storage fails, the resources wait in this node's memory, so that their calls
+//! can still send their callbacks and end.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -33,7 +34,7 @@ impl Archive {
     /// Stores the resource of a call or a conference, now or when the storage has recovered.
     pub(crate) async fn put_ended(self: &Arc<Self>, resource: &Value) {
         if !self.backlog.is_failing.load(Relaxed) {
-            let error = match timeout(WAIT, self.put(resource)).await {
+            let error = match timeout(WAIT, self.write_and_index(resource)).await {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error,
                 Err(_) => StorageError("no response within 2 s".to_owned()),
@@ -58,7 +59,7 @@ impl Archive {
     }
 
     /// Tries to store the oldest resources that wait. Returns whether any are left.
-    async fn put_waiting(&self) -> bool {
+    async fn retry_oldest(&self) -> bool {
         let backlog = &self.backlog;
         let began = Instant::now();
         // A failing storage is probed with one resource at a time.
@@ -70,7 +71,7 @@ impl Archive {
         let parse = |json: &String| serde_json::from_str::<Value>(json).unwrap_or_default();
         let batch = Vec::from_iter(locked(&backlog.waiting).iter().take(count).map(parse));
 
-        let results = join_all(batch.iter().map(|resource| self.put(resource))).await;
+        let results = join_all(batch.iter().map(|resource| self.write_and_index(resource))).await;
         if let Some(error) = results.into_iter().find_map(Result::err) {
             self.report(&error);
             backlog.is_failing.store(true, Relaxed);
@@ -88,6 +89,6 @@ impl Archive {
 
 async fn drain(archive: Weak<Archive>) {
     while let Some(archive) = archive.upgrade()
-        && archive.put_waiting().await
+        && archive.retry_oldest().await
     {}
 }

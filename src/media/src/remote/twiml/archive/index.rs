@@ -1,12 +1,14 @@
-//! Lists an account's resources, newest first, at the cost of one listing per 1,000.
+//! Lists an account's *resources* (the JSON objects of Twilio's REST API), newest first. It needs
+//! one listing of the storage for each 1,000 resources.
 //!
 //! A storage can list keys only in ascending order, and reading each resource would take one
 //! request each. The index therefore has the order and the listed fields in the keys themselves.
 //!
 //! Each resource has an empty object `index/ACCOUNT/KIND/TIME.SID.FIELD.FIELD…`. `TIME` counts the
 //! seconds from its creation until the year 2286, with a slash after the fifth of its ten digits.
-//! The fields are those of [`Kind::fields`]. They are left out if the name would be too long for a
-//! file, and the resource is then read.
+//! Newer resources thus sort first. `SID` is the resource's ID, and the fields are those of
+//! [`Kind::fields`]. The fields are left out if the name would be too long for a file, and a list
+//! then reads the resource itself.
 
 use std::cmp::Reverse;
 use std::fmt::{self, Write as _};
@@ -25,7 +27,8 @@ const TIME_DIGITS: usize = 10;
 const SID_LENGTH: usize = 34;
 /// The longest name of a file, and of a segment of a key in some stores.
 const NAME_MAX: usize = 255;
-/// The listings after which a query returns what it has found, unless it needs more keys than that.
+/// The most listings of one query, plus one for each 1,000 resources that it requests. It then
+/// returns what it has found.
 const LISTINGS_MAX: usize = 10;
 
 /// A kind of resource.
@@ -59,7 +62,8 @@ impl Kind {
         }
     }
 
-    /// Returns the fields in a name. A later release may add others at the end.
+    /// Returns the fields that are encoded in an index key. A later release may add others at the
+    /// end.
     const fn fields(self) -> &'static str {
         match self {
             Self::Call => {
@@ -73,7 +77,7 @@ impl Kind {
             Self::Recording => {
                 "status call_sid conference_sid source channels track duration start_time"
             }
-            // Its text must not be in a name, so the resource is always read.
+            // A transcript must not appear in a key, so the resource is always read.
             Self::Transcription => "",
         }
     }
@@ -136,11 +140,11 @@ impl fmt::Display for Position {
 /// Selects a part of a list.
 pub struct Query<'a> {
     pub kind: Kind,
-    /// It begins after this place.
+    /// The list begins after this place.
     pub after: Position,
-    /// It ends at resources that were created before this Unix time.
+    /// The list ends at the first resource that was created before this Unix time.
     pub oldest: u64,
-    /// It ends once it has at least this many.
+    /// The list ends once it has at least this many resources.
     pub count: usize,
     /// Only the resources for which this returns true are listed.
     pub selects: &'a (dyn Fn(&Value) -> bool + Sync),
@@ -269,7 +273,7 @@ impl Archive {
                 to_read.push(key_of(&position.sid, "json"));
                 continue;
             };
-            // Indexing adds each field that the name lacks, as null.
+            // Indexing a JSON object with `[field]` adds each field that the key lacks, as null.
             for field in kind.fields().split_whitespace() {
                 indexed_fields[field] = indexed_fields[field].take();
             }
@@ -288,7 +292,8 @@ impl Archive {
         let mut limit = query.count;
 
         for _ in 0..LISTINGS_MAX + query.count / KEYS_MAX {
-            // A tilde sorts after the fields of that place, and before every later place.
+            // The listing must start after the key of the place `after`, whose fields are unknown.
+            // A tilde sorts after any such fields, and before every later place.
             let tilde = if after.sid.is_empty() { "" } else { "~" };
             let start = format!("{directory}/{}{tilde}", after.path());
             let listed = self.storage.list(&directory, &start, limit).await?;

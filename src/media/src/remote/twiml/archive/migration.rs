@@ -1,9 +1,10 @@
-//! Adds what release 0.1.1 has stored to the index, which that release does not write.
+//! Adds the calls and recordings that release 0.1.1 has stored to the [`index`](super::index). That
+//! release writes no index entries.
 //!
 //! The work goes through the stored resources in the order of their keys. Its progress is kept as
 //! *marks* in `index/ACCOUNT/progress/`: the name of each is the last key that has been indexed.
-//! The objects are empty, so that a write that fails or crosses another member's cannot make them
-//! unreadable.
+//! The objects are empty, so that neither a failed write nor concurrent writes of two members can
+//! make them unreadable.
 //!
 //! While a member of that release is in the cluster, it stores more resources. The marks are then
 //! removed, and the work is repeated once the member has gone.
@@ -22,14 +23,14 @@ use crate::node::Node;
 
 /// The last release without the index. No earlier one has a storage.
 const UNINDEXED_RELEASE: &str = "0.1.1";
-/// The last mark. It follows the key of each resource in a listing.
+/// The mark of a finished migration. It sorts after every other mark.
 const COMPLETE: &str = "whole";
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// For how long a list waits for the index.
 const WAIT: Duration = Duration::from_secs(8);
 
-/// Returns whether a member's version, which may end with a commit, is that release.
-fn is_unindexed(version: &str) -> bool {
+/// Returns whether a member's version, which may end with a commit, is [`UNINDEXED_RELEASE`].
+fn is_unindexed_release(version: &str) -> bool {
     let rest = version.strip_prefix(UNINDEXED_RELEASE);
     rest.is_some_and(|rest| !rest.starts_with(|next: char| next.is_ascii_digit()))
 }
@@ -112,7 +113,8 @@ impl Archive {
         let mut views = node.watch_view();
         let has_unindexed_member = || {
             let view = node.view();
-            view.live().any(|member| is_unindexed(&member.meta.version))
+            view.live()
+                .any(|member| is_unindexed_release(&member.meta.version))
         };
 
         loop {

@@ -52,7 +52,7 @@ pub struct Archive {
     /// The name under which `errors` gets the failures of work in the background.
     service: Service,
     backlog: Backlog,
-    /// Whether the index has what earlier releases have stored.
+    /// Whether the resources that earlier releases have stored are in the index.
     is_indexed: watch::Sender<bool>,
     encoders: Encoders,
 }
@@ -90,7 +90,8 @@ impl Archive {
         self.errors.report(&self.service, None, error);
     }
 
-    /// Reads a resource, if it belongs to this account. A damaged one belongs to none.
+    /// Reads a resource, if it belongs to this account. A damaged resource is logged and treated as
+    /// absent.
     async fn read(&self, key: &str) -> Result<Option<Value>> {
         let Some(bytes) = self.storage.get(key).await? else {
             return Ok(None);
@@ -117,7 +118,8 @@ impl Archive {
         self.read(&key_of(sid, "json")).await
     }
 
-    /// Stores a resource that can only be fetched.
+    /// Stores a resource without adding it to the index, so it can be fetched by its SID but is in
+    /// no list.
     pub async fn put_unlisted(&self, resource: &Value) {
         if let Err(error) = self.write(resource).await {
             self.report(&error);
@@ -137,7 +139,7 @@ impl Archive {
     }
 
     /// Stores a resource, and adds it to the index.
-    async fn put(&self, resource: &Value) -> Result<()> {
+    async fn write_and_index(&self, resource: &Value) -> Result<()> {
         self.write(resource).await?;
         self.add_to_index(resource).await
     }

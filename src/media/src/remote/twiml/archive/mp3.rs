@@ -1,7 +1,8 @@
 //! Encodes a recording as MP3 at its first download, and stores that beside the WAV file.
 //!
-//! The encoder is the program `lame`, because its licence is the LGPL. At a constant bit rate the
-//! length is known in advance, so the audio passes from the storage through it and back.
+//! The encoder is `lame`. It runs as a separate program and is not linked in, because its licence
+//! is the LGPL. At a constant bit rate the file's length is known in advance, so the audio can be
+//! streamed from the storage through the encoder and back.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};

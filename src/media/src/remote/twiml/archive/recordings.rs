@@ -1,9 +1,12 @@
 //! Stores, finds, serves and deletes recordings. No audio is held in memory.
 //!
 //! A recording can be uploaded in several *parts*. All but the last are stored below `parts/SID/`.
-//! The last joins them into one WAV file, writes the resource and deletes the parts. The resource
-//! is written after the audio, so its presence shows a repeated upload that only the cleanup is
-//! left.
+//! The upload of the last part joins them into one WAV file, writes the resource and deletes the
+//! parts. The *resource* is the recording's JSON object in Twilio's REST API, and the *SID* is its
+//! ID.
+//!
+//! The resource is written after the audio. A repeated upload that finds the resource therefore
+//! only has to index it and delete the parts.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,8 +24,8 @@ use crate::audio::pcm::{self, WAV_HEADER};
 use crate::http::chunks::{self, Chunks};
 use crate::util::wall;
 
-/// The pauses between the reads of a recording that is about to be stored. An application gets its
-/// URL before that.
+/// The pauses between the reads of a recording that is about to be stored. An application gets a
+/// recording's URL before the recording is stored.
 const POLL_MS: [u64; 7] = [100, 200, 400, 800, 1_000, 1_500, 2_000];
 /// The extension of the empty object whose name has the start time of a part.
 const START: &str = ".start";
@@ -48,7 +51,7 @@ impl Upload<'_> {
 }
 
 /// Returns the time in the key of a part's start.
-fn start_in(key: &str) -> Option<u64> {
+fn start_time_in_key(key: &str) -> Option<u64> {
     key.strip_suffix(START)?.rsplit('/').next()?.parse().ok()
 }
 
@@ -73,7 +76,9 @@ impl Archive {
         let audio = upload.audio;
         let directory = format!("parts/{}", upload.sid);
         if let Some(number) = upload.number {
-            // The time between the parts is lost, so an empty object has this one's start.
+            // The joined file omits the time between the parts, so the start time cannot be derived
+            // from its length. The name of an empty object therefore records when this part
+            // started.
             let start = format!("{directory}/{}{START}", upload.started_at());
             self.storage.put(&start, bytes::Bytes::new()).await?;
             let key = format!("{directory}/{number:010}.wav");
@@ -85,7 +90,7 @@ impl Archive {
         let parts = self.keys_below(&directory).await?;
         match self.resource(upload.sid).await? {
             Some(resource) => self.add_to_index(&resource).await?,
-            None => self.complete(&upload, &parts).await?,
+            None => self.join_parts(&upload, &parts).await?,
         }
         for key in parts {
             self.storage.delete(&key).await?;
@@ -114,7 +119,7 @@ impl Archive {
     }
 
     /// Joins the earlier parts and the last, which have the same format, and writes the resource.
-    async fn complete(self: &Arc<Self>, last: &Upload<'_>, parts: &[String]) -> Result<()> {
+    async fn join_parts(self: &Arc<Self>, last: &Upload<'_>, parts: &[String]) -> Result<()> {
         let mut earlier = Vec::new();
         let mut bytes = last.audio.bytes;
         for key in parts.iter().filter(|key| key.ends_with(".wav")) {
@@ -135,7 +140,7 @@ impl Archive {
 
         let now = wall().as_millis() as u64;
         let ms = pcm::duration_ms(bytes, channels);
-        let starts = parts.iter().filter_map(|key| start_in(key));
+        let starts = parts.iter().filter_map(|key| start_time_in_key(key));
         let start = starts.fold(now.saturating_sub(ms), u64::min);
         let owner = |kind| Some(last.owner).filter(|owner| is_sid(owner, kind));
 
@@ -151,7 +156,7 @@ impl Archive {
             "start_time": date(start),
             "date_created": date(now),
         });
-        self.put(&complete_resource(&self.account_sid, fields))
+        self.write_and_index(&complete_resource(&self.account_sid, fields))
             .await
     }
 

@@ -83,7 +83,7 @@ async fn accounts_in_one_storage_stay_apart() {
     let (shop, clinic) = (directory.archive("AC1"), directory.archive("AC2"));
     let sid = &recording_sid(CALL, 7);
     put_part(&shop, sid, None, &[1]).await;
-    shop.put(&call("AC1", 1, "+1")).await.unwrap();
+    shop.write_and_index(&call("AC1", 1, "+1")).await.unwrap();
 
     for (archive, is_own) in [(clinic, false), (shop, true)] {
         archive.migrate(true).await.unwrap();
@@ -142,7 +142,7 @@ async fn pages_have_each_resource_once_and_newest_first() {
     let from = |number| if number % 4 == 0 { &*long } else { "+1" };
     let mut expected = Vec::from_iter((1..20).map(|number| call("AC1", number, from(number))));
     for resource in &expected {
-        archive.put(resource).await.unwrap();
+        archive.write_and_index(resource).await.unwrap();
     }
     expected.sort_by_key(Position::of);
 
@@ -152,7 +152,10 @@ async fn pages_have_each_resource_once_and_newest_first() {
         page.resources.sort_by_key(Position::of);
         listed.extend(page.resources);
         after = page.until;
-        archive.put(&call("AC1", 99, "+2")).await.unwrap();
+        archive
+            .write_and_index(&call("AC1", 99, "+2"))
+            .await
+            .unwrap();
     }
     assert_eq!(listed, expected);
 }

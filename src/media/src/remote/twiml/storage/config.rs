@@ -18,8 +18,8 @@ pub(crate) enum StorageConfig {
 /// A bucket of an S3-compatible store.
 #[derive(Clone, Debug)]
 pub(crate) struct BucketConfig {
-    /// The one or two ways to read its URL: with the bucket in the path, and in the host. Only
-    /// their listings differ.
+    /// The one or two interpretations of its URL: with the bucket's name in the path, or in the
+    /// host. They give the same URLs for objects, but different ones for listings.
     pub(super) locations: Vec<Location>,
     pub(super) key_file: PathBuf,
 }
@@ -31,9 +31,10 @@ pub(super) struct Location {
     pub(super) prefix: String,
 }
 
-/// The same settings as written.
+/// The settings of [`StorageConfig`] as written.
 #[derive(Clone, Debug)]
 pub(crate) struct RawStorage {
+    /// The value of `storage`: a directory, or the URL of a bucket.
     pub(crate) place: Option<Sourced<String>>,
     key_file: Option<Sourced<String>>,
     region: Option<Sourced<String>>,

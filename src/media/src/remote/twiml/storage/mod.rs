@@ -1,4 +1,5 @@
-//! The objects that all members share, in a directory or a bucket. Keys are relative paths.
+//! A TwiML application's object storage, which all cluster members share. It is a directory or an
+//! S3 bucket. Keys are relative paths.
 
 pub(super) mod config;
 mod directory;
@@ -17,7 +18,8 @@ use crate::http::chunks::Chunks;
 /// The most keys of one listing, as in a bucket.
 pub(super) const KEYS_MAX: usize = 1_000;
 
-/// Why an operation has failed. It names the bucket or the directory, so no client may get it.
+/// Why an operation has failed. It names the bucket or the directory, so it must not be passed on
+/// to an API client.
 #[derive(Debug, thiserror::Error)]
 #[error("storage: {0}")]
 pub struct StorageError(pub(super) String);

@@ -1,7 +1,7 @@
 //! A storage in a bucket of an S3-compatible store. `rusty_s3` builds and signs the requests.
 //!
 //! A configured URL does not show whether its bucket is named in the path or in the host. Each
-//! reading is a [`Location`]. Objects have the same URL in both, but listings do not, so
+//! interpretation is a [`Location`]. Objects have the same URL in both, but listings do not, so
 //! [`S3::list`] tries them in turn and remembers the one that works.
 
 use std::fmt::Display;
@@ -37,7 +37,7 @@ pub(super) struct S3 {
     config: BucketConfig,
     client: Client,
     /// The index of the location at which a listing has succeeded.
-    listed_at: OnceLock<usize>,
+    working_location: OnceLock<usize>,
 }
 
 fn error(url: &Url, reason: impl Display) -> StorageError {
@@ -83,7 +83,7 @@ impl S3 {
         let this = Self {
             config: config.clone(),
             client,
-            listed_at: OnceLock::new(),
+            working_location: OnceLock::new(),
         };
         this.credentials()?;
         Ok(this)
@@ -116,7 +116,7 @@ impl S3 {
     }
 
     /// Returns a successful response, or `None` for an object that does not exist.
-    async fn send(
+    async fn send_buffered(
         &self,
         method: Method,
         url: &Url,
@@ -148,8 +148,9 @@ impl S3 {
         }
     }
 
-    /// Sends a request with a large body or a large response, and returns that if it is successful.
-    async fn stream(
+    /// Sends a request with a large body or a large response, without buffering either. Returns the
+    /// response if it is successful.
+    async fn send_streaming(
         &self,
         method: Method,
         key: &str,
@@ -174,25 +175,27 @@ impl S3 {
 
     pub(super) async fn put(&self, key: &str, bytes: Bytes) -> Result<()> {
         let url = self.object_url(&Method::PUT, key)?;
-        let response = self.send(Method::PUT, &url, bytes).await?;
+        let response = self.send_buffered(Method::PUT, &url, bytes).await?;
         response.map(drop).ok_or_else(|| error(&url, "NoSuchKey"))
     }
 
     pub(super) async fn upload(&self, key: &str, length: u64, chunks: Chunks) -> Result<()> {
         let header = ["content-length", &length.to_string()];
-        let response = self.stream(Method::PUT, key, header, Some(chunks)).await;
+        let response = self
+            .send_streaming(Method::PUT, key, header, Some(chunks))
+            .await;
         response.map(drop)
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>> {
         let url = self.object_url(&Method::GET, key)?;
-        let response = self.send(Method::GET, &url, Bytes::new()).await?;
+        let response = self.send_buffered(Method::GET, &url, Bytes::new()).await?;
         Ok(response.map(Response::into_body))
     }
 
     pub(super) async fn length(&self, key: &str) -> Result<Option<u64>> {
         let url = self.object_url(&Method::HEAD, key)?;
-        let Some(response) = self.send(Method::HEAD, &url, Bytes::new()).await? else {
+        let Some(response) = self.send_buffered(Method::HEAD, &url, Bytes::new()).await? else {
             return Ok(None);
         };
 
@@ -206,7 +209,7 @@ impl S3 {
 
     pub(super) async fn download(&self, key: &str, range: Range<u64>) -> Result<Chunks> {
         let header = ["range", &format!("bytes={}-{}", range.start, range.end - 1)];
-        let response = self.stream(Method::GET, key, header, None).await?;
+        let response = self.send_streaming(Method::GET, key, header, None).await?;
 
         // A server may ignore Range (RFC 9110 14.2).
         let is_partial = response.status() == StatusCode::PARTIAL_CONTENT;
@@ -220,29 +223,29 @@ impl S3 {
 
     pub(super) async fn delete(&self, key: &str) -> Result<()> {
         let url = self.object_url(&Method::DELETE, key)?;
-        self.send(Method::DELETE, &url, Bytes::new())
+        self.send_buffered(Method::DELETE, &url, Bytes::new())
             .await
             .map(drop)
     }
 
     /// Lists at the location that has responded before, or else at the first that does.
     pub(super) async fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Keys> {
-        let known = self.listed_at.get().copied();
-        let mut index = known.unwrap_or(0);
+        let working_index = self.working_location.get().copied();
+        let mut index = working_index.unwrap_or(0);
         let began = Instant::now();
         let mut listed = self.list_at(index, directory, after, limit).await;
 
         // The second location is tried only after a quick failure. Both are at one host, so after
         // a timeout it would not respond either.
         let is_refused = listed.is_err() && began.elapsed() < TIMEOUT;
-        if is_refused && known.is_none() && self.config.locations.len() > 1 {
+        if is_refused && working_index.is_none() && self.config.locations.len() > 1 {
             index = 1;
             let other = self.list_at(index, directory, after, limit).await;
             listed = other.or(listed);
         }
 
         if listed.is_ok() {
-            let _ = self.listed_at.set(index);
+            let _ = self.working_location.set(index);
         }
         listed
     }
@@ -264,7 +267,7 @@ impl S3 {
         }
         let url = url_of(&action.sign(VALIDITY))?;
 
-        let response = self.send(Method::GET, &url, Bytes::new()).await?;
+        let response = self.send_buffered(Method::GET, &url, Bytes::new()).await?;
         let listing = response
             .and_then(|response| parse_listing(response.body()))
             .ok_or_else(|| error(&url, "the response is not a bucket's listing"))?;
