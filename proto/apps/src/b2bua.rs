@@ -2,7 +2,7 @@
 //!
 //! It gets targets from a `Router` and tries them in order. It forwards responses, re-INVITEs,
 //! UPDATEs, INFOs and REFERs between the legs, or executes a REFER itself, and ends each leg when
-//! the other ends. Both legs are stored in one record.
+//! the other ends. Both legs are stored in one replicated record.
 //!
 //! Three terms recur in the submodules. The *current leg* is the one to which a `Call` handle
 //! refers: at first the leg of the event, and another after `call.at(leg)`. A *mark* is a number
@@ -162,15 +162,16 @@ impl B2bua {
             } => {
                 let lookup = UserBindings {
                     user: &user,
-                    is_known: is_user,
+                    user_exists: is_user,
                     bindings: &phones,
                 };
                 if forking::on_bindings(router, call, lookup) == NextTarget::Due {
-                    attempt::try_next(router, call);
+                    attempt::dial_next_unless_cancelled(router, call);
                 }
             }
             Event::Timer(id) => on_timer(router, call, id),
-            // A UA has changed its SDP in an exchange that the core completed itself.
+            // A UA has changed its SDP in an exchange that the core completed itself: in a PRACK,
+            // or in the response to a refresh.
             Event::Redescribed { message } => {
                 call.state.sdp_sync.reset();
                 if *message.method() == Method::Prack {
@@ -232,7 +233,7 @@ fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
         reinvite::RETRY_TIMER => reinvite::on_retry(call),
         _ => {
             if forking::on_timer(call, id) == NextTarget::Due {
-                attempt::try_next(router, call);
+                attempt::dial_next_unless_cancelled(router, call);
             }
         }
     }
@@ -258,7 +259,7 @@ fn on_dialog_found(router: &dyn Router, call: &mut Call<'_, State>, result: Look
             let location = dialog.map(|found| found.location);
             in_dialog::forward(&mut call, id, &message, location.as_ref());
         }
-        _ => attempt::dial_dialog(router, &mut call, id, &message, dialog),
+        _ => attempt::dial_named_dialog(router, &mut call, id, &message, dialog),
     }
 }
 

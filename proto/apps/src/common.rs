@@ -41,13 +41,15 @@ pub(crate) fn header_uri<'m>(message: &'m Message, name: &str) -> &'m str {
     uri_of(message.header_named(name).unwrap_or_default())
 }
 
-/// Returns the shard's table of peers, with their load and their health.
+/// Returns this shard's (worker thread's) table of the configured peers, with their load and their
+/// health.
 pub(crate) fn peer_table<'a, S>(call: &Call<'a, S>) -> &'a PeerTable {
     call.context().books
 }
 
 /// Returns whether a UA is reached over IPv6: on its `flow`, or else at the address in `uri`.
-/// Returns `None` for a host name, and for an internal dialog, which has the broadcast address.
+/// Returns `None` for a host name, and for an internal dialog between two calls of the cluster,
+/// whose flow has the broadcast address.
 pub(crate) fn is_ipv6_target(flow: Option<&Flow>, uri: &str) -> Option<bool> {
     let address = match flow {
         Some(flow) => flow.remote,

@@ -36,9 +36,9 @@ pub struct FailoverPolicy {
 }
 
 impl FailoverPolicy {
-    /// Returns whether this response of a server, or else of a user's phones, leads to the next
-    /// target.
-    pub(crate) fn retries(&self, status: u16, is_user: bool) -> bool {
+    /// Returns whether a rejection with `status` leads to the next target. `is_user` is whether it
+    /// came from a registered user's phones, rather than from a server.
+    pub(crate) fn fails_over(&self, status: u16, is_user: bool) -> bool {
         let lists =
             |ranges: &[RangeInclusive<u16>]| ranges.iter().any(|range| range.contains(&status));
         match &self.retry_on {

@@ -1,6 +1,9 @@
 //! A call's media state, and the messages that it exchanges with a media engine
 //! (rtpengine). Nothing here depends on an application: `b2bua::media_relay` drives a
 //! [`relay_session`], and `remote::media_control` drives a [`line_session`] and the [`ivr`] state.
+//!
+//! A relay session passes the media between two bridged legs. In a line session, each leg has its
+//! own connection to the engine, called a *line*.
 
 mod bundle;
 pub(crate) mod codecs;

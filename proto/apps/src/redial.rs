@@ -3,8 +3,8 @@
 //!
 //! A *redial* replaces the lost dialog of an answered call. It makes *attempts*, one INVITE each,
 //! to the targets in rotation, and skips those that are down or at a limit. It ends with an answer,
-//! or when its attempts or its time are used up. Header fields tell the new server which call it
-//! resumes.
+//! or when its attempts or its time are used up. Header fields identify the call that the new
+//! server is to resume.
 
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ const RING_LIMIT: Ms = 10_000;
 const NO_TARGET_DELAY: Ms = 250;
 const ROUND_PAUSE: Ms = 2_000;
 /// How long a redial waits for the end of the calls that the lost server has placed, and how often
-/// it checks. Their endpoints would be busy when the next server calls them.
+/// it checks. Until those calls have ended, their endpoints would be busy when the next server
+/// calls them.
 const RELEASE_LIMIT: Ms = 3_000;
 const RELEASE_CHECK: Ms = 100;
 
@@ -222,7 +223,8 @@ impl Redial {
         tracing::warn!(key = ?call.id(), "{text}");
         call.push_command(Command::Warning(text));
 
-        // The last of the others is the lost server, or one that has just failed.
+        // The last of the remaining targets is skipped. It is the lost server, or the target of the
+        // previous attempt, which has just failed.
         let has_other = self
             .targets
             .iter()

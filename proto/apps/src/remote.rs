@@ -3,16 +3,19 @@
 //! specifies the protocol.
 //!
 //! Commands and events only change the desired state. After each event, `EventContext::reconcile`
-//! compares it with the actual state and takes the next step, so a successor needs no history.
-//! HTTP, the media engine and the wall clock are reached only through tasks.
+//! compares the desired state with the actual one and takes the next step. A member that takes the
+//! call over therefore needs no history. HTTP, the media engine and the wall clock are reached only
+//! through tasks.
 //!
 //! Terms that the submodules share:
 //!
 //! - A *party* is what the application calls a leg. It keeps its name while several SIP dialogs are
 //!   tried for it. A parameter named `index` is a party's position in `Parties`.
-//! - A *line* is a party's connection to the media engine, and a *step* is one request to it.
-//! - A *stream* carries a party's audio to a bot, a speech recogniser or a conference room. Its
-//!   *host* is the member that has its sockets.
+//! - A *line* is a party's connection to the media engine, and a *step* is one request to the
+//!   engine.
+//! - A *stream* carries a party's audio to a bot, a speech recogniser or a conference room. A *bot*
+//!   is a WebSocket server. The stream's *host* is the cluster member that has the stream's
+//!   sockets.
 //! - The *fallback* is a configured list of commands that runs if the application fails.
 
 mod arguments;
@@ -189,7 +192,7 @@ impl App for Remote {
     }
 
     fn redial_targets<'s>(&self, state: &'s State, leg: LegId) -> Option<&'s [String]> {
-        let party = &state.parties[state.parties.on_leg(leg)?];
+        let party = &state.parties[state.parties.by_leg(leg)?];
         Some(party.redial.as_ref()?.schedule.remaining_targets())
     }
 
@@ -233,7 +236,8 @@ impl App for Remote {
     }
 
     fn on_event(&self, call: &mut Call<'_, State>, event: Event) {
-        // The state is moved into the context, so the call itself is lent without one.
+        // The state is moved into the context, so the context gets a call handle with `()` as its
+        // state.
         let stateless = &mut ();
         let mut context = EventContext {
             state: std::mem::take(call.state),

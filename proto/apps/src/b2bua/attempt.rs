@@ -12,6 +12,9 @@
 //! An *internal leg* goes to another call of this cluster, which has the dialog that the INVITE
 //! replaces (see `replacement`). It is dialled before the targets. An *unverified* caller is one
 //! that callring has not authenticated, because the route's servers do that.
+//!
+//! The *current leg* is the one to which the `Call` handle refers. callring *executes* a transfer
+//! or a redirect if it dials the new target itself, instead of forwarding the REFER or the 3xx.
 
 use callring_app::{
     Callee, Command, Dial, EndCause, HangupOptions, Message, Reason, Reliability, Reply, RequestId,
@@ -26,12 +29,12 @@ use super::dialog_id::USER_TO_USER;
 use super::dialog_lookup::FoundDialog;
 use super::forwarding::Forwarding;
 use super::identity::{Party, Trust};
-use super::legs::{caller_invite, setup_invite};
+use super::legs::{caller_invite, invite_being_dialled};
 use super::outcome::NextTarget;
 use super::plan::{self, ROUTE_TASK};
 use super::replaces::LookupStart;
 use super::route_webhook::RouteResponse;
-use super::state::{Call, TargetKind, TransferStage, explain};
+use super::state::{Call, TargetKind, TransferStage, set_failure_reason};
 use super::{
     challenges, delayed_offer, forking, forwarding, peers, redial, replaces, route_webhook,
     silent_pbx, transfer,
@@ -55,7 +58,7 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
 
     // RFC 3261 16.3: reject a request whose Max-Forwards is exhausted.
     if invite.max_forwards() == Some(0) {
-        explain(call, 483, Reason::Loop);
+        set_failure_reason(call, 483, Reason::Loop);
         return call.respond(id, Reply::new(483));
     }
 
@@ -79,7 +82,7 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
             }
 
             let reason = rejection_reason(router, invite, source, rejection.status);
-            explain(call, rejection.status, reason);
+            set_failure_reason(call, rejection.status, reason);
             return call.respond(id, rejection);
         }
     };
@@ -119,14 +122,17 @@ pub(super) fn respond_to_caller(call: &mut Call<'_>, reply: Reply) {
     if call.state.transfer().is_some() {
         transfer::on_response(call, reply.status);
     } else if let Some((id, _)) = caller_invite(call) {
-        // The targets have received the offer of a replaced caller, so their SDP is no answer.
+        // If another call has replaced the caller during ringing, the targets have received the
+        // former caller's offer. Their SDP does not answer the new caller's offer, so only a
+        // failure is forwarded until the replacement is complete.
         if reply.status >= 300 || call.state.replacement().is_none() {
             call.at(call.state.caller).respond(id, reply);
         }
     }
 }
 
-/// Queries the route's webhook if it has this `task`, and otherwise dials its first target.
+/// Runs `task`, which queries the route's webhook. If the route has no webhook, dials its first
+/// target.
 fn start_route(router: &dyn Router, call: &mut Call<'_>, invite: &Message, task: Option<Task>) {
     match task {
         Some(task) => call.run_task(ROUTE_TASK, task),
@@ -147,7 +153,7 @@ pub(super) fn dial_transfer(router: &dyn Router, call: &mut Call<'_>) {
     call.state
         .update_transfer(|transfer| transfer.stage = TransferStage::Dialling);
     if !awaits_route {
-        try_next(router, call);
+        dial_next_unless_cancelled(router, call);
     }
 }
 
@@ -156,7 +162,7 @@ pub(super) fn dial_transfer(router: &dyn Router, call: &mut Call<'_>) {
 ///
 /// In order of preference, the INVITE goes to the call that has the dialog, directly to the UA of
 /// that dialog, or to the targets of its own route.
-pub(super) fn dial_dialog(
+pub(super) fn dial_named_dialog(
     router: &dyn Router,
     call: &mut Call<'_>,
     id: RequestId,
@@ -173,7 +179,7 @@ pub(super) fn dial_dialog(
         if is_unverified {
             return start_route(router, call, invite, task);
         }
-        explain(call, 481, Reason::UnknownDialog);
+        set_failure_reason(call, 481, Reason::UnknownDialog);
         return call.respond(id, Reply::new(481)); // RFC 3891 3
     };
 
@@ -208,11 +214,11 @@ pub(super) fn dial_dialog(
     } else if call.state.targets.is_empty() && task.is_none() {
         let target = &found.location.target;
         transfer::warn(call, &format!("the caller has no route to {target}"));
-        explain(call, 403, Reason::Forbidden);
+        set_failure_reason(call, 403, Reason::Forbidden);
         call.respond(id, Reply::new(403));
     } else {
-        // The route's targets receive the dialog's ID. For an unverified caller, that is limited to
-        // the server that has the dialog.
+        // The route's targets receive the dialog's ID. For an unverified caller, the ID is passed
+        // only if one of those targets is the server that has the dialog.
         if routed_target.is_some() || !is_unverified {
             call.state.pass_dialog_id(found.location.name);
         }
@@ -223,7 +229,8 @@ pub(super) fn dial_dialog(
     }
 }
 
-/// Dials the call that replaces one of its own dialogs with the caller.
+/// Dials another call over an internal leg. That call puts our caller in the place of one of its
+/// own dialogs.
 fn dial_internal(
     router: &dyn Router,
     call: &mut Call<'_>,
@@ -269,7 +276,8 @@ fn on_internal_failure(call: &mut Call<'_>, status: u16) {
     }
 }
 
-/// Tries no further target, because the current leg has taken the call.
+/// Marks the call as answered by the current leg. Cancels the other forks and drops the remaining
+/// targets.
 pub(super) fn stop_dialling(call: &mut Call<'_>) {
     call.state.answered = true;
     call.state.targets.clear();
@@ -286,7 +294,7 @@ pub(super) fn stop_dialling(call: &mut Call<'_>) {
 
 /// Applies the routing webhook's response and starts dialling.
 pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcome: TaskOutcome) {
-    let Some(invite) = setup_invite(call) else {
+    let Some(invite) = invite_being_dialled(call) else {
         return; // The INVITE was cancelled.
     };
     call.state
@@ -312,7 +320,7 @@ pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcom
                 call.push_command(Command::InvalidResponse(reason));
             }
             if call.state.targets.is_empty() {
-                explain(call, 480, Reason::RouteWebhookFailed);
+                set_failure_reason(call, 480, Reason::RouteWebhookFailed);
             }
         }
     }
@@ -341,8 +349,8 @@ fn apply_route_response(call: &mut Call<'_>, response: RouteResponse) {
 }
 
 /// Dials the next target, unless the caller's INVITE was cancelled.
-pub(super) fn try_next(router: &dyn Router, call: &mut Call<'_>) {
-    if let Some(invite) = setup_invite(call) {
+pub(super) fn dial_next_unless_cancelled(router: &dyn Router, call: &mut Call<'_>) {
+    if let Some(invite) = invite_being_dialled(call) {
         dial_next(router, call, &invite);
     }
 }
@@ -408,7 +416,7 @@ fn start_attempt(
     if call.state.is_looped_back && uri == invite.request_uri() {
         // RFC 3261 16.3: the Request-URI is unchanged, so this is a loop.
         call.state.targets.clear();
-        explain(call, 482, Reason::Loop);
+        set_failure_reason(call, 482, Reason::Loop);
         respond_to_caller(call, Reply::new(482));
         return AttemptStart::Looped;
     }
@@ -472,9 +480,9 @@ pub(super) fn on_progress_timeout(router: &dyn Router, call: &mut Call<'_>) {
         && let Some(leg) = call.state.callee.take()
     {
         call.at(leg).hang_up();
-        explain(call, 408, Reason::NoResponse);
+        set_failure_reason(call, 408, Reason::NoResponse);
         call.state.record_failure(Reply::new(408));
-        try_next(router, call);
+        dial_next_unless_cancelled(router, call);
     }
 }
 
@@ -556,7 +564,7 @@ fn on_answered(router: &dyn Router, call: &mut Call<'_>, response: &Message) {
 fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Option<&Message>) {
     let leg = call.dialled();
     call.state.callee = None;
-    let Some(invite) = setup_invite(call) else {
+    let Some(invite) = invite_being_dialled(call) else {
         return; // The INVITE was cancelled.
     };
 
@@ -652,7 +660,7 @@ pub(super) fn on_ended(
     if leg == call.state.caller {
         call.state.targets.clear();
         forking::stop(call);
-        transfer::report(call, 487);
+        transfer::notify_transferor(call, 487);
         for (other, _) in call.context().legs.legs().filter(|(id, _)| *id != leg) {
             call.at(other).hang_up_with(options.clone());
         }
@@ -684,11 +692,12 @@ fn on_callee_ended(
     }
     if is_dialling_internal(call) {
         on_internal_failure(call, 503);
-        return try_next(router, call);
+        return dial_next_unless_cancelled(router, call);
     }
 
     match cause {
-        // The owner failed. Redial the same target, unnoticed by the caller.
+        // The member that owned the call failed while the target was ringing. Dial the same target
+        // again, unnoticed by the caller.
         EndCause::Lost if call.state.takeover_retries < TAKEOVER_RETRIES_MAX => {
             call.state.takeover_retries += 1;
             let target = std::mem::take(&mut call.state.current_target);
@@ -696,12 +705,12 @@ fn on_callee_ended(
             call.state
                 .tail
                 .update(|extension| extension.has_rung = false);
-            try_next(router, call);
+            dial_next_unless_cancelled(router, call);
         }
         // RFC 3261 8.1.3.1: a transport failure counts as a 503.
         EndCause::Rejected => {
             call.state.callee = None;
-            if let Some(invite) = setup_invite(call) {
+            if let Some(invite) = invite_being_dialled(call) {
                 call.state.record_failure(Reply::new(503));
                 dial_next(router, call, &invite);
             }

@@ -1,8 +1,8 @@
 //! Orders the targets of a call as its route's `balance` requires.
 //!
 //! The default is the configured order, or a weighted random one. Round robin and least-calls
-//! balancing choose only the first target, from the shard's own counters. Hashing fixes the whole
-//! order for a key. In each case the remaining targets serve for failover.
+//! balancing choose only the first target, from the counters of this shard (worker thread). Hashing
+//! fixes the whole order for a key. In each case the remaining targets serve for failover.
 
 use std::cmp::Reverse;
 use std::hash::Hasher as _;
@@ -19,7 +19,8 @@ use crate::dialler::router::{Balance, FarmOptions, Plan, splitmix64};
 const LOAD_FRACTION_BITS: u32 = 20;
 
 /// Orders a plan's targets for `key` by rendezvous hashing, so that the loss of a server moves only
-/// its own keys. A target draws as many numbers as its weight, and its highest counts.
+/// its own keys. Each target draws as many pseudo-random numbers as its weight, and the highest of
+/// them is its score.
 pub(super) fn order_by_hash(plan: &mut Plan, key: &str) {
     let weights = std::mem::take(&mut plan.weights).into_iter();
     let mut weights = weights.chain(std::iter::repeat(1));
@@ -52,6 +53,8 @@ pub(super) fn ordered_targets<S>(
     plan: &mut Plan,
 ) -> Vec<String> {
     let mut targets = balanced_targets(farm, call, plan);
+    // A PBX that is back from an outage may lack some phones' registrations. A later target that
+    // has them is then its substitute, and goes first (NAMES.md N27).
     peer_table(call).prefer_substitute(&mut targets);
     targets
 }
@@ -76,7 +79,7 @@ fn balanced_targets<S>(farm: &FarmOptions, call: &mut Call<'_, S>, plan: &mut Pl
     let peers = peer_table(call);
     let first = if farm.balance == Balance::RoundRobin {
         call.push_command(Command::TakeTurn(farm.route));
-        in_turn(&available, peers.turn(farm.route).into())
+        round_robin(&available, peers.turn(farm.route).into())
     } else {
         // Ties are broken at random, or all shards would choose the same target.
         let least_loaded = available.iter().min_by_key(|(target, weight)| {
@@ -91,15 +94,15 @@ fn balanced_targets<S>(farm: &FarmOptions, call: &mut Call<'_, S>, plan: &mut Pl
     order
 }
 
-/// Returns the target whose turn it is. In each cycle, a target has as many turns as its weight,
-/// and they are spaced evenly.
-fn in_turn<T: Copy>(targets: &[(T, u64)], turn: u64) -> Option<T> {
+/// Returns the target for the round-robin counter value `turn`. In each cycle, a target has as many
+/// turns as its weight, and they are spaced evenly.
+fn round_robin<T: Copy>(targets: &[(T, u64)], turn: u64) -> Option<T> {
     let mut cycle_length: u64 = targets.iter().map(|(_, weight)| weight).sum();
     let mut turn = turn.checked_rem(cycle_length)?;
 
     for &(target, weight) in targets {
-        // `taken(n)` is this target's share of the first n turns, rounded up. It has each turn at
-        // which that share grows.
+        // `taken(n)` is this target's share of the first n turns, rounded up. The target gets each
+        // turn at which that share grows.
         let taken = |turns: u64| (turns * weight).div_ceil(cycle_length);
         if taken(turn + 1) > taken(turn) {
             return Some(target);
@@ -114,11 +117,12 @@ fn in_turn<T: Copy>(targets: &[(T, u64)], turn: u64) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::in_turn;
+    use super::round_robin;
 
     #[test]
     fn turns_follow_the_weights_without_bursts() {
-        let turns = |targets: &[_]| String::from_iter((0..8).filter_map(|at| in_turn(targets, at)));
+        let turns =
+            |targets: &[_]| String::from_iter((0..8).filter_map(|at| round_robin(targets, at)));
         assert_eq!(turns(&[('a', 1), ('b', 1), ('c', 1)]), "abcabcab");
         assert_eq!(turns(&[('a', 500), ('b', 250), ('c', 250)]), "abacabac");
         assert_eq!(turns(&[]), "");

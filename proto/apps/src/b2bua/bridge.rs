@@ -21,7 +21,8 @@ use crate::dialler::header_policy;
 use crate::dialler::internal::REQUEST_FIELD;
 use crate::media::relay_session::CallSide;
 
-/// Completes an outgoing INVITE with the addresses, header fields and body of the caller's.
+/// Completes an outgoing INVITE with the addresses, header fields and body of the caller's
+/// `invite`.
 pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message) -> Dial {
     let caller = call.state.caller;
     let call = call.at(caller);
@@ -30,7 +31,8 @@ pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message)
     let filter = call.state.parties.filter_for(CallSide::Caller, invite);
     let policy = &call.state.header_policy;
 
-    // The dialog of a transferee has the address under which it knew the transferor.
+    // During a transfer, the transferee has the caller's role. The local URI of its dialog names
+    // the transferor, so To is taken from the INVITE that was built for the transfer.
     let received_to = match call.state.transfer() {
         Some(_) => invite.header_named("To").unwrap_or(&dialog.local_uri),
         None => &dialog.local_uri,
@@ -38,7 +40,7 @@ pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message)
     let received = [dial.from, received_to.to_owned()];
 
     // An internal dialog, which links two calls inside the cluster, has no advertised address of
-    // its own. Use that of another leg in its place.
+    // its own. Use the advertised address of another leg in its place.
     let flows = call.legs().map(|(_, leg)| &leg.dialog().flow);
     let external_flow = std::iter::once(&dialog.flow)
         .chain(flows)

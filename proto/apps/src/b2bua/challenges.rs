@@ -80,7 +80,8 @@ pub(super) fn drop_other_targets(call: &mut Call<'_>, invite: &Message) {
     }
 }
 
-/// Leaves only the credentials for its own server in an outgoing INVITE.
+/// Removes from an outgoing INVITE the credentials that are marked for other servers, and the mark
+/// from those for its target. For an unverified caller, credentials without a mark are removed too.
 pub(super) fn select_credentials(
     router: &dyn Router,
     call: &Call<'_>,

@@ -1,10 +1,15 @@
-//! The signals by which a call finds a dialog of another call, on whichever member owns that
-//! (SIP.md S7). B2BUA calls and those of webhook applications both send and answer them.
+//! The signals (messages between calls) by which a call finds a dialog of another call, on
+//! whichever member owns the other call (SIP.md S7). B2BUA calls and those of webhook applications
+//! both send and answer them.
 //!
 //! The tag that callring has put into a dialog identifies the call that owns it. The requesting
 //! call sends that call a [`LookupSignal::Request`]. The response has the ID and the address of the
 //! dialog on the far side of the named one, which is what a forwarded Replaces or Join needs. The
 //! signals are JSON, and members of different releases exchange them.
+//!
+//! A field or parameter called `name` is a dialog ID, and the *named* dialog is the one with that
+//! ID. An *internal dialog* links two calls of this cluster. A *mark* is a number that pairs a
+//! request with its response.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -49,7 +54,7 @@ pub(crate) enum Requester {
 pub(crate) struct FoundDialog {
     #[serde(flatten)]
     pub(crate) location: DialogLocation,
-    /// The URI under which the UA of the named dialog knows the party of this one.
+    /// The URI under which the UA of the named dialog knows the party at `location`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) party: Option<String>,
     /// The user at the end of this dialog.
@@ -57,14 +62,16 @@ pub(crate) struct FoundDialog {
     pub(crate) user: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_early: bool,
-    /// Whether the location leads to another host than the one with which the dialog is held.
+    /// Whether the location may lead to another host than the one from which the dialog's messages
+    /// come. Such a location is not dialled without a route.
     #[serde(
         rename = "is_elsewhere",
         default,
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub(crate) is_at_other_host: bool,
-    /// Set if the call can replace the named dialog itself.
+    /// Set if the queried call can replace the named dialog itself, when it is dialled over an
+    /// internal dialog.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) internal: Option<Box<InternalTarget>>,
     /// Whether callring executes the transfers of the named dialog's UA.
@@ -119,27 +126,28 @@ fn send<S>(call: &mut Call<'_, S>, to: CallId, signal: &LookupSignal) {
     }
 }
 
-/// Returns the call of this cluster that has the dialog. One of the tags is then ours.
-pub(crate) fn owner_of<S>(call: &Call<'_, S>, name: &DialogRef) -> Option<CallId> {
+/// Returns the key of the call of this cluster that has the dialog. Returns `None` if neither of
+/// the dialog's tags is one of callring's.
+pub(crate) fn call_with_dialog<S>(call: &Call<'_, S>, name: &DialogRef) -> Option<CallId> {
     let call_of = |tag: &str| call.call_of_dialog(&name.call_id, tag);
     call_of(&name.to_tag).or_else(|| call_of(&name.from_tag))
 }
 
-/// Returns whether the ID is that of another system's dialog. Some UAs omit the tags, and no UA
-/// would accept such an ID.
+/// Returns whether the ID is that of another system's dialog. An ID without both tags, which some
+/// UAs send, does not count, because no UA would accept it.
 pub(crate) fn is_foreign<S>(call: &Call<'_, S>, name: &DialogRef) -> bool {
-    !name.to_tag.is_empty() && !name.from_tag.is_empty() && owner_of(call, name).is_none()
+    !name.to_tag.is_empty() && !name.from_tag.is_empty() && call_with_dialog(call, name).is_none()
 }
 
-/// Queries the call `owner`. The response has the same `mark`.
-pub(crate) fn request<S>(call: &mut Call<'_, S>, owner: CallId, dialog: DialogQuery, mark: u32) {
+/// Queries the call `to`. The response has the same `mark`.
+pub(crate) fn request<S>(call: &mut Call<'_, S>, to: CallId, dialog: DialogQuery, mark: u32) {
     let requester = call.id().to_string();
     let signal = LookupSignal::Request {
         dialog,
         requester,
         mark,
     };
-    send(call, owner, &signal);
+    send(call, to, &signal);
 }
 
 /// Responds to a lookup. `requester` is the key of the call whose request had this `mark`.

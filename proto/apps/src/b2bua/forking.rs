@@ -12,10 +12,10 @@ use callring_app::{
 use callring_sip::registrar::proxied;
 
 use super::bridge::complete_invite;
-use super::legs::setup_invite;
+use super::legs::invite_being_dialled;
 use super::outcome::NextTarget;
 use super::replaces;
-use super::state::{Call, TargetKind, explain};
+use super::state::{Call, TargetKind, set_failure_reason};
 use crate::dialler::forking::{
     ForkDialler, ForkDriver, ForkPath, ForkTimer, Forking, ForkingEnd, UserBindings,
 };
@@ -87,7 +87,8 @@ impl ForkDialler<LegId> for Driver<'_> {
         };
         dial = complete_invite(call, dial, invite);
 
-        // The user is registered at a PBX through callring, and that PBX has called the Contact.
+        // A target with a token selects one binding. It means that the user is registered at a PBX
+        // through callring, and that the PBX has called the Contact that callring registered.
         if Callee::of(&call.state.current_target).is_some_and(proxied::is_token)
             && let Some(uri) = proxied::uri_with_number(invite, binding)
         {
@@ -139,7 +140,7 @@ pub(super) fn step(
 
     match end {
         None => return NextTarget::NotDue,
-        Some(ForkingEnd::Unanswered(status, reason)) => explain(call, status, reason),
+        Some(ForkingEnd::Unanswered(status, reason)) => set_failure_reason(call, status, reason),
         Some(ForkingEnd::Rejected) => {
             // The failover policy applies only if one of this user's phones has rejected the call.
             if has_rejection && let Some(best) = &call.state.best_failure {
@@ -158,7 +159,7 @@ pub(super) fn on_bindings(
     call: &mut Call<'_>,
     lookup: UserBindings<'_>,
 ) -> NextTarget {
-    let Some(invite) = setup_invite(call) else {
+    let Some(invite) = invite_being_dialled(call) else {
         return NextTarget::NotDue; // The call was cancelled or answered.
     };
 

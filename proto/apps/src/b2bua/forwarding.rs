@@ -1,4 +1,5 @@
-//! Executes the 3xx response of a callee whose transfers callring executes (SIP.md S13). The
+//! Call forwarding by a callee's 3xx response (SIP.md S13). For a callee whose transfers callring
+//! *executes*, callring dials the new target itself, and does not pass the 3xx to the caller. The
 //! Contact is routed as if that callee had dialled it, so the caller gets no address that it cannot
 //! use.
 
@@ -41,7 +42,7 @@ pub(super) fn on_redirect(
         user: user.as_deref(),
         ..call.source()
     };
-    if !transfer::is_executed(router, call, source) {
+    if !transfer::executes_for(router, call, source) {
         return None;
     }
 
@@ -53,7 +54,7 @@ pub(super) fn on_redirect(
     let request = plan::invite_for(to, &forwarder, &Vec::new(), &[]);
     let routed = match &request {
         _ if call.state.tail.extension().forwards >= FORWARDS_MAX => Err(Reply::new(482)),
-        Some(request) => plan::apply(router, call, request, source, invite),
+        Some(request) => plan::route_and_apply(router, call, request, source, invite),
         None => Err(Reply::new(400)),
     };
 

@@ -1,5 +1,5 @@
-//! Caller identity at the edge of a trust domain: asserted identity (RFC 3325), privacy (RFC 3323,
-//! RFC 7044 10.1) and topology hiding.
+//! Caller identity at the boundary of a trust domain: asserted identity (RFC 3325), privacy (RFC
+//! 3323, RFC 7044 10.1) and topology hiding.
 //!
 //! Each [`Party`] has a [`Trust`] level, which the router assigns, and remembers the privacy that
 //! it has requested. An [`IdentityFilter`] pairs the sender of a message with its recipient. It
@@ -123,8 +123,8 @@ impl Party {
         party
     }
 
-    /// Records the privacy requests in `message`. Any party may make them, as they hide only
-    /// itself.
+    /// Records the privacy requests in `message`. They are accepted from any party, because they
+    /// hide only that party's own identity.
     fn record_privacy(&mut self, message: &Message) {
         let fields = message.fields();
         let requested = fields.filter(|field| field.name == HeaderName::Privacy);
@@ -197,9 +197,10 @@ impl IdentityFilter {
     ) -> Fields {
         let mut fields = self.filter_fields(policy.passed(request));
 
-        // RFC 3325 5, 6: assert the authenticated identity, never the one that the UA claims. A
-        // user's phone gets it only in place of such a claim, because it would display that field
-        // instead of From, which also has the caller's name.
+        // RFC 3325 5, 6: assert the authenticated identity, never the one that the UA claims. If
+        // the recipient is a user's phone, the field is added only to replace one that the caller
+        // has sent. The phone would display P-Asserted-Identity instead of From, and only From has
+        // the caller's display name.
         let claims_identity = request.header_named(ASSERTED).is_some();
         let required_trust = if claims_identity {
             Trust::User
@@ -453,8 +454,9 @@ fn names_internal_host(name: &str, value: &str) -> bool {
     is_among(name, &HOST_FIELDS) && dotted.chain(bracketed).any(is_internal_host)
 }
 
-/// Returns a From or To value with `host` in place of its own, or `None` unless `must_hide` is true
-/// of that. Parameters other than `user` are dropped, because they may name hosts too.
+/// Returns a From or To value with `host` in place of its own, or `None` if `must_hide` is false
+/// for the value's own host. Parameters other than `user` are dropped, because they may name hosts
+/// too.
 fn replace_host(value: &str, host: &str, must_hide: impl Fn(&str) -> bool) -> Option<String> {
     let NameAddr { display, uri, .. } = NameAddr::parse(value).ok()?;
     if !uri.is_sip() || !must_hide(uri.host.as_str()) {

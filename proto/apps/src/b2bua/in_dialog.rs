@@ -5,6 +5,8 @@
 //! carries a mark, a number by which the response finds that entry. Some requests are answered here
 //! instead: session refreshes, offers that have no leg to go to, and requests that would cause
 //! glare. A non-INVITE request gets 504 if the other UA is too slow.
+//!
+//! The *current leg* is the one to which the `Call` handle refers.
 
 use std::time::Duration;
 
@@ -74,7 +76,7 @@ fn updates_identity(call: &mut Call<'_>, update: &Message) -> bool {
 
 /// Answers an offer that cannot be forwarded, in an early dialog or during a transfer, from the
 /// last known SDP. The other side is updated once the call is answered.
-fn answer_early(call: &mut Call<'_>, id: RequestId, offer: &Message) {
+fn answer_from_last_sdp(call: &mut Call<'_>, id: RequestId, offer: &Message) {
     if !has_sdp(offer) {
         return call.respond(id, Reply::new(200));
     }
@@ -95,7 +97,7 @@ fn respond_locally(call: &mut Call<'_>, id: RequestId, message: &Message) -> Dis
         }
         Method::Options => call.respond(id, Reply::new(200)),
         // RFC 3262 5: a PRACK with an offer, in an early dialog.
-        Method::Prack => answer_early(call, id, message),
+        Method::Prack => answer_from_last_sdp(call, id, message),
         Method::Notify if refer::is_refer_event(message) => refer::on_notify(call, id, message),
         Method::Invite
         | Method::Update
@@ -109,7 +111,7 @@ fn respond_locally(call: &mut Call<'_>, id: RequestId, message: &Message) -> Dis
     Dispatch::Consumed
 }
 
-/// Returns whether the current leg's request must be answered by [`answer_early`].
+/// Returns whether the current leg's request must be answered by [`answer_from_last_sdp`].
 fn needs_local_answer(call: &Call<'_>, method: &Method) -> bool {
     let state = &*call.state;
     let bridged = bridged_leg(call);
@@ -145,16 +147,17 @@ pub(super) fn forward(
         return;
     }
 
-    // Nothing is forwarded until the parties of a replacement have agreed on a session.
+    // Another call has just replaced one of the parties (see `replacement`). Nothing is forwarded
+    // until the two parties that are now connected have agreed on a session.
     if call.state.replacement().is_some() {
         return match method {
-            Method::Update if !call.state.answered => answer_early(call, id, message),
+            Method::Update if !call.state.answered => answer_from_last_sdp(call, id, message),
             Method::Invite => call.respond(id, Reply::new(491)),
             _ => call.respond(id, retry_later()),
         };
     }
     if needs_local_answer(call, method) {
-        return answer_early(call, id, message);
+        return answer_from_last_sdp(call, id, message);
     }
 
     let Some((other, leg)) = bridged_leg(call) else {
@@ -213,8 +216,8 @@ fn send_copy(
         headers = rewrite_dialog_ids(headers, dialog);
     }
 
-    // An UPDATE without SDP becomes a re-INVITE that changes nothing. Without SDP, that would
-    // solicit an offer that could not be answered.
+    // If an UPDATE without SDP is converted to a re-INVITE, that repeats the sender's last SDP. A
+    // re-INVITE without SDP would solicit an offer that could not be answered.
     let is_converted = method == Method::Invite && !is_invite;
     let body = if is_converted && !has_sdp(message) {
         Some((SDP.to_owned(), call.dialog().session.remote.clone()))
@@ -332,7 +335,8 @@ pub(super) fn on_adopted(call: &mut Call<'_>) {
         if was_sent(call, mark) {
             call.at(from).keep(id);
         } else {
-            // The request was still queued, so its sender gets a response that makes it retry.
+            // The copy was still queued, and is lost. The core rejects a request that is not kept,
+            // so that its sender retries.
             call.state.pending.retain(|request| request.mark != mark);
         }
     }

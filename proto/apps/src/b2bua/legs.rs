@@ -1,5 +1,8 @@
 //! Queries about the legs of a call: which are bridged, which users are at their ends, and which
 //! requests are outstanding.
+//!
+//! The *current leg* is the one to which the `Call` handle refers. A *mark* is a number that the
+//! B2BUA attaches to a request, and that the core returns with the response.
 
 use callring_app::{Callee, Leg, LegId, Message, RequestId};
 
@@ -23,15 +26,18 @@ pub(super) fn caller_invite(call: &Call<'_>) -> Option<(RequestId, Message)> {
     call.context().legs.leg(call.state.caller)?.open_invite()
 }
 
-/// Returns the INVITE for which targets are being dialled: the caller's, or that of a transfer.
-pub(super) fn setup_invite(call: &Call<'_>) -> Option<Message> {
+/// Returns the INVITE for which targets are being dialled: the one that was built for a transfer in
+/// progress, or else the caller's. Returns `None` once the caller's INVITE is cancelled or has its
+/// final response.
+pub(super) fn invite_being_dialled(call: &Call<'_>) -> Option<Message> {
     match call.state.transfer() {
         Some(transfer) => Some(transfer.invite.clone()),
         None => caller_invite(call).map(|(_, invite)| invite),
     }
 }
 
-/// Returns whether a leg has sent the request with this mark. A queued one is lost in a takeover.
+/// Returns whether a leg has sent the request with this mark. A request that was only queued is
+/// lost in a takeover.
 pub(super) fn was_sent(call: &Call<'_>, mark: u32) -> bool {
     call.legs().any(|(_, leg)| leg.has_labelled_request(mark))
 }

@@ -10,7 +10,8 @@
 //!
 //! A call has up to two engine sessions, because one offer cannot suit every callee. Each is
 //! identified by a *memo*, opaque bytes that the engine's driver returns with each response.
-//! `RelayOp::Attend` checks a session without changing its SDP.
+//! `RelayOp::Attend` checks a session without changing its SDP. A session that is no longer used is
+//! *retired* until it has been deleted on the engine.
 
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ use super::plan::ROUTE_TASK;
 pub use super::relay_queue::Relayed;
 use super::relay_queue::{
     self, CalleeKind, DeferredEvent, FIRST_SESSION, FailedMessage, NeededOp, SECOND_SESSION,
-    choose_session, other_session, with_inner,
+    choose_session, other_session, with_b2bua,
 };
 use super::state::TransferStage;
 use super::{B2bua, State, attempt, peer_profiles, reinvite, replacement, route_webhook};
@@ -52,8 +53,8 @@ const ENGINE_TASK: TaskId = 100;
 const RESYNC_TIMER: TimerId = 100;
 /// The number of consecutive requests that reach no engine before the waiting message fails.
 const ENGINE_FAILURES_MAX: u8 = 3;
-/// The polling interval while a leg is busy. Some exchanges end without an event: a successor's
-/// refresh, or an UPDATE that we answer ourselves.
+/// The polling interval while a leg is busy. Some exchanges end without an event: the refresh that
+/// follows a takeover, or an UPDATE that we answer ourselves.
 const BUSY_POLL: Duration = Duration::from_millis(200);
 /// The pauses in resynchronisation after an engine has rejected SDP, and after none was reached.
 const REJECTED_PAUSE: Duration = Duration::from_secs(30);
@@ -178,22 +179,23 @@ impl Relay {
                 state.suspect_sessions();
                 relay_queue::on_adopted(call);
             }
-            // The response to an offer that `resync` has sent. The UA that accepts it is the
-            // answerer.
+            // The response to an offer that `resync` has sent, which is recognised by the number
+            // (`mark`) attached to the request. The UA that accepts the offer is the answerer.
             Event::Response {
                 mark,
                 message: Some(message),
                 ..
             } if *mark != NO_MARK && *mark == state.b2bua.sdp_sync.mark => match message.status() {
                 Some(200..300) => state.callee_offered = leg == state.b2bua.caller,
-                // Moving to another engine needs both offer attempts, so glare must not use one up.
+                // `SdpSync` allows two offers before it renegotiates. A move to another engine
+                // needs both, so glare must not use one up.
                 Some(491) => state.b2bua.sdp_sync.reset(),
                 _ => {}
             },
             _ => {}
         }
 
-        with_inner(self.router(), call, |call| {
+        with_b2bua(self.router(), call, |call| {
             self.b2bua().handle_event(call, event);
         });
     }
@@ -219,8 +221,8 @@ impl Relay {
             return Ok(());
         };
 
-        // First obtain from the engine what the event needs. Without an offer, that is only a
-        // session.
+        // First obtain from the engine what the event needs. An INVITE without an offer needs only
+        // a session.
         match deferred {
             DeferredEvent::Invite { .. } if !has_sdp(&invite) => {
                 if call.state.sessions[FIRST_SESSION].memo.is_empty() {
@@ -251,7 +253,7 @@ impl Relay {
                 call.look_up_bindings(&user);
             }
             (Some(DeferredEvent::Route(response)), _) => {
-                with_inner(self.router(), &mut call, |call| {
+                with_b2bua(self.router(), &mut call, |call| {
                     attempt::on_route_response(self.router(), call, Ok(response));
                 });
             }
@@ -261,7 +263,7 @@ impl Relay {
     }
 
     /// Moves the transferee to new sessions, in which it is the caller, and then dials the target.
-    /// The old ones carry the transferor's hold music until the transfer has ended.
+    /// The old sessions carry the transferor's hold music until the transfer has ended.
     fn start_transfer(&self, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
         let Some(transfer) = call.state.b2bua.transfer() else {
             return Ok(());
@@ -280,7 +282,7 @@ impl Relay {
 
         let targets = call.state.b2bua.targets.clone();
         prepare_offers(self.router(), call.state, &invite, &targets)?;
-        with_inner(self.router(), call, |call| {
+        with_b2bua(self.router(), call, |call| {
             attempt::dial_transfer(self.router(), call);
         });
         Ok(())
@@ -311,13 +313,13 @@ impl Relay {
 
         self.start_transfer(call)?;
         if replacement::is_starting(&call.state.b2bua) {
-            relay_queue::release(self.router(), call)?;
+            relay_queue::flush(self.router(), call)?;
             retire_sessions(call);
         }
 
-        with_inner(self.router(), call, replacement::advance);
+        with_b2bua(self.router(), call, replacement::advance);
         self.deliver_deferred(call)?;
-        relay_queue::release(self.router(), call)?;
+        relay_queue::flush(self.router(), call)?;
         resync(self.router(), call)
     }
 }
@@ -325,7 +327,7 @@ impl Relay {
 /// Stops using the current sessions, because one of their parties is replaced. The new party may
 /// need another profile or address family.
 fn retire_sessions(call: &mut Call<'_, Relayed>) {
-    relay_queue::abandon(call);
+    relay_queue::drop_queued(call);
     let state = &mut *call.state;
     state.retire_all_sessions();
     state.offers = [None, None];
@@ -371,8 +373,9 @@ fn needs_other_family(offers: &[Option<String>; 2], targets: &[String]) -> bool 
         .any(|target| CalleeKind::of(None, target).differs_from(first.as_bytes()))
 }
 
-/// The callees that an offer is written for. The first kind uses the first session, and the others
-/// share the second.
+/// The callees that an offer is written for. `Ordinary` uses the first session. The second session
+/// serves either `Browser` or `OtherFamily`, which stands for callees of the other IP address
+/// family.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OfferKind {
     Ordinary,
@@ -480,10 +483,10 @@ fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), Neede
         };
         is_equivalent(sent, expected)
     };
-    with_inner(router, call, |call| {
+    with_b2bua(router, call, |call| {
         reinvite::sync_sdp(call, Some(&is_current));
     });
-    relay_queue::release(router, call)?;
+    relay_queue::flush(router, call)?;
 
     // A draining engine carries the media until both UAs have moved off it.
     let state = &call.state.b2bua;
@@ -531,7 +534,7 @@ fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome
         ..
     } = request;
     if matches!(op, RelayOp::Free { .. }) {
-        return; // Orphan cleanup covers a failed delete.
+        return; // If the delete has failed, the scan for orphaned sessions removes the session.
     }
 
     // A failed task or an undecodable response counts as the loss of the engine.

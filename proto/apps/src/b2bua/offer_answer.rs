@@ -19,8 +19,9 @@ use serde::{Deserialize, Serialize};
 use super::mark::NO_MARK;
 use crate::media::relay_session::CallSide;
 
-/// The maximum number of one-sided offers before a full renegotiation. They never converge with a
-/// UA that answers with new SDP each time, such as new keys.
+/// The maximum number of *one-sided* offers, which send one side's existing SDP to the other,
+/// before a full renegotiation. They never converge with a UA that answers with new SDP each time,
+/// such as new keys.
 const OFFERS_MAX: u8 = 2;
 
 /// The SDP state of one leg.
@@ -58,7 +59,8 @@ pub(super) enum OfferOutcome {
 /// The progress of bringing two legs' SDP in sync.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SdpSync {
-    /// The mark of our outstanding offer, or [`NO_MARK`].
+    /// The *mark* of our outstanding offer: the number by which its response is recognised. It is
+    /// [`NO_MARK`] if there is none.
     pub mark: u32,
     /// The number of offers sent since a UA last changed the session.
     #[serde(rename = "tells")]

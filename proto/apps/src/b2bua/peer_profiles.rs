@@ -1,8 +1,9 @@
 //! Applies the `media_profile` of peers to the legs of a relayed call (docs/media.md).
 //!
-//! The engine writes the first offer before all callees are known. If any peer requires SRTP, that
-//! offer has keys, and they are removed for each callee that does not need them. The engine is set
-//! to a callee's profile when that callee sends SDP.
+//! A profile requires either RTP or SRTP. The media engine writes the first offer before all
+//! callees are known. If any peer requires SRTP, that offer has keys, and they are removed for each
+//! callee that does not need them. The engine is set to a callee's profile when that callee sends
+//! SDP.
 
 use callring_app::{Call, Callee, Dial, Event, LegId, Method, Source};
 use callring_base::flow::Flow;
@@ -31,7 +32,8 @@ pub(super) fn of_peer(router: &dyn Router, peer: Option<&str>) -> Requirement {
     }
 }
 
-/// Returns the SRTP requirement of the offer from which those of all callees are derived.
+/// Returns the SRTP requirement of the first offer, from which the offers to all callees are
+/// derived.
 pub(super) fn of_first_offer(router: &dyn Router) -> Requirement {
     // A UA without a profile gets `NoAddedKeys` exactly if some peer requires SRTP.
     match of_peer(router, None) {
@@ -76,7 +78,8 @@ pub(super) fn of_leg<S>(
         return of_peer(router, None);
     }
 
-    // After a transfer, the latest target is not that of an earlier callee.
+    // `current_target` describes only the leg that is being dialled or is the callee now. An
+    // outgoing leg from before a transfer had another target, and is identified by its source.
     let is_being_dialled = || {
         !state.answered
             && context

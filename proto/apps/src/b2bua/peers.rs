@@ -37,8 +37,8 @@ impl Peer {
     /// Returns whether `source` meets all of this peer's criteria.
     pub(super) fn matches(&self, source: Source<'_>) -> bool {
         // A peer that authenticates and has no configured address may connect from anywhere.
-        // `called` marks a host name to which calls are sent, as opposed to one from which they
-        // come.
+        // `PeerName::called` marks a host name to which calls are sent, as opposed to one from
+        // which they come.
         let has_source_name = self.rules.names.iter().any(|name| !name.called);
         let requires_address = !self.sources.is_empty() || has_source_name;
         let authenticates = !self.tls_names.is_empty() || self.user.is_some() || self.registered;
@@ -121,7 +121,7 @@ pub fn peer_for_target<'p>(peers: &'p [Peer], target: &str) -> Option<&'p Peer> 
 }
 
 /// Returns whether `target` is a server: a peer that has an address or name to dial, or a host
-/// among the `routed` addresses, which are those of the routes' targets.
+/// among the `routed` addresses, which the routes' targets name.
 pub(super) fn is_server(
     peers: &[Peer],
     mut routed: impl Iterator<Item = SocketAddr>,

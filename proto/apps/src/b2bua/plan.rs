@@ -17,12 +17,13 @@ use crate::media::sdp::SDP;
 /// The task that queries the routing webhook.
 pub(super) const ROUTE_TASK: TaskId = 1;
 
-/// Routes `request`, which came from `source`. `invite` is what the targets are sent. Returns the
-/// task of the route's webhook, if it has one.
+/// Routes `request`, which came from `source`, and stores the route in the call's state. `invite`
+/// is the INVITE that the targets are sent, which differs from `request` in a transfer or a
+/// forwarding. Returns the task of the route's webhook, if it has one.
 ///
 /// # Errors
 /// The rejection, if the request has no route. The state is then unchanged.
-pub(super) fn apply(
+pub(super) fn route_and_apply(
     router: &dyn Router,
     call: &mut Call<'_>,
     request: &Message,
@@ -33,7 +34,7 @@ pub(super) fn apply(
     Ok(apply_plan(router, call, plan, request, source, invite))
 }
 
-/// Like [`apply`], with the plan that the router has returned.
+/// Like [`route_and_apply`], with the plan that the router has returned.
 pub(super) fn apply_plan(
     router: &dyn Router,
     call: &mut Call<'_>,

@@ -159,7 +159,7 @@ fn on_attempt_response(call: &mut Call<'_>, redial: &mut RedialState, response: 
 
     match response.status() {
         Some(status @ (401 | 407)) => redial.schedule.on_challenge(call, status),
-        // The target stays in the rotation.
+        // After any other failure, the target stays in the rotation for later attempts.
         Some(300..) => {}
         _ => {
             call.state.callee = Some(call.leg());
@@ -203,7 +203,8 @@ fn try_start(call: &mut Call<'_>) -> bool {
         }
     }
 
-    // The answer that this leg waits for would have come from the lost callee.
+    // The ACK on the caller's leg may be waiting for an SDP answer from the lost callee. Send the
+    // ACK with the previous SDP.
     let caller = call.context().legs.leg(call.leg());
     if caller.is_some_and(callring_app::Leg::awaits_answer) {
         call.answer(call.dialog().session.local.clone());

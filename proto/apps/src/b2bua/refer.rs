@@ -2,7 +2,8 @@
 //!
 //! An accepted REFER creates an implicit subscription on each of the two legs. The core maintains
 //! both, and identifies each by the CSeq number of its REFER. This module pairs them in a
-//! [`ForwardedRefer`], and repeats the status line of each NOTIFY on the leg of the first REFER.
+//! [`ForwardedRefer`], and repeats the status line of each NOTIFY on the leg from which the REFER
+//! came.
 
 use callring_app::{LegId, Message, Reply, RequestId};
 use callring_sip::HeaderName;
@@ -65,7 +66,8 @@ pub(super) fn on_notify(call: &mut Call<'_>, id: RequestId, notify: &Message) {
         return;
     };
 
-    // The `id` of the Event field is the CSeq number of the REFER. It may be missing for the first.
+    // The `id` of the Event field is the CSeq number of the REFER. It may be missing for the first
+    // REFER of a dialog.
     let leg = call.leg();
     let event = notify.header(HeaderName::Event).unwrap_or_default();
     let event_id = event

@@ -5,6 +5,9 @@
 //! If that does not converge, or a signal requests it, a full renegotiation follows. An offerless
 //! re-INVITE gets the callee's offer, a re-INVITE carries it to the caller, and the answer returns
 //! in the ACK (RFC 3725 4.1). A failed attempt is repeated after a random delay.
+//!
+//! A *mark* is a number that the B2BUA attaches to a request, and that the core returns with the
+//! response.
 
 use std::time::Duration;
 
@@ -255,7 +258,8 @@ pub(super) fn is_renegotiation_mark(state: &State, mark: u32) -> bool {
     mark != NO_MARK && attempt.is_some_and(|attempt| attempt.mark == mark)
 }
 
-/// Handles the response to that request. One that has timed out or was lost has no `message`.
+/// Handles the response to a re-INVITE of a renegotiation. `message` is `None` if the re-INVITE has
+/// timed out, or was lost in a takeover.
 pub(super) fn on_renegotiation_response(call: &mut Call<'_>, message: Option<&Message>) {
     let Some(attempt) = call.state.renegotiation.as_mut() else {
         return;

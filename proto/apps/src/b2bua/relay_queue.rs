@@ -1,14 +1,17 @@
 //! The state of a relayed call, and its queue of outgoing messages.
 //!
 //! The inner B2BUA does not know of the media engine, and emits messages with the other UA's SDP.
-//! [`intercept`] takes its commands and queues those whose SDP the engine must rewrite. [`release`]
-//! sends them in order, and stops at the first that needs an engine request. The queue is part of
-//! the call's record, so a queued response survives a takeover.
+//! [`intercept`] takes its commands and queues those whose SDP the engine must rewrite.
+//! [`flush`] sends them in order, and stops at the first that needs an engine request. The
+//! queue is part of the call's record, so a queued response survives a takeover.
 //!
 //! A *session* is the engine's state for the caller and one kind of callee. A session that is no
 //! longer used is *retired*, which means that it has yet to be deleted on the engine. An error of
 //! type [`NeededOp`] or [`RelayStep`] is no failure: it names the engine request that must come
 //! first.
+//!
+//! The *current leg*, or "this leg", is the one to which the `Call` handle refers. A *mark* is a
+//! number that is attached to a request and returned with its response.
 
 use std::collections::VecDeque;
 
@@ -44,7 +47,8 @@ const RETIRED_MAX: usize = 8;
 
 /// The index of the session and the offer for ordinary callees.
 pub(super) const FIRST_SESSION: usize = 0;
-/// The index of those for WebRTC callees, or for callees of the other address family.
+/// The index of the session and the offer for WebRTC callees, or for callees of the other address
+/// family.
 pub(super) const SECOND_SESSION: usize = 1;
 
 pub(super) const fn choose_session(is_second: bool) -> usize {
@@ -87,7 +91,8 @@ pub struct Relayed {
     /// The sequence number of the latest engine request.
     #[serde(rename = "orders")]
     pub(super) request_number: u32,
-    /// The number of requests that have reached no engine since one last rewrote an answer.
+    /// The number of requests that have reached no engine. It is reset when an engine rewrites an
+    /// answer.
     #[serde(rename = "losses")]
     pub(super) engine_failures: u8,
     /// The memos (the engine driver's opaque handles) of sessions that are still to be deleted.
@@ -134,7 +139,8 @@ impl std::fmt::Debug for Relayed {
 }
 
 impl Relayed {
-    /// Marks the existing sessions, because their engines may have failed.
+    /// Marks the existing sessions to be checked before their next use, because their engines may
+    /// have failed.
     pub(super) fn suspect_sessions(&mut self) {
         for session in &mut self.sessions {
             session.is_suspect = !session.memo.is_empty();
@@ -144,7 +150,8 @@ impl Relayed {
     /// Stops using a session, and remembers it for deletion.
     pub(super) fn retire_session(&mut self, index: usize) {
         let memo = std::mem::take(&mut self.sessions[index]).memo;
-        // More accumulate only while engines flap. Orphan cleanup deletes those.
+        // The limit is reached only while engines fail repeatedly. A session beyond it is left to
+        // the periodic scan that deletes orphaned sessions from an engine.
         if !memo.is_empty() && self.retired.len() < RETIRED_MAX {
             self.retired.push(memo);
         }
@@ -290,7 +297,7 @@ pub(super) fn uses_second_session(call: &mut Call<'_, Relayed>, leg: LegId) -> b
 }
 
 /// Runs `act` on the inner `B2bua` and intercepts its commands.
-pub(super) fn with_inner(
+pub(super) fn with_b2bua(
     router: &dyn Router,
     call: &mut Call<'_, Relayed>,
     act: impl FnOnce(&mut Call<'_, State>),
@@ -415,7 +422,7 @@ fn execute_or_queue(
 }
 
 /// Sends queued messages in order, up to the first that needs an engine request.
-pub(super) fn release(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
+pub(super) fn flush(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
     while let Some(message) = call.state.queue.front().cloned() {
         let session = choose_session(message.uses_second_session);
         let leg = call.context().legs.leg(message.to);
@@ -504,7 +511,8 @@ fn answerers_requirement(
     match state.other_leg(call.leg()) {
         Some(other) if state.answered => peer_profiles::of_leg(router, call, state, other),
         _ if router.media_profiles().is_none() => Requirement::None,
-        // Early media may come from any fork, and its profile shows which offer that has received.
+        // Early media may come from any fork. The profile of the answer shows which offer that fork
+        // has received.
         _ if requires_srtp(&Description::parse(answer)) => Requirement::Srtp,
         _ => Requirement::Rtp,
     }
@@ -608,7 +616,7 @@ pub(super) fn fail_first(
         None => false,
     };
     if fails_transfer {
-        with_inner(router, call, |call| {
+        with_b2bua(router, call, |call| {
             for fork in Vec::from_iter(call.state.forks()) {
                 call.at(fork).hang_up();
             }
@@ -633,7 +641,7 @@ pub(super) fn fail_first(
     match content {
         // A provisional response is dropped.
         QueuedContent::Response(_, reply) if reply.status < 200 => {}
-        QueuedContent::Request { mark, .. } => with_inner(router, &mut call.at(to), |call| {
+        QueuedContent::Request { mark, .. } => with_b2bua(router, &mut call.at(to), |call| {
             match call.state.take_pending(|request| request.mark == mark) {
                 Some(request) => call.at(request.from).respond(request.id, rejection.clone()),
                 None if call.state.replacement().is_some() => {
@@ -660,7 +668,7 @@ pub(super) fn fail_first(
 }
 
 /// Drops the messages between two legs that a transfer has separated.
-pub(super) fn abandon(call: &mut Call<'_, Relayed>) {
+pub(super) fn drop_queued(call: &mut Call<'_, Relayed>) {
     for QueuedMessage { to, content, .. } in std::mem::take(&mut call.state.queue) {
         if let QueuedContent::Response(id, _) = content {
             call.at(to).respond(id, retry_later());
@@ -673,7 +681,7 @@ pub(super) fn abandon(call: &mut Call<'_, Relayed>) {
 pub(super) fn fail_call(router: &dyn Router, call: &mut Call<'_, Relayed>, rejection: &Reply) {
     call.state.queue.clear();
     call.explain_end(Reason::MediaFailed.by(EndedBy::Callring));
-    with_inner(router, call, |call| {
+    with_b2bua(router, call, |call| {
         call.state.targets.clear();
         forking::stop(call);
         respond_to_caller(call, rejection.clone());

@@ -12,6 +12,9 @@
 //! still have to agree on a session, so [`advance`] sends the offer of the INVITE that waits in a
 //! re-INVITE, and [`complete`] returns the answer. If that fails, a replaced party that had
 //! answered gets its role back.
+//!
+//! The *current leg* is the one to which the `Call` handle refers. A *mark* is a number that is
+//! attached to a request and returned with its response.
 
 use std::time::Duration;
 
@@ -23,7 +26,7 @@ use callring_sip::dialog::has_sdp;
 use super::bridge::forwarded_reply;
 use super::dialog_id::USER_TO_USER;
 use super::identity::{Party, Trust};
-use super::legs::{is_present, setup_invite, was_sent};
+use super::legs::{invite_being_dialled, is_present, was_sent};
 use super::outcome::Dispatch;
 use super::state::{Call, Replacement, ReplacementStage, State};
 use super::{attempt, plan, transfer};
@@ -37,7 +40,8 @@ use crate::media::sdp::{SDP, discard_media, placeholder_answer};
 /// Fires when the re-INVITE is to be repeated.
 pub(super) const RETRY_TIMER: TimerId = 12;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The attempts outlast a UA's transaction with a failed node, which blocks offers for 32 s.
+/// The maximum number of re-INVITEs. A UA whose own request has gone to a failed node rejects
+/// offers until that transaction times out after 32 s, so the attempts must last longer.
 const TRIES_MAX: u8 = 40;
 
 fn set_stage(state: &mut State, stage: ReplacementStage) {
@@ -149,17 +153,18 @@ fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u1
     let new = call.leg();
     let side = call.state.side_of(old);
 
-    // A pickup cannot be undone, because it cancels the ringing phones.
+    // A pickup cannot be undone, because it cancels the ringing phones. It is therefore rejected in
+    // advance if the two parties have no codec in common.
     let is_pickup = side == CallSide::Callee && !call.state.answered;
     if is_pickup
-        && let Some(offer) = setup_invite(call)
+        && let Some(offer) = invite_being_dialled(call)
         && Codecs::of(offer.sdp()).is_disjoint(&Codecs::of(invite.sdp()))
     {
         return Err(488);
     }
 
     transfer::count_within_limit(call)?;
-    transfer::detach(call);
+    transfer::abort_exchanges(call);
 
     let party = substitute(call.state, old, new, Party::new(Trust::User));
     // Only the side effect is needed, which records the new party's privacy requests.
@@ -199,11 +204,12 @@ fn pick_up(call: &mut Call<'_>, ringing: LegId, id: RequestId, invite: &Message)
     attempt::stop_dialling(call);
 
     if call.state.transfer().is_some() {
-        transfer::report(call, 200);
+        transfer::notify_transferor(call, 200);
         return call.leg();
     }
 
-    // Both INVITEs have an offer, and only a confirmed dialog can take another one.
+    // The caller's offer must reach the other call in a re-INVITE, which requires a confirmed
+    // dialog. The internal INVITE is therefore answered now, with placeholder SDP.
     let reply = match has_sdp(invite) {
         true => Reply::new(200).body(SDP, placeholder_answer(invite.sdp())),
         false => Reply::accept(invite, &discard_media()),

@@ -1,8 +1,8 @@
 //! Translates dialog IDs in Replaces and Join (RFC 3891, 3911), including those inside a Refer-To.
 //!
 //! A UA knows only its own dialog with the B2BUA, but the recipient knows the dialog of that call's
-//! other leg. Our tag identifies the call, and a signal to that call, on whichever member owns it,
-//! returns the other dialog.
+//! other leg. Our tag identifies the call, and a *signal* (a message between calls) to that call,
+//! on whichever member owns it, returns the other dialog.
 //!
 //! | our tag is in | the ID is meant for | it becomes |
 //! |---|---|---|
@@ -56,7 +56,7 @@ pub(super) fn start_lookup(
     let Some(name) = DialogRef::named_by(request) else {
         return LookupStart::Skipped;
     };
-    let Some(owner) = dialog_lookup::owner_of(call, &name) else {
+    let Some(other_call) = dialog_lookup::call_with_dialog(call, &name) else {
         return LookupStart::Skipped;
     };
     if call.state.lookups.len() >= LOOKUPS_MAX {
@@ -69,7 +69,7 @@ pub(super) fn start_lookup(
     call.set_timer(LOOKUP_TIMER, LOOKUP_TIMEOUT);
 
     let by = requester(router, call, request);
-    dialog_lookup::request(call, owner, DialogQuery { name, by }, mark);
+    dialog_lookup::request(call, other_call, DialogQuery { name, by }, mark);
     LookupStart::Pending
 }
 
@@ -212,7 +212,8 @@ fn locate(router: &dyn Router, call: &mut Call<'_>, name: DialogRef) -> Option<F
     found.executes_transfers =
         named_leg.is_some_and(|leg| transfer::executes_refer(router, &call.at(leg)));
 
-    // A UA's own GRUU leads to that UA.
+    // A Contact that is a GRUU has the registrar's host, and not the UA's. If it belongs to the
+    // dialog's own user, it still leads to that UA.
     let registered = peer_table(call).registered_target(&found.location.target);
     if let Some(callee) = registered.as_deref().and_then(Callee::of) {
         let is_own = found.user.as_deref() == Some(callee.user);

@@ -2,7 +2,8 @@
 //!
 //! A route with a webhook posts a description of the INVITE before it dials. The response may name
 //! targets, add header fields or reject the call. If the request fails or the response is invalid,
-//! the route's own targets apply. The task is durable: a successor repeats it after a takeover.
+//! the route's own targets apply. The task is durable: a member that takes the call over repeats
+//! it.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -44,7 +45,7 @@ struct RouteQuery<'a> {
     /// The `[[peer]]` of that address.
     #[serde(skip_serializing_if = "Option::is_none")]
     peer: Option<&'a str>,
-    /// Further header fields, in order. One with a compact name is listed under both names.
+    /// Further header fields, in order. A field with a compact name is listed under both names.
     headers: Vec<(&'a str, &'a str)>,
 }
 

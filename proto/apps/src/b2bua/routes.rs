@@ -96,8 +96,9 @@ pub struct Routes {
 pub const REGISTERED: &str = "registered";
 
 impl Routes {
-    /// Returns the peer that `source` is, or `None` for an authenticated user or an open table.
-    /// Other sources get 401 if challenges are enabled, and 403 if not.
+    /// Returns the name of the peer that `source` is. Returns `None` if it is no peer, but is an
+    /// authenticated user or the table is `open`. Other sources get 401 if challenges are enabled,
+    /// and 403 if not.
     fn admit<'a>(&'a self, source: Source<'a>) -> Result<Option<&'a str>, u16> {
         match self.peer_from(source) {
             None if self.open || source.user.is_some() => Ok(None),

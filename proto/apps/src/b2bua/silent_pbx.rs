@@ -1,10 +1,10 @@
-//! Lets a new call wait for a PBX that has stopped responding, for as long as its phones do
-//! (NAMES.md N27).
+//! Lets a new call wait for a PBX that has stopped responding, because the PBX may only have
+//! stalled (NAMES.md N27).
 //!
 //! A call normally skips a target that has missed an OPTIONS ping (it is *down*), and soon leaves
-//! one that does not respond. The spare PBX may lack the trunk, however, and a call that begins
-//! there stays there. A PBX is therefore dialled until the pings declare it *lost*, or for at most
-//! 8 s.
+//! one that does not respond. The next target of a PBX route is a spare PBX, however. The spare may
+//! lack the trunk, and a call that begins there stays there. A PBX is therefore dialled for up to 8
+//! s, or until it counts as *lost*, which means that the phones' requests have failed over too.
 
 use std::time::Duration;
 
@@ -42,7 +42,8 @@ pub(super) fn take_target(
     }
 }
 
-/// Replaces the leg's own timeout for silence if the current target is a PBX.
+/// If the current target is a PBX and other targets remain, replaces the core's short timeout for a
+/// first response with this module's timers.
 pub(super) fn begin_wait(router: &dyn Router, call: &mut Call<'_>, dial: &mut Dial) {
     if dial.others && router.is_pbx(&call.state.current_target) {
         // With `others` set, the core would give up on a silent target after a short time.

@@ -4,6 +4,10 @@
 //! Later releases added fields without a new version, so that a cluster can be upgraded one member
 //! at a time. Those fields are in [`StateTail`], which keeps the earlier encoding for as long as a
 //! call uses none of them. The names in `serde(rename)` are those of the state's JSON form.
+//!
+//! A *mark* is a number that is attached to a request and returned with its response. callring
+//! *executes* a REFER or a redirect if it dials the new target itself, instead of forwarding the
+//! message. A *replacement* is another call taking the place of one of this call's parties.
 
 use std::sync::LazyLock;
 
@@ -29,8 +33,9 @@ use crate::redial::Redial;
 /// The handle on a B2BUA call.
 pub(super) type Call<'a> = callring_app::Call<'a, State>;
 
-/// Gives callring's own reason for an attempt that failed with `status`.
-pub(super) fn explain(call: &mut Call<'_>, status: u16, reason: Reason) {
+/// Reports to the core that callring itself has generated the failure response with `status`, and
+/// for which reason.
+pub(super) fn set_failure_reason(call: &mut Call<'_>, status: u16, reason: Reason) {
     call.explain_failure(status, reason.by(EndedBy::Callring));
 }
 
@@ -126,7 +131,8 @@ pub(super) struct StateExtension {
     pub(super) transfers: u8,
     /// How often the call or its current transfer was forwarded, until it is answered.
     pub(super) forwards: u8,
-    /// The users of legs that neither have authenticated nor are the current target.
+    /// The registered user at the end of each leg whose user cannot be derived from its
+    /// authentication or from `current_target`, such as a transferee.
     pub(super) users: Vec<(LegId, String)>,
     /// The user whose dialog the current transfer replaces.
     pub(super) replaced_user: Option<String>,
@@ -266,7 +272,7 @@ impl State {
     /// Drops the remaining targets unless this response leads to the next one.
     pub(super) fn on_rejected(&mut self, status: u16, target: TargetKind) {
         let is_user = target == TargetKind::User;
-        if !self.tail.extension().failover.retries(status, is_user) {
+        if !self.tail.extension().failover.fails_over(status, is_user) {
             self.targets.clear();
         }
     }
@@ -288,7 +294,8 @@ impl State {
         self.tail.redial = None;
     }
 
-    /// Dials another call. The targets remain for the case that it declines.
+    /// Makes another call of this cluster the first to be dialled. The route's targets remain in
+    /// case that call declines.
     pub(super) fn set_internal_target(&mut self, target: InternalTarget) {
         self.tail
             .update(|extension| extension.internal_target = Some(Box::new(target)));

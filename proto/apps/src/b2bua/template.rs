@@ -49,7 +49,7 @@ enum UriPosition {
 }
 
 /// Expands a target template to a Request-URI. The error is the reason why it is not a valid one.
-pub(super) fn target(template: &str, values: Values<'_, '_>) -> Result<String, String> {
+pub(super) fn expand_target(template: &str, values: Values<'_, '_>) -> Result<String, String> {
     let uri = expand(template, values, uri_position)?;
     check_uri(&uri).map(|()| uri)
 }
@@ -66,7 +66,7 @@ pub(super) fn check_uri(text: &str) -> Result<(), String> {
 }
 
 /// Expands a header value template.
-pub(super) fn value(template: &str, values: Values<'_, '_>) -> Result<String, String> {
+pub(super) fn expand_value(template: &str, values: Values<'_, '_>) -> Result<String, String> {
     expand(template, values, |before, after| {
         if is_quoted(before) {
             return UriPosition::Quoted;
@@ -109,8 +109,10 @@ impl<'t> AddressTemplate<'t> {
             None if name.contains(['<', '>']) => return Err("it has more than one URI".to_owned()),
             None => quote(name),
             Some(rest) => {
-                // The closing quote is the first after which the text is no longer inside a quoted
-                // string.
+                // Find the quote that closes the display name. For each quote after the opening
+                // one, test the text up to and including it. After an escaped quote that text still
+                // ends inside the quoted string, and after the closing quote it does not. The
+                // closing quote must be the last character of the name.
                 let closing_quote = name
                     .match_indices('"')
                     .skip(1)
@@ -129,7 +131,7 @@ impl<'t> AddressTemplate<'t> {
 
     /// Expands the template to a name-addr. An empty display name is left out.
     pub(super) fn expand(&self, values: Values<'_, '_>) -> Result<String, String> {
-        let uri = target(self.uri, values)?;
+        let uri = expand_target(self.uri, values)?;
         let display = expand(&self.display, values, |_, _| UriPosition::Quoted)?;
         let address = match display.trim_start() {
             "" => format!("<{uri}>"),
@@ -268,7 +270,9 @@ fn escape_captured(text: &str, position: UriPosition) -> Option<String> {
     }
 }
 
-/// Like `escape_captured`, for a name. A name never supplies the structure of a URI or a header.
+/// Like `escape_captured`, for a [`Value::Decoded`]. Such text has no percent escapes, so a `%` in
+/// it is literal. Unlike captured text, it never supplies the structure of a URI or a header, such
+/// as a scheme or a port.
 fn escape_decoded(text: &str, position: UriPosition) -> Option<String> {
     let encoded = || text.replace('%', "%25");
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte);
@@ -351,10 +355,10 @@ mod tests {
             let columns: Vec<&str> = case.split_whitespace().collect();
             let [pattern, text, template, expected] = columns.try_into().unwrap();
             let captures = Regex::new(pattern).unwrap().captures(text).unwrap();
-            let expanded = target(template, &groups(&captures));
+            let expanded = expand_target(template, &groups(&captures));
             assert_eq!(expanded.as_deref().unwrap_or("-"), expected, "{case}");
         }
-        let expanded = target("sip:a$$b@h", &|_| Value::Literal);
+        let expanded = expand_target("sip:a$$b@h", &|_| Value::Literal);
         assert_eq!(expanded.as_deref(), Ok("sip:a$b@h"));
     }
 
@@ -366,7 +370,8 @@ mod tests {
         for number in 0..16_usize.pow(3) {
             let text = [0, 4, 8].map(|shift| pieces[number >> shift & 15]).concat();
             let captures = all.captures(&text).unwrap();
-            let expanded = target("sip:x$0y@192.0.2.1:5070;a=$0;lr", &groups(&captures)).unwrap();
+            let expanded =
+                expand_target("sip:x$0y@192.0.2.1:5070;a=$0;lr", &groups(&captures)).unwrap();
             let uri = Uri::parse(&expanded).unwrap();
             let address = (uri.host.as_str(), uri.port);
             assert_eq!(address, ("192.0.2.1", Some(5070)), "{expanded}");
@@ -379,7 +384,7 @@ mod tests {
     fn header_values_are_escaped_like_uris() {
         let all = Regex::new(".*").unwrap();
         let captures = all.captures("a\"@b>").unwrap();
-        let expanded = value("\"x $0\" <sip:$0@192.0.2.1;u=$0>;of=$0", &groups(&captures));
+        let expanded = expand_value("\"x $0\" <sip:$0@192.0.2.1;u=$0>;of=$0", &groups(&captures));
         let expected = "\"x a\\\"@b>\" <sip:a%22%40b%3E@192.0.2.1;u=a%22%40b%3E>;of=a\"@b>";
         assert_eq!(expanded.as_deref(), Ok(expected));
     }

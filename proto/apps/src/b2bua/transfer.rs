@@ -1,4 +1,5 @@
-//! A transfer that the B2BUA executes itself (SIP.md S13; RFC 3515, RFC 5589).
+//! A transfer that the B2BUA *executes* itself: it dials the target, instead of forwarding the
+//! REFER (SIP.md S13; RFC 3515, RFC 5589).
 //!
 //! The transferee takes the caller's place in a new [`State`], which dials the target as a new call
 //! would. The previous state is kept, and is restored if the transfer fails. Once the target has
@@ -11,11 +12,15 @@
 //!
 //! 1. [`on_refer`] routes the target with the transferor's rights, and swaps the state.
 //! 2. `attempt` dials the targets. The responses that a caller would get go to [`on_response`].
-//! 3. [`report`] notifies the transferor. After a failure, it also restores the previous state.
+//! 3. [`notify_transferor`] notifies the transferor. After a failure, it also restores the previous
+//!    state.
 //! 4. [`on_release_timer`] hangs up a transferor that has not left by itself.
 //!
 //! In an attended transfer, the transferor already has a second call with the target, who is then
 //! called the *consulted party*.
+//!
+//! The *current leg* is the one to which the `Call` handle refers. An *internal leg* leads to
+//! another call of this cluster.
 
 use std::time::Duration;
 
@@ -66,7 +71,7 @@ struct RoutedTransfer {
 
 /// Returns whether callring executes the REFERs and redirects of the current leg's UA, which is at
 /// `source`. Only the call at the other end of an internal leg knows the rights of its UA.
-pub(super) fn is_executed(router: &dyn Router, call: &Call<'_>, source: Source<'_>) -> bool {
+pub(super) fn executes_for(router: &dyn Router, call: &Call<'_>, source: Source<'_>) -> bool {
     (call.state.tail.extension().executes_transfers || router.executes_transfers(source))
         && !is_internal_leg(call, call.leg())
 }
@@ -86,7 +91,7 @@ pub(super) fn executes_refer(router: &dyn Router, call: &Call<'_>) -> bool {
         user: user.as_deref(),
         ..call.source()
     };
-    is_executed(router, call, source)
+    executes_for(router, call, source)
 }
 
 /// The header field without which some UAs offer no attended transfer (RFC 5589 7.3). A UA whose
@@ -228,7 +233,7 @@ pub(super) fn on_refer(
     match routed {
         Ok(RoutedTransfer { invite, webhook }) => {
             call.respond(id, Reply::new(202));
-            detach(call);
+            abort_exchanges(call);
 
             let transfer = Transfer {
                 stage: TransferStage::Accepted,
@@ -340,7 +345,7 @@ fn route(
         user,
         ..call.source()
     };
-    let routed = plan::apply(router, call, &request, source, &invite);
+    let routed = plan::route_and_apply(router, call, &request, source, &invite);
 
     // The transferor is connected to the consulted party, so it needs no route to it.
     if let Some(internal) = internal {
@@ -375,8 +380,9 @@ fn route(
     })
 }
 
-/// Ends the exchanges between the two legs that are in progress.
-pub(super) fn detach(call: &mut Call<'_>) {
+/// Ends the exchanges between the two legs that are in progress. Forwarded requests are rejected so
+/// that their senders retry, and ACKs that wait for an SDP answer get the previous SDP.
+pub(super) fn abort_exchanges(call: &mut Call<'_>) {
     for request in std::mem::take(&mut call.state.pending) {
         call.at(request.from).respond(request.id, retry_later());
     }
@@ -389,11 +395,11 @@ pub(super) fn detach(call: &mut Call<'_>) {
 /// Handles the response that the transferee would get as a caller.
 ///
 /// A failure is reported from a timer, because a member without a majority postpones its timers.
-/// That matters in a partition: the other side may have completed the transfer with its own
-/// attempt, and thereby have caused this failure.
+/// That matters in a partition. The call's owner on the other side may have completed the transfer
+/// with its own attempt, and thereby have caused this failure.
 pub(super) fn on_response(call: &mut Call<'_>, status: u16) {
     if status < 300 {
-        return report(call, status);
+        return notify_transferor(call, status);
     }
 
     call.cancel_task(plan::ROUTE_TASK);
@@ -405,7 +411,7 @@ pub(super) fn on_response(call: &mut Call<'_>, status: u16) {
 }
 
 /// Notifies the transferor of this status, and ends the transfer if it is final.
-pub(super) fn report(call: &mut Call<'_>, status: u16) {
+pub(super) fn notify_transferor(call: &mut Call<'_>, status: u16) {
     let Some(mut transfer) = call
         .state
         .tail
@@ -459,8 +465,8 @@ pub(super) fn report(call: &mut Call<'_>, status: u16) {
         .push_command(Command::ContinueCall);
 }
 
-/// Handles the end of a leg that is neither the caller's nor one of a current attempt. That may be
-/// a transferor's, whose hang-up must not appear in the CDR as the end of the call.
+/// Handles the end of a leg that is neither the caller's nor one of a current attempt. It may be a
+/// transferor's leg, whose hang-up must not appear in the CDR as the end of the call.
 pub(super) fn on_other_leg_ended(call: &mut Call<'_>) {
     let is_up = call.state.callee.is_none_or(|leg| is_present(call, leg));
     if call.state.tail.extension().transfers > 0 && is_up && is_present(call, call.state.caller) {
@@ -492,7 +498,7 @@ pub(super) fn queue_retry_without_replaces(state: &mut State) {
 /// Ends a failed transfer, and hangs up the transferors of completed ones.
 pub(super) fn on_release_timer(call: &mut Call<'_>) {
     if let Some(status) = call.state.transfer().and_then(|transfer| transfer.failure) {
-        report(call, status);
+        notify_transferor(call, status);
     }
 
     let current_transferor = call.state.transfer().map(|transfer| {

@@ -6,7 +6,7 @@
 //! notification, if the UA requested them.
 //!
 //! The core reports the bindings whenever a UA registers. This module also polls while the call
-//! waits, because the member that held the query may have failed.
+//! waits, because the member that is to send those reports may have failed.
 //!
 //! A *fork* is one INVITE to one binding, and a *flow* is the connection or address pair over which
 //! the binding was registered. Three terms describe a fork that fails or stalls:
@@ -42,7 +42,8 @@ type DeviceId = u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForkTimer {
-    /// Fires once it is known whether the member that holds a dialled flow is alive.
+    /// Fires shortly after an INVITE. By then it is known whether the member that has the binding's
+    /// flow is alive.
     Probe,
     /// Fires when the bindings are to be polled again.
     Poll,
@@ -80,7 +81,7 @@ pub(crate) struct UserBindings<'a> {
     /// The user that was looked up.
     pub(crate) user: &'a str,
     /// Whether the registrar knows that user.
-    pub(crate) is_known: bool,
+    pub(crate) user_exists: bool,
     pub(crate) bindings: &'a [Binding],
 }
 
@@ -124,8 +125,9 @@ pub(crate) struct Forking<Id> {
     /// The fork whose early media the caller receives.
     #[serde(rename = "heard")]
     early_media_fork: Option<Id>,
-    /// The dialled devices that support push notifications. The layout has no field for the hashes
-    /// of [`proxied::follow`], so they share this list. Both are only searched by value.
+    /// The dialled devices that support push notifications. [`proxied::follow`] also keeps its
+    /// hashes in this list, because the frozen layout has no field for them. The two kinds of entry
+    /// can be mixed, because the list is only searched by value.
     #[serde(rename = "sleepers")]
     push_devices: Vec<DeviceId>,
     /// The push notifications that were requested.
@@ -304,12 +306,16 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         let waits = is_waking || !awaited.is_empty();
 
         let min_weight = self.update_min_weight(&reachable);
-        let has_turn = |binding: &&Binding| binding.weight >= min_weight;
+        let has_ringing_weight = |binding: &&Binding| binding.weight >= min_weight;
         let capacity = FORKS_MAX.saturating_sub(self.dialled.len());
-        for binding in reachable.into_iter().filter(has_turn).take(capacity) {
-            self.ring(driver, binding);
+        for binding in reachable
+            .into_iter()
+            .filter(has_ringing_weight)
+            .take(capacity)
+        {
+            self.dial_flow(driver, binding);
         }
-        for binding in awaited.into_iter().filter(has_turn) {
+        for binding in awaited.into_iter().filter(has_ringing_weight) {
             self.dial_contact(driver, binding);
             self.send_push(driver, binding);
         }
@@ -326,7 +332,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         }
 
         // NAMES.md N17: 480 if the user has no bindings, 404 if the user is unknown.
-        if bindings.is_empty() && !lookup.is_known {
+        if bindings.is_empty() && !lookup.user_exists {
             Some(unanswered(driver, 404, Reason::UnknownUser))
         } else if !bindings.is_empty() && driver.best_failure().is_some() {
             Some(ForkingEnd::Rejected)
@@ -346,8 +352,9 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         !self.has_rejection && (has_lost_flow || self.unreachable.contains(&binding.id))
     }
 
-    /// Updates and returns the lowest weight that rings. `reachable` has the bindings not yet
-    /// dialled.
+    /// Updates and returns the lowest weight (q-value) that rings. `reachable` has the bindings not
+    /// yet dialled. The highest weight among those applies at once if no fork rings, and otherwise
+    /// after [`POLLS_PER_Q_VALUE`] polls.
     fn update_min_weight(&mut self, reachable: &[&Binding]) -> u16 {
         let best = reachable
             .iter()
@@ -382,7 +389,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
     }
 
     /// Dials a binding over the flow on which it registered.
-    fn ring(&mut self, driver: &mut impl ForkDialler<Id>, binding: &Binding) {
+    fn dial_flow(&mut self, driver: &mut impl ForkDialler<Id>, binding: &Binding) {
         if let Some(leg) = driver.dial(binding, ForkPath::Flow) {
             self.add(leg, binding);
         }
@@ -523,9 +530,9 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         self.forks.iter().filter(is_unresponsive).copied().collect()
     }
 
-    /// Handles unresponsive forks whose UA has registered again or lost its flow. The UA must ring
-    /// once, without waiting on a path that may be dead: a connection that we opened, or a proxy's
-    /// old one.
+    /// Handles unresponsive forks whose UA has registered again or lost its flow. The UA must not
+    /// ring twice, and the call must not keep waiting on a path that may be dead. Such a path is a
+    /// connection that we opened to the UA's Contact, or a proxy's old connection to the UA.
     fn update_unresponsive(&mut self, driver: &mut impl ForkDriver<Id>, bindings: &[Binding]) {
         for fork in self.unresponsive(driver) {
             let Some(flow) = driver.leg(fork.leg).map(|leg| leg.dialog().flow.clone()) else {
@@ -540,7 +547,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             };
             if !is_direct && bindings.iter().any(is_lost) {
                 self.dialled.retain(|id| *id != fork.binding);
-                self.replace(driver, fork.leg);
+                self.cancel_for_redial(driver, fork.leg);
                 continue;
             }
 
@@ -564,13 +571,13 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
                 }
             } else if new_bindings().any(has_new_path) {
                 // The device has registered again, and is dialled over its new flow instead.
-                self.replace(driver, fork.leg);
+                self.cancel_for_redial(driver, fork.leg);
             }
         }
     }
 
     /// Cancels a fork whose UA is dialled over another flow, without causing a missed call.
-    fn replace(&mut self, driver: &mut impl ForkDriver<Id>, leg: Id) {
+    fn cancel_for_redial(&mut self, driver: &mut impl ForkDriver<Id>, leg: Id) {
         self.remove(leg);
         driver.cancel(leg, HangupOptions::elsewhere());
     }

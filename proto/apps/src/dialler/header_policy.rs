@@ -14,7 +14,7 @@ use crate::common::{Fields, is_per_leg};
 
 /// Returns the per-leg fields that are forwarded anyway, because a response with this status is
 /// useless without them (RFC 3261 21).
-const fn needed_by(status: u16) -> &'static [HeaderName] {
+const fn required_by_status(status: u16) -> &'static [HeaderName] {
     match status {
         300..=399 => &[HeaderName::Contact],
         401 => &[HeaderName::WwwAuthenticate],
@@ -159,7 +159,7 @@ impl HeaderPolicy {
     /// Returns the fields of a response that are forwarded, in order.
     pub(crate) fn response_headers(&self, response: &Message) -> Fields {
         let mut fields = self.passed(response);
-        let needed = needed_by(response.status().unwrap_or(0));
+        let needed = required_by_status(response.status().unwrap_or(0));
         fields.extend(copy_fields(response, |field| needed.contains(&field.name)));
         if matches!(response.status(), Some(101..=299)) {
             fields.extend(supported_replaces(response));

@@ -19,9 +19,11 @@ pub(crate) const NOT_REPLACEABLE: u16 = 481;
 /// The header field that has the [`ReplacementRequest`], in JSON.
 pub(crate) const REQUEST_FIELD: &str = "Callring-Replaces";
 
-/// A call's offer to replace one of its dialogs with an internal dialog.
+/// The address and the dialog with which another call can be dialled over an internal dialog. That
+/// call returns it in the response to a dialog lookup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InternalTarget {
+    /// The Request-URI that leads to the other call.
     pub(crate) uri: String,
     /// The URI under which the UA of the dialog knows its other party.
     pub(crate) party: String,
@@ -34,9 +36,9 @@ pub(crate) struct InternalTarget {
 /// Which transfers the call that sends an internal INVITE executes itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TransferPolicy {
-    /// Those of both parties.
+    /// It executes the transfers of both parties.
     ExecuteAll,
-    /// Those of a party for which the router requires it.
+    /// It executes a party's transfers only if the router requires that for the party.
     PerParty,
 }
 
@@ -91,8 +93,9 @@ impl ReplacementRequest {
         })
     }
 
-    /// Returns whether a bridge to `other` could close a cycle of calls, which no endpoint would
-    /// ever end.
+    /// Returns whether a bridge to the leg `other` could close a cycle of calls. That is possible
+    /// if `other` and the sending call's remaining leg are both internal. Such a cycle would
+    /// contain no endpoint, so nothing would ever hang it up.
     pub(crate) fn may_close_cycle<S>(&self, call: &Call<'_, S>, other: Option<LegId>) -> bool {
         self.is_for_internal_leg && other.is_some_and(|leg| is_internal_leg(call, leg))
     }

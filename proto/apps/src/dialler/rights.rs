@@ -63,11 +63,11 @@ pub(crate) struct Target<'a> {
     pub(crate) chosen_by: ChosenBy<'a>,
 }
 
-/// The rank of a leg when its peer is at a limit.
+/// The priority of a leg when its peer is at a call or rate limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Priority {
     NewCall,
-    /// It precedes new calls.
+    /// The leg replaces a lost one of an answered call, and takes precedence over new calls.
     Redial,
 }
 
@@ -87,8 +87,9 @@ impl<'a> Target<'a> {
             }
             ChosenBy::Redirect => {
                 let address = next_hop_of(self.uri, &[]).address();
-                let is_known = address.is_some_and(|address| router.may_call(self.uri, address));
-                (is_known, Denial::UnknownAddress)
+                let is_permitted =
+                    address.is_some_and(|address| router.may_call(self.uri, address));
+                (is_permitted, Denial::UnknownAddress)
             }
             ChosenBy::Registration(binding) => {
                 (!has_foreign_server(router, binding), Denial::NeedsRoute)
@@ -131,7 +132,8 @@ impl<'a> Target<'a> {
             return Ok(call.dial(dial));
         };
 
-        // A redial only checks its peer's limits here, and is then counted as one of its calls.
+        // A redial checks the peer's limits directly (`room`). `Command::Enter` then counts the new
+        // leg as a call of that peer.
         if priority == Priority::Redial {
             peer_table(call)
                 .room(peer, 0, context.now)
@@ -161,7 +163,8 @@ impl<'a> Target<'a> {
 
 /// Returns whether one of the `dial_to` patterns allows the target.
 fn is_listed(patterns: &[Regex], target: &str) -> bool {
-    // The host follows the first `@`, but a pattern for the host also matches after another.
+    // A URI with more than one `@` is rejected. Its real host follows the first `@`, but a pattern
+    // such as `@example\.com$` would match the text after the second.
     let is_ambiguous = Callee::of(target).is_none() && target.matches('@').count() > 1;
     !is_ambiguous && patterns.iter().any(|pattern| pattern.is_match(target))
 }
@@ -187,8 +190,10 @@ fn has_foreign_server(router: &dyn Router, binding: &Binding) -> bool {
     !binding.routes.is_empty() && hops(&binding.uri, &binding.routes).any(is_foreign)
 }
 
-/// Returns whether a dialog's remote target is a mere endpoint. A trunk that ignores Replaces would
-/// place a new call to the number in it, and a host name may resolve to a trunk.
+/// Returns whether a dialog's remote target is an ordinary endpoint, reached through no peer or
+/// server. A trunk that ignores Replaces would place a new call to the number in the target. The
+/// next hop must also be an IP address or a registered user, because a host name may resolve to a
+/// trunk.
 fn is_endpoint(router: &dyn Router, target: &str, routes: &[String]) -> bool {
     let is_user = Callee::of(target).is_some();
     let has_address = next_hop_of(target, routes).address().is_some();

@@ -36,7 +36,7 @@ pub enum Balance {
     LeastCalls,
 }
 
-/// The options of a route whose targets are interchangeable servers.
+/// The options of a route to a server *farm*: a set of interchangeable servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FarmOptions {
@@ -46,7 +46,7 @@ pub struct FarmOptions {
     pub balance: Balance,
     /// Whether an answered call is dialled again if its server is lost.
     pub redial: bool,
-    /// The audio file that a relayed caller hears during a redial.
+    /// The audio file that is played to the caller of a relayed call during a redial.
     pub hold: Option<String>,
 }
 
@@ -252,8 +252,8 @@ pub trait Router: Send + Sync + 'static {
         self.peer_at(source.address).or(source.peer)
     }
 
-    /// Like `peer_from`, for an initial request, which may select one of several peers at an
-    /// address.
+    /// Returns the name of the peer that has sent an initial request. Unlike `peer_from`, it can
+    /// use the request to select one of several peers at one address.
     fn caller<'a>(&'a self, request: &Message, source: Source<'a>) -> Option<&'a str> {
         let _ = request;
         self.peer_from(source)

@@ -5,9 +5,9 @@
 //! one. So the group is given only one active stream:
 //!
 //! - Our offers bundle only one stream. An offer may remove streams from a group (RFC 9143 7.5.2).
-//! - An answer may not remove a stream from an established group. One that must accept a larger
-//!   group makes all streams but the first inactive. It then differs from the engine's SDP, so the
-//!   relay follows it with an offer.
+//! - An answer may not remove a stream from an established group. If our answer must accept a
+//!   larger group, it makes all streams but the first inactive. That answer differs from the
+//!   engine's SDP, so the relay follows it with an offer.
 
 use callring_sip::sdp::description::{DIRECTIONS, Description, STREAMS_MAX, Stream};
 
@@ -69,7 +69,7 @@ fn required_group<'a>(offer: &'a Description, local: &Description) -> Vec<&'a st
 
 /// Returns the offer with a placeholder fingerprint in the streams that our answer moves into the
 /// group. The client discards their DTLS associations, and the changed fingerprint makes the engine
-/// do the same (RFC 8842 3.1). It gets the real one back before our next offer.
+/// do the same (RFC 8842 3.1). The engine gets the real fingerprint back before our next offer.
 pub(crate) fn without_associations(offer: &Description, local: &Description) -> Description {
     let mids = required_group(offer, local);
 

@@ -1,6 +1,6 @@
 //! The commands that a call sends to a media engine, and the results and events that it receives.
-//! Each leg has its own line to the engine, so legs are bridged and separated without any SIP
-//! signalling.
+//! Each leg has its own connection to the engine, called a *line*, so legs are bridged and
+//! separated without any SIP signalling.
 //!
 //! A call changes its media in *steps*. Each is a numbered [`MediaRequest`] that a task executes,
 //! one at a time. The response carries a *memo*, opaque session state that the call stores and
@@ -106,15 +106,16 @@ pub enum MediaStep {
     Hide(LineId, bool),
     /// Starts recording the audio of the call's UAs, under a number that is unique within the call.
     Record(u32),
-    /// Stops that recording. Returns [`StepResult::Recorded`].
+    /// Stops the recording that [`MediaStep::Record`] has started under this number. Returns
+    /// [`StepResult::Recorded`].
     Recorded(u32),
     /// Removes an unbridged line.
     Drop(LineId),
     /// Removes all lines. A later step starts a new session.
     Free,
-    /// Announces that this member owns the call, which has received digits up to this
-    /// [`MediaEvent::Key`]. Restores the bridges, or returns [`StepResult::Lost`] if another owner
-    /// has replaced a line.
+    /// Announces after a takeover that this member owns the call. Carries the mark of the last
+    /// [`MediaEvent::Key`] that the call has received. Restores the bridges, or returns
+    /// [`StepResult::Lost`] if another owner has replaced a line.
     Attend(Option<DigitMark>),
     /// Moves to another engine if the current one has failed, is draining or has lost the session.
     /// Carries each UA's latest SDP. Returns [`StepResult::Moved`], or [`StepResult::Nothing`] if
@@ -126,9 +127,10 @@ pub enum MediaStep {
     /// Measures the silence at the end of the active recording, which has this number. Returns
     /// [`StepResult::Silent`].
     Silence(u32),
-    /// Opens the line's stream, or resumes it if its host has failed, and connects it to the line.
-    /// A line with a two-way stream must not be bridged. A further stream of a line has an ID of
-    /// its own in place of the line's. Returns [`StepResult::Stream`].
+    /// Opens the line's audio stream to a bot or a room, or resumes it if the member that hosts it
+    /// has failed, and connects it to the line. A line with a two-way stream must not be bridged. A
+    /// further stream of a line has an ID of its own in place of the line's. Returns
+    /// [`StepResult::Stream`].
     Stream(LineId, StreamRequest),
     /// Closes the line's stream.
     CloseStream(LineId),
@@ -146,7 +148,8 @@ pub struct MediaResponse {
 /// The result of a [`MediaStep`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StepResult {
-    /// The step succeeded and returns no data.
+    /// The step succeeded and returns no data. After [`MediaStep::Move`], the call stays on its
+    /// engine. After [`MediaStep::Play`], the prompt is still loading and has not started.
     Nothing,
     /// SDP for the UA.
     Described(String),
@@ -185,7 +188,8 @@ pub struct RecordingDelivery {
 }
 
 impl RecordingDelivery {
-    /// Decodes a task's payload. One that an earlier release queued counts as a last part.
+    /// Decodes a task's payload. A payload that an earlier release queued has no `is_last`, and
+    /// counts as a last part.
     ///
     /// # Errors
     /// If the payload is in neither format.
@@ -211,8 +215,9 @@ pub enum MediaEvent {
 }
 
 impl MediaEvent {
-    /// Returns the body of its signal. A member without a majority does not signal a loss: it may
-    /// have been cut off, and would rebuild the session of a call that has another owner by now.
+    /// Returns the body of its signal. A member without a majority does not signal a loss: the
+    /// member itself may be cut off from the engine. It would then rebuild the session of a call
+    /// that has another owner by now.
     #[doc(hidden)]
     #[must_use]
     pub fn signal_body(&self) -> Vec<u8> {

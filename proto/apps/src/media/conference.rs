@@ -32,8 +32,8 @@ pub const ID_RANDOM_BITS: u32 = 20;
 /// The maximum number of participants in one room.
 pub const PARTICIPANTS_MAX: u16 = 250;
 
-/// Returns a member's place among the hosts of a room. The lowest is preferred. `name` has the
-/// names of the application and the room.
+/// Returns a member's rank as a candidate host of a room (rendezvous hashing). The member with the
+/// lowest rank is preferred. `name` has the names of the application and the room.
 #[must_use]
 pub fn host_rank(name: (&str, &str), member: NodeId) -> u64 {
     let (app, room) = name;
@@ -66,7 +66,8 @@ pub struct RoomRecording {
     pub phase: RecordingPhase,
     /// The number of recordings that have been stopped, which is also the index of the current one.
     pub finished: u32,
-    /// The call and the [`Participant::number`] of the participant that uploads those.
+    /// The call and the [`Participant::number`] of the participant that uploads the stopped
+    /// recordings.
     pub uploader: Option<(CallId, u32)>,
 }
 
@@ -168,7 +169,8 @@ pub struct Participant {
     pub is_muted: bool,
     /// Whether the application has put it on hold.
     pub is_held: bool,
-    /// The call and the leg that alone receive its audio.
+    /// Set if it is a *coach*: the call and the name of the leg that receives its audio in place of
+    /// the whole room.
     pub coaches: Option<(CallId, String)>,
     /// Whether a tone announces its entry and exit.
     pub has_tone: bool,
@@ -196,7 +198,9 @@ pub struct Participant {
     /// Set while its leg is being dialled. It then only waits for the room, and is not counted.
     #[serde(skip_serializing_if = "is_default")]
     pub ringing: Option<Ringing>,
-    /// The ID that the room had while its leg was ringing, or 0. A room that it creates keeps that.
+    /// The ID that the room had while its leg was ringing, or 0. If this participant's entry
+    /// creates the room at a host, the room gets that ID, unless the host knows that the conference
+    /// has ended.
     #[serde(skip_serializing_if = "is_default")]
     pub ringing_id: u64,
 }

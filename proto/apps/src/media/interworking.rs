@@ -82,7 +82,7 @@ fn engine_input(
             stream.lines = address.iter().cloned().collect();
         }
 
-        // Each leg has its own values, so the engine must not match streams by them.
+        // Each leg has its own `a=mid` values, so the engine must not match streams by them.
         stream.set_mid(None);
 
         // RFC 8829 5.1.3: these names are equivalent, and the engine knows only those for UDP.
@@ -142,7 +142,7 @@ pub(crate) fn offer(
     }
 
     if to.is_browser {
-        keep_identification(&mut rewritten, &remote);
+        keep_mids_and_protocols(&mut rewritten, &remote);
         bundle::add_to_offer(&mut rewritten, &remote, &local);
     }
 
@@ -151,7 +151,7 @@ pub(crate) fn offer(
 
 /// Gives the streams the protocol names and `a=mid` values that a WebRTC client knows, and new
 /// streams unique values (RFC 8829 5.2.2).
-fn keep_identification(offer: &mut Description, remote: &Description) {
+fn keep_mids_and_protocols(offer: &mut Description, remote: &Description) {
     let known = remote.streams.iter().filter_map(Stream::mid);
     let mut used: Vec<String> = known.map(str::to_owned).collect();
     let mut next = 0_usize;
@@ -199,7 +199,8 @@ pub(crate) fn exchange(
     let mut answer = answer.arranged_like(&offer);
     answer.streams.truncate(offer.streams.len());
 
-    // Both get both payload types of each codec that the answer has renumbered.
+    // The engine accepts only payload types that are in both the offer and the answer. If the
+    // answer has renumbered a codec, both descriptions therefore get both numbers.
     let mut engine_offer = offer.clone();
     let mut engine_answer = answer.clone();
     for (offered, answered) in engine_offer

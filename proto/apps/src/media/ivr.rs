@@ -2,8 +2,9 @@
 //! recording.
 //!
 //! These types perform no I/O. They record what is due and when, and `remote::ivr` turns that into
-//! events. A *line* is one leg's connection to the media engine. Times are in ms since the start of
-//! the call.
+//! events. A *line* is one leg's connection to the media engine, and a *step* is one request to the
+//! engine. A recording is uploaded in numbered *parts*. Times are in ms since the start of the
+//! call.
 
 use serde::{Deserialize, Serialize};
 
@@ -94,7 +95,7 @@ impl Playback {
         })
     }
 
-    /// Returns whether a part of it has been played, or is playing.
+    /// Returns whether any of its audio has been played, or is playing.
     pub(crate) const fn has_started(&self) -> bool {
         self.played_ms > 0
     }
@@ -253,11 +254,11 @@ impl DigitCollector {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Recording {
     pub(crate) name: String,
-    /// The number of the party that it belongs to.
+    /// The number of the party (a leg as the application sees it) that it belongs to.
     pub(crate) party: u32,
     /// `None` if it records the whole call.
     pub(crate) leg: Option<LegAudio>,
-    /// Whether it includes prompts, and therefore waits for none.
+    /// Whether it includes prompts. If so, it starts without waiting for a prompt to end.
     pub(crate) has_prompts: bool,
     pub(crate) transcription: Option<TranscriptionOptions>,
 
@@ -355,8 +356,9 @@ impl Recording {
         }
     }
 
-    /// Leaves out the pause that is about to begin. It continues in the part with the number
-    /// `part`, and parts are joined without a gap.
+    /// Cuts the pause that is about to begin from the recording, instead of filling it with
+    /// silence. For that, the recording continues in a new part with the number `part`, because
+    /// parts are joined without a gap.
     pub(crate) fn skip_pause(&mut self, part: u32) {
         if !self.is_paused {
             self.skips_pause = true;

@@ -39,7 +39,7 @@ pub(crate) enum StepPurpose {
     Unused,
     /// The SDP is for the response to this request of the line's UA.
     Request(LineId, RequestId),
-    /// The SDP is the offer for the INVITE of the fork on this line.
+    /// The SDP is the offer for the outgoing INVITE (the *fork*) that uses this line.
     #[serde(rename = "Ring")]
     ForkOffer(LineId),
     /// The SDP is an offer for a re-INVITE to the line's UA.
@@ -50,7 +50,8 @@ pub(crate) enum StepPurpose {
     Play(LineId, u32),
     /// The engine starts a recording file.
     Record,
-    /// The engine finishes the file with this part number and recording name.
+    /// The engine finishes its recording file. Carries the number and the recording's name under
+    /// which the file was started.
     #[serde(rename = "Deliver")]
     FinishFile(u32, String),
     /// The call moves to another engine.
@@ -102,9 +103,9 @@ impl EngineState {
             return step_without_result(MediaStep::Free);
         }
 
-        if let Some(&(one, other)) = self.joined.difference(joins).next() {
-            self.joined.remove(&(one, other));
-            return step_without_result(MediaStep::Part(one, other));
+        if let Some(&(lower, higher)) = self.joined.difference(joins).next() {
+            self.joined.remove(&(lower, higher));
+            return step_without_result(MediaStep::Part(lower, higher));
         }
 
         if let Some(&line) = self.lines.difference(lines).next() {
@@ -150,7 +151,8 @@ impl EngineState {
             return None;
         }
 
-        // One file serves all recordings. It takes the highest of their part numbers.
+        // One file serves all recordings. Each recording is uploaded in numbered parts, and the
+        // file takes the highest of their current part numbers.
         let due = recordings
             .iter()
             .filter_map(|recording| Some((recording.running_part()?, &recording.name)));
@@ -161,9 +163,9 @@ impl EngineState {
 
     /// Returns the step that adds the first of `joins` that the engine lacks.
     pub(crate) fn join(&mut self, joins: &Joins) -> NextStep {
-        let &(one, other) = joins.difference(&self.joined).next()?;
-        self.joined.insert((one, other));
-        step_without_result(MediaStep::Join(one, other))
+        let &(lower, higher) = joins.difference(&self.joined).next()?;
+        self.joined.insert((lower, higher));
+        step_without_result(MediaStep::Join(lower, higher))
     }
 }
 
@@ -193,10 +195,11 @@ pub(crate) struct LineSession {
     /// Whether [`MediaStep::Move`] is due.
     #[serde(rename = "is_lost")]
     pub(crate) needs_move: bool,
-    /// Whether a step reported the engine lost. Without a pause it would repeat endlessly if the
-    /// call can stay on that engine after all.
+    /// Whether a step reported the engine lost. If the move then finds that the call can stay on
+    /// its engine, the step is repeated only after a delay. Otherwise the step and the move could
+    /// alternate in a tight loop.
     was_undone: bool,
-    /// Whether [`MediaStep::Attend`] is due.
+    /// Whether [`MediaStep::Attend`] is due, which announces a new owner of the call.
     #[serde(rename = "is_unattended")]
     pub(crate) needs_attend: bool,
     /// When the latest prompt started.
@@ -234,11 +237,15 @@ impl LineSession {
         self.running.is_none() && self.not_before.is_none()
     }
 
-    /// Pauses, and returns true, if one of `joins` would replace a prompt that has just started.
+    /// Delays the next step, and returns true, if one of the bridges in `joins` would replace a
+    /// prompt that has just started.
     pub(crate) fn pause_for_prompt(&mut self, joins: &Joins, now: Ms) -> bool {
         let earliest = self.prompted_at + PROMPT_MIN;
         let plays = |line| self.actual.playing.contains(line);
-        let pauses = now < earliest && joins.iter().any(|(one, other)| plays(one) || plays(other));
+        let pauses = now < earliest
+            && joins
+                .iter()
+                .any(|(lower, higher)| plays(lower) || plays(higher));
         self.not_before = pauses.then_some(earliest);
         pauses
     }

@@ -64,13 +64,13 @@ fn renumbered<'a>(offer: &'a Stream, answer: &'a Stream) -> Vec<Renumbering<'a>>
     pairs
 }
 
-fn lists(stream: &Stream, number: &str) -> bool {
+fn has_format(stream: &Stream, number: &str) -> bool {
     stream.formats.iter().any(|format| format == number)
 }
 
 /// Gives `to` the definition of a payload type that `from` has.
 fn copy_format(from: &Stream, number: &str, to: &mut Stream) {
-    if !lists(to, number) {
+    if !has_format(to, number) {
         to.formats.push(number.to_owned());
     }
 
@@ -88,7 +88,7 @@ pub(crate) fn unify(offer: &mut Stream, answer: &mut Stream) {
 
     for numbers in renumbered(&offered, &answered) {
         copy_format(&offered, numbers.offered, answer);
-        if lists(&offered, numbers.answered) {
+        if has_format(&offered, numbers.answered) {
             copy_format(&offered, numbers.answered, answer);
         } else {
             copy_format(&answered, numbers.answered, offer);

@@ -1,8 +1,8 @@
 //! Determines a leg's media profile: its RTP protocol and how it exchanges SRTP keys.
 //!
 //! A profile is never stored. It is derived from the SDP that a leg has sent and received, so a
-//! successor arrives at the same result. The relay uses it to keep each leg's profile when the
-//! other leg has a different one.
+//! member that takes the call over arrives at the same result. The relay uses it to keep each leg's
+//! profile when the other leg has a different one.
 
 use callring_app::{Event, Method};
 use callring_base::flow::{Flow, Transport};
@@ -182,7 +182,8 @@ impl LegProfile {
     }
 
     /// Returns the profile to which `offer` must be converted for a leg, or `None` if it fits.
-    /// `remote` is the SDP that the leg's UA has last sent, and `local` that which it has received.
+    /// `remote` is the SDP that the leg's UA has last sent, and `local` is the SDP that we have
+    /// last sent to it.
     pub(crate) fn required(
         offer: &Description,
         remote: &Description,
@@ -271,7 +272,8 @@ pub(crate) fn drops_encryption(dialog: &Dialog, event: &Event) -> bool {
             mark,
             ..
         } => {
-            // The initial INVITE has the mark 0, and a re-INVITE of ours has another.
+            // A mark is a number that is attached to our request and returned with its response. It
+            // is 0 for the initial INVITE, and another number for a re-INVITE.
             let is_in_dialog = *mark != 0;
             (message, is_in_dialog)
         }

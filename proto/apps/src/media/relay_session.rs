@@ -52,7 +52,8 @@ pub struct RelayRequest {
 pub struct RelayContext {
     /// The profile that the recipient of the SDP must keep.
     pub profile: Option<LegProfile>,
-    /// The memo of the call's other session. A new session shares its ports towards the caller.
+    /// The [`RelayRequest::memo`] of the call's other session, if its callees need two kinds of
+    /// offer. A new session shares its ports towards the caller.
     pub sibling: Vec<u8>,
     /// Whether the call is signalled when its callee stops sending media.
     pub is_monitored: bool,
@@ -103,7 +104,8 @@ pub enum RelayOp {
     Offer(RelayedSdp),
     /// Rewrite this answer to the last offer.
     Answer(RelayedSdp),
-    /// Check that the session can stay on its engine. This member signals the call when it cannot.
+    /// Check that the session can stay on its engine. From then on, this member signals the call if
+    /// the session has to leave that engine.
     Attend,
     /// Delete the session.
     Free {
@@ -132,7 +134,8 @@ const fn family_line(is_ipv6: bool) -> &'static str {
     }
 }
 
-/// Begins the line that names a required protocol. It makes the fingerprint depend on that.
+/// Begins the line that names a required protocol. The line is removed before the SDP goes to the
+/// engine. It only makes the SDP's hash in the cache depend on the protocol.
 const PROTOCOL_LINE: &str = "a=callring-protocol:";
 
 impl RelayedSdp {
@@ -181,8 +184,9 @@ impl RelayedSdp {
         }
     }
 
-    /// Returns a hash that ignores the `o=` line. It differs from that of release 3bb3eee, which
-    /// names forks differently on the engine and so must repeat the offer after a takeover.
+    /// Returns a hash that ignores the `o=` line. The hash deliberately differs from the one that
+    /// release 3bb3eee computes. That release names forks differently on the engine, so after a
+    /// takeover between the releases the cache must miss and the offer must be repeated.
     fn fingerprint(&self) -> u64 {
         let mut hasher = siphasher::sip::SipHasher13::new();
         hasher.write_u8(2 + u8::from(self.by == CallSide::Caller));
@@ -251,8 +255,10 @@ impl RelaySession {
         }
     }
 
-    /// Handles an operation on the call's other session, which shares the caller's ports. An answer
-    /// there removes codecs from our offer, and an offer there disconnects our answer.
+    /// Handles an operation on the call's other session, which shares the caller's ports. On the
+    /// engine, an answer in the other session removes codecs from this session's offer, and an
+    /// offer in the other session disconnects this session's answer. The cache is cleared in both
+    /// cases.
     pub(crate) fn on_sibling_changed(&mut self, op: &RelayOp) {
         if self.answer.is_some() || matches!(op, RelayOp::Answer(_)) {
             self.invalidate();

@@ -11,17 +11,18 @@ use callring_sip::sdp::description::{DIRECTIONS, Description, Stream, direction}
 
 pub(crate) const SDP: &str = "application/sdp";
 
-/// Returns whether the media type matches the offer and the first codec was offered.
+/// Returns whether both streams have the same media type, and the first codec of `own` is among the
+/// `offered` ones.
 fn fits(own: &Stream, offered: &Stream) -> bool {
     let codec = own.formats.first();
     own.kind == offered.kind && codec.is_some_and(|codec| offered.formats.contains(codec))
 }
 
-/// Answers `offer` on behalf of a side that cannot be reached at the moment. `known` is that side's
-/// last SDP, and is returned unchanged if it fits. Returns `None` if the streams differ or its
-/// codec was not offered.
-pub(crate) fn answer_for(known: &[u8], offer: &[u8]) -> Option<String> {
-    let ours = Description::parse(known);
+/// Answers `offer` on behalf of a side that cannot be reached at the moment. `last_sdp` is that
+/// side's last SDP, and is returned unchanged if it fits. Returns `None` if the streams differ or
+/// its codec was not offered.
+pub(crate) fn answer_for(last_sdp: &[u8], offer: &[u8]) -> Option<String> {
+    let ours = Description::parse(last_sdp);
     let theirs = Description::parse(offer);
     if ours.streams.is_empty() || ours.streams.len() != theirs.streams.len() {
         return None;
@@ -50,10 +51,10 @@ pub(crate) fn answer_for(known: &[u8], offer: &[u8]) -> Option<String> {
         }
     }
 
-    let known = str::from_utf8(known).ok()?;
-    let is_unchanged = answer == ours && known.ends_with('\n');
+    let last_sdp = str::from_utf8(last_sdp).ok()?;
+    let is_unchanged = answer == ours && last_sdp.ends_with('\n');
     Some(if is_unchanged {
-        known.to_owned()
+        last_sdp.to_owned()
     } else {
         answer.to_string()
     })
@@ -74,7 +75,7 @@ pub(crate) fn is_equivalent(received: &[u8], current: &str) -> bool {
                 && fits(after, before))
     };
     // Of the current lines with a prefix, the side must have received at least one.
-    let is_known = |prefix: &str| {
+    let was_received = |prefix: &str| {
         let mut lines = current
             .lines()
             .filter(|line| line.starts_with(prefix))
@@ -90,7 +91,7 @@ pub(crate) fn is_equivalent(received: &[u8], current: &str) -> bool {
             .all(|(before, after)| is_same_stream(before, after))
         && ["c=", "a=ice-ufrag:", "a=fingerprint:", "a=crypto:"]
             .into_iter()
-            .all(is_known)
+            .all(was_received)
 }
 
 /// Returns whether the offer puts the call on hold (RFC 3264 8.4).

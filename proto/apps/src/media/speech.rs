@@ -34,7 +34,8 @@ pub fn is_language(tag: &str) -> bool {
 #[serde(default)]
 #[non_exhaustive]
 pub struct SpeechOptions {
-    /// Identifies the `collect` within its call. It is 0 while the stream is idle.
+    /// Identifies the application's `collect` command within its call. It is 0 while the stream is
+    /// idle.
     pub number: u32,
     /// The language tag, unless the application's default applies.
     pub language: Option<String>,
@@ -42,7 +43,8 @@ pub struct SpeechOptions {
     pub hints: String,
     /// The pause that ends an utterance.
     pub pause_ms: u64,
-    /// Whether it replaces a stream that may have had the start of an utterance.
+    /// Whether this stream replaces an earlier one, which may have received the start of an
+    /// utterance.
     pub is_renewed: bool,
     /// Whether a prompt is playing, whose echo must not count as speech.
     pub is_prompted: bool,

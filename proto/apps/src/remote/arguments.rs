@@ -1,7 +1,7 @@
 //! The types and checks that the arguments of several commands share.
 //!
 //! Most are newtypes that validate while they are deserialised, so a command that has parsed needs
-//! no further check of them. Their error messages are sent to the application.
+//! no further check of those arguments. The error messages are sent to the application.
 
 use std::collections::BTreeMap;
 
@@ -111,7 +111,8 @@ pub(super) struct Stream {
     #[serde(default)]
     pub(super) parameters: BTreeMap<String, String>,
     pub(super) connect_first: Option<bool>,
-    /// Makes it a listener, which is independent of the leg's other streams.
+    /// A name makes the stream a *listener*: a listen-only stream that is independent of the leg's
+    /// other streams.
     pub(super) name: Option<Name>,
 }
 
@@ -188,10 +189,10 @@ pub(super) fn check_prompt(prompt: &str) -> Result<(), String> {
             "the text has a control character other than newline",
         )
     } else if let Some(digits) = prompt.strip_prefix(DTMF_PREFIX) {
-        let is_known = |digit| digit == DIGIT_PAUSE || DTMF_DIGITS.contains(digit);
+        let is_digit_or_pause = |digit| digit == DIGIT_PAUSE || DTMF_DIGITS.contains(digit);
         let fits = (1..=DIGITS_MAX.into()).contains(&digits.len());
         let message = "expected 1 to 64 DTMF digits (0 to 9, *, #, A to D) or pauses (w)";
-        ensure(fits && digits.chars().all(is_known), message)
+        ensure(fits && digits.chars().all(is_digit_or_pause), message)
     } else {
         Ok(())
     }

@@ -1,5 +1,6 @@
-//! The caller's identity in the INVITEs that present it: the same header fields and privacy as on a
-//! route (RFC 3323, RFC 3325). They are kept, because a `dial` may come long after the INVITE.
+//! Passes the caller's identity on in the INVITEs of a webhook application, with the same header
+//! fields and privacy rules as a B2BUA route (RFC 3323, RFC 3325). The fields are stored, because a
+//! `dial` may come long after the INVITE.
 //!
 //! The recipient's trust level is not known until a target is dialled, so the filtered fields are
 //! stored once for each level. The numbers that the caller withholds are stored too, so that an
@@ -27,7 +28,7 @@ const FIELDS: [&str; 7] = [
 ];
 /// The size limit for the fields that one trust level receives.
 const BYTES_MAX: usize = 3 * 1024;
-/// Two numbers are the same if this many of their last digits are, whatever their prefixes.
+/// Two numbers count as the same if they agree in this many last digits, whatever their prefixes.
 const SIGNIFICANT_DIGITS: usize = 7;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,9 +102,11 @@ impl CallerIdentity {
         number_of(uri).is_some_and(|number| self.withheld.contains(&number))
     }
 
-    /// Adds the caller's fields to an INVITE that presents the caller. Those of the application
-    /// replace them, unless they reveal what the caller withholds.
-    pub(super) fn complete(&self, dial: &mut Dial, filter: IdentityFilter, trust: Trust) {
+    /// Adds the caller's fields to an INVITE that presents the caller. A field that the application
+    /// has set takes the place of the caller's field of that name. Identity fields that the
+    /// caller's privacy request keeps from this recipient are then removed, including those that
+    /// the application has set.
+    pub(super) fn add_to_invite(&self, dial: &mut Dial, filter: IdentityFilter, trust: Trust) {
         let inherited: Fields = self.fields[trust as usize]
             .iter()
             .filter(|(name, _)| !has_header(dial, name))

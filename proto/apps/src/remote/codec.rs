@@ -121,7 +121,8 @@ struct StateExtension<'a> {
     /// By party number.
     #[serde(skip_serializing_if = "is_default")]
     parties: BTreeMap<u32, PartyExtension<'a>>,
-    /// Completes the recording of the whole call.
+    /// The further fields of the whole call's recording, whose other fields are in the original
+    /// layout.
     #[serde(skip_serializing_if = "is_default")]
     recording: Option<RecordingExtension<'a>>,
     #[serde(skip_serializing_if = "is_default")]
@@ -248,7 +249,8 @@ impl<'a> StateExtension<'a> {
             state.recordings.push(stored.into_recording(extension));
         }
 
-        // An earlier release does not store which part the engine's file belongs to.
+        // A recording is uploaded in numbered parts. An earlier release does not store the number
+        // of the current part, so take the number of the file that the engine is writing.
         let mut open_recording = self.open_recording.map(Cow::into_owned);
         if let Some(open) = &mut open_recording
             && self.open_leg_recordings.is_empty()

@@ -49,12 +49,13 @@ pub(super) struct Dial {
     pub(super) from_name: Option<String>,
     pub(super) ring_s: Option<Seconds>,
     pub(super) join: Option<Name>,
-    /// The legs of the join that stay when the other ends.
+    /// Names the dialled leg, the `join` leg or both. A named leg stays up when the other leg ends.
     #[serde(default)]
     pub(super) keep: StringList,
     #[serde(default)]
     pub(super) early_media: bool,
-    /// Whether the answer cuts a prompt that the joined leg gets in the same response.
+    /// Whether the dialled leg's answer stops a prompt that the same response plays to the `join`
+    /// leg. Otherwise the bridge waits for the end of that prompt.
     pub(super) cut_prompt: Option<bool>,
     #[serde(default)]
     pub(super) headers: Headers,
@@ -188,7 +189,7 @@ pub(super) struct Request {
 #[serde(transparent)]
 pub(super) struct Join {
     pub(super) legs: [Name; 2],
-    /// The legs that stay when the other ends.
+    /// Names one or both of `legs`. A named leg stays up when the other leg ends.
     #[serde(skip)]
     pub(super) keep: StringList,
 }
@@ -218,7 +219,7 @@ pub(super) enum Verb {
     Dial(Dial),
     Collect(Collect),
     Play(StringList),
-    /// [`Verb::normalize`] turns these two into `Play`.
+    /// [`Verb::normalize`] turns `Say` and `Dtmf` into `Play`.
     Say(StringList),
     Dtmf(String),
     Record(Record),
@@ -235,7 +236,7 @@ pub(super) enum Verb {
     Stop {
         #[serde(rename = "what")]
         activity: Option<Activity>,
-        /// Selects one recording or one listener.
+        /// Selects one recording, or one named listen-only stream.
         name: Option<Name>,
     },
     Request(Request),
@@ -313,8 +314,8 @@ impl Dial {
     /// Checks that a leg or a room gets the early media. `later` are the commands that follow.
     fn check_early_media(&self, later: &[Command]) -> Result<(), String> {
         let enters_room = later.iter().any(|command| {
-            let is_own = command.leg.is_some() && command.leg == self.name;
-            is_own && matches!(command.verb, Verb::Conference(_))
+            let is_for_dialled_leg = command.leg.is_some() && command.leg == self.name;
+            is_for_dialled_leg && matches!(command.verb, Verb::Conference(_))
         });
         let message = "early_media requires join, or `as` and a later `conference` for that leg";
         ensure(
@@ -332,8 +333,9 @@ pub(super) fn check_keep(keep: &StringList, legs: [&str; 2]) -> Result<(), Strin
 }
 
 impl Verb {
-    /// Returns the legs whose join waits for their prompts. `cuts_prompts` is the default of
-    /// `cut_prompt`.
+    /// Like [`Self::joined`], but empty for a `dial` whose answer stops the prompt. The bridge
+    /// waits for a prompt that the same response plays to one of the returned legs. `cuts_prompts`
+    /// is the default of `cut_prompt`.
     pub(super) fn joined_after_prompt(&self, cuts_prompts: bool) -> &[Name] {
         match self {
             Self::Dial(dial) if dial.cut_prompt.unwrap_or(cuts_prompts) => &[],
@@ -417,8 +419,8 @@ impl Verb {
             Self::Shared(shared) => shared.check(),
             Self::Request(request) => {
                 let method = request.method.as_deref();
-                let is_known = matches!(method, None | Some("INFO" | "MESSAGE" | "OPTIONS"));
-                ensure(is_known, "method: expected INFO, MESSAGE or OPTIONS")?;
+                let is_supported = matches!(method, None | Some("INFO" | "MESSAGE" | "OPTIONS"));
+                ensure(is_supported, "method: expected INFO, MESSAGE or OPTIONS")?;
 
                 let is_type = |kind: &str| kind.contains('/') && !kind.contains(char::is_control);
                 let is_valid = request.kind.as_deref().is_none_or(is_type);
@@ -619,9 +621,11 @@ pub(super) struct TwimlOutput {
     pub(super) warnings: Vec<String>,
     /// The `StreamSid` of the response's `stream` command.
     pub(super) stream_sid: Option<String>,
-    /// A leg that is being dialled, whose room gets its ringback and early media.
+    /// The name of a leg that is being dialled, and whose ringback and early media are played to
+    /// its conference room.
     pub(super) early_media: Option<String>,
-    /// A recording that the response pauses, and that leaves this pause out.
+    /// The name of a recording that the response pauses. The pause is cut from the recording,
+    /// instead of being filled with silence.
     pub(super) skipped_pause: Option<String>,
 }
 
@@ -666,9 +670,10 @@ impl AppResponse {
             Some(list) => parse_commands(list)?,
         };
 
-        // A worker includes these to identify the event that it responds to.
-        let is_other = |name: &&String| !matches!(name.as_str(), "call" | "id" | "n");
-        match fields.keys().find(is_other) {
+        // A response may also have `call`, `id` and `n`, with which a worker identifies the event
+        // that it responds to. They are ignored here.
+        let is_unknown_field = |name: &&String| !matches!(name.as_str(), "call" | "id" | "n");
+        match fields.keys().find(is_unknown_field) {
             Some(name) => Err(format!(
                 "{name}: unknown field; expected state, do or version"
             )),

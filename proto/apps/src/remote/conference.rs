@@ -1,8 +1,9 @@
 //! A leg's membership of a conference room (SIP.md S15).
 //!
-//! A room is reached like a bot, by a two-way stream, and `streams` attaches that. The stream's
-//! host is the member that mixes the room, and its entry for the leg is a *seat*. This module
-//! executes the `conference` command, and turns the host's reports into events.
+//! A *party* is a leg as the application sees it. It is connected to a room by a two-way audio
+//! stream, in the same way as to a *bot* (a WebSocket server). `streams` attaches that stream. The
+//! stream's host is the member that mixes the room, and its entry for the leg is a *seat*. This
+//! module executes the `conference` command, and turns the host's reports into events.
 //!
 //! A participant may bring a bot. The host connects to a new one (a *hosted* bot). A bot that the
 //! leg is already connected to keeps its stream and *follows* the leg into the room.
@@ -32,7 +33,8 @@ fn id_text(id: u64) -> String {
     format!("{id:016x}")
 }
 
-/// Executes a `conference` command. For a party that is in that room, it only changes the options.
+/// Executes a `conference` command. If the party is in the named room already, the command only
+/// changes the party's options.
 pub(super) fn enter(setup: &mut LegSetup<'_>, index: usize, mut command: ConferenceCommand) {
     let room = &*command.name.0;
     let is_entry = setup.legs.parties[index]
@@ -48,7 +50,7 @@ pub(super) fn enter(setup: &mut LegSetup<'_>, index: usize, mut command: Confere
     let named = command.bot.value();
     let following = named.and_then(|bot| streams::take_bot(&mut setup.legs.parties[index], bot));
     if is_entry {
-        start(setup, index, room, following.is_some());
+        open_room_stream(setup, index, room, following.is_some());
     }
 
     let legs = &mut setup.legs;
@@ -65,8 +67,12 @@ pub(super) fn enter(setup: &mut LegSetup<'_>, index: usize, mut command: Confere
     set_options(legs, index, command);
 }
 
-/// Returns why the party has been taken out of this room, if that event is still queued. The
-/// application's command is then meant as a change, and would enter with the default options.
+/// Returns why the party has been taken out of this room, if the `conference_left` event is still
+/// queued.
+///
+/// The application then assumes that the party is in the room, so its `conference` command is meant
+/// to change options. Executing the command would make the party enter again, with the default for
+/// every option that the command omits.
 fn undelivered_exit(legs: &Legs<'_>, index: usize, room: &str) -> Option<&'static str> {
     let party = Some(legs.parties[index].number);
     legs.events
@@ -83,7 +89,7 @@ fn undelivered_exit(legs: &Legs<'_>, index: usize, room: &str) -> Option<&'stati
 }
 
 /// Replaces the party's main stream with one to this room, with the default options.
-fn start(setup: &mut LegSetup<'_>, index: usize, room: &str, has_following_bot: bool) {
+fn open_room_stream(setup: &mut LegSetup<'_>, index: usize, room: &str, has_following_bot: bool) {
     let legs = &mut setup.legs;
     let engine = &mut *setup.engine;
     let party = &legs.parties[index];
@@ -105,7 +111,8 @@ fn start(setup: &mut LegSetup<'_>, index: usize, room: &str, has_following_bot: 
         ..arguments::Stream::default()
     };
     let mut seat = Stream::new(legs.numbers.next(), command, party.name());
-    // The bot's stream keeps its ID, which may be the party's line.
+    // A stream without an ID of its own uses the ID of the party's media line. The following bot's
+    // stream may be using that ID, so the stream to the room gets a new one.
     seat.id = has_following_bot.then(|| engine.new_line());
     seat.room = Some(Box::new(Membership {
         participant,
@@ -119,7 +126,7 @@ fn start(setup: &mut LegSetup<'_>, index: usize, room: &str, has_following_bot: 
 
 /// Replaces the party's bot with one to which the room's host connects.
 fn add_bot(legs: &mut Legs<'_>, index: usize, command: arguments::Stream) {
-    legs.end_bot(index, StreamEnd::Stopped);
+    legs.end_room_bot(index, StreamEnd::Stopped);
     let Some(membership) = legs.parties[index].membership_mut() else {
         return;
     };
@@ -140,9 +147,9 @@ fn add_bot(legs: &mut Legs<'_>, index: usize, command: arguments::Stream) {
 }
 
 /// Removes the party's bot or, if it has none, all bots of its room. If the party has yet to enter
-/// because it is ringing or has a prompt, the other bots stay until it does.
+/// because it is ringing or has a prompt, the other bots stay until the party enters.
 fn remove_bots(legs: &mut Legs<'_>, index: usize) {
-    if legs.end_bot(index, StreamEnd::Stopped) {
+    if legs.end_room_bot(index, StreamEnd::Stopped) {
         return;
     }
 
@@ -153,7 +160,7 @@ fn remove_bots(legs: &mut Legs<'_>, index: usize) {
     if !entry_waits {
         for other in legs.parties.indexes() {
             if legs.parties[other].room() == legs.parties[index].room() {
-                legs.end_bot(other, StreamEnd::Stopped);
+                legs.end_room_bot(other, StreamEnd::Stopped);
             }
         }
     }
@@ -163,7 +170,8 @@ fn remove_bots(legs: &mut Legs<'_>, index: usize) {
     }
 }
 
-/// Applies the option `record`. The options of an entry neither stop nor resume a recording.
+/// Applies the option `record`. If the command makes the party enter the room (`is_entry`), the
+/// option can start a recording, but neither stops nor resumes one.
 fn set_recorded(legs: &mut Legs<'_>, index: usize, records: bool, is_entry: bool) {
     if records && !legs.settings.recordings {
         let reason = "recording requires `recordings` in [app.NAME]";
@@ -234,7 +242,8 @@ fn set_options(legs: &mut Legs<'_>, index: usize, command: ConferenceCommand) {
     membership.has_changed = true;
 }
 
-/// Returns what the room's host is sent for the party's stream in this slot, if that is a seat.
+/// Returns the `Participant` to send to the room's host. Returns `None` if the party's stream in
+/// this slot does not go to a room.
 pub(super) fn participant(party: &Party, slot: Slot) -> Option<Participant> {
     let membership = party.stream(slot)?.room.as_ref()?;
     let participant = membership.participant.clone();
@@ -281,7 +290,7 @@ pub(super) fn on_signal(legs: &mut Legs<'_>, signal: &ParticipantSignal) -> bool
         ParticipantAction::Unmute => membership.participant.is_muted = false,
         ParticipantAction::Hold => party.is_held = true,
         ParticipantAction::Unhold => party.is_held = false,
-        ParticipantAction::Remove => legs.end_stream(index, StreamEnd::Removed),
+        ParticipantAction::Remove => legs.end_main_stream(index, StreamEnd::Removed),
     }
     true
 }
@@ -329,21 +338,21 @@ pub(super) fn on_report(
             conference_id,
             participants: report.participants,
         };
-        legs.report(index, &event);
+        legs.queue_event(index, &event);
     }
     if state.has_started && !before.has_started {
         let event = AppEvent::ConferenceStarted {
             room,
             conference_id,
         };
-        legs.report(index, &event);
+        legs.queue_event(index, &event);
     }
 
     on_bot_report(legs, index, report);
 }
 
 /// Queues the upload of the recordings that have been stopped since the participant's last report,
-/// if the host has assigned that to it.
+/// if the host has chosen this participant as the uploader.
 pub(super) fn upload_stopped(
     legs: &mut Legs<'_>,
     uploads: &mut Outbox,
@@ -371,7 +380,7 @@ fn on_bot_report(legs: &mut Legs<'_>, index: usize, report: RoomReport) {
     };
 
     if report.removed_bot == Some(number) {
-        legs.end_bot(index, StreamEnd::Stopped);
+        legs.end_room_bot(index, StreamEnd::Stopped);
         return;
     }
 
@@ -385,7 +394,7 @@ fn on_bot_report(legs: &mut Legs<'_>, index: usize, report: RoomReport) {
             StreamPhase::Failed(reason) => StreamEnd::Failed(reason),
             _ => return,
         };
-        legs.end_bot(index, end);
+        legs.end_room_bot(index, end);
     }
 }
 
@@ -424,7 +433,8 @@ pub(super) fn on_exit(legs: &mut Legs<'_>, uploads: &mut Outbox, outcome: &TaskO
         return;
     };
 
-    // The result has the IDs of the conference, if this exit has ended it.
+    // If this exit has ended the room, the result has the IDs of all conferences that have merged
+    // into the room. The lowest ID is the oldest, and is the one that events report.
     let ids: Vec<u64> = postcard::from_bytes(result).unwrap_or_default();
     let Some(id) = ids.iter().min() else {
         return;

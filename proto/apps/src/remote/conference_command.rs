@@ -7,7 +7,8 @@ use super::arguments::{self, Name, StringList, check_prompt, ensure};
 use crate::media::commands::DTMF_PREFIX;
 use crate::media::conference::PARTICIPANTS_MAX;
 
-/// The leg that alone receives a coach's audio. Without `call`, it is in the coach's own call.
+/// The argument `coach`: the leg that receives this participant's audio in place of the whole room.
+/// Without `call`, that leg is in the participant's own call.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Coached {
@@ -44,7 +45,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Change<T> {
     }
 }
 
-/// The arguments of `conference`. One that is absent keeps its value.
+/// The arguments of `conference`. An option that is absent keeps its current value.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ConferenceCommand {

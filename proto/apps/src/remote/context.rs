@@ -2,13 +2,15 @@
 //! accepts or rejects the application's responses, and then reconciles every part.
 //!
 //! To *reconcile* is to compare what the state requests with what has been done, and to take the
-//! next step. Events for the application wait in the *inbox*, and one at a time is *in flight*.
+//! next step. Events for the application wait in the *inbox*, and one at a time is *in flight*,
+//! which means that it is being delivered. A *party* is a leg as the application sees it. The
+//! *fallback* is a configured list of commands that runs if the application fails.
 //!
 //! The core keeps a call without legs alive while it has a timer or a task. This module ensures
-//! that it has one exactly as long as work is outstanding. Normally the call sends its last event,
-//! `over`, when it has no party and no timer left. If it is still without a leg after `legless_s`,
-//! it is *closed*, which ends its parties and timers. If its work is unfinished one delivery
-//! timeout later, it is discarded.
+//! that the call has a timer or a task exactly as long as work is outstanding. Normally the call
+//! sends its last event, `over`, when it has no party and no timer left. If it is still without a
+//! leg after `legless_s`, it is *closed*, which ends its parties and timers. If its work is
+//! unfinished one delivery timeout later, it is discarded.
 
 use std::time::Duration;
 
@@ -95,7 +97,7 @@ struct DeliveryView {
 
 impl EventContext<'_> {
     /// Lends out the state in disjoint parts.
-    fn parts(&mut self) -> (LegSetup<'_>, Uploads<'_>, &mut OpenStreams) {
+    fn split_state(&mut self) -> (LegSetup<'_>, Uploads<'_>, &mut OpenStreams) {
         let state = &mut self.state;
         let legs = Legs {
             call: self.call.at(self.call.leg()),
@@ -127,7 +129,7 @@ impl EventContext<'_> {
     }
 
     pub(super) fn setup(&mut self) -> LegSetup<'_> {
-        let (setup, ..) = self.parts();
+        let (setup, ..) = self.split_state();
         setup
     }
 
@@ -136,7 +138,7 @@ impl EventContext<'_> {
     }
 
     fn media(&mut self) -> MediaControl<'_> {
-        let (LegSetup { legs, engine, .. }, uploads, streams) = self.parts();
+        let (LegSetup { legs, engine, .. }, uploads, streams) = self.split_state();
         MediaControl {
             legs,
             engine,
@@ -168,7 +170,9 @@ impl EventContext<'_> {
         self.handle_event(event);
         self.reconcile();
 
-        // If the same event is still being sent, its next attempt must have the current legs.
+        // The delivery task repeats a body that lists the legs as they were when the task started.
+        // If the legs have changed since, end that run of the task before its next attempt. The
+        // next run builds a new body.
         if let Some(before) = before
             && let Some(after) = self.delivery_view()
             && after.event_number == before.event_number
@@ -182,7 +186,7 @@ impl EventContext<'_> {
     fn handle_event(&mut self, event: Event) {
         self.warn_if_unencrypted(&event);
 
-        let party = self.state.parties.on_leg(self.call.leg());
+        let party = self.state.parties.by_leg(self.call.leg());
         match event {
             Event::Request {
                 id,
@@ -206,6 +210,7 @@ impl EventContext<'_> {
                     self.legs().on_sdp_answer(index, message.sdp());
                 }
             }
+            // A mark is a number that is attached to a request and returned with its responses.
             // Mark 0 stands for the initial INVITE of an outgoing leg.
             Event::Progress { mark: 0, message } => self.setup().on_progress(&message),
             Event::Response {
@@ -214,7 +219,7 @@ impl EventContext<'_> {
                 message,
             } => match party {
                 _ if mark == 0 && method == Method::Invite => {
-                    self.setup().on_dialled(message.as_ref());
+                    self.setup().on_final_response(message.as_ref());
                 }
                 Some(index) => self.legs().on_response(index, mark, message.as_ref()),
                 None => {}
@@ -236,7 +241,7 @@ impl EventContext<'_> {
             } => {
                 let lookup = UserBindings {
                     user: &user,
-                    is_known: is_user,
+                    user_exists: is_user,
                     bindings: &phones,
                 };
                 self.setup().on_bindings(lookup);
@@ -277,7 +282,7 @@ impl EventContext<'_> {
         match id {
             EVENT_TASK => self.on_delivery_result(outcome),
             MEDIA_TASK => {
-                if let Some(offer) = self.media().on_response(outcome) {
+                if let Some(offer) = self.media().on_step_ended(outcome) {
                     self.setup().invite(offer.line, offer.sdp.into());
                 }
             }
@@ -291,7 +296,7 @@ impl EventContext<'_> {
             }
             CONNECT_TASK => streams::on_connected(&mut self.legs(), outcome),
             EXIT_TASK => {
-                let (mut setup, uploads, _) = self.parts();
+                let (mut setup, uploads, _) = self.split_state();
                 conference::on_exit(&mut setup.legs, uploads.outbox, &outcome);
             }
             REFRESH_TASK => {}
@@ -299,7 +304,8 @@ impl EventContext<'_> {
         }
     }
 
-    /// Handles the end of a push notification's task. Its ID identifies the party and the request.
+    /// Handles the end of a push notification's task. The task's ID identifies the party and the
+    /// push request.
     fn on_push_result(&mut self, id: TaskId, outcome: TaskOutcome) {
         let Err(reason) = outcome else {
             return;
@@ -316,7 +322,8 @@ impl EventContext<'_> {
         }
     }
 
-    /// The application gets no event for a takeover, and the core restarts the tasks.
+    /// Handles a takeover of the call by this member. The application gets no event for a takeover,
+    /// and the core restarts the tasks.
     fn on_adopted(&mut self) {
         self.legs().on_adopted();
         self.repeat_lookups();
@@ -400,7 +407,8 @@ impl EventContext<'_> {
         }
     }
 
-    /// Queues a `signal` event, or rejects the signal. One with an ID is queued only once.
+    /// Queues a `signal` event, or rejects the signal. A signal with an ID is queued only once,
+    /// however often it arrives.
     fn queue_signal(&mut self, signal_id: Option<&str>, body: &Value) {
         let entry = InboxEntry::Event(AppEvent::Signal { signal_id, body }.to_stored());
         let is_repeated = signal_id.is_some_and(|id| self.state.events.inbox.has_seen(id));
@@ -432,7 +440,7 @@ impl EventContext<'_> {
         match *event {
             MediaEvent::Lost {} => self.state.engine.needs_move = !self.state.engine.is_idle(),
             MediaEvent::Key(line, digit, mark) => {
-                if let Some(index) = self.state.parties.on_line(line)
+                if let Some(index) = self.state.parties.by_line(line)
                     && self.state.events.inbox.record_digit(mark)
                 {
                     self.on_digit(index, digit);
@@ -441,7 +449,8 @@ impl EventContext<'_> {
         }
     }
 
-    /// Handles a digit that the engine has detected. A bot gets it in the RTP, but a room does not.
+    /// Handles a DTMF digit that the media engine has detected. A bot receives digits in the RTP. A
+    /// conference room does not, so the digit is also queued on the party's stream to its room.
     fn on_digit(&mut self, index: usize, digit: char) {
         let party = &mut self.state.parties[index];
         if party.room().is_some()
@@ -469,8 +478,9 @@ impl EventContext<'_> {
         }
     }
 
-    /// Processes expired deadlines. They expire only here, because the core holds timers back while
-    /// a member is isolated.
+    /// Processes expired deadlines. Deadlines are tested here rather than after every event,
+    /// because the core delays timers while this member has no majority, and the deadlines must be
+    /// delayed too.
     fn on_timer(&mut self) {
         self.queue_due_timers();
 
@@ -500,7 +510,7 @@ impl EventContext<'_> {
         let lifecycle = &mut self.state.lifecycle;
         if clear_if_due(&mut lifecycle.until, now) {
             if lifecycle.is_closed {
-                self.give_up();
+                self.log_cdr_and_discard();
             } else {
                 // Allow one more attempt, to deliver `over`.
                 lifecycle.is_closed = true;
@@ -510,7 +520,7 @@ impl EventContext<'_> {
     }
 
     /// Logs the CDR of an ended call whose events cannot be delivered, and discards the call.
-    fn give_up(&mut self) {
+    fn log_cdr_and_discard(&mut self) {
         let state = &self.state;
         tracing::warn!(
             key = ?self.call.id(),
@@ -553,7 +563,7 @@ impl EventContext<'_> {
     fn start_tasks_with_events(&mut self) {
         let state = &mut self.state;
 
-        // At most one value waits in the inbox, because each may be large.
+        // At most one `shared` event waits in the inbox, because its value may be large.
         if !state.shared.is_empty() && state.events.inbox.events("shared").next().is_none() {
             state.shared.start(&mut self.call, self.settings.name);
         }
@@ -577,7 +587,7 @@ impl EventContext<'_> {
             return;
         }
 
-        // The application has never seen a call that was rejected on arrival.
+        // A call that was rejected on arrival has had no event, so the application gets no `over`.
         if state.cdr.events > 0 {
             let cdr = &state.final_cdr();
             self.deliver(AppEvent::Over { cdr }.to_stored());
@@ -609,8 +619,8 @@ impl EventContext<'_> {
         let queued = state.signals.len() + state.uploads.len() + state.callbacks.len();
         let is_finished =
             state.lifecycle.is_over && state.events.in_flight.is_none() && queued == 0;
-        // A leg that is only being dialled does not count: an unanswered callback must end
-        // eventually.
+        // A leg that is only being dialled does not count. Otherwise an application that keeps
+        // calling back an endpoint which never answers would keep the call alive for ever.
         let has_leg = state.parties.iter().any(|party| party.leg.is_some());
 
         if has_leg || is_finished {
@@ -634,8 +644,10 @@ impl EventContext<'_> {
         }
     }
 
+    /// Puts `event` in flight, and starts the task that sends it to the application.
     fn deliver(&mut self, mut event: StoredEvent) {
-        // A call's first event is delivered in the step that handles its INVITE.
+        // `incoming` is put in flight while the INVITE is being handled, so the call's current
+        // dialog is still the caller's.
         if event.kind() == "incoming" {
             event.add_source(self.call.dialog().flow.remote);
         }
@@ -656,11 +668,12 @@ impl EventContext<'_> {
         match events.on_result(outcome, is_ringing, &mut state.cdr, self.now) {
             Some(DeliveryOutcome::Answered(_)) if is_last => events.in_flight = None,
             Some(DeliveryOutcome::Answered(text)) => self.on_app_response(&text),
-            // The CDR must not be dropped, so keep retrying.
+            // The application has rejected `over`. That event carries the CDR, which must not be
+            // lost, so keep retrying.
             Some(DeliveryOutcome::Bug(reason)) if is_last && self.retries_errors => {
-                self.reject_response(&reason);
+                self.retry_or_skip_event(&reason);
             }
-            Some(DeliveryOutcome::Bug(reason)) => self.on_app_error(&reason),
+            Some(DeliveryOutcome::Bug(reason)) => self.skip_and_fall_back(&reason),
             Some(DeliveryOutcome::Overloaded) => {
                 self.call.explain_end(APP_FAILED);
                 self.legs().reject(unavailable());
@@ -678,7 +691,7 @@ impl EventContext<'_> {
             Err(ResponseError::NotAnObject) => {
                 let reason = "the response is not a JSON object";
                 self.report_invalid(reason);
-                return self.on_app_error(reason);
+                return self.skip_and_fall_back(reason);
             }
         };
 
@@ -708,8 +721,9 @@ impl EventContext<'_> {
         }
 
         self.execute_response(response.commands, party);
-        // The interpreter continues through timers of 0 s. They are queued here, because the core
-        // would hold its timer back while this member has no majority.
+        // The TwiML interpreter sets a timer of 0 s to get an event with which it can continue.
+        // Such timers are queued at once, because the core would delay the call's timer while this
+        // member has no majority.
         if self.is_twiml {
             self.queue_due_timers();
         }
@@ -724,18 +738,20 @@ impl EventContext<'_> {
         self.call.push_command(CoreCommand::InvalidResponse(reason));
     }
 
+    /// Reports an invalid response. Then retries the event, or skips it if retries are turned off.
     fn on_invalid_response(&mut self, reason: &str) {
         let reason = &reason[..reason.floor_char_boundary(REASON_MAX)];
         self.report_invalid(reason);
         if self.retries_errors {
-            self.reject_response(reason);
+            self.retry_or_skip_event(reason);
         } else {
-            self.on_app_error(reason);
+            self.skip_and_fall_back(reason);
         }
     }
 
-    /// Discards an invalid response and schedules a retry of the event.
-    fn reject_response(&mut self, reason: &str) {
+    /// Discards an invalid response and schedules a retry of the event. After too many invalid
+    /// responses, an event other than `over` is skipped instead.
+    fn retry_or_skip_event(&mut self, reason: &str) {
         let Some(in_flight) = &mut self.state.events.in_flight else {
             return;
         };
@@ -743,17 +759,17 @@ impl EventContext<'_> {
         let reason = &reason[..reason.floor_char_boundary(REASON_MAX)];
         let may_skip = !self.state.lifecycle.is_over;
         match in_flight.on_invalid(reason, may_skip, self.now) {
-            InvalidResponseAction::Skip => self.on_app_error(reason),
+            InvalidResponseAction::Skip => self.skip_and_fall_back(reason),
             InvalidResponseAction::LogAndRetry => {
                 let message = "the application's response is invalid; sending the event again";
-                self.legs().log_warning(reason, message);
+                self.legs().warn_in_log_only(reason, message);
             }
             InvalidResponseAction::Retry => {}
         }
     }
 
     /// Skips the event in flight, and runs the fallback.
-    fn on_app_error(&mut self, reason: &str) {
+    fn skip_and_fall_back(&mut self, reason: &str) {
         let message = "the application, its bot or its room has failed; skipping the event";
         self.legs().warn(reason, message);
         self.fall_back();

@@ -46,10 +46,10 @@ pub(super) struct InFlightEvent {
     /// Why the last response was invalid.
     #[serde(rename = "refused")]
     invalid_reason: Option<String>,
-    /// Whether the fallback has already acted on it. The event is still delivered.
+    /// Whether the fallback has run while this event was in flight. The event is still delivered.
     #[serde(rename = "is_overtaken")]
     pub(super) is_after_fallback: bool,
-    /// When the application counts as slow. `None` once it does.
+    /// When the application begins to count as slow. `None` once that time has passed.
     #[serde(rename = "slow")]
     slow_at: Option<Ms>,
     /// When the fallback is due.
@@ -107,7 +107,8 @@ impl InFlightEvent {
         }
     }
 
-    /// Counts the attempt that the previous owner may have made, if its task was running.
+    /// Handles a takeover. If the delivery task was running, the call's previous owner may have
+    /// made an attempt, which is counted.
     pub(super) fn on_adopted(&mut self) {
         self.tries = self.tries.saturating_add(self.not_before.is_none().into());
     }
@@ -252,8 +253,11 @@ impl EventQueue {
     }
 
     /// Handles the end of a run of the delivery task. Returns its outcome, unless the event is only
-    /// to be sent again later. An overloaded application can reject only a call that
-    /// `is_ringing` and that it cannot have seen.
+    /// to be sent again later.
+    ///
+    /// `Overloaded` rejects the call without any further event. It is therefore returned only for a
+    /// call that `is_ringing` and of which the application cannot have received an event. For any
+    /// other call, the event is sent again later.
     pub(super) fn on_result(
         &mut self,
         outcome: TaskOutcome,

@@ -1,10 +1,12 @@
 //! The `dial` command: tries targets in order, and forks to all bindings of a registered user,
-//! until one answers. Each INVITE has its own media line, so a WebRTC client and a desk phone can
-//! ring together.
+//! until one answers. Each INVITE has its own *line* (a connection to the media engine), so a
+//! WebRTC client and a desk phone can ring together.
 //!
 //! A [`Fork`] is one INVITE, also when the target is a server and there is only one. It is created
-//! without a leg, because the media engine must first write its offer. `setup` then sends it. A
-//! target has failed once it has no fork left and no lookup of bindings is running.
+//! without a leg, because the media engine must first write its offer. `setup` then sends the
+//! INVITE. A target has failed once it has no fork left and no lookup of bindings is running.
+//!
+//! The leg that the application sees, and that outlasts all forks and targets, is called a *party*.
 
 use std::time::Duration;
 
@@ -39,7 +41,8 @@ pub(super) struct Fork {
     pub(super) binding: Option<Binding>,
 }
 
-/// The deadlines while a registered user is dialled. Only earlier releases read the lists.
+/// The deadlines while a registered user is dialled. The three lists are part of the stored layout,
+/// but only earlier releases act on them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct BindingLookup {
     /// The devices that were dialled.
@@ -227,8 +230,8 @@ impl Dialing {
         true
     }
 
-    /// Completes a decoded state that has a lookup but no forking. An earlier release has written
-    /// it, and has dialled all bindings at once.
+    /// Rebuilds `forking` in a decoded state that has only a `lookup`. Such a state comes from an
+    /// earlier release, which dials all bindings at once.
     pub(super) fn resume_forking(&mut self) {
         if self.lookup.is_some()
             && self.forking.is_none()
@@ -299,7 +302,8 @@ impl Dialing {
             None => Dial::new(server, ""),
         };
 
-        // Waking takes longer than the failover timeout.
+        // `others` makes the core give up on a silent target early, in favour of the next one.
+        // Waking a phone by push notification takes longer than that timeout.
         let needs_push = fork.binding.iter().any(|binding| binding.wake.is_some());
 
         Dial {
@@ -409,6 +413,7 @@ impl Dialing {
         // RFC 3261 8.1.3.1: a transport error counts as a 503.
         self.status = 503;
         self.takeover_retries = self.takeover_retries.saturating_add(1);
+        // `Lost` means that the member which sent the INVITE has failed, so dial the server again.
         if cause == EndCause::Lost && self.takeover_retries <= TAKEOVER_RETRIES_MAX {
             self.add_fork(engine.new_line(), None);
         }

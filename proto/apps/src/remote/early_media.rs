@@ -2,6 +2,9 @@
 //!
 //! The 200 must repeat the SDP of the 183 (RFC 3261 13.2.1). If that SDP is outdated by then,
 //! because another target answered or the engine failed, a re-INVITE follows.
+//!
+//! A *party* is a leg as the application sees it, and its *partner* is the party that it will be
+//! bridged to. The *engine* is the media engine, if one is configured.
 
 use callring_app::{Message, Reply, RequestId};
 
@@ -9,10 +12,10 @@ use super::legs::{ANSWER_MAX, Legs};
 use crate::media::sdp::{SDP, answer_for};
 
 impl Legs<'_> {
-    /// Returns the party's INVITE if that is due to get a 183 with early media.
+    /// Returns the party's INVITE if a 183 with early media is due for it.
     ///
     /// The party must be the unanswered caller, whose INVITE has an offer and has had no such 183.
-    /// A party that is dialled for it with `early_media` must have sent SDP.
+    /// A party that is dialled for the caller with `early_media` must have sent SDP.
     pub(super) fn awaits_early_media(&self, index: usize) -> Option<(RequestId, Message)> {
         let caller = &self.parties[index];
         if !caller.is_ringing() || caller.early_answer.is_some() {
@@ -71,7 +74,8 @@ impl Legs<'_> {
         }
     }
 
-    /// Sends the 200 to a caller that has early media, once it is to be answered.
+    /// Sends the 200 to a caller that has early media, once a command has requested that the call
+    /// be answered.
     pub(super) fn confirm_early_media(&mut self, index: usize) {
         if self.parties[index].sdp.request.is_some()
             && let Some(answer) = self.parties[index].early_answer.take()

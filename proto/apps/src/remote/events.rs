@@ -12,7 +12,8 @@ use serde_json::{Number, Value};
 
 use crate::common::Ms;
 
-/// Identifies a party for the whole call, unlike its index in `Parties`, which can change.
+/// Identifies a *party* (a leg as the application sees it) for the whole call. The party's index in
+/// `Parties` can change.
 pub(super) type PartyNumber = u32;
 
 /// An event, without the fields that all events share.
@@ -172,7 +173,9 @@ impl AppEvent<'_> {
         let mut event = self.to_stored();
         event.fields += &format!(r#","leg":{}"#, Value::from(name));
 
-        // Commands without a leg cannot be meant for a party that has not answered or has ended.
+        // In the response to an event, commands that name no leg apply to the event's party. They
+        // cannot be meant for a party that has not answered or has ended, so those events have no
+        // party.
         let is_absent = matches!(
             self,
             Self::Ringing { .. } | Self::Failed { .. } | Self::Left { .. }

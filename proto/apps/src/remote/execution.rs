@@ -1,5 +1,7 @@
 //! Executes the commands of a response, or of the fallback that runs when the application fails.
 //!
+//! A *party* is a leg as the application sees it, and `index` is its position in `Parties`.
+//!
 //! A list of commands can be out of date. A dialled party may have answered while the application
 //! was handling the event, and the fallback is written without knowledge of the call. The parties
 //! in such conversations are [`Protected`]: a command that would end or interrupt their
@@ -34,17 +36,19 @@ struct Protected {
 }
 
 impl Protected {
-    /// Protects the parties that do not wait for the application.
+    /// Protects the parties that do not wait for the application: those that are bridged or about
+    /// to be, and those with a two-way stream to a bot or a room.
     fn by_fallback(parties: &Parties) -> Self {
-        let is_served =
-            |index: &usize| parties.is_bound(*index) || parties[*index].two_way_stream().is_some();
+        let is_in_use =
+            |index: &usize| parties.is_paired(*index) || parties[*index].two_way_stream().is_some();
         Self {
-            parties: parties.indexes().filter(is_served).collect(),
+            parties: parties.indexes().filter(is_in_use).collect(),
             is_strict: true,
         }
     }
 
-    /// Protects the parties of the bridges that answers have made since the event was sent.
+    /// Protects each dialled party that has answered and been bridged since the event was sent, and
+    /// the party that it is bridged to.
     fn by_response(parties: &Parties) -> Self {
         let mut protected = Self::default();
         for index in parties.indexes() {
@@ -92,11 +96,11 @@ impl Impact {
             Verb::Timer(_) | Verb::Tell { .. } | Verb::Shared(_) => return None,
             Verb::PauseRecording { .. } | Verb::ResumeRecording { .. } => return None,
             Verb::Dial(_) | Verb::Join(_) => {
-                let index_of = |name: &Name| parties.named(&name.0);
+                let index_of = |name: &Name| parties.by_name(&name.0);
                 // Joining two parties that are already bridged changes nothing.
                 let keeps_bridge = match verb.joined() {
-                    [one, other] => {
-                        index_of(one).is_some_and(|one| parties.bridged_to(one) == index_of(other))
+                    [leg, other] => {
+                        index_of(leg).is_some_and(|leg| parties.bridged_to(leg) == index_of(other))
                     }
                     _ => false,
                 };
@@ -142,7 +146,7 @@ impl EventContext<'_> {
         let hangs_up_protected = |command: &Command| match (&command.verb, &command.leg) {
             (Verb::Hangup {}, None) => true,
             (Verb::Hangup {}, Some(Name(name))) => parties
-                .named(name)
+                .by_name(name)
                 .is_some_and(|index| protected.parties.contains(&index)),
             _ => false,
         };
@@ -237,8 +241,8 @@ impl EventContext<'_> {
         for (position, Command { verb, leg }) in commands.into_iter().enumerate() {
             let parties = &self.state.parties;
             let target = match (&leg, party) {
-                (Some(name), _) => parties.named(&name.0),
-                (None, Some(party)) => parties.numbered(party),
+                (Some(name), _) => parties.by_name(&name.0),
+                (None, Some(party)) => parties.by_number(party),
                 (None, None) => parties.iter().position(Party::is_present),
             };
 
@@ -252,7 +256,7 @@ impl EventContext<'_> {
             }
 
             let joined = verb.joined_after_prompt(self.cuts_prompts);
-            joining.extend(joined.iter().filter_map(|name| parties.named(&name.0)));
+            joining.extend(joined.iter().filter_map(|name| parties.by_name(&name.0)));
 
             if let (Verb::Play(_), Some(index)) = (&verb, target) {
                 if prompted.contains(&index) && parties[index].is_prompted() {
@@ -285,11 +289,12 @@ impl EventContext<'_> {
     /// Hangs up parties, each when its endpoint has played its prompt.
     fn hang_up(&mut self, ending: Vec<usize>, prompted: &[usize], scope: HangupScope) {
         let parties = &self.state.parties;
-        // The hang-up waits for a prompt from this list, or for the end of one that is still in the
+        // The hang-up waits if the same list of commands plays a prompt to the party. For a party
+        // without a partner, it also waits while the end of an earlier prompt is still in the
         // endpoint's jitter buffer.
         let waits = |index: &usize| {
             let is_audible = parties[*index].audible_until > Some(self.now);
-            prompted.contains(index) || (is_audible && !parties.is_bound(*index))
+            prompted.contains(index) || (is_audible && !parties.is_paired(*index))
         };
         let (later, immediately): (Vec<_>, Vec<_>) = ending.into_iter().partition(waits);
 
@@ -329,8 +334,8 @@ impl EventContext<'_> {
         }
     }
 
-    /// Executes a command other than `hangup`. One that needs a present party is ignored if its
-    /// `target` is unknown or has left.
+    /// Executes a command other than `hangup`. `target` is the index of the party that it
+    /// addresses. A command that needs a party is ignored if that party is unknown or has ended.
     fn execute_verb(&mut self, verb: Verb, target: Option<usize>) {
         let present = target.filter(|index| self.state.parties[*index].is_present());
         let mut legs = self.legs();
@@ -348,7 +353,8 @@ impl EventContext<'_> {
             (Verb::Dial(dial), _) => self.dial(dial),
             (Verb::Timer(changes), _) => {
                 for (Name(name), after) in changes {
-                    // The timer may have fired while the application was handling the event.
+                    // The timer may have fired while the application was handling the event. The
+                    // command replaces or cancels the timer, so its queued event is removed.
                     let fired = InboxEntry::Timer(name.clone());
                     self.state.events.inbox.withdraw(&fired);
                     match after {
@@ -360,13 +366,14 @@ impl EventContext<'_> {
             (Verb::Tell { call, body }, _) => self.signal_call(call, body),
             (Verb::Shared(command), _) => self.state.shared.push(command),
             (Verb::Join(join), _) => {
-                let both = join.legs.map(|name| legs.parties.named(&name.0));
-                if let [Some(one), Some(other)] = both {
-                    legs.parties.set_kept(one, other, &join.keep.0);
-                    legs.join(one, other);
+                let both = join.legs.map(|name| legs.parties.by_name(&name.0));
+                if let [Some(first), Some(second)] = both {
+                    legs.parties.set_kept(first, second, &join.keep.0);
+                    legs.join(first, second);
                 }
             }
-            // Digits of an ended leg may still be queued.
+            // `collect` also applies to a party that has ended, because its digits may still be
+            // queued.
             (Verb::Collect(collect), _) => {
                 if let Some(index) = target {
                     self.collect(index, &collect);
@@ -467,7 +474,7 @@ impl EventContext<'_> {
             .end_recordings(index, "failed", |recording| recording.name == name);
     }
 
-    /// Executes a `tell` command.
+    /// Executes a `tell` command, which sends `body` to the call `to` as a signal.
     fn signal_call(&mut self, to: CallId, body: Value) {
         let event_id = self
             .state

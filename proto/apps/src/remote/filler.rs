@@ -4,6 +4,9 @@
 //! That audio is called the *filler*. It is hold music or a ringback tone if the party waits for
 //! something, and otherwise silence, which keeps RTP flowing. The choice is derived from the state
 //! after each event, so nothing has to start or stop it.
+//!
+//! A *party* is a leg as the application sees it, and its *partner* is the party that it is bridged
+//! to, or will be once it answers. A *bot* is a WebSocket server that exchanges audio with a party.
 
 use super::legs::Legs;
 use super::party::Party;
@@ -14,8 +17,8 @@ use crate::media::commands::{RINGING, SILENCE};
 /// without RTP.
 const SILENCE_AFTER: Ms = 5_000;
 
-/// Returns the party's filler, if it needs one now. Silence starts only after a delay, which this
-/// function starts and resets.
+/// Returns the party's filler, if it needs one now. Silence starts only after `SILENCE_AFTER`, and
+/// this function also sets and clears that deadline in `Party::silence_at`.
 pub(super) fn select(legs: &mut Legs<'_>, index: usize) -> Option<String> {
     let music = music(legs, index);
     let needs_silence = music.is_none() && receives_nothing(legs, index);
@@ -59,7 +62,7 @@ fn music(legs: &Legs<'_>, index: usize) -> Option<String> {
     }
 
     // The parties that are joined to this one, or are being dialled for it.
-    let partner_indexes = legs.parties.bound_to(index);
+    let partner_indexes = legs.parties.paired_with(index);
     let partners = || partner_indexes.iter().map(|index| &legs.parties[*index]);
     if partners().any(|partner| is_audible_to(partner, party)) {
         return None;
@@ -112,6 +115,8 @@ fn receives_nothing(legs: &Legs<'_>, index: usize) -> bool {
         let has_prompt = other.is_prompted() && other.is_line_occupied();
         (other.is_up() || other.has_early_media()) && !has_prompt
     };
-    let bound = legs.parties.bound_to(index);
-    !bound.into_iter().any(|other| sends(&legs.parties[other]))
+    let partners = legs.parties.paired_with(index);
+    !partners
+        .into_iter()
+        .any(|other| sends(&legs.parties[other]))
 }

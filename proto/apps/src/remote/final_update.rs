@@ -1,8 +1,10 @@
 //! The last update that a party sends to a conference room which it has left.
 //!
-//! A party's changes of the room, such as pausing the recording, travel in the steps of its stream.
-//! If it leaves before the host has confirmed them, one more step delivers them, without audio.
-//! Otherwise a response that pauses the recording and then hangs up would leave it running.
+//! A *party* is a leg as the application sees it. Its changes of the room, such as pausing the
+//! recording, are sent in *steps*, the requests that update its audio stream at the member that
+//! hosts the room. If the party leaves before that host has confirmed the changes, one more step
+//! delivers them, without audio. Otherwise a response that pauses the recording and then hangs up
+//! would leave the recording running.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +15,7 @@ use crate::media::conference::Participant;
 /// The part of a party's stream to a room that is kept until its changes have been sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FinalUpdate {
-    /// The number of the seat's stream.
+    /// The number of the party's stream to the room.
     pub(super) number: u32,
     spec: StreamSpec,
     pub(super) participant: Participant,

@@ -1,9 +1,9 @@
 //! The bounded, ordered queue of events that await delivery to the application, with deduplication
 //! of signals and DTMF digits.
 //!
-//! Digits are queued individually. Whether one is collected is decided when it reaches the front,
-//! by the responses before it. A caller can therefore type ahead of a slow or unreachable
-//! application.
+//! Digits are queued individually. Whether a digit belongs to a `collect` is decided only when it
+//! reaches the front, after the application has responded to all earlier events. A caller can
+//! therefore type ahead of a slow or unreachable application.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,8 @@ use super::signal_ids::{ID_TTL, SignalHashes};
 use crate::common::Ms;
 use crate::media::commands::DigitMark;
 
-/// The number of events, including the one in flight, at which external ones are rejected.
+/// The number of events, including the one in flight, at which events from outside the call
+/// (signals, requests and digits) are rejected.
 const WAITING_MAX: usize = 32;
 /// The corresponding limit in bytes.
 const BYTES_MAX: usize = 16 * 1024;
@@ -37,7 +38,7 @@ pub(super) enum InboxEntry {
     CollectEnded(PartyNumber),
     /// The application's timer with this name has fired.
     Timer(String),
-    /// The party has ended.
+    /// The party, which is a leg as the application sees it, has ended.
     #[serde(rename = "Gone")]
     PartyEnded(PartyNumber),
 }
@@ -47,7 +48,7 @@ pub(super) struct Inbox {
     waiting: VecDeque<InboxEntry>,
     /// The IDs of the latest signals, each with its time of arrival.
     ids: Vec<(String, Ms)>,
-    /// The latest DTMF events.
+    /// The identifiers of the latest DTMF events, by which duplicates are detected.
     marks: VecDeque<DigitMark>,
     /// The IDs before those in `ids`. They are stored in the state's extension.
     #[serde(skip)]

@@ -2,8 +2,12 @@
 //! Whether a queued digit is collected is decided here, when it reaches the front of the inbox.
 //!
 //! Nothing here sends to the media engine. The commands only change the party's playback, digit
-//! collector and recordings, from which `media_control` derives the engine's steps. A `collect` or
-//! a recording that follows a prompt starts when that has ended, and its event replaces `played`.
+//! collector and recordings, from which `media_control` derives the requests to the engine, called
+//! *steps*. A `collect` or a recording that follows a prompt starts when the prompt has ended. The
+//! application then gets the event of the `collect` or the recording, and no `played`.
+//!
+//! A *party* is a leg as the application sees it. Its *filler* is the hold music, ringback tone or
+//! silence that it gets while it has no other audio. A recording is uploaded in numbered *parts*.
 
 use super::arguments::DIGITS_MAX;
 use super::commands::{Activity, Collect, Record};
@@ -73,13 +77,13 @@ impl Ivr<'_> {
             || self.recordings.iter().any(waits_for_prompt);
         if !leads_into_command {
             let (name, ms) = playing.interrupt(self.now);
-            let event = party.closing_event(&AppEvent::Played { name, ms, reason });
+            let event = party.event_with_failure(&AppEvent::Played { name, ms, reason });
             self.inbox.push(InboxEntry::Event(event));
         }
     }
 
-    /// Handles the start of a prompt of the playback with this number, with its length or the cause
-    /// of its failure.
+    /// Handles the result of the step that starts a prompt of the playback `number`. `length` is
+    /// the prompt's duration, or the reason why it cannot be played.
     pub(super) fn on_prompt_started(
         &mut self,
         index: usize,
@@ -156,7 +160,7 @@ impl Ivr<'_> {
         };
         if self.recordings.iter().any(ends) {
             party.playing = None;
-            self.end_recordings_by(index, "key", Some(digit), ends);
+            self.end_recordings_with_digit(index, "key", Some(digit), ends);
             return true;
         }
 
@@ -171,7 +175,7 @@ impl Ivr<'_> {
         match entry {
             InboxEntry::Event(event) => Some(event),
             InboxEntry::Digit(number, digit, event) => {
-                let index = self.parties.numbered(number)?;
+                let index = self.parties.by_number(number)?;
                 let party = &mut self.parties[index];
                 if !party.collects(digit) {
                     // A `collect` that does not take the digit still hides it from the application.
@@ -183,7 +187,7 @@ impl Ivr<'_> {
                 self.finish_collect(index, reason)
             }
             InboxEntry::CollectEnded(number) => {
-                let index = self.parties.numbered(number)?;
+                let index = self.parties.by_number(number)?;
                 // The entry is stale if a digit or a new `collect` ahead of it has restarted the
                 // timeout.
                 let party = &self.parties[index];
@@ -229,10 +233,11 @@ impl Ivr<'_> {
                 error: None,
             },
         };
-        Some(party.closing_event(&event))
+        Some(party.event_with_failure(&event))
     }
 
-    /// Adds a recording, in place of one with the same name. There is only one of the whole call.
+    /// Adds a recording, in place of one with the same name. A new recording of the whole call also
+    /// replaces an earlier one, because only one can run.
     pub(super) fn record(&mut self, index: usize, record: Record) {
         let leg = record.is_of_leg().then_some(LegAudio {
             line: self.parties[index].line,
@@ -259,7 +264,8 @@ impl Ivr<'_> {
             ..Recording::default()
         };
 
-        // A decoded state has the recording of the whole call first.
+        // Keep the recording of the whole call first, which is the order after the state is
+        // decoded.
         let position = if leg.is_some() {
             self.recordings.len()
         } else {
@@ -286,11 +292,11 @@ impl Ivr<'_> {
         reason: &str,
         matches: impl Fn(&Recording) -> bool,
     ) {
-        self.end_recordings_by(index, reason, None, matches);
+        self.end_recordings_with_digit(index, reason, None, matches);
     }
 
     /// Like [`Self::end_recordings`], with the digit that has ended them.
-    fn end_recordings_by(
+    fn end_recordings_with_digit(
         &mut self,
         index: usize,
         reason: &str,
@@ -306,7 +312,7 @@ impl Ivr<'_> {
                 .began_at
                 .map_or(0, |began_at| self.now.saturating_sub(began_at));
             let name = &ended.name;
-            let event = party.closing_event(&AppEvent::Recorded {
+            let event = party.event_with_failure(&AppEvent::Recorded {
                 name,
                 ms,
                 reason,
@@ -419,7 +425,8 @@ impl Ivr<'_> {
     /// Starts the party's recordings that do not wait for its prompt.
     pub(super) fn start_recordings(&mut self, index: usize) {
         let party = &self.parties[index];
-        // A dialled party gets another line at each answer.
+        // A dialled party gets another line on the media engine each time it answers. Its
+        // recordings then move to that line, and start a new part.
         for recording in self.recordings.iter_mut() {
             if let Some(leg) = &mut recording.leg
                 && recording.party == party.number

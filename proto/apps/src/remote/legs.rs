@@ -1,8 +1,12 @@
 //! SIP signalling on the parties' legs: responses to the caller, in-dialog requests, bridging,
 //! offer/answer and teardown.
 //!
-//! With media engines, each UA negotiates with its own line on the engine. Without them, joined UAs
-//! receive each other's SDP (RFC 3725), and a lone UA receives SDP for the discard port.
+//! A *party* is a leg as the application sees it. To *join* two parties is to bridge them, and each
+//! is then the other's *partner*.
+//!
+//! With media engines, each UA negotiates with its own connection to the engine, called a *line*.
+//! Without them, joined UAs receive each other's SDP (RFC 3725), and a lone UA receives SDP for the
+//! discard port.
 //!
 //! An operation mostly records what is wanted in the [`Party`], and `reconcile_sdp` and
 //! `reconcile_requests` send the messages afterwards. A *mark* is a number attached to a request,
@@ -58,7 +62,7 @@ pub(super) struct Legs<'a> {
     pub(super) call: Call<'a, ()>,
     pub(super) parties: &'a mut Parties,
     pub(super) events: &'a mut EventQueue,
-    /// Each ends with the party that it belongs to.
+    /// The running recordings. Each ends with the party that it belongs to.
     pub(super) recordings: &'a mut Vec<Recording>,
     /// The exits from conference rooms that their hosts have not confirmed.
     pub(super) exits: &'a mut Outbox,
@@ -85,13 +89,13 @@ impl<'a> Legs<'a> {
     }
 
     /// Queues an event about a party for the application.
-    pub(super) fn report(&mut self, index: usize, event: &AppEvent<'_>) {
-        self.parties[index].report(&mut self.events.inbox, event);
+    pub(super) fn queue_event(&mut self, index: usize, event: &AppEvent<'_>) {
+        self.parties[index].queue_event(&mut self.events.inbox, event);
     }
 
-    /// Logs a problem, and adds it to `callring why`.
+    /// Logs a problem, and also adds it to the call's history, which `callring why` prints.
     pub(super) fn warn(&mut self, reason: &str, message: &str) {
-        self.log_warning(reason, message);
+        self.warn_in_log_only(reason, message);
         let text = format!("{message}: {}", self.events.mask(reason));
         self.call.push_command(Command::Warning(text));
     }
@@ -110,8 +114,9 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// Logs a problem that `callring why` already shows as a service error.
-    pub(super) fn log_warning(&self, reason: &str, message: &str) {
+    /// Logs a problem without adding it to the call's history. It is for a problem that `callring
+    /// why` already shows as a service error.
+    pub(super) fn warn_in_log_only(&self, reason: &str, message: &str) {
         let key = self.call.id();
         let app = self.settings.name;
         self.events.warn(key, app, reason, message);
@@ -148,8 +153,8 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// Queues an INFO or MESSAGE as an event. The response is sent after the record with it is
-    /// committed.
+    /// Queues an INFO or MESSAGE as an event. The returned response is sent only after the call's
+    /// record, which now has the event, is committed.
     pub(super) fn on_info_or_message(&mut self, index: usize, request: &Message) -> Reply {
         if request.body().len() > BODY_MAX {
             return Reply::new(413);
@@ -162,7 +167,7 @@ impl<'a> Legs<'a> {
             body: &String::from_utf8_lossy(request.body()),
         });
 
-        let forwards = request.digit().is_some() && !party.is_secret();
+        let forwards = request.digit().is_some() && !party.collects_secret();
         let is_queued = match request.digit() {
             Some(digit) => self.ivr().on_digit(index, digit, Some(event)),
             None => self.events.inbox.try_push(InboxEntry::Event(event)),
@@ -193,7 +198,8 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// RFC 3515 2.4.5: the body is the status line that resulted from a transfer.
+    /// Handles a NOTIFY, whose body is the status line that resulted from a transfer (RFC 3515
+    /// 2.4.5). A final status completes the party's `transfer` commands.
     pub(super) fn on_notify(&mut self, index: usize, notify: &Message) -> Reply {
         let line = String::from_utf8_lossy(notify.body());
         let code = line.split_whitespace().nth(1);
@@ -250,8 +256,8 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// Sends the queued requests of established legs. They wait because `answer` may directly
-    /// precede them.
+    /// Sends the queued requests of established legs. Requests are queued because a response may
+    /// have `answer` directly before `request`, when the leg is not established yet.
     pub(super) fn reconcile_requests(&mut self) {
         for party in self
             .parties
@@ -277,8 +283,9 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// Sends a request that ends the leg if its endpoint has vanished (RFC 3261 12.2.1.2).
-    pub(super) fn probe(&mut self, index: usize) {
+    /// Tests whether the party's endpoint still has the dialog, with an OPTIONS or else a re-INVITE
+    /// that repeats our SDP. A 481 or a timeout ends the leg (RFC 3261 12.2.1.2).
+    pub(super) fn probe_endpoint(&mut self, index: usize) {
         let Some((id, leg)) = self.parties[index].leg.zip(self.leg(index)) else {
             return;
         };
@@ -293,7 +300,7 @@ impl<'a> Legs<'a> {
 
     /// Handles the final response to an in-dialog request. `None` means a timeout.
     pub(super) fn on_response(&mut self, index: usize, mark: u32, response: Option<&Message>) {
-        self.on_reinvited(index, mark, response);
+        self.on_reinvite_response(index, mark, response);
         for request in &mut self.parties[index].requests {
             if request.mark == mark {
                 request.unconfirmed_copy = None;
@@ -330,7 +337,7 @@ impl<'a> Legs<'a> {
                 },
                 status: status.map_or_else(|| "unknown".into(), Value::from),
             };
-            self.report(index, &event);
+            self.queue_event(index, &event);
         }
     }
 
@@ -386,8 +393,9 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// Hangs up a party on the application's command. If it still rings, and a party that rang with
-    /// it has answered, its CANCEL has the Reason that suppresses a missed call (RFC 3326).
+    /// Hangs up a party on the application's command. If it still rings, and another dialled party
+    /// has answered since this one was dialled, its CANCEL has the Reason that suppresses a missed
+    /// call (RFC 3326).
     pub(super) fn hang_up_on_command(&mut self, index: usize) {
         let began = Some(self.parties[index].cdr.began_ms);
         let is_answered_elsewhere = self
@@ -418,10 +426,10 @@ impl<'a> Legs<'a> {
         self.end_referral(index);
         self.ivr().end_recordings(index, "left", |_| true);
         self.end_listeners(index, None, StreamEnd::Left);
-        self.end_stream(index, StreamEnd::Left);
+        self.end_main_stream(index, StreamEnd::Left);
         self.complete_requests(index, None, |_| true);
 
-        let bound = self.parties.bound_to(index);
+        let partners = self.parties.paired_with(index);
         self.parties.unjoin(index);
 
         let party = &mut self.parties[index];
@@ -449,14 +457,15 @@ impl<'a> Legs<'a> {
         self.cdr.add_leg(party.cdr.clone());
         self.events.inbox.push(InboxEntry::PartyEnded(party.number));
 
-        // Its partners end too, unless they are kept. The Reason of their BYE names a lost callee.
+        // Its partners end too, unless `keep` has named them. If the party was a callee that was
+        // lost, their BYE has a Reason header field that says so.
         let number = party.number;
         let options = if cause == LOST && !party.cdr.incoming {
             crate::redial::server_lost()
         } else {
             HangupOptions::default()
         };
-        for other in bound {
+        for other in partners {
             let party = &self.parties[other];
             let is_kept = !party.is_dialing() && party.survives.contains(&number);
             if !party.is_leaving && !is_kept {
@@ -496,7 +505,7 @@ impl<'a> Legs<'a> {
         let record = CdrTransfer::new(kind, &uris.by, &uris.to, status);
         self.call.push_command(Command::Transfer(Box::new(record)));
 
-        if let Some(referrer) = self.parties.numbered(number)
+        if let Some(referrer) = self.parties.by_number(number)
             && let Some(leg) = self.parties[referrer].leg
         {
             let line = format!("SIP/2.0 {status} {}", callring_sip::status::reason(status));
@@ -513,14 +522,14 @@ impl<'a> Legs<'a> {
     }
 
     /// Bridges two parties exclusively, as soon as both have answered.
-    pub(super) fn join(&mut self, one: usize, other: usize) {
+    pub(super) fn join(&mut self, first: usize, second: usize) {
         let parties = &mut *self.parties;
-        if !parties[one].is_present() || !parties[other].is_present() {
+        if !parties[first].is_present() || !parties[second].is_present() {
             return;
         }
 
         // A party that is still being dialled only notes its partner. It is joined when it answers.
-        let pairs = [(one, other), (other, one)];
+        let pairs = [(first, second), (second, first)];
         if let Some((dialled, waiting)) = pairs
             .into_iter()
             .find(|(index, _)| parties[*index].is_dialing())
@@ -529,13 +538,13 @@ impl<'a> Legs<'a> {
             return;
         }
 
-        self.parties.unjoin(one);
-        self.parties.unjoin(other);
+        self.parties.unjoin(first);
+        self.parties.unjoin(second);
         for (index, partner) in pairs {
             self.answer_call(index);
             self.remember_codecs(index);
             if self.parties[index].two_way_stream().is_some() {
-                self.end_stream(index, StreamEnd::Joined);
+                self.end_main_stream(index, StreamEnd::Joined);
             }
 
             // Hold music continues while the partner gets a prompt.
@@ -548,7 +557,8 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// Remembers the codecs of a party that may be transferred. An engine would offer its own.
+    /// Remembers the party's codecs for the offer of a later transfer. That is not needed with a
+    /// media engine, which offers its own codecs, or without `dial_to`, which a transfer requires.
     pub(super) fn remember_codecs(&mut self, index: usize) {
         let is_needed = !self.settings.media && !self.settings.dial_to.is_empty();
         if is_needed && let Some(leg) = self.leg(index) {
@@ -582,12 +592,13 @@ impl<'a> Legs<'a> {
         self.leg(index)?.open_request(id)
     }
 
-    /// Responds to that request with a 200 and this SDP.
+    /// Accepts the request that waits for SDP, with a 200 that carries `sdp`.
     pub(super) fn respond_with_sdp(&mut self, index: usize, sdp: impl Into<Bytes>) {
         self.reply_to_offer(index, Reply::new(200).body(SDP, sdp));
     }
 
-    /// Responds to the request that waits for SDP. A failure of the initial INVITE ends the party.
+    /// Sends `reply`, which may be a failure, to the request that waits for SDP. A failure of the
+    /// initial INVITE ends the party.
     pub(super) fn reply_to_offer(&mut self, index: usize, reply: Reply) {
         let request = self.open_offer(index);
         let party = &mut self.parties[index];
@@ -646,7 +657,7 @@ impl<'a> Legs<'a> {
     }
 
     /// Handles the final response to a request, if that was our re-INVITE. `None` means a timeout.
-    fn on_reinvited(&mut self, index: usize, mark: u32, response: Option<&Message>) {
+    fn on_reinvite_response(&mut self, index: usize, mark: u32, response: Option<&Message>) {
         let renumbered = self.renumbered_offer(index);
         let negotiation = &mut self.parties[index].sdp;
         if negotiation.mark != Some(mark) {
@@ -685,8 +696,9 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// After a takeover, requeues requests that the previous owner had not sent and keeps those
-    /// that it had not responded to.
+    /// After a takeover, requeues the outgoing requests that the previous owner had not sent. Also
+    /// keeps the incoming requests that still need our response, which the core would otherwise
+    /// reject.
     pub(super) fn on_adopted(&mut self) {
         for party in self.parties.iter_mut() {
             let Some((id, leg)) = self.call.legs().find(|(id, _)| Some(*id) == party.leg) else {

@@ -4,10 +4,15 @@
 //! A *step* is one request to the engine, and only one runs at a time. After each event,
 //! `next_step` picks the most urgent: recovery from a takeover or an engine failure, removals, SDP
 //! that a party waits for, streams, additions such as prompts and bridges, and measurements of
-//! silence. Nothing is queued, so a successor or a new engine needs no history.
+//! silence. Nothing is queued, so neither a member that takes the call over nor a new engine needs
+//! any history.
 //!
-//! A *line* is one leg's connection to the engine, and a *join* is a bridge between two lines. A
-//! *fork* is an outgoing INVITE that has no final response yet, and has a line of its own.
+//! A *party* is a leg as the application sees it. A *line* is one leg's connection to the engine,
+//! and a *join* is a bridge between two lines. A *fork* is an outgoing INVITE that has no final
+//! response yet, and has a line of its own.
+//!
+//! The engine writes one recording *file* at a time, which all running recordings share. A
+//! recording is uploaded in numbered *parts*, each of one or more whole files (see `uploads`).
 
 use std::collections::BTreeSet;
 
@@ -46,7 +51,7 @@ pub(super) struct ForkOffer {
 }
 
 /// Returns the step that sends a playback's current digit, if that is due and is not a pause.
-fn send_digit(line: LineId, digit: char, playback: &Playback) -> NextStep {
+fn digit_step(line: LineId, digit: char, playback: &Playback) -> NextStep {
     if digit == DIGIT_PAUSE {
         return None;
     }
@@ -74,7 +79,7 @@ fn next_line_step(actual: &mut EngineState, party: &Party) -> NextStep {
     }
     let playback = party.audible_playback()?;
     match playback.digit() {
-        Some(digit) => send_digit(line, digit, playback),
+        Some(digit) => digit_step(line, digit, playback),
         None => actual.play(line, playback),
     }
 }
@@ -91,7 +96,8 @@ impl MediaControl<'_> {
             return;
         }
 
-        // Selecting a step already applies it to `actual`, so keep a copy in case it is undone.
+        // `actual` is the call's model of what the engine has. Selecting a step already applies the
+        // step to that model, so keep a copy to restore if the step has no effect.
         let before = self.engine.actual.clone();
         let Some((step, purpose)) = self.next_step(&joins) else {
             return;
@@ -118,10 +124,12 @@ impl MediaControl<'_> {
             return Some(step);
         }
 
-        // The parts of recordings are complete only if no file is about to be finished.
+        // `MediaStep::Recorded` makes the engine close its file, which still belongs to the current
+        // parts. In that case the uploads are queued when the step has returned the file's
+        // location. In any other case, the complete parts can be queued now.
         let removal = self.next_removal(joins);
         if !matches!(removal, Some((MediaStep::Recorded(_), _))) {
-            self.uploads.queue_parts(&mut self.legs);
+            self.uploads.queue_complete_parts(&mut self.legs);
         }
         if removal.is_some() {
             return removal;
@@ -148,7 +156,9 @@ impl MediaControl<'_> {
         match *step {
             MediaStep::Offer(line, _) => options.to_ipv6 = self.is_for_ipv6(line),
             MediaStep::Play(line, _) => return self.play_options(line),
+            // `Attend` announces a new owner of the call, and lists the prompts that still play.
             MediaStep::Attend(_) => options.playing = self.playing_prompts(),
+            // `Silence` measures the silence at the end of a recording.
             MediaStep::Silence(part) => options.line = self.recorded_line(part),
             MediaStep::Stream(id, _) => {
                 return self.streams.options(&self.legs, id).unwrap_or_default();
@@ -161,7 +171,7 @@ impl MediaControl<'_> {
     /// Returns the options of a `Play` step for this line.
     fn play_options(&self, line: LineId) -> StepOptions {
         let parties = &*self.legs.parties;
-        let index = parties.on_line(line);
+        let index = parties.by_line(line);
         let Some(playback) = index.and_then(|index| parties[index].audible_playback()) else {
             return StepOptions::default();
         };
@@ -185,7 +195,8 @@ impl MediaControl<'_> {
         self.legs.parties.iter().filter_map(prompt_of).collect()
     }
 
-    /// Returns the line of the recording with this part, or `None` if it records the whole call.
+    /// Returns the line that is recorded by the recording whose current part has this number.
+    /// Returns `None` for a recording of the whole call.
     fn recorded_line(&self, part: u32) -> Option<LineId> {
         let mut recordings = self.legs.recordings.iter();
         let recording = recordings.find(|recording| recording.part == Some(part))?;
@@ -204,10 +215,11 @@ impl MediaControl<'_> {
             return is_ipv6_target(flow, target) == Some(true);
         }
 
-        let Some(leg) = parties.on_line(line).and_then(|index| self.legs.leg(index)) else {
+        let Some(leg) = parties.by_line(line).and_then(|index| self.legs.leg(index)) else {
             return false;
         };
-        // The address in the UA's SDP decides. Until there is one, that of its signalling does.
+        // The address in the UA's SDP decides. Until the UA has sent SDP, its signalling address
+        // decides.
         let dialog = leg.dialog();
         is_ipv6(&dialog.session.remote)
             .or_else(|| is_ipv6_target(Some(&dialog.flow), ""))
@@ -231,7 +243,7 @@ impl MediaControl<'_> {
         let mut taken = BTreeSet::new();
         let parties = &*self.legs.parties;
         let lines = &self.engine.actual.lines;
-        let is_free = |party: &Party| {
+        let can_be_bridged = |party: &Party| {
             let has_audio =
                 party.is_up() || party.has_early_media() || party.early_answer.is_some();
             let is_busy = party.is_line_occupied() || party.two_way_stream().is_some();
@@ -244,7 +256,7 @@ impl MediaControl<'_> {
             };
             // While this party is being dialled, its partner does not refer back to it yet.
             let is_other_available = other.partner.is_none_or(|partner| partner == party.number);
-            if !is_other_available || !is_free(party) || !is_free(other) {
+            if !is_other_available || !can_be_bridged(party) || !can_be_bridged(other) {
                 continue;
             }
 
@@ -259,6 +271,8 @@ impl MediaControl<'_> {
 
     /// Returns the recovery step that comes first after a takeover or an engine failure.
     fn next_recovery(&mut self) -> NextStep {
+        // After a takeover, `Attend` announces that this member owns the call, and up to which DTMF
+        // digit the call has received them.
         if std::mem::take(&mut self.engine.needs_attend) {
             return step_without_result(MediaStep::Attend(self.legs.events.inbox.last_digit()));
         }
@@ -287,7 +301,8 @@ impl MediaControl<'_> {
         let lines = self.wanted_lines();
         let actual = &mut self.engine.actual;
 
-        // Digits do not replace a prompt on the engine, so it has to be stopped for them.
+        // On the engine, sending a DTMF digit does not replace a prompt that is playing. The prompt
+        // therefore has to be stopped first.
         let sends_digit =
             |party: &Party| party.playing.as_ref().and_then(Playback::digit).is_some();
         let quiet_lines = self
@@ -319,7 +334,8 @@ impl MediaControl<'_> {
             return Some((MediaStep::Accept(line, answer), StepPurpose::Accept(line)));
         }
 
-        // `Rtp` is also the default of an incoming leg, so the dialog then shows the real profile.
+        // Only dialling sets `party.profile`, so an incoming leg has the default, `Rtp`, whatever
+        // it uses. For `Rtp`, the profile is therefore derived from the dialog.
         let offer = || {
             let profile = match (party.profile, leg) {
                 (MediaProfile::Rtp, Some(leg)) => profile_of(leg.dialog()),
@@ -349,7 +365,8 @@ impl MediaControl<'_> {
             ));
         }
 
-        // The party was ringing while the call moved to another engine.
+        // An answered party has no line on the engine if it was still ringing when the call moved
+        // to that engine. It gets a new offer.
         if party.is_up() && lines.insert(line) {
             return Some((offer(), StepPurpose::Reoffer(line)));
         }
@@ -390,7 +407,7 @@ impl MediaControl<'_> {
     }
 
     /// Applies the result of a step to the recording whose silence it has measured, if any.
-    fn on_measured(&mut self, result: &StepResult) {
+    fn apply_silence_result(&mut self, result: &StepResult) {
         let now = self.legs.now;
         // The name of the recording that has reached its silence limit.
         let mut silent = None;
@@ -418,7 +435,7 @@ impl MediaControl<'_> {
     }
 
     /// Handles the end of a step. Returns the offer for a fork, if the step created one.
-    pub(super) fn on_response(&mut self, outcome: TaskOutcome) -> Option<ForkOffer> {
+    pub(super) fn on_step_ended(&mut self, outcome: TaskOutcome) -> Option<ForkOffer> {
         let FinishedStep {
             purpose,
             result,
@@ -430,19 +447,21 @@ impl MediaControl<'_> {
             let message = "a media operation failed";
             match purpose {
                 StepPurpose::Play(..) | StepPurpose::Record => {
-                    self.legs.log_warning(reason, message);
+                    self.legs.warn_in_log_only(reason, message);
                 }
                 _ => self.legs.warn(reason, message),
             }
         }
 
-        self.on_measured(&result);
+        self.apply_silence_result(&result);
         let has_lines = !self.wanted_lines().is_empty();
         let uploads = &mut *self.uploads.outbox;
         self.streams
             .on_result(&mut self.legs, uploads, &result, report, has_lines);
 
         match (purpose, result) {
+            // `Nothing` means that the step has returned no data. After a `Move`, the call can then
+            // stay on its engine. After a `Play`, the prompt has not started.
             (StepPurpose::Move, StepResult::Moved(offers)) => self.on_moved(offers),
             (StepPurpose::Move, StepResult::Nothing) => self.engine.on_stayed(self.legs.now),
             (StepPurpose::Move, _) => self.on_no_engine(),
@@ -450,16 +469,16 @@ impl MediaControl<'_> {
             (StepPurpose::Play(line, number), StepResult::Nothing) => {
                 // The prompt is still loading, and the line is unchanged.
                 self.engine.actual = previous_state;
-                let index = self.legs.parties.on_line(line)?;
+                let index = self.legs.parties.by_line(line)?;
                 self.legs.ivr().on_prompt_loading(index, number);
             }
-            (purpose, result) => return self.on_step_done(purpose, result),
+            (purpose, result) => return self.apply_step_result(purpose, result),
         }
         None
     }
 
-    /// Undoes a step that has found the engine lost. `has_lines` is whether a party still needs an
-    /// engine.
+    /// Undoes a step that has found the engine lost, and schedules a move to another engine if the
+    /// call still needs one. `has_lines` is whether a party still needs an engine.
     fn on_engine_lost(&mut self, purpose: &StepPurpose, before: EngineState, has_lines: bool) {
         // What a failed engine has recorded is still uploaded, so an open recording keeps the
         // session too, unless this step was the attempt to finish its file.
@@ -471,9 +490,10 @@ impl MediaControl<'_> {
             self.engine.abandon();
         }
 
-        // The engine may turn out to be alive, and then still needs the UA's answer.
+        // The failed step carried the UA's SDP answer. The engine may turn out to be alive, so
+        // queue that answer again.
         if let StepPurpose::Accept(line) = *purpose
-            && let Some(index) = self.legs.parties.on_line(line)
+            && let Some(index) = self.legs.parties.by_line(line)
             && let Some(session) = self.legs.session(index)
         {
             self.legs.on_sdp_answer(index, &session.remote);
@@ -481,7 +501,7 @@ impl MediaControl<'_> {
     }
 
     /// Handles the engine's answer or offer for the party's request `id`.
-    fn on_described(&mut self, index: usize, id: RequestId, result: StepResult) {
+    fn on_sdp_for_request(&mut self, index: usize, id: RequestId, result: StepResult) {
         let legs = &mut self.legs;
         let party = &legs.parties[index];
 
@@ -504,29 +524,29 @@ impl MediaControl<'_> {
     }
 
     /// Applies the result of a step that the engine has executed or refused.
-    fn on_step_done(&mut self, purpose: StepPurpose, result: StepResult) -> Option<ForkOffer> {
+    fn apply_step_result(&mut self, purpose: StepPurpose, result: StepResult) -> Option<ForkOffer> {
         let legs = &mut self.legs;
         match (purpose, result) {
             (StepPurpose::Request(line, id), result) => {
-                let index = legs.parties.on_line(line)?;
-                self.on_described(index, id, result);
+                let index = legs.parties.by_line(line)?;
+                self.on_sdp_for_request(index, id, result);
             }
             (StepPurpose::ForkOffer(line), StepResult::Described(sdp)) => {
                 return Some(ForkOffer { line, sdp });
             }
             (StepPurpose::ForkOffer(line), _) => legs.on_fork_failed(line, Some(503)),
             (StepPurpose::Reoffer(line), StepResult::Described(sdp)) => {
-                let index = legs.parties.on_line(line)?;
+                let index = legs.parties.by_line(line)?;
                 legs.parties[index].sdp.reoffer(sdp);
             }
             (StepPurpose::Reoffer(line) | StepPurpose::Accept(line), StepResult::Refused(_)) => {
-                let index = legs.parties.on_line(line)?;
+                let index = legs.parties.by_line(line)?;
                 if legs.parties[index].is_up() {
                     legs.hang_up(index);
                 }
             }
             (StepPurpose::Play(line, number), result) => {
-                let index = legs.parties.on_line(line)?;
+                let index = legs.parties.by_line(line)?;
                 let length = match &result {
                     StepResult::Plays(ms) => {
                         self.engine.prompted_at = legs.now;
@@ -555,7 +575,7 @@ impl MediaControl<'_> {
         let lines = offers.iter().map(|(line, _)| *line);
         self.engine.on_moved(lines.collect());
         for (line, offer) in offers {
-            if let Some(index) = self.legs.parties.on_line(line) {
+            if let Some(index) = self.legs.parties.by_line(line) {
                 self.legs.parties[index].sdp.reoffer(offer);
             }
         }
@@ -594,6 +614,10 @@ impl MediaControl<'_> {
         }
     }
 
+    /// Fails the party's prompt if there is no engine, updates its hold state, and starts a pause
+    /// between DTMF digits that is due. Unless a prompt is still playing, it then starts what has
+    /// waited for the prompt: a hang-up, the filler (hold music, ringback or silence), the digit
+    /// timer and recordings.
     fn reconcile_prompts_of(&mut self, index: usize) {
         let legs = &mut self.legs;
         let party = &legs.parties[index];
@@ -611,12 +635,15 @@ impl MediaControl<'_> {
         }
 
         let party = &mut legs.parties[index];
+        // A pause in a DTMF sequence needs no step on the engine, so it starts here.
         let is_audible = party.is_media_ready() && !party.sdp.has_put_on_hold;
         if is_audible && let Some(playing) = &mut party.playing {
             playing.start_pause(legs.now);
         }
 
-        // A hang-up waits for the prompt, unless the UA is on hold and would never receive it.
+        // `is_leaving` marks a hang-up that waits for the prompt, and then until `audible_until`,
+        // by when the UA has played out its jitter buffer. It does not wait for the prompt if the
+        // UA has put the call on hold, because the UA would never receive the prompt.
         clear_if_due(&mut party.audible_until, legs.now);
         let awaits_playout = party.is_leaving && party.audible_until.is_some();
         let awaits_prompt = party.is_prompted() && !(party.is_leaving && party.sdp.has_put_on_hold);

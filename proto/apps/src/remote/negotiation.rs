@@ -1,8 +1,8 @@
-//! The offer/answer state (RFC 3264) of one party.
+//! The offer/answer state (RFC 3264) of one leg of a webhook application's call.
 //!
 //! Only one exchange is in progress at a time. It starts with a request of the UA that waits for
 //! our SDP, or with an offer of ours, which is kept until the UA accepts it and is repeated after a
-//! failure. `legs` sends the messages, and `media_control` obtains the SDP from the engine.
+//! failure. `legs` sends the messages, and `media_control` obtains the SDP from the media engine.
 
 use bytes::Bytes;
 use callring_app::{Leg, Message, RequestId};
@@ -14,8 +14,9 @@ use crate::media::sdp::is_hold;
 /// The maximum number of re-INVITEs for one change. UAs that answer with new SDP each time never
 /// converge.
 const TRIES_MAX: u8 = 5;
-/// The maximum if the UA responds with 491 or 500 (RFC 3261 14.2). Its own re-INVITE may be on the
-/// way to a failed node for 32 s, or the other side of a partition may have used the CSeq number.
+/// The maximum number of re-INVITEs if the UA responds with 491 or 500 (RFC 3261 14.2). These
+/// rejections can continue for long. The UA may retransmit a re-INVITE of its own to a failed node
+/// for 32 s, or the call's owner on the other side of a partition may have used our CSeq number.
 const GLARE_TRIES_MAX: u8 = 64;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -28,14 +29,15 @@ pub(super) struct Negotiation {
     pub(super) is_unacked: bool,
     /// Our offer, until the UA answers.
     pub(super) offer: Option<Bytes>,
-    /// The mark of the re-INVITE that carries the offer.
+    /// The *mark* of the re-INVITE that carries the offer: a number that the core returns with the
+    /// response.
     pub(super) mark: Option<u32>,
     /// When the offer is next retried.
     #[serde(rename = "pause")]
     pub(super) not_before: Option<Ms>,
     /// The number of re-INVITEs for the current change.
     tries: u8,
-    /// Without engines: whether the UA may lack its partner's current SDP.
+    /// Without engines: whether the UA may lack the current SDP of the leg that it is bridged to.
     pub(super) is_stale: bool,
     /// Whether the UA has put the call on hold and receives no audio.
     #[serde(rename = "holds")]

@@ -1,16 +1,20 @@
 //! Keeps the streams that are open at their hosts in line with those that the parties request
 //! (SIP.md S12).
 //!
-//! A stream's *host* is the member that has its sockets. The call reaches it in *steps*, the media
-//! requests that `media_control` runs one at a time. A `Stream` step opens or updates a stream, and
-//! returns its status. An [`OpenStream`] records what the host was last sent.
+//! A *party* is a leg as the application sees it, and its *line* is its connection to the media
+//! engine. A *stream* carries the party's audio to a bot (a WebSocket server), a speech recogniser
+//! or a conference room. A [`Slot`] selects one of a party's streams.
+//!
+//! A stream's *host* is the member that has its sockets. The call reaches the host in *steps*, the
+//! media requests that `media_control` runs one at a time. A `Stream` step opens or updates a
+//! stream, and returns its status. An [`OpenStream`] records what the host was last sent.
 //!
 //! A step is due when the party's request differs from that record, or when the record may be out
 //! of date: after a takeover, a move to another engine, or a signal from the host. A stream that no
 //! party wants any more is closed.
 //!
 //! Three values identify a stream. Its *ID* names it in steps and signals. Its *number* identifies
-//! the application's request, so a later request with the same ID has another. Its *token*
+//! the application's request, so a later request that reuses the ID has another number. Its *token*
 //! identifies it at its host, and changes when another host resumes it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,10 +50,12 @@ struct OpenStream {
     connection: Option<(u64, u32)>,
     /// The last [`StreamRequest::is_paused`].
     is_paused: bool,
-    /// Whether a step has fetched its status since the last change.
+    /// Whether a step has been started since the last event that may have changed the stream. If
+    /// not, a step is due.
     is_current: bool,
-    /// Whether the engine may be sending the line's audio to a stream that another owner has
-    /// opened. The next step then takes the audio back.
+    /// Whether the engine may be sending the line's audio to a stream that another owner of the
+    /// call has opened, before a takeover or during a partition. The next step then takes the audio
+    /// back.
     reclaims: bool,
     /// The last [`StreamReport::rtp_timeouts`].
     #[serde(default, skip_serializing_if = "is_default")]
@@ -200,7 +206,8 @@ impl OpenStreams {
     pub(super) fn invalidate(&mut self) {
         for (id, open) in &mut self.open {
             open.is_current = false;
-            // The previous owner may have opened a stream in that step without storing its token.
+            // If a step for this stream was running, the previous owner may have opened a stream
+            // without storing its token. The next step must take the audio back from that stream.
             open.reclaims |= self.running.is_some_and(|step| step.id == *id);
         }
     }
@@ -224,8 +231,8 @@ impl OpenStreams {
         // A step that has not completed may have assigned a new token.
         let may_use = open.token == token || is_running || !open.is_current;
         open.is_current &= !signal.has_changed;
-        // A signal with another token comes from a stream that the call does not know. That may
-        // have taken the line's audio, so the next step reclaims it.
+        // A signal with another token comes from a stream that the call does not know. That stream
+        // may have taken the line's audio, so the next step takes the audio back.
         if !may_use {
             open.is_current = false;
             open.reclaims = true;
@@ -270,8 +277,9 @@ impl OpenStreams {
         legs: &mut Legs<'_>,
         lines: &BTreeSet<LineId>,
     ) -> NextStep {
-        // Changes of a room go first and in their order, so that none applies to what later
-        // commands have brought into it.
+        // Parties with unconfirmed changes of a room go first, in the order in which the changes
+        // were requested. Otherwise a change such as the removal of all bots could reach the room
+        // after a bot that a later command has added.
         let mut order = Vec::from_iter(legs.parties.indexes());
         order.dyn_sort_by_key(|index| legs.parties[*index].first_room_change().unwrap_or(u32::MAX));
 
@@ -469,7 +477,8 @@ impl OpenStream {
         }
     }
 
-    /// Applies a host's report. The party is probed if its RTP has timed out again.
+    /// Applies a host's report. If the host has counted a new RTP timeout, an in-dialog request
+    /// tests whether the party's endpoint is still there.
     fn on_report(&mut self, legs: &mut Legs<'_>, index: usize, slot: Slot, report: &StreamReport) {
         if let Some(stream) = legs.parties[index].stream_mut(slot) {
             stream.has_ended |= report.has_ended;
@@ -477,7 +486,7 @@ impl OpenStream {
 
         let before = std::mem::replace(&mut self.rtp_timeouts, report.rtp_timeouts);
         if report.rtp_timeouts > before {
-            legs.probe(index);
+            legs.probe_endpoint(index);
         }
     }
 

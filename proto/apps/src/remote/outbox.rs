@@ -1,7 +1,7 @@
 //! A queue of task payloads that are sent one at a time, each retried until it succeeds.
 //!
 //! The queue is in the call's record, and the task reads its payload from the front. A payload is
-//! removed only when its task has succeeded, so a successor sends it again.
+//! removed only when its task has succeeded, so a member that takes the call over sends it again.
 
 use std::collections::VecDeque;
 
@@ -69,11 +69,12 @@ impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
 
     /// Marks the task as running and returns true if it should be started.
     pub(super) fn try_start(&mut self) -> bool {
-        self.try_start_first(|_| true)
+        self.try_start_first_ready(|_| true)
     }
 
-    /// Like [`Self::try_start`], for the first payload that is ready. It moves that to the front.
-    pub(super) fn try_start_first(&mut self, is_ready: impl Fn(&T) -> bool) -> bool {
+    /// Like [`Self::try_start`], for the first payload that is ready. That payload is moved to the
+    /// front of the queue.
+    pub(super) fn try_start_first_ready(&mut self, is_ready: impl Fn(&T) -> bool) -> bool {
         if self.is_running || self.not_before.is_some() {
             return false;
         }

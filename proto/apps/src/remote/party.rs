@@ -4,6 +4,12 @@
 //! A party is identified in three ways. The application uses its name, which may be reused. Stored
 //! references use its number, which is unique within the call. Functions take its index in
 //! [`Parties`], which is valid only until a party is removed.
+//!
+//! To *join* two parties is to bridge them, and each is then the other's *partner*. A party's
+//! *line* is its connection to the media engine, and a *step* is one request to the engine. A
+//! *stream* carries the party's audio to a bot (a WebSocket server), a speech recogniser or a
+//! conference room. A *listener* is a stream that only receives audio, and a stream's *host* is the
+//! member that has its sockets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut, Range};
@@ -126,9 +132,11 @@ pub(super) struct Party {
     // Bridging
     /// The party that it is joined to, or will be joined to once it answers.
     pub(super) partner: Option<PartyNumber>,
-    /// The parties whose end does not hang this one up, although they are joined.
+    /// The partners that this party outlives, as `keep` has requested. The end of any other partner
+    /// hangs it up.
     pub(super) survives: BTreeSet<PartyNumber>,
-    /// Whether its answer has made a bridge that the event in flight does not show.
+    /// Whether it has answered and been bridged while an event was being delivered. The
+    /// application's response to that event is then written without knowledge of the bridge.
     pub(super) is_answer_unseen: bool,
     /// Whether it is hung up when the current prompt ends.
     pub(super) is_leaving: bool,
@@ -164,17 +172,18 @@ pub(super) struct Party {
     pub(super) playing: Option<Playback>,
     /// The number of its playback, while the prompt that is due is slow to load.
     pub(super) loading_playback: Option<u32>,
-    /// The hold music that a prompt replaces. It plays until the prompt starts, and resumes after.
+    /// The hold music that a prompt replaces. The music plays until the prompt starts, and resumes
+    /// after the prompt.
     pub(super) replaced_music: Option<Playback>,
     /// Whether its prompt plays to the end, even if a party that is dialled for it answers.
     pub(super) is_announcing: bool,
     /// When to warn that a callee is still waiting for that prompt.
     pub(super) wait_warning_at: Option<Ms>,
-    /// A failure that the application has not been sent yet.
+    /// A prompt's failure that has not been reported to the application yet.
     pub(super) prompt_failure: Option<PromptFailure>,
     /// Until when its endpoint may still be playing the end of the last prompt.
     pub(super) audible_until: Option<Ms>,
-    /// When it starts to get silence, unless it gets other audio before.
+    /// When the engine starts to play silence to it, to keep RTP flowing. Other audio cancels that.
     pub(super) silence_at: Option<Ms>,
 
     // Digits and speech
@@ -217,14 +226,17 @@ impl Party {
         &self.cdr.leg
     }
 
+    /// Returns whether its leg has not ended.
     pub(super) fn is_present(&self) -> bool {
         self.stage != PartyStage::Gone
     }
 
+    /// Returns whether it is an incoming leg that is not answered yet.
     pub(super) fn is_ringing(&self) -> bool {
         self.stage == PartyStage::Ringing
     }
 
+    /// Returns whether it is an outgoing leg that is not answered yet.
     pub(super) fn is_dialing(&self) -> bool {
         self.stage == PartyStage::Dialing
     }
@@ -255,8 +267,9 @@ impl Party {
         self.playing.take_if(|playback| playback.is_prompt());
     }
 
-    /// Returns whether a playback needs its line. A bridge continues while the first prompt loads,
-    /// unless the bridge has to wait for that prompt.
+    /// Returns whether a playback needs the party's line, which then cannot be bridged. A playback
+    /// whose first prompt is still loading does not need the line yet, unless a join or a hang-up
+    /// waits for the prompt, or hold music plays meanwhile.
     pub(super) fn is_line_occupied(&self) -> bool {
         let Some(playback) = &self.playing else {
             return false;
@@ -269,7 +282,8 @@ impl Party {
         !is_first_prompt_loading || bridge_must_wait
     }
 
-    /// Returns the playback that is to be audible: the music while the first prompt loads.
+    /// Returns the playback for the engine to play. That is `playing`, unless its prompt is still
+    /// loading. It is then the replaced hold music if neither has started, and otherwise `None`.
     pub(super) fn audible_playback(&self) -> Option<&Playback> {
         let playing = self.playing.as_ref()?;
         if !self.is_loading() {
@@ -282,7 +296,7 @@ impl Party {
     }
 
     /// Returns whether it has a `collect` of secret digits.
-    pub(super) fn is_secret(&self) -> bool {
+    pub(super) fn collects_secret(&self) -> bool {
         self.collecting
             .as_ref()
             .is_some_and(|collector| collector.is_secret)
@@ -290,7 +304,7 @@ impl Party {
 
     /// Returns whether its digits are kept from all but the application.
     pub(super) fn hides_digits(&self) -> bool {
-        self.is_secret() || self.digits_hidden_until.is_some()
+        self.collects_secret() || self.digits_hidden_until.is_some()
     }
 
     /// Returns the speech input of its `collect`, unless a digit has come first.
@@ -301,7 +315,8 @@ impl Party {
         self.speech_input.as_deref()
     }
 
-    /// Returns whether its speech counts now.
+    /// Returns whether a `collect` takes its speech at this moment. During a prompt, that requires
+    /// barge-in.
     pub(super) fn is_listening(&self) -> bool {
         !self.sdp.has_put_on_hold
             && self
@@ -322,7 +337,8 @@ impl Party {
         input.takes_digits && !ends_utterance
     }
 
-    /// Removes the speech input of its `collect`. The listener waits for the next.
+    /// Removes the speech input of its `collect`. The recogniser's stream stays open for the next
+    /// `collect`.
     pub(super) fn end_speech(&mut self, now: Ms) -> Option<Box<SpeechInput>> {
         if let Some(listener) = &mut self.speech_listener {
             listener.set_idle(now);
@@ -330,7 +346,8 @@ impl Party {
         self.speech_input.take()
     }
 
-    /// Closes its listener. A `collect` gets another, which discards the utterance in progress.
+    /// Closes the stream that recognises its speech. If a `collect` still waits for speech, a new
+    /// stream is opened, which discards the utterance in progress.
     pub(super) fn renew_listener(&mut self, numbers: &mut Counter) {
         let Some(mut listener) = self.speech_listener.take() else {
             return;
@@ -415,7 +432,7 @@ impl Party {
         }
     }
 
-    /// Returns what its room gets while it is being dialled.
+    /// Returns the audio that its conference room gets from it while it is being dialled.
     pub(super) fn ringing(&self) -> Ringing {
         if !self.passes_early_media {
             Ringing::Silent
@@ -440,7 +457,7 @@ impl Party {
         Some(&self.membership()?.participant.room)
     }
 
-    /// Returns whether a step has asked its room for a seat.
+    /// Returns whether a step has asked the room's host to admit it as a participant.
     pub(super) fn has_entered_room(&self) -> bool {
         self.main_stream
             .as_ref()
@@ -461,7 +478,8 @@ impl Party {
         self.main_stream.as_mut()?.room.as_deref_mut()
     }
 
-    /// Returns one of its targets, with the party that has chosen it.
+    /// Returns `uri` as a target for this party, together with its origin, such as the application
+    /// or a REFER. The origin determines which URIs may be dialled.
     pub(super) fn target<'a>(&'a self, uri: &'a str, settings: &'a Settings) -> Target<'a> {
         let dial_to = &settings.dial_to;
         let chosen_by = match (&self.internal_target, &self.replaces) {
@@ -477,7 +495,8 @@ impl Party {
         self.dialing.iter().flat_map(|dialing| &dialing.forks)
     }
 
-    /// Returns whether a dialled party has sent early media (RFC 3960).
+    /// Returns whether a dialled party has sent early media (RFC 3960). That shows in its line,
+    /// because a party adopts the line of the outgoing INVITE whose provisional response had SDP.
     pub(super) fn has_early_media(&self) -> bool {
         self.forks().any(|fork| fork.line == self.line)
     }
@@ -487,15 +506,15 @@ impl Party {
         event.to_stored_for(self.number, self.name())
     }
 
-    /// Like [`Party::event`], for the events that end a prompt or what a prompt led into. They
-    /// report a prompt that has failed.
-    pub(super) fn closing_event(&mut self, event: &AppEvent<'_>) -> StoredEvent {
+    /// Like [`Party::event`], and moves an unreported prompt failure into the event. It is for the
+    /// events that end a prompt, or the `collect` or recording that followed the prompt.
+    pub(super) fn event_with_failure(&mut self, event: &AppEvent<'_>) -> StoredEvent {
         let failure = self.prompt_failure.take();
         self.event(event).with_prompt_failure(failure)
     }
 
     /// Queues an event about this party for the application.
-    pub(super) fn report(&self, inbox: &mut Inbox, event: &AppEvent<'_>) {
+    pub(super) fn queue_event(&self, inbox: &mut Inbox, event: &AppEvent<'_>) {
         inbox.push(InboxEntry::Event(self.event(event)));
     }
 
@@ -557,7 +576,7 @@ impl Parties {
         Self { all, names }
     }
 
-    pub(super) fn known_names(&self) -> &VecDeque<String> {
+    pub(super) fn used_names(&self) -> &VecDeque<String> {
         &self.names
     }
 
@@ -588,7 +607,7 @@ impl Parties {
 
     /// Removes a party whose end has reached the front of the queue, and returns its last event.
     pub(super) fn remove(&mut self, number: PartyNumber) -> Option<StoredEvent> {
-        let party = self.all.remove(self.numbered(number)?);
+        let party = self.all.remove(self.by_number(number)?);
 
         let status = party.cdr.status;
         let cause = party.cdr.cause.as_str();
@@ -625,7 +644,7 @@ impl Parties {
         (is_mutual && are_answered).then_some(partner)
     }
 
-    /// Returns the name of each bridged party, with that of its partner.
+    /// Maps the name of each bridged party to the name of its partner.
     pub(super) fn bridged(&self) -> BTreeMap<&str, &str> {
         let pair = |index| Some((self[index].name(), self[self.bridged_to(index)?].name()));
         self.indexes().filter_map(pair).collect()
@@ -646,47 +665,52 @@ impl Parties {
         }
     }
 
-    /// Returns whether the party is joined to another, is dialled for one or has one dialled for
-    /// it.
-    pub(super) fn is_bound(&self, index: usize) -> bool {
-        self[index].partner.is_some() || !self.bound_to(index).is_empty()
+    /// Returns whether the party has a partner, or is another party's partner. That includes a
+    /// party that is still being dialled, and the party that it is dialled for.
+    pub(super) fn is_paired(&self, index: usize) -> bool {
+        self[index].partner.is_some() || !self.paired_with(index).is_empty()
     }
 
     /// Returns whether the call has or has had a party with this name.
     pub(super) fn has_had(&self, name: &str) -> bool {
-        self.named(name).is_some() || self.names.iter().any(|known| known == name)
+        self.by_name(name).is_some() || self.names.iter().any(|known| known == name)
     }
 
     /// Returns the index of the latest party with this name.
-    pub(super) fn named(&self, name: &str) -> Option<usize> {
+    pub(super) fn by_name(&self, name: &str) -> Option<usize> {
         self.iter().rposition(|party| party.name() == name)
     }
 
-    pub(super) fn numbered(&self, number: PartyNumber) -> Option<usize> {
+    /// Returns the index of the party with this number.
+    pub(super) fn by_number(&self, number: PartyNumber) -> Option<usize> {
         self.iter().position(|party| party.number == number)
     }
 
-    pub(super) fn on_leg(&self, leg: LegId) -> Option<usize> {
+    /// Returns the index of the party that has this SIP leg.
+    pub(super) fn by_leg(&self, leg: LegId) -> Option<usize> {
         self.iter().position(|party| party.leg == Some(leg))
     }
 
-    pub(super) fn on_line(&self, line: LineId) -> Option<usize> {
+    /// Returns the index of the party that has this media line.
+    pub(super) fn by_line(&self, line: LineId) -> Option<usize> {
         self.iter().position(|party| party.line == line)
     }
 
+    /// Returns the index of the party's partner.
     pub(super) fn partner_of(&self, index: usize) -> Option<usize> {
-        self.numbered(self[index].partner?)
+        self.by_number(self[index].partner?)
     }
 
-    /// Returns the parties that are joined to this one or dialled for it.
-    pub(super) fn bound_to(&self, index: usize) -> Vec<usize> {
-        let is_bound = |other: &usize| self[*other].partner == Some(self[index].number);
-        self.indexes().filter(is_bound).collect()
+    /// Returns the indexes of the parties whose partner is this one: those that are joined to it,
+    /// or are being dialled for it.
+    pub(super) fn paired_with(&self, index: usize) -> Vec<usize> {
+        let is_paired = |other: &usize| self[*other].partner == Some(self[index].number);
+        self.indexes().filter(is_paired).collect()
     }
 
     /// Sets which of two parties stay when the other ends: those that `keep` names.
-    pub(super) fn set_kept(&mut self, one: usize, other: usize, keep: &[String]) {
-        for (index, partner) in [(one, self[other].number), (other, self[one].number)] {
+    pub(super) fn set_kept(&mut self, first: usize, second: usize, keep: &[String]) {
+        for (index, partner) in [(first, self[second].number), (second, self[first].number)] {
             let party = &mut self[index];
             if keep.iter().any(|name| name == party.name()) {
                 party.survives.insert(partner);
@@ -711,7 +735,8 @@ impl Parties {
         }
     }
 
-    /// Finds a fork, and returns it with its party's index.
+    /// Finds a fork (an outgoing INVITE without a final response), and returns it with its party's
+    /// index.
     pub(super) fn find_fork(&self, matches: impl Fn(&&Fork) -> bool) -> Option<(usize, Fork)> {
         let find = |index| Some((index, self[index].forks().find(&matches)?.clone()));
         self.indexes().find_map(find)

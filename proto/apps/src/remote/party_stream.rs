@@ -1,5 +1,9 @@
 //! The streams that the application has requested for a party, and its membership of a room.
 //!
+//! A *party* is a leg as the application sees it. A *stream* carries its audio to a bot (a
+//! WebSocket server), a speech recogniser or a conference room. The stream's *host* is the member
+//! that has its sockets.
+//!
 //! A party can have several streams at once: one main stream, a bot that has followed it into a
 //! room, named *listeners* that only receive audio, and one for speech recognition. A [`Slot`]
 //! selects one of them. `open_streams` compares them with what their hosts have.
@@ -52,7 +56,8 @@ pub(super) struct Stream {
     /// Set if it goes to a conference room.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) room: Option<Box<Membership>>,
-    /// Identifies it in steps and signals. One stream of a party may use the party's line instead.
+    /// Identifies it in media requests and in its host's signals. With `None`, it uses the ID of
+    /// the party's line on the media engine, which only one stream of a party may do.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) id: Option<LineId>,
     /// The name of a listener.
@@ -155,7 +160,7 @@ pub(super) struct Membership {
     pub(super) ringing: Option<RingingSeat>,
 }
 
-/// The seat with which a party that is being dialled waits for its room.
+/// The entry (*seat*) that a party has at its room's host while it is still being dialled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct RingingSeat {
@@ -166,7 +171,7 @@ pub(super) struct RingingSeat {
 }
 
 impl Membership {
-    /// Returns the prompt that plays on hold and before the start.
+    /// Returns the prompt that plays while the party is on hold, and before the conference starts.
     pub(super) fn music(&self, default: Option<&String>) -> Option<String> {
         self.music
             .as_ref()

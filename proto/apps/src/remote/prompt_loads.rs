@@ -1,9 +1,9 @@
 //! Waits for the prompts that are slow to load. One task waits for all of them, so that the call's
-//! media steps continue meanwhile.
+//! requests to the media engine, called *steps*, continue meanwhile.
 //!
-//! A `Play` step does not wait for such a prompt, and its party is marked as loading. The task
-//! returns when one of the prompts is ready or has failed. That party's mark is then cleared, which
-//! makes its step due again or ends its playback.
+//! A `Play` step does not wait for such a prompt, and the leg's `Party::loading_playback` is set.
+//! The task returns when one of the prompts is ready or has failed. That field is then cleared. The
+//! `Play` step is due again if the prompt is ready, and the playback fails if it is not.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::media::commands::{LOAD_PROMPT, PromptLoad};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the number of the party's playback and the name of its prompt, if that is loading.
-fn awaited(party: &Party) -> Option<(u32, String)> {
+fn loading_prompt(party: &Party) -> Option<(u32, String)> {
     if !party.is_loading() {
         return None;
     }
@@ -32,7 +32,8 @@ pub(super) fn reconcile(legs: &mut Legs<'_>, running: &[u32]) -> Vec<u32> {
         party.loading_playback = None;
     }
 
-    let (numbers, prompts): (Vec<_>, Vec<_>) = legs.parties.iter().filter_map(awaited).unzip();
+    let (numbers, prompts): (Vec<_>, Vec<_>) =
+        legs.parties.iter().filter_map(loading_prompt).unzip();
     if numbers == running {
         return numbers;
     }
@@ -62,18 +63,19 @@ fn loaded_prompt(legs: &Legs<'_>, numbers: &[u32], outcome: TaskOutcome) -> Opti
     let (position, result): (usize, Result<(), String>) = postcard::from_bytes(&bytes).ok()?;
     let loaded_number = *numbers.get(position)?;
 
-    let mut waiting = legs.parties.iter().filter_map(awaited);
+    let mut waiting = legs.parties.iter().filter_map(loading_prompt);
     let (_, name) = waiting.find(|(number, _)| *number == loaded_number)?;
     Some(LoadedPrompt { name, result })
 }
 
 /// Handles the end of the task that has waited for the playbacks with these `numbers`. The result
-/// applies to every party that waits for the same prompt. Without one, all prompts are tried again.
+/// applies to every party that waits for the same prompt. If the task has no usable result, all
+/// prompts are tried again.
 pub(super) fn on_outcome(legs: &mut Legs<'_>, numbers: &[u32], outcome: TaskOutcome) {
     let loaded = loaded_prompt(legs, numbers, outcome);
 
     for index in legs.parties.indexes() {
-        let Some((number, name)) = awaited(&legs.parties[index]) else {
+        let Some((number, name)) = loading_prompt(&legs.parties[index]) else {
             continue;
         };
 
@@ -82,7 +84,7 @@ pub(super) fn on_outcome(legs: &mut Legs<'_>, numbers: &[u32], outcome: TaskOutc
                 continue;
             }
             if let Err(reason) = &loaded.result {
-                legs.log_warning(reason, "a media operation failed");
+                legs.warn_in_log_only(reason, "a media operation failed");
                 legs.ivr().on_prompt_started(index, number, Err(reason));
             }
         }

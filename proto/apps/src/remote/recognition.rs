@@ -1,13 +1,15 @@
 //! Runs the speech part of a `collect`: starts its listener, and acts on what its host reports
 //! (SIP.md S12.1).
 //!
-//! The *listener* is a listen-only stream whose host runs the recogniser. If the caller speaks
-//! during the prompt, the prompt stops (barge-in). If that speech turns out to be blank, or audio
-//! was lost, the prompt is repeated so that the caller speaks again.
+//! The *listener* is a listen-only stream of the leg's audio. Its *host* is the member that has its
+//! sockets and runs the recogniser. If the caller speaks during the prompt, the prompt stops
+//! (barge-in). If that speech turns out to be blank, or audio was lost, the prompt is repeated so
+//! that the caller speaks again.
 //!
 //! Each report of the host has a [`SpeechStage`], from which the call derives the [`Progress`] of
-//! its `collect`. A transcript counts only once the stream is reported as closed. That report is
-//! withheld if another stream has taken the leg's audio, and the transcript may be incomplete.
+//! its `collect`. A transcript counts only once the stream is reported as closed. The host does not
+//! report it as closed if another stream has taken the leg's audio, because the transcript may then
+//! be incomplete.
 
 use super::commands::Collect;
 use super::events::truncate;
@@ -28,7 +30,8 @@ pub(super) fn start(
 ) {
     let legs = &mut setup.legs;
     let party = &mut legs.parties[index];
-    // Prompts that have ended long ago are not this `collect`'s question, so they are not repeated.
+    // Prompts that ended more than a few seconds ago do not belong to this `collect`. They are
+    // forgotten, so that they are not repeated.
     if !party.is_prompted() {
         party
             .last_prompts
@@ -93,8 +96,8 @@ pub(super) fn on_status(
                 }
             }
             SpeechStage::Done(_) if *phase != StreamPhase::Closed => Progress::Replaced,
-            // The stream has lost the audio to another, so its result may be incomplete. A new
-            // listener starts again.
+            // This stream had lost the leg's audio to another stream, so its result may be
+            // incomplete. A new listener starts again.
             SpeechStage::Done(_) if previous == Progress::Replaced => {
                 return party.renew_listener(legs.numbers);
             }

@@ -1,7 +1,8 @@
 //! Pauses, resumes and stops the recordings of a call and of its rooms.
 //!
 //! The call's own recordings change at once. A room's recording belongs to the member that hosts
-//! the room, so a change is queued at a participant and sent with its next step.
+//! the room, so a change is queued at a *party* (a leg as the application sees it) in that room. It
+//! is sent in the party's next *step*, the request that updates the party's stream at that host.
 
 use super::legs::Legs;
 use super::party::Party;
@@ -16,8 +17,8 @@ pub(super) enum PauseAction {
     Resume,
 }
 
-/// Pauses or resumes the recordings with this name. Without a name, those are all recordings of the
-/// call, and that of the room of the party `target`.
+/// Pauses or resumes the recordings with this name. Without a name, it applies to all recordings of
+/// the call, and to the recording of the room that the party at index `target` is in.
 pub(super) fn set_paused(
     legs: &mut Legs<'_>,
     target: Option<usize>,
@@ -82,7 +83,8 @@ pub(super) fn change_room_recording(legs: &mut Legs<'_>, room: &str, change: Rec
     let (entered, mut waiting): (Vec<_>, Vec<_>) =
         members.partition(|index| parties[*index].has_entered_room());
 
-    // A party that still has unconfirmed changes is preferred, so that this one follows them.
+    // A party that still has unconfirmed changes is preferred, so that the new change arrives after
+    // them.
     let has_changes = |index: &&usize| parties[**index].first_room_change().is_some();
     let sender = entered
         .iter()

@@ -1,4 +1,6 @@
-//! Dials a party again after its server was lost (SIP.md S11). It keeps its name and its partner.
+//! Dials a party again after its server was lost (SIP.md S11). A *party* is a leg as the
+//! application sees it. It keeps its name, and stays paired with its *partner*, the party that it
+//! was bridged to.
 
 use callring_app::{EndedBy, Reason};
 

@@ -1,9 +1,10 @@
 //! Executes a REFER that a bridged UA sends to a webhook application's call (RFC 3515, RFC 5589).
 //!
-//! The sender of the REFER is the *transferor*, and the party that it is bridged to is the
-//! *transferee*. callring does not forward the REFER. It ends the bridge, and dials the target for
-//! the transferee with an ordinary `dial` command. `Legs::end_referral` later sends the NOTIFY with
-//! the outcome, and restores the bridge if the target has not answered.
+//! A *party* is a leg as the application sees it. The sender of the REFER is the *transferor*, and
+//! the party that it is bridged to is the *transferee*. callring does not forward the REFER. It
+//! ends the bridge, and dials the target for the transferee with an ordinary `dial` command.
+//! `Legs::end_referral` later sends the NOTIFY with the outcome, and restores the bridge if the
+//! target has not answered.
 //!
 //! In an attended transfer, the transferor has a second call, with the *consulted party*, and names
 //! that call's dialog in Replaces. If the dialog is one of this cluster's, there are three steps
@@ -42,7 +43,8 @@ struct Destination {
     targets: Vec<String>,
     /// The header fields to add to the INVITE: Replaces and User-to-User.
     headers: Fields,
-    /// The call that has the consulted party. If it is set, it is the first target.
+    /// The other call, which has the consulted party. If this is set, that call is the first
+    /// target.
     internal: Option<InternalTarget>,
     /// The consulted party's dialog, if its UA is dialled directly.
     dialog: Option<DialogLocation>,
@@ -127,7 +129,7 @@ impl EventContext<'_> {
         let Some(leg) = self.state.parties[index].leg else {
             return Lookup::NotNeeded;
         };
-        let Some(other_call) = dialog_lookup::owner_of(&self.call, &name) else {
+        let Some(other_call) = dialog_lookup::call_with_dialog(&self.call, &name) else {
             return Lookup::NotNeeded;
         };
 
@@ -291,7 +293,8 @@ impl EventContext<'_> {
             .and_then(|found| found.internal_target(refer));
         let replaceable = found.filter(|found| internal.is_none() && !found.is_early);
 
-        // Replaces has the ID that the UA knows. That of another system's dialog is passed on.
+        // Replaces must have the dialog ID that the consulted party's UA knows. If the REFER names
+        // a dialog of another system, that ID is passed on unchanged.
         let replaces = match &replaceable {
             Some(found) => Some(found.location.name.text()),
             None => named_dialog

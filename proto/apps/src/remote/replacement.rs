@@ -1,4 +1,5 @@
-//! Lets another call take the place of a party's endpoint (SIP.md S7.2).
+//! Lets another call take the place of a party's endpoint (SIP.md S7.2). A *party* is a leg as the
+//! application sees it, and its *partner* is the party that it is bridged to.
 //!
 //! This is the receiving side of an attended transfer or a call pickup. The other call sends an
 //! INVITE over an *internal dialog*, whose messages stay inside the cluster, and names one of this
@@ -17,8 +18,8 @@ use crate::media::commands::MediaProfile;
 /// Returns the leg that is bridged to `leg`, or one that is being dialled for it. If the partner is
 /// being dialled and has no INVITE outstanding, returns `leg` itself. Without a partner, `None`.
 pub(super) fn other_leg(parties: &Parties, leg: LegId) -> Option<LegId> {
-    let index = parties.on_leg(leg)?;
-    let partner = &parties[*parties.bound_to(index).first()?];
+    let index = parties.by_leg(leg)?;
+    let partner = &parties[*parties.paired_with(index).first()?];
 
     let ringing_leg = partner.forks().find_map(|fork| fork.leg);
     Some(partner.leg.or(ringing_leg).unwrap_or(leg))
@@ -29,7 +30,7 @@ pub(super) fn other_leg(parties: &Parties, leg: LegId) -> Option<LegId> {
 fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(usize, LegId), u16> {
     let request = ReplacementRequest::of(invite).ok_or(400_u16)?;
     let leg = request.leg(&legs.call).ok_or(NOT_REPLACEABLE)?;
-    let index = legs.parties.on_leg(leg).ok_or(NOT_REPLACEABLE)?;
+    let index = legs.parties.by_leg(leg).ok_or(NOT_REPLACEABLE)?;
     let party = &legs.parties[index];
     let partner_leg = other_leg(legs.parties, leg);
 

@@ -15,11 +15,12 @@ use crate::common::uri_of;
 /// The placeholder host of a `from` for which a TwiML application has given only a number.
 const NO_HOST: &str = "@callring.invalid";
 
-/// Replaces each such target with those of its route, whose `from` and added header fields then
-/// apply. `caller` is the From URI unless the command has one. `seed` orders weighted targets.
+/// Replaces each `route:NUMBER` target with the targets of its route. The route's `from` and added
+/// header fields then apply. `caller` is the From URI unless the command has one. `seed` orders
+/// weighted targets.
 ///
 /// # Errors
-/// Why a number has no route. It is then left out.
+/// Why a number has no route. That number is left out, and the other targets are still expanded.
 pub(super) fn expand(
     dial: &mut Dial,
     caller: Option<&str>,
@@ -55,8 +56,8 @@ pub(super) fn expand(
     result
 }
 
-/// Gives a `from` that is only a number the host of the first target, because a trunk may reject a
-/// From whose host does not exist.
+/// If `from` has the placeholder host, replaces that with the host of the first target, because a
+/// trunk may reject a From whose host does not exist.
 pub(super) fn complete_from(dial: &mut Dial) {
     if let Some(from) = &dial.from
         && let Some(user) = from.strip_suffix(NO_HOST)

@@ -1,13 +1,15 @@
 //! Sets up the call's legs: admits the incoming INVITE, and sends the outgoing INVITEs of `dial`
 //! commands and handles their responses.
 //!
-//! A *fork* is one outgoing INVITE. A dialled party passes through four steps:
+//! A *party* is a leg as the application sees it, and its *partner* is the party that it is to be
+//! bridged to. A *fork* is one outgoing INVITE, and a *line* is a connection to the media engine. A
+//! dialled party passes through four steps:
 //!
 //! 1. `dial` creates the party.
 //! 2. `next_target` adds the forks of one target. It runs again when all of them have failed.
 //! 3. `invite` sends a fork's INVITE, once its SDP offer is ready.
-//! 4. `on_dialled` handles the final response. The first fork to answer becomes the party's leg,
-//!    and the party is then joined to the one that it was dialled for.
+//! 4. `on_final_response` handles the final response. The first fork to answer becomes the party's
+//!    leg, and the party is then joined to the one that it was dialled for.
 
 use std::collections::BTreeMap;
 
@@ -154,7 +156,7 @@ impl LegSetup<'_> {
             headers: headers_by_name(filter.filter_fields(HeaderPolicy::default().passed(invite))),
         };
         // The caller is the first party.
-        self.legs.report(0, &event);
+        self.legs.queue_event(0, &event);
     }
 
     /// Adds the party of a `dial` command. [`Self::reconcile`] starts to dial it.
@@ -163,7 +165,7 @@ impl LegSetup<'_> {
         let partner = dial
             .join
             .take()
-            .and_then(|name| self.legs.parties.named(&name.0))
+            .and_then(|name| self.legs.parties.by_name(&name.0))
             .map(|index| &self.legs.parties[index])
             .filter(|party| party.is_present())
             .map(|party| party.number);
@@ -231,8 +233,9 @@ impl LegSetup<'_> {
             return;
         };
 
-        // In an attended transfer, the first target is the call that has the consulted party. If it
-        // cannot replace its dialog, that party is dialled anew. Any other failure is final.
+        // In an attended transfer, the first target is the call that has the consulted party. If
+        // that call cannot replace its dialog, the consulted party is dialled directly as the next
+        // target. Any other failure is final.
         let has_tried_target = !dialing.target.is_empty();
         if party.internal_target.is_some() && has_tried_target {
             match dialing.status {
@@ -349,7 +352,7 @@ impl LegSetup<'_> {
             if presents_caller {
                 let trust = self.trust_of(index, dialing);
                 let filter = origin.filter_towards(trust);
-                origin.identity.complete(&mut dial, filter, trust);
+                origin.identity.add_to_invite(&mut dial, filter, trust);
             }
         }
 
@@ -442,13 +445,13 @@ impl LegSetup<'_> {
 
         if !std::mem::replace(&mut self.legs.parties[index].has_rung, true) {
             let status = response.status().unwrap_or(180);
-            self.legs.report(index, &AppEvent::Ringing { status });
+            self.legs.queue_event(index, &AppEvent::Ringing { status });
         }
         self.legs.pass_progress(index, response.sdp());
     }
 
     /// Handles the final response to an outgoing initial INVITE. `None` means a timeout.
-    pub(super) fn on_dialled(&mut self, response: Option<&Message>) {
+    pub(super) fn on_final_response(&mut self, response: Option<&Message>) {
         let legs = &mut self.legs;
         let leg = Some(legs.call.dialled());
         let Some((index, fork)) = legs.parties.find_fork(|fork| fork.leg == leg) else {
@@ -491,7 +494,7 @@ impl LegSetup<'_> {
         };
 
         legs.on_sdp_answer(index, &dialog.session.remote);
-        legs.report(index, &event);
+        legs.queue_event(index, &event);
         legs.end_referral(index);
         note_joined(&mut legs.call);
 
@@ -507,7 +510,7 @@ impl LegSetup<'_> {
         legs.parties[index].is_answer_unseen = legs.events.is_delivering();
 
         // If several parties were dialled for one partner, the first to answer wins.
-        for rival in legs.parties.bound_to(partner) {
+        for rival in legs.parties.paired_with(partner) {
             if rival != index {
                 legs.cancel_forks(rival, &HangupOptions::elsewhere());
                 legs.hang_up(rival);

@@ -1,6 +1,7 @@
 //! The state of a `collect` command that takes speech. `recognition` changes it.
 //!
-//! A party has up to three pieces of it, which live for different times:
+//! A *party*, which is a leg as the application sees it, has up to three pieces of this state. They
+//! live for different times:
 //!
 //! - [`SpeechInput`] has the options and the progress of one `collect`, and ends with it.
 //! - [`SpeechListener`] is the listen-only stream to the member that runs the recogniser, which is
@@ -56,8 +57,8 @@ impl RepeatablePrompts {
     }
 }
 
-/// The stream whose host recognises a party's speech. It outlasts its `collect`, because an engine
-/// keeps the tags of each listener until the call ends.
+/// The stream whose host recognises a party's speech. The next `collect` reuses it, because the
+/// media engine keeps the tags of every listen-only stream until the call ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SpeechListener {
     pub(super) stream: Stream,
@@ -98,7 +99,8 @@ pub(super) enum Progress {
     BargedIn,
     /// Audio was lost. The prompt is repeated at the caller's next pause.
     Settling,
-    /// Another owner has taken the audio from the stream, so its result may be incomplete.
+    /// Another owner of the call has taken the leg's audio from this stream, so the stream's result
+    /// may be incomplete.
     Replaced,
     Recognised(Transcript),
     Failed(String),
@@ -146,7 +148,8 @@ impl SpeechInput {
         self.has_utterance() || matches!(self.progress, Progress::Settling)
     }
 
-    /// Returns whether it ends the `collect`, unless that has digits.
+    /// Returns whether the recognition has a result or has failed. Either ends a `collect` that has
+    /// no digits yet.
     pub(super) const fn is_finished(&self) -> bool {
         matches!(self.progress, Progress::Recognised(_) | Progress::Failed(_))
     }

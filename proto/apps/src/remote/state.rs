@@ -2,6 +2,9 @@
 //!
 //! Records hold the state in postcard, so the order of the fields in its parts is fixed. New fields
 //! go into the extension, which `codec` encodes.
+//!
+//! A *party* is a leg as the application sees it. The *fallback* is a configured list of commands
+//! that runs if the application fails. A *listener* is a listen-only audio stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -50,7 +53,8 @@ pub(super) enum OwnerChange {
 /// How far a call has ended.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Lifecycle {
-    /// When a call without legs is closed. Once it is closed, when it is discarded.
+    /// The next deadline of a call without legs. At the first deadline the call is closed, and at
+    /// the second it is discarded.
     pub(super) until: Option<Ms>,
     /// Whether the call accepts no more legs or timers. Queued events are still delivered.
     pub(super) is_closed: bool,
@@ -186,8 +190,8 @@ impl State {
         for (index, Command { verb, leg }) in commands.iter_mut().enumerate() {
             let invalid = |reason: &str| Err(format!("do[{index}]: {reason}"));
             let mut named = verb.joined().iter().chain(leg.as_ref());
-            let is_known = |name: &str| present.contains(name) || self.parties.has_had(name);
-            if let Some(Name(name)) = named.find(|name| !is_known(&name.0)) {
+            let has_existed = |name: &str| present.contains(name) || self.parties.has_had(name);
+            if let Some(Name(name)) = named.find(|name| !has_existed(&name.0)) {
                 return invalid(&format!("the call has never had a leg {name:?}"));
             }
 
@@ -240,19 +244,23 @@ impl State {
         Ok(())
     }
 
-    /// Returns the first party that waits only for the application. A party does not if it is
-    /// bridged, is connected to a bot or a room, or has a prompt or music from the fallback.
+    /// Returns the first party that waits only for the application. That excludes a party that is
+    /// bridged, has a party dialled for it, is about to be hung up, is connected to a bot or a
+    /// room, or has a prompt or music from the fallback.
     pub(super) fn first_waiting(&self) -> Option<usize> {
         self.parties.indexes().find(|&index| {
             let party = &self.parties[index];
-            let is_alone = party.leg.is_some() && self.parties.bound_to(index).is_empty();
-            let is_served = self.events.in_fallback && (party.is_prompted() || party.is_held);
-            is_alone && !party.is_leaving && !is_served && party.two_way_stream().is_none()
+            let is_alone = party.leg.is_some() && self.parties.paired_with(index).is_empty();
+            let has_fallback_audio =
+                self.events.in_fallback && (party.is_prompted() || party.is_held);
+            is_alone && !party.is_leaving && !has_fallback_audio && party.two_way_stream().is_none()
         })
     }
 
-    /// Restarts the speech input of each `collect` for a new owner. Its listener is replaced after
-    /// a heal, or if the previous owner may have opened one that the record lacks.
+    /// Restarts the speech input of each `collect` for a new owner. The stream to the recogniser is
+    /// replaced after a partition has healed. It is also replaced if the record has no token (the
+    /// host's identifier) for the stream, because the previous owner may have opened it all the
+    /// same.
     pub(super) fn restart_speech(&mut self, change: OwnerChange) {
         for party in self.parties.iter_mut() {
             let Some(listener) = &party.speech_listener else {

@@ -1,5 +1,9 @@
 //! Ends the streams of a party, and queues the events that report it.
 //!
+//! A *party* is a leg as the application sees it. A *stream* carries its audio to a bot (a
+//! WebSocket server), a speech recogniser or a conference room, and a *listener* is a named
+//! listen-only stream. The stream's *host* is the member that has its sockets.
+//!
 //! A stream is only removed from its party here. `open_streams` then finds that no party wants it,
 //! and closes it at its host. Leaving a conference room also queues an exit for that room's host.
 
@@ -17,9 +21,9 @@ impl Legs<'_> {
     /// Ends the stream in one of the party's slots.
     pub(super) fn end_slot(&mut self, index: usize, slot: Slot, end: StreamEnd<'_>) {
         match slot {
-            Slot::Main => self.end_stream(index, end),
+            Slot::Main => self.end_main_stream(index, end),
             Slot::RoomBot => {
-                self.end_bot(index, end);
+                self.end_room_bot(index, end);
             }
             Slot::Listener(position) => {
                 let listener = self.parties[index].listeners.remove(position);
@@ -30,10 +34,11 @@ impl Legs<'_> {
                 self.parties[index].continue_without_speech(reason);
             }
             Slot::Ringing if end == StreamEnd::RoomEnded => {
-                self.end_stream(index, end);
+                self.end_main_stream(index, end);
                 self.hang_up(index);
             }
-            // The party can still enter the room when it answers.
+            // Only the stream for the time of ringing ends. The party can still enter the room when
+            // it answers.
             Slot::Ringing => {
                 if let Some(membership) = self.parties[index].membership_mut() {
                     membership.ringing = None;
@@ -59,8 +64,8 @@ impl Legs<'_> {
     }
 
     /// Ends the party's main stream, if it has one, and with it the party's bot in a room.
-    pub(super) fn end_stream(&mut self, index: usize, end: StreamEnd<'_>) {
-        self.end_bot(index, StreamEnd::Stopped);
+    pub(super) fn end_main_stream(&mut self, index: usize, end: StreamEnd<'_>) {
+        self.end_room_bot(index, StreamEnd::Stopped);
         let Some(stream) = self.parties[index].main_stream.take() else {
             return;
         };
@@ -88,7 +93,7 @@ impl Legs<'_> {
 
     /// Removes the party's bot from its room, and queues the `streamed` event. Returns false if the
     /// party has no such bot.
-    pub(super) fn end_bot(&mut self, index: usize, end: StreamEnd<'_>) -> bool {
+    pub(super) fn end_room_bot(&mut self, index: usize, end: StreamEnd<'_>) -> bool {
         let following = self.parties[index].room_bot.take();
         let Some(membership) = self.parties[index].membership_mut() else {
             return false;
@@ -109,7 +114,7 @@ impl Legs<'_> {
             reason: end.as_str(),
             error: end.error(),
         };
-        self.report(index, &event);
+        self.queue_event(index, &event);
         true
     }
 
@@ -132,14 +137,14 @@ impl Legs<'_> {
                 error,
             },
         };
-        self.report(index, &event);
+        self.queue_event(index, &event);
 
         let label = stream.label(self.parties[index].name());
         let text = format!("ended {label}: {}", end.description());
         self.call.push_command(Command::StreamChanged(text));
     }
 
-    /// Queues the exit of a party that a host may have seated.
+    /// Queues the `Exit` that notifies the room's host, which may have admitted the party.
     fn leave_room(&mut self, membership: Membership) {
         let participant = membership.participant;
         let exit = Exit {

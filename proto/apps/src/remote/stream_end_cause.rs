@@ -1,4 +1,5 @@
-//! Why a stream ends, and how events and `callring why` report that.
+//! Why a leg's audio stream to a bot or a conference room ends, and how events and `callring why`
+//! report that. A *party* is a leg as the application sees it.
 
 use super::events::truncate;
 use crate::media::conference::ROOM_FULL;

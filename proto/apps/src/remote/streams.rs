@@ -1,8 +1,10 @@
 //! Executes the commands that start and stop a leg's audio streams (SIP.md S12).
 //!
-//! A party has one *main* stream, which is two-way or only listens, and up to four named
-//! *listeners*. A two-way stream is the party's source of audio, so starting one answers the call
-//! and ends a bridge. The commands change only the party, and `open_streams` opens the streams.
+//! A *stream* carries a leg's audio to a bot (a WebSocket server) or a conference room. A *party*,
+//! which is a leg as the application sees it, has one *main* stream, which is two-way or only
+//! listens, and up to four named *listeners*. A two-way stream is the party's source of audio, so
+//! starting one answers the call and ends a bridge. The commands change only the party, and
+//! `open_streams` opens the streams.
 
 use callring_app::{Task, TaskOutcome};
 use callring_sip::uri::{Uri, unescape};
@@ -48,10 +50,10 @@ pub(super) fn start(setup: &mut LegSetup<'_>, index: usize, command: arguments::
     replace(legs, index, stream, connects_first);
 }
 
-/// Makes `stream` the party's main stream. If it `connects_first`, an unanswered call stays so
-/// until a bot accepts.
+/// Makes `stream` the party's main stream. If it `connects_first`, an unanswered call is answered
+/// only once a bot has accepted the connection.
 pub(super) fn replace(legs: &mut Legs<'_>, index: usize, mut stream: Stream, connects_first: bool) {
-    legs.end_stream(index, StreamEnd::Stopped);
+    legs.end_main_stream(index, StreamEnd::Stopped);
 
     let is_source = stream.is_two_way() && legs.settings.media;
     let is_unanswered =
@@ -73,7 +75,7 @@ pub(super) fn replace(legs: &mut Legs<'_>, index: usize, mut stream: Stream, con
 
     legs.parties[index].main_stream = Some(stream);
     if !legs.settings.media {
-        legs.end_stream(index, StreamEnd::Failed(NO_ENGINE));
+        legs.end_main_stream(index, StreamEnd::Failed(NO_ENGINE));
     }
 }
 
@@ -117,9 +119,9 @@ pub(super) fn stop(legs: &mut Legs<'_>, index: usize, activity: Option<Activity>
         None => Activity::Stream,
     };
     if activity.is_none_or(|activity| activity == main_activity) {
-        legs.end_stream(index, StreamEnd::Stopped);
+        legs.end_main_stream(index, StreamEnd::Stopped);
     } else if activity == Some(Activity::Stream) {
-        legs.end_bot(index, StreamEnd::Stopped);
+        legs.end_room_bot(index, StreamEnd::Stopped);
     }
 }
 
@@ -153,9 +155,10 @@ pub(super) fn on_connected(legs: &mut Legs<'_>, outcome: TaskOutcome) {
             postcard::from_bytes::<Result<(), String>>(&bytes).map_err(|error| error.to_string())?
         });
     match result {
-        // Another command may have answered the call, and the stream then keeps trying.
+        // A failure ends the stream only while the call is unanswered. If another command has
+        // answered the call meanwhile, the stream keeps trying to connect.
         Err(reason) if legs.parties[index].is_ringing() => {
-            legs.end_stream(index, StreamEnd::Failed(&reason));
+            legs.end_main_stream(index, StreamEnd::Failed(&reason));
         }
         _ => legs.answer_call(index),
     }

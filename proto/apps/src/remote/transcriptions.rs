@@ -1,10 +1,10 @@
 //! Transcribes a call's recordings after their upload (SIP.md S12.1).
 //!
-//! The upload of such a recording also saves its audio, and a [`TranscriptionJob`] is queued for
-//! it. Each run of the task transcribes the next piece, which becomes a `transcribed` event, and
-//! the job is queued again with the offset of the piece after it. A last run without an offset
-//! deletes the audio. It starts only after the call's record has the text of the last piece, so a
-//! successor can repeat any step.
+//! If a recording is to be transcribed, its upload also saves its audio, and a [`TranscriptionJob`]
+//! is queued for that audio. Each run of the task transcribes the next part, which becomes a
+//! `transcribed` event. The job is then queued again with the offset of the following part. A last
+//! run without an offset deletes the audio. That run starts only after the call's record has the
+//! text of the last part, so a member that takes the call over can repeat any run.
 
 use std::time::Duration;
 

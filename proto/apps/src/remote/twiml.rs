@@ -4,6 +4,9 @@
 //! A TwiML application runs as a webhook application whose events go to an interpreter inside the
 //! node. An *update* is a change to a live call through Twilio's REST API. It arrives as a signal,
 //! and may have to interrupt the interpreter's HTTP request for that leg.
+//!
+//! A *party* is a leg as the application sees it. A *callback* is an HTTP request that the
+//! interpreter leaves to the call to send.
 
 use std::borrow::Cow;
 
@@ -60,7 +63,7 @@ impl State {
             serde_json::from_str(payload).is_ok_and(|head: CallbackHead| head.after_uploads)
         };
         self.callbacks
-            .try_start_first(|payload| !(is_uploading && waits(payload)))
+            .try_start_first_ready(|payload| !(is_uploading && waits(payload)))
     }
 
     /// Notes whether the interpreter's state has a URL with a password.
@@ -100,7 +103,10 @@ impl EventContext<'_> {
         }
 
         let state = &mut self.state;
-        if let Some(index) = output.early_media.and_then(|leg| state.parties.named(&leg)) {
+        if let Some(index) = output
+            .early_media
+            .and_then(|leg| state.parties.by_name(&leg))
+        {
             state.parties[index].passes_early_media = true;
         }
 
@@ -121,7 +127,7 @@ impl EventContext<'_> {
         };
 
         let parties = &self.state.parties;
-        let party = parties.named(leg).map(|index| &parties[index]);
+        let party = parties.by_name(leg).map(|index| &parties[index]);
         party.is_none_or(|party| !party.is_present() || party.is_leaving)
     }
 
@@ -176,6 +182,8 @@ impl EventContext<'_> {
         // It is then a gateway or a PBX, which leads to outside parties.
         if let Some(callee) = Callee::of(&party.cdr.to) {
             let peer_of = |user| self.router.peer_from(Source { user, ..source });
+            // The empty name stands for a user that no peer names. If both lookups give the same
+            // peer, no peer is specific to the callee.
             let peer_of_any_user = peer_of(Some(""));
             let peer = peer_of(Some(callee.user));
             let is_agent = peer == peer_of_any_user;

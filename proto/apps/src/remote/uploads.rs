@@ -41,7 +41,8 @@ pub(super) struct OpenRecording {
     /// How many of the latest finished files belong to that part.
     #[serde(skip_serializing_if = "is_default")]
     files: usize,
-    /// One bit for each of those files, from the oldest, that it skips.
+    /// One bit for each of those files, the lowest for the oldest. A set bit marks a file that was
+    /// written while this recording was paused.
     #[serde(skip_serializing_if = "is_default")]
     paused_files: u32,
     /// Whether it skips the file that the engine is writing.
@@ -68,7 +69,7 @@ impl OpenRecording {
     }
 
     /// Returns whether `recording` is the one that this entry belongs to.
-    fn is_of(&self, recording: &Recording) -> bool {
+    fn belongs_to(&self, recording: &Recording) -> bool {
         let is_stereo = |leg: Option<LegAudio>| leg.map(|leg| leg.is_stereo);
         let is_same =
             recording.name == self.name && is_stereo(recording.leg) == is_stereo(self.leg);
@@ -80,8 +81,8 @@ impl OpenRecording {
         self.part = Some(part);
         self.is_paused = false;
 
-        // The upload derives a pause between two files from the times of their packets. One
-        // before the part's first audio has no such times, so its length is stored.
+        // The upload derives a pause between two files from the times of their packets. A pause
+        // before the part's first audio has no earlier packet, so its length is stored.
         let has_audio = self.paused_files.count_ones() as usize != self.files;
         if let Some(paused_at) = self.paused_at.take()
             && !has_audio
@@ -104,7 +105,7 @@ impl OpenRecordings {
     pub(super) fn is_finishing(&self, running: &[Recording]) -> bool {
         self.all
             .iter()
-            .any(|open| !running.iter().any(|recording| open.is_of(recording)))
+            .any(|open| !running.iter().any(|recording| open.belongs_to(recording)))
     }
 }
 
@@ -118,7 +119,8 @@ pub(super) struct Uploads<'a> {
 }
 
 impl Uploads<'_> {
-    /// Returns whether the engine's file is for exactly the recordings that are due.
+    /// Returns whether the engine's current file was started for exactly the recordings that must
+    /// be running now. If not, the file must be finished.
     pub(super) fn is_file_current(&self, recordings: &[Recording]) -> bool {
         let wanted = || recordings.iter().filter_map(Recording::running_part);
         let open = || {
@@ -147,7 +149,12 @@ impl Uploads<'_> {
                 continue;
             };
             recording.is_started = true;
-            match self.open.all.iter_mut().find(|open| open.is_of(recording)) {
+            match self
+                .open
+                .all
+                .iter_mut()
+                .find(|open| open.belongs_to(recording))
+            {
                 Some(open) => {
                     open.leg = recording.leg;
                     open.resume(part, now);
@@ -178,19 +185,19 @@ impl Uploads<'_> {
             open.paused_files |= u32::from(open.is_paused) << open.files;
             open.files += 1;
         }
-        self.queue_parts(legs);
+        self.queue_complete_parts(legs);
     }
 
-    /// Queues the parts that are complete. Call it only when the engine has no file that is due to
-    /// be finished.
-    pub(super) fn queue_parts(&mut self, legs: &mut Legs<'_>) {
+    /// Queues the parts that are complete. Do not call it while the engine's file is about to be
+    /// finished, because that file still belongs to the current parts.
+    pub(super) fn queue_complete_parts(&mut self, legs: &mut Legs<'_>) {
         // The order is reversed because entries are removed.
         for index in (0..self.open.all.len()).rev() {
             let open = &mut self.open.all[index];
             let recording = legs
                 .recordings
                 .iter_mut()
-                .find(|recording| open.is_of(recording));
+                .find(|recording| open.belongs_to(recording));
             let is_last = recording.is_none();
 
             if let Some(recording) = recording {

@@ -61,15 +61,16 @@ impl DialPlan {
         self
     }
 
-    /// Sets the options of the routes that have any. [`FarmOptions::route`] is a position in the
-    /// table.
+    /// Sets the load balancing and redial options of the routes that have any.
+    /// [`FarmOptions::route`] is a position in the table.
     #[must_use]
     pub fn with_farms(mut self, farms: Vec<FarmOptions>) -> Self {
         Arc::make_mut(&mut self.settings).set_farms(farms);
         self
     }
 
-    /// Sets the options of the routes that have any, by their position in the table.
+    /// Sets the failover, transfer and proxy options of the routes that have any, by their position
+    /// in the table.
     #[must_use]
     pub fn with_route_options(mut self, options: BTreeMap<usize, RouteOptions>) -> Self {
         Arc::make_mut(&mut self.settings).set_options(&self.table.routes, options);

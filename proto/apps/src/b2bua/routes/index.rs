@@ -18,7 +18,8 @@ const KEY_MAX: usize = 64;
 /// The index of a routing table, and other facts that would take a scan of all routes.
 #[derive(Debug, Default)]
 pub(super) struct RouteIndex {
-    /// The keys for the Request-URI, To and From.
+    /// One trie each for the Request-URI, To and From. Its keys are the texts that routes require
+    /// in that URI.
     tries: [Trie; 3],
     /// The positions of the routes that have no key.
     unindexed: Vec<usize>,

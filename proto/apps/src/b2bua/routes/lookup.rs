@@ -3,7 +3,7 @@
 //! A lookup has three steps. It admits the sender, as a peer, a user, or an unknown source that a
 //! route's servers will authenticate. It tests the candidate routes in the order of the table. It
 //! then expands the templates of the first match into a [`Plan`]. Nothing is cached between the
-//! questions about one request, so each repeats the steps that it needs.
+//! lookups for one request, so each repeats the steps that it needs.
 
 use callring_app::pbx_rules::Permit;
 use callring_app::{
@@ -191,7 +191,8 @@ impl<'t> Lookup<'t> {
         request: &Message,
         source: Source<'_>,
     ) -> Result<AppSelection, u16> {
-        // Test the source first, which spares a known sender the preparation of a `MatchInput`.
+        // Test the source alone first. A `MatchInput` is then prepared only for a sender that is
+        // not admitted by its source.
         if self.table.admit(source).is_err() {
             self.admit(request, source)
                 .map_err(|rejection| rejection.status)?;
@@ -226,7 +227,8 @@ impl<'t> Lookup<'t> {
         Ok(self.proxied(&Plan { targets, ..plan }, request, source, from))
     }
 
-    /// Returns the targets of a plan as they are sent, and the header fields that they get.
+    /// Converts a plan for a request that is proxied: returns its targets without their `;peer=`
+    /// suffix, and the header fields that they get. `from` is the request's sender.
     pub(super) fn proxied(
         self,
         plan: &Plan,
@@ -234,7 +236,7 @@ impl<'t> Lookup<'t> {
         source: Source<'_>,
         from: Party,
     ) -> OutOfDialogRoute {
-        // Any target may receive it, so apply the lowest trust level.
+        // Any of the targets may receive the request, so apply the lowest of their trust levels.
         let trusts = plan
             .targets
             .iter()
@@ -254,6 +256,7 @@ impl<'t> Lookup<'t> {
         }
     }
 
+    /// Like [`Self::routed_plan`], but returns only the plan.
     pub(super) fn plan(
         self,
         request: &Message,
@@ -262,7 +265,7 @@ impl<'t> Lookup<'t> {
         Ok(self.routed_plan(request, source)?.plan)
     }
 
-    /// Returns the matching route and its plan.
+    /// Admits the sender, and returns the matching route and its plan.
     pub(super) fn routed_plan(
         self,
         request: &Message,
@@ -271,7 +274,7 @@ impl<'t> Lookup<'t> {
         self.plan_of(&self.admit(request, source)?, source)
     }
 
-    /// Like [`Self::routed_plan`], for a request that is admitted.
+    /// Like [`Self::routed_plan`], but skips admission, which has already produced `input`.
     pub(super) fn plan_of(
         self,
         input: &MatchInput<'_>,
@@ -320,7 +323,9 @@ impl<'t> Lookup<'t> {
         route: &RouteEntry<'_>,
         variables: &Variables<'_>,
     ) -> Result<Vec<String>, RouteRejection> {
-        // A PBX has a rule for a Request-URI without a user, such as Asterisk's extension `s`.
+        // An empty `${uri.user}` would make the target invalid. A PBX has a rule for a Request-URI
+        // without a user, such as Asterisk's extension `s`, so its target is sent without a user
+        // part.
         let omits_user = route.options.server_authenticates
             && matches!(variables.get("uri.user"), Value::Decoded(user) if user.is_empty());
 
@@ -340,7 +345,7 @@ impl<'t> Lookup<'t> {
     /// Expands the template `to` to a Request-URI or a registered user.
     fn target(self, to: &str, variables: &Variables<'_>) -> Result<String, RouteRejection> {
         let expand = |to: &str| {
-            let target = template::target(to, &|name| variables.get(name));
+            let target = template::expand_target(to, &|name| variables.get(name));
             target.map_err(|reason| RouteRejection::incomplete("to", &reason))
         };
         let request = variables.input.request;
@@ -425,7 +430,7 @@ fn hash_key(template: &str, variables: &Variables<'_>) -> Result<String, RouteRe
         return Ok(host.to_ascii_lowercase());
     }
 
-    template::value(template, &|name| variables.get(name))
+    template::expand_value(template, &|name| variables.get(name))
         .map_err(|reason| RouteRejection::incomplete("hash_on", &reason))
 }
 
@@ -438,7 +443,7 @@ fn expand_policy(
     let mut policy = templates.clone();
 
     for (_, value) in &mut policy.add {
-        let expanded = template::value(value, &values);
+        let expanded = template::expand_value(value, &values);
         *value = expanded.map_err(|reason| RouteRejection::incomplete("headers.add", &reason))?;
     }
 
@@ -461,7 +466,7 @@ fn expand_policy(
 
         // RFC 3325 5: only a verified identity is asserted.
         if field == AddressField::From && !variables.matches.uses_caller_text(address.uri) {
-            let uri = template::target(address.uri, &values).map_err(incomplete)?;
+            let uri = template::expand_target(address.uri, &values).map_err(incomplete)?;
             policy.set_address(AddressField::AssertedIdentity, &format!("<{uri}>"));
         }
     }

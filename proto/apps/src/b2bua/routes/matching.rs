@@ -113,8 +113,8 @@ fn unescaped(text: &str) -> String {
         let plain =
             byte.filter(|byte| byte.is_ascii_alphanumeric() || USER_UNRESERVED.contains(byte));
         out.push(plain.map_or('%', char::from));
-        // An escape has three bytes. One that must stay is copied with the text that follows its
-        // `%`.
+        // An escape has three bytes. If it is not decoded, only its `%` is consumed here, and its
+        // digits are copied with the following text.
         let consumed = if plain.is_some() { 3 } else { 1 };
         rest = escape.get(consumed..).unwrap_or_default();
     }

@@ -129,7 +129,8 @@ impl TestCall {
     }
 }
 
-/// Returns an address from which `peer` may call: one in its first network, or else its own first.
+/// Returns an address from which `peer` may call: one in its first source network, or else its
+/// first configured address.
 fn address_of(peer: &Peer) -> Option<IpAddr> {
     let in_network = peer.sources.first().and_then(|net| net.hosts().next());
     in_network.or_else(|| peer.rules.addresses.first().map(SocketAddr::ip))
@@ -152,11 +153,11 @@ fn qualify(table: &Routes, user: &str) -> Result<String, String> {
     let first = first.ok_or("no caller can authenticate, because no users are configured")?;
     let (name, domain) = user.rsplit_once('@').unwrap_or((user, first));
 
-    let is_ours = table
+    let is_registrar_domain = table
         .domains
         .iter()
         .any(|ours| ours.eq_ignore_ascii_case(domain));
-    if !is_ours {
+    if !is_registrar_domain {
         let domain = domain.escape_debug();
         let ours = table.domains.join(", ");
         return Err(format!(

@@ -1,6 +1,6 @@
 //! The media payloads as earlier releases published them. Programs match on these types
 //! exhaustively, so they cannot gain variants or fields. Each has the same postcard encoding as the
-//! corresponding part of its successor.
+//! corresponding part of the type that supersedes it.
 
 #![allow(
     missing_docs,

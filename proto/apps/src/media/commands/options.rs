@@ -4,6 +4,10 @@
 //! Each payload is its original postcard struct, followed by optional fields with numeric tags. A
 //! tag is permanent, and must be the same in `encode` and `decode`. A field that has its default is
 //! left out.
+//!
+//! A *step* is one request to the media engine, and a *line* is a leg's connection to the engine. A
+//! *stream* carries a line's audio to a bot (a WebSocket server) or a conference room. Its *host*
+//! is the member that has its sockets.
 
 use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
 use serde::de::DeserializeOwned;
@@ -116,15 +120,17 @@ pub struct StepOptions {
     pub upcoming: Option<Vec<String>>,
     /// For `Play`: where the prompt starts.
     pub offset_ms: u32,
-    /// For `Silence`: the line whose recording is measured, unless it is that of the whole call.
+    /// For `Silence`: the line whose recording is measured. `None` selects the recording of the
+    /// whole call.
     pub line: Option<LineId>,
     /// For `Stream`: whether the bot has ended the stream, which is then not resumed.
     pub has_ended: bool,
     /// For `Stream`: the membership, if the stream goes to a conference room.
     pub participant: Option<Participant>,
-    /// For `Attend`: the prompts that are playing.
+    /// For `Attend`, the first step after a takeover: the prompts that are playing.
     pub playing: Vec<PlayingPrompt>,
-    /// For `Stream`: how it is connected, unless it is the main stream of the line with its ID.
+    /// For `Stream`: how the stream is connected. `None` makes it the main stream of the line that
+    /// has the same ID as the stream.
     pub attachment: Option<Attachment>,
     /// For `Play`: whether a recording includes the prompt.
     pub is_recorded: bool,
@@ -138,20 +144,20 @@ pub struct StepOptions {
 pub struct Attachment {
     /// The line.
     pub line: LineId,
-    /// The stream's part in the line's audio.
+    /// Which audio the stream exchanges with the line.
     pub role: StreamRole,
     /// Whether the stream may send DTMF digits to the line's endpoint.
     pub sends_digits: bool,
 }
 
-/// The part of a stream in a line's audio.
+/// Which audio a stream exchanges with its line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamRole {
     /// It exchanges RTP with the line, or only listens. A line has at most one such stream.
     Main,
     /// It gets a copy of the line's audio.
     Listener,
-    /// It exchanges RTP with the line's main stream, which is a seat in a room.
+    /// It exchanges RTP with the line's main stream, which goes to a conference room.
     RoomBot,
     /// It gets no RTP. The line only tells which engine the call uses.
     Detached,
@@ -168,7 +174,7 @@ impl Attachment {
         }
     }
 
-    /// Returns the attachment of a stream with this ID whose step has none.
+    /// Returns the default attachment of the stream `id`, which applies if a step specifies none.
     #[must_use]
     pub const fn main(id: LineId) -> Self {
         Self::new(id, StreamRole::Main)
@@ -285,7 +291,8 @@ pub struct LegAudio {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecordingSource {
-    /// The locations of the files before that in `place`, oldest first.
+    /// The locations of the files that precede the file at [`RecordingDelivery::place`], oldest
+    /// first.
     pub earlier: Vec<String>,
     /// The number of files, from the last, that later uploads need.
     pub kept: usize,

@@ -2,7 +2,8 @@
 //!
 //! A *bot* is a WebSocket server that receives a leg's audio, and may send audio back. The member
 //! that has the stream's sockets is its *host*, which need not own the call. The call requests a
-//! stream in a media step, and the host signals the call when the status changes.
+//! stream in a media *step* (one `MediaRequest`) for a *line* (a leg's connection to the media
+//! engine), and the host signals the call when the status changes.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +45,7 @@ pub struct StreamSpec {
 /// The stream that a line must have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamRequest {
-    /// It is used if the stream has to be opened or resumed.
+    /// The properties with which the stream is opened or resumed, if that is necessary.
     pub spec: StreamSpec,
     /// Whether its audio is interrupted for a prompt.
     pub is_paused: bool,
@@ -60,7 +61,7 @@ pub enum StreamPhase {
     /// A connection is being opened.
     #[default]
     Connecting,
-    /// That has taken long enough for the `hold` prompt.
+    /// The stream has been without a connection for so long that the leg gets the `hold` prompt.
     Waiting,
     /// A bot is connected.
     Connected,

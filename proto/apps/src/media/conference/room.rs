@@ -6,9 +6,13 @@
 //! simulator, queries it for the audiences and takes the work that is left in [`RoomEffects`].
 //!
 //! After a host fails, the participants arrive at the next one individually. A new participant may
-//! meanwhile take the last place. One that has moved takes precedence, and the newest is *evicted*.
+//! meanwhile take the last place. A participant that has moved from the failed host takes
+//! precedence, so the newest participant is then *evicted*: it is rejected after all.
 //!
-//! A *coach* is a participant whose audio goes to one other participant, and not to the room.
+//! A *coach* is a participant whose audio goes to one other participant, and not to the room. A
+//! participant may bring a *bot*, a WebSocket server that exchanges audio with the room. The host
+//! connects to a *hosted* bot, while a *following* bot keeps the stream that it had with the leg
+//! before.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,8 +26,8 @@ use crate::media::commands::{LineId, StreamPhase};
 
 /// For how long after a move further participants may still arrive from the previous host.
 const MOVE_WINDOW_MS: u64 = 3_000;
-/// For how long after the last use of a seat its host serves the room. A seat without RTP is
-/// confirmed every 2 s.
+/// For how long a room counts as in use at this host after a call has used one of its seats. A seat
+/// without RTP is confirmed by a signal to its call every 2 s.
 const SERVED_FOR_MS: u64 = 2_500;
 /// The maximum number of IDs of conferences that have merged into one room.
 const IDS_MAX: usize = 16;
@@ -41,9 +45,11 @@ type ParticipantId = (CallId, u32);
 pub struct Seat {
     /// Its call.
     pub call: CallId,
-    /// Its line.
+    /// The leg's connection to the media engine.
     pub line: LineId,
-    /// The owner's epoch and the number of the step that has opened or last updated it.
+    /// Orders the updates of the seat. It has the epoch of the call's owner, which rises with each
+    /// change of owner, and the number of the media request that has opened or last updated the
+    /// seat.
     pub version: (u32, u32),
     /// What its call has last sent.
     pub participant: Participant,
@@ -91,7 +97,7 @@ struct Newcomer {
 }
 
 /// The requests of a participant that this host has executed. They are kept apart from the seat, so
-/// that they are not repeated when that is replaced.
+/// that they are not executed again when the seat is replaced.
 #[derive(Clone, Copy, Debug, Default)]
 struct AppliedChanges {
     /// The number of its last change.
@@ -180,8 +186,9 @@ impl Room {
         self.evicted.contains(&token)
     }
 
-    /// Returns whether it is open and a call has used one of its seats lately. The copy that a
-    /// stalled or disconnected host has kept is not served.
+    /// Returns whether it is open and a call has used one of its seats lately. It is false for the
+    /// outdated copy that a stalled or disconnected host keeps after the participants have moved to
+    /// another host.
     #[must_use]
     pub fn is_served(&self, now: u64) -> bool {
         self.is_open() && now <= self.used_at + SERVED_FOR_MS
@@ -302,7 +309,8 @@ impl Room {
             .collect()
     }
 
-    /// Returns the whole room or, for a coach, the leg that it coaches and the channel `own`.
+    /// Returns the whole room or, for a coach, the leg that it coaches and the channel `own`, which
+    /// is the coach's own leg or bot.
     fn audience_with(&self, token: u64, seat: &Seat, own: Option<RoomChannel>) -> RoomAudience {
         if seat.participant.coaches.is_none() {
             return RoomAudience::Room;
@@ -313,7 +321,7 @@ impl Room {
     }
 
     /// Returns the audiences of the ringing legs that have ringback or early media. Until the room
-    /// starts, these get that audio in place of their music.
+    /// starts, the participants in those audiences get that audio in place of their hold music.
     fn ringing_audiences(&self) -> Vec<RoomAudience> {
         if self.state.has_started {
             return Vec::new();
@@ -466,8 +474,9 @@ impl Room {
         let own = self.state.recording;
         self.state.merge(copy);
 
-        // The copy with the higher version wins. One from another host may lack a stop or a pause
-        // that was requested here, so that is applied again under a new version.
+        // The copy with the higher version wins. A winning copy from another host may lack a stop
+        // or a pause that was requested at this host. That stop or pause is then applied again
+        // under a new version.
         let merged = self.state.recording;
         let version = merged.version.saturating_add(1);
         if merged.finished < own.finished {
@@ -514,7 +523,8 @@ impl Room {
         }
     }
 
-    /// Returns whether it has two speakers or bots, and a speaker whose presence starts it.
+    /// Returns whether the room can start. It needs two participants or bots, and a participant
+    /// with `starts` set. Coaches and their bots do not count.
     fn is_ready_to_start(&self) -> bool {
         let speakers = || {
             self.participants()
@@ -550,7 +560,9 @@ impl Room {
             self.effects.signals = true;
         }
 
-        // While no call used this copy, its pause may have been resumed at another host.
+        // If no call has used this copy of the room lately, the room may have run at another host,
+        // where the recording may have been resumed. A pause that was requested here must then not
+        // be applied again.
         self.is_paused_here &= now <= self.used_at + SERVED_FOR_MS;
         self.on_use(now);
         self.set_seat(token, seat);
@@ -586,8 +598,8 @@ impl Room {
         self.effects.has_changed = true;
     }
 
-    /// Removes a seat. Unless its participant `has_left`, that may continue at another host.
-    /// Returns `None` if the token has no seat.
+    /// Removes a seat. `has_left` is false if the participant may continue in another seat or at
+    /// another host. Returns `None` if the token has no seat.
     pub(super) fn remove(&mut self, token: u64, has_left: bool, now: u64) -> Option<()> {
         let ringing = self.ringing_audiences();
         let seat = self.seats.remove(&token)?;

@@ -1,5 +1,5 @@
-//! The rooms at one host: which room a seat enters, and when a room ends (SIP.md S15). The runtime
-//! and the simulator both drive it. Times are in ms.
+//! The conference rooms at one *host*, the member that mixes them: which room a seat enters, and
+//! when a room ends (SIP.md S15). The runtime and the simulator both drive it. Times are in ms.
 //!
 //! One name can stand for several rooms, because an ended room is kept for a while and a new one
 //! may start meanwhile. A serial number tells them apart at this host, and a room's ID across
@@ -20,7 +20,7 @@ const EMPTY_ROOM_TTL_MS: u64 = 60_000;
 enum JoinError {
     /// The room or the host has no space.
     Full,
-    /// The request is from an earlier owner or step.
+    /// The leg already has a seat from a later owner of its call, or from a later media request.
     Superseded,
 }
 
@@ -96,8 +96,9 @@ impl Rooms {
         key
     }
 
-    /// Returns the ID of the room that `participant` creates: the ID that it already knows, or else
-    /// the one from while its leg was ringing, unless that conference has ended, or else `new_id`.
+    /// Returns the ID of the room that `participant` creates: the ID in its copy of the room's
+    /// state, if there is one. The next choice is the ID that the room had while its leg was
+    /// ringing, unless that conference has ended. The last choice is `new_id`.
     fn id_for_new_room(&self, name: (&str, &str), participant: &Participant, new_id: u64) -> u64 {
         if participant.state.id != 0 {
             return participant.state.id;
@@ -113,15 +114,15 @@ impl Rooms {
         }
     }
 
-    /// Seats a participant, in place of one on the same line. A room that does not exist gets
-    /// `new_id`. A participant that another host has admitted needs no space, and takes that of one
-    /// that has just entered. A ringing leg needs none.
+    /// Seats a participant, in place of an earlier seat of the same leg. A room that does not exist
+    /// gets `new_id`. A participant that another host has admitted is never rejected as too many.
+    /// In a full room, it evicts a participant that has just entered. A ringing leg is not counted.
     ///
     /// `entering` has the token and the seat. `host` has `new_id` and `has_space`.
     ///
     /// # Errors
     /// [`ROOM_FULL`] if the room or, without `has_space`, the host is full. Another reason if a
-    /// later step has seated the line.
+    /// later request has already seated the leg.
     pub fn join(
         &mut self,
         app: &str,
@@ -161,7 +162,8 @@ impl Rooms {
         let found = self.room_to_enter(name, &seat);
         let room = found.as_ref().map(|key| &self.rooms[key]);
 
-        // The seat replaces one of the same leg, unless that comes from a later owner or step.
+        // The new seat replaces an existing seat of the same leg, unless the existing seat comes
+        // from a later owner of the call or from a later request.
         let is_same_line = |other: &Seat| (other.call, other.line) == (seat.call, seat.line);
         let replaced = room.and_then(|room| room.find(is_same_line));
         let previous = room.zip(replaced).map(|(room, token)| &room.seats[&token]);
@@ -196,8 +198,9 @@ impl Rooms {
 
     /// Returns the phase to report for an error of [`Self::join`], or `None` for any other text.
     ///
-    /// A superseded request is not reported as a failure. Just after a partition heals, the call's
-    /// former owner can still commit alone, and its application would end the call.
+    /// A superseded request is not reported as a failure. It can come from the call's former owner,
+    /// which can still commit changes alone just after a partition heals. That owner would report
+    /// the failure to the application, which would end the call.
     #[must_use]
     pub fn phase_after(reason: &str) -> Option<StreamPhase> {
         match JoinError::parse(reason)? {
@@ -246,8 +249,8 @@ impl Rooms {
         self.rooms.get_mut(self.room_by_token.get(&token)?)
     }
 
-    /// Removes a seat. Unless its participant `has_left`, that may continue at another host.
-    /// Returns `None` if the token has no seat.
+    /// Removes a seat. `has_left` is false if the participant may continue in another seat or at
+    /// another host. Returns `None` if the token has no seat.
     pub fn remove(&mut self, token: u64, has_left: bool, now: u64) -> Option<()> {
         let key = self.room_by_token.remove(&token)?;
         let room = self.rooms.get_mut(&key)?;
@@ -304,7 +307,8 @@ impl Rooms {
             return Some(self.rooms[&key].ids.clone());
         }
 
-        // The conference has continued after the exit if it has participants, or another was last.
+        // The conference has continued after the exit if it has participants, or if another
+        // participant was the last to leave.
         let has_outlasted = |room: &Room| room.has_participants() || room.emptied_by.is_some();
         let found = self.find(name, |room| {
             room.ids.contains(&exit.state.id) && has_outlasted(room)

@@ -1,8 +1,9 @@
-//! The stored form of a call's parties.
+//! The stored form of a call's parties, which are its legs as the application sees them.
 //!
 //! A [`Party`] and its [`Dialing`] are each stored in two places. The `Stored` types are part of
-//! the original layout, so the order and the types of their fields are frozen. The `Extension`
-//! types are JSON objects whose keys are their field names. A new field goes into one of those.
+//! the state's original postcard layout, so the order and the types of their fields are frozen. The
+//! `Extension` types are JSON objects whose keys are their field names. A new field goes into an
+//! `Extension` type.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -56,7 +57,7 @@ impl StoredParties<'_> {
 pub(super) fn borrow_parties(parties: &Parties) -> impl Serialize {
     StoredParties {
         all: BorrowedList(parties),
-        names: Cow::Borrowed(parties.known_names()),
+        names: Cow::Borrowed(parties.used_names()),
     }
 }
 

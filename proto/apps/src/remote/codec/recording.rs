@@ -1,9 +1,9 @@
 //! The stored form of a recording.
 //!
-//! A [`Recording`] is stored in two pieces. [`StoredRecording`] is part of the original layout, so
-//! the order and the types of its fields are frozen. The recording of a leg has both pieces in the
-//! JSON extension, so the field names of both are JSON keys. A new field goes into
-//! [`RecordingExtension`].
+//! A [`Recording`] is stored in two pieces. [`StoredRecording`] is part of the state's original
+//! postcard layout, so the order and the types of its fields are frozen. The recording of a leg has
+//! both pieces in the JSON extension, so the field names of both are JSON keys. A new field goes
+//! into [`RecordingExtension`].
 
 use std::borrow::Cow;
 
