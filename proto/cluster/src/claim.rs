@@ -1,8 +1,9 @@
 //! Takeover: how a member becomes the owner of a call whose owner is silent (PROTOCOL.md rules 9,
 //! 10, 13, 14 and 15).
 //!
-//! Any member may safely claim. Only for liveness is claiming left to the successor, the first
-//! listed member that is not silent.
+//! A member is *silent* if its reply to this member is overdue. Any member may safely *claim* the
+//! call, that is, try to become its owner. To avoid competing claims, that is left to the
+//! *successor*: the first replica in the record's list that is not silent.
 //!
 //! A claim resembles the first phase of Paxos. The claimant chooses a ballot above every epoch that
 //! it has seen, and asks all members that may have the call to promise it. Each promise carries
@@ -13,6 +14,10 @@
 //! A *ballot* is an epoch number and its owner's ID, and records *rank* by ballot and then version.
 //! Two kinds of record are created by a claim if no member has them: a named record (`is_name`,
 //! NAMES.md), and a call that an external client asks the cluster to *originate* (rule 30).
+//!
+//! An owner is *fenced* once it has learnt of a higher ballot. In a *handover*, a live owner asks
+//! its successor to claim. A *release mark* is the rank up to which an owner has allowed a replica
+//! to be dropped.
 
 use crate::context::{ClusterContext, ENDED, MemberShard, ReleaseMark};
 use crate::message_queue::{MessageQueue, WAIT_MAX};
@@ -33,15 +38,15 @@ const HANDOVER_WAIT_FACTOR: u32 = 10;
 
 /// Handles this member's claims, with access to the context and the record table.
 #[derive(Debug)]
-pub(super) struct ClaimHandler<'a, H> {
-    pub(super) cx: &'a mut ClusterContext<H>,
-    pub(super) records: &'a mut RecordTable<H>,
+pub(super) struct ClaimHandler<'a, HeldOutput> {
+    pub(super) cx: &'a mut ClusterContext<HeldOutput>,
+    pub(super) records: &'a mut RecordTable<HeldOutput>,
 }
 
-impl<H> ClaimHandler<'_, H> {
-    /// Handles a takeover request from an ingress that finds the owner silent (rule 9). This member
-    /// checks the silence for itself. `is_recovering` means that the call was loaded from the
-    /// store, and is not restored yet.
+impl<HeldOutput> ClaimHandler<'_, HeldOutput> {
+    /// Handles a takeover request from a member that has a message for the call, and finds the
+    /// owner silent (rule 9). This member checks the silence for itself. `is_recovering` means that
+    /// the call was loaded from the store, and is not restored yet.
     pub(super) fn on_take_over(
         &mut self,
         shard: MemberShard,
@@ -71,7 +76,7 @@ impl<H> ClaimHandler<'_, H> {
                     self.start_claim(key, MessageQueue::default(), None, now);
                 } else {
                     // The message that follows will wait for local evidence, so start probing now.
-                    self.cx.probe(owner, key, now);
+                    self.cx.ping_and_watch(owner, key, now);
                 }
                 None
             }
@@ -88,10 +93,11 @@ impl<H> ClaimHandler<'_, H> {
     }
 
     /// Starts a claim if something permits it (rule 36): a message from outside the cluster in
-    /// `queue`, the owner's request for a handover, or this member's right to act on its own. A
-    /// named record needs no permission.
+    /// `queue`, the owner's request for a handover, or `may_claim`, which normally requires the
+    /// majority. A member that is cut off would otherwise take over calls that the others are still
+    /// serving. A named record needs no permission.
     ///
-    /// Otherwise the call is evaluated again later, and `queue` is dropped except for the reports
+    /// Otherwise the call is evaluated again later, and `queue` is dropped except for the signals
     /// that their senders do not repeat.
     pub(super) fn try_claim(
         &mut self,
@@ -169,7 +175,8 @@ impl<H> ClaimHandler<'_, H> {
             owner: self.cx.me(),
         };
 
-        // Rule 22: a member that was declared down may have missed any update.
+        // If this member was declared down after it stored the replica, the call may have moved to
+        // any other members since (rule 22).
         let may_be_stale = self.cx.topology.may_be_stale(replica.at);
         // Unlike a named record, an originated call can be far from its ring position.
         let is_originated = replica.is_placeholder() && !key.is_name();
@@ -178,11 +185,12 @@ impl<H> ClaimHandler<'_, H> {
         let has_promised_higher = entry.promised > replica.record.ballot;
         let ask_all = may_be_stale || is_originated || has_promised_higher;
 
-        // In a handover, the owner's records are stored until it has promised (rule 16).
+        // In a handover, the owner serves the call until it has promised. Promising the new ballot
+        // here already would reject its records and fence it (rule 16).
         if handover_from.is_none() {
             entry.promised = ballot;
         }
-        entry.since = now;
+        entry.changed_at = now;
         let claim = PendingClaim::new(*replica, ballot, ask_all, queue, handover_from, now);
         entry.role = Role::Claiming(Box::new(claim));
 
@@ -308,8 +316,8 @@ impl<H> ClaimHandler<'_, H> {
         }
     }
 
-    /// Becomes the owner. The first record of the new ballot goes to old and new replicas before
-    /// any output (rule 14).
+    /// Becomes the owner. The old and the new replicas must acknowledge the first record of the new
+    /// ballot before the call sends anything (rule 14).
     pub(super) fn activate(&mut self, key: CallId, now: Instant) {
         let Some(entry) = self.records.get_mut(key) else {
             return;
@@ -325,9 +333,10 @@ impl<H> ClaimHandler<'_, H> {
         tracing::debug!(?key, ?ballot, version, "taking over call");
 
         let mut owned = Box::new(OwnedCall::from_claim(won, now));
-        owned.begin(self.cx, now);
+        owned.send_first_record(self.cx, now);
         entry.role = Role::Owned(owned);
-        // The successor of an earlier handover lacks all that follows.
+        // Forget any earlier handover. Its successor does not have the versions that follow, so
+        // yielding to that member again must not count as a handover.
         entry.handed_to = None;
         self.cx.work.add(Work::AdvanceLookup(key));
     }
@@ -345,12 +354,12 @@ impl<H> ClaimHandler<'_, H> {
         let (replica, queue) = claim.abort();
         // A replica of a named record stays until the owner has its state (NAMES.md N5).
         let may_drop = !key.is_name() || replica.is_placeholder();
-        match entry.released.as_deref().copied() {
+        match entry.release_mark.as_deref().copied() {
             // The replica was released during the claim.
             Some(mark) if may_drop && replica.record.rank() <= mark => {
                 let (released_ballot, _) = mark;
                 self.cx.report_superseded(&replica.record, released_ballot);
-                self.records.set_mark(key, mark);
+                self.records.set_release_mark(key, mark);
                 self.cx.timers.revisit(now + T1_X64, key);
             }
             // The claim was to create the record, so only the promise remains, until it expires.
@@ -361,11 +370,12 @@ impl<H> ClaimHandler<'_, H> {
                 let owner = replica.record.ballot.owner;
                 entry.role = Role::Replica(Box::new(replica));
                 if owner.node == self.cx.me().node {
-                    // Rule 12: retry with a higher epoch. No other member claims a call whose owner
-                    // is on this node.
+                    // No other member claims a call whose owner is on this node, so this member
+                    // must retry with a higher epoch (rule 12).
                     self.cx.timers.revisit(now + CLAIM_RETRY_DELAY, key);
                 }
-                // The orphan scan skipped the call while it was being claimed.
+                // The scan for calls whose owner is gone skipped the call while it was being
+                // claimed.
                 self.cx.scan_if_orphaned(owner, now);
             }
         }
@@ -374,8 +384,11 @@ impl<H> ClaimHandler<'_, H> {
         self.cx.work.add(Work::RouteLater { key, queue, ballot });
     }
 
-    /// Drops an obsolete replica but keeps the promises (rule 13). Another member may have a later
-    /// version, so `mark` is adopted only if the call has ended.
+    /// Drops a replica that another member's release `mark` has shown to be obsolete, and keeps the
+    /// promise (rule 13).
+    ///
+    /// That mark is adopted only if the call has ended. Otherwise this member marks just the rank
+    /// of its own replica, because a third member may hold a later version that is still needed.
     fn drop_obsolete(&mut self, key: CallId, mark: ReleaseMark, now: Instant) {
         let entry = self.records.get_mut(key);
         let Some(claim) = entry.and_then(|entry| entry.take_claim(now)) else {
@@ -391,7 +404,7 @@ impl<H> ClaimHandler<'_, H> {
         } else {
             replica.record.rank()
         };
-        self.records.set_mark(key, own_mark);
+        self.records.set_release_mark(key, own_mark);
         self.cx.timers.revisit(now + T1_X64, key);
         self.cx.work.route_all(key, queue);
     }
@@ -399,7 +412,7 @@ impl<H> ClaimHandler<'_, H> {
     /// Removes an entry that has held only a promise or release mark for 64*T1.
     fn drop_expired_entry(&mut self, key: CallId, now: Instant) {
         let is_expired = self.records.get(key).is_some_and(|entry| {
-            matches!(entry.role, Role::None) && now.since(entry.since) >= T1_X64
+            matches!(entry.role, Role::None) && now.since(entry.changed_at) >= T1_X64
         });
         if is_expired {
             self.records.remove(key);
@@ -423,18 +436,20 @@ impl<H> ClaimHandler<'_, H> {
 
         // This node is the former owner. It first gives the next one time to send its record.
         let pause = self.cx.fenced_wait();
-        let until = entry.backoff_until(self.cx).unwrap_or(entry.since + pause);
+        let until = entry
+            .backoff_until(self.cx)
+            .unwrap_or(entry.changed_at + pause);
         if now < until {
             return self.cx.timers.revisit(until, key);
         }
 
         // A responsive successor is only slow, and reclaiming the call would slow it further.
-        let awaits_successor = entry.successor().is_some_and(|successor| {
+        let awaits_successor = entry.handover_successor().is_some_and(|successor| {
             let handover_timeout = self
                 .cx
                 .claim_timeout(successor, key)
                 .max(pause * HANDOVER_WAIT_FACTOR);
-            self.cx.is_present(successor, key) && now < entry.since + handover_timeout
+            self.cx.is_present(successor, key) && now < entry.changed_at + handover_timeout
         });
         if awaits_successor {
             self.cx.timers.revisit(now + pause, key);

@@ -17,7 +17,7 @@ use callring_base::ids::MemberId;
 pub struct LastMembership {
     /// The member that wrote the list.
     pub me: MemberId,
-    /// All members that had a store, including `me`.
+    /// The incarnations of all members that had a store, including `me`.
     pub lives: Vec<MemberId>,
 }
 
@@ -35,12 +35,13 @@ pub enum RecoveryDecision {
     Outlived,
 }
 
+/// Returns whether the member's metadata has arrived, and shows that it has a store.
 fn has_store(info: &&MemberInfo) -> bool {
     info.known && *info.meta.cold_start() != ColdStartState::None
 }
 
 impl LastMembership {
-    /// The members to write to the head for this view.
+    /// Returns the list to write to the head for this view, given that `self` is the previous one.
     ///
     /// A draining member drops no entry, because the others may be stopping with it. A member that
     /// has just started keeps the nodes that are not back yet, in case the power fails again.

@@ -10,6 +10,16 @@
 //! A *stall* is a time in which this process did not run. Its timeouts prove nothing then, so a
 //! long one is followed by a *grace period*, in which the other members get time to respond before
 //! they count as silent (PROTOCOL.md rule 26).
+//!
+//! A member is *silent* if its reply to this member is overdue. It is *isolated* if it receives
+//! nothing although several others owe it a reply. A *witness* is a third member that forwards
+//! frames to a member whose direct link has failed.
+//!
+//! A member *claims* a call to become its owner, under a *ballot*: a higher epoch and its own ID.
+//! The owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
+//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. A *named
+//! record* (`is_name`, NAMES.md), such as a user's registrations, has a key that any member can
+//! compute.
 
 use std::sync::Arc;
 
@@ -51,15 +61,16 @@ fn is_echo(frame: &Frame) -> bool {
     matches!(frame, Frame::Ack(_) | Frame::Pong(_))
 }
 
-/// The ownership protocol for all calls of one shard, as a sans-IO state machine. `H` is the type
-/// of the outputs held at the gate (output commit).
+/// The ownership protocol for all calls of one shard, as a sans-IO state machine. `HeldOutput` is
+/// the type of the outputs, such as SIP messages, that wait until their call's state is replicated
+/// (output commit).
 ///
 /// Pass it views, link events, frames and timeouts. After each input, drain `poll_effect` and read
 /// `next_deadline`.
 #[derive(Debug)]
-pub struct Cluster<H> {
-    pub(super) cx: ClusterContext<H>,
-    pub(super) records: RecordTable<H>,
+pub struct Cluster<HeldOutput> {
+    pub(super) cx: ClusterContext<HeldOutput>,
+    pub(super) records: RecordTable<HeldOutput>,
     pub(super) lookups: Lookups,
     /// Other members' claims that wait for local evidence about the owner.
     pub(super) deferred_claims: DeferredClaims,
@@ -68,11 +79,12 @@ pub struct Cluster<H> {
     pub(super) setup: SetupState,
     maintenance: Maintenance,
     /// The records that were loaded from the store, and are not restored or dropped yet.
-    pub(super) pending: PendingRecords,
+    pub(super) recovering: PendingRecords,
+    /// Whether a call that no member has may still return from a store.
     absent_stores: AbsentStores,
 }
 
-impl<H> Cluster<H> {
+impl<HeldOutput> Cluster<HeldOutput> {
     /// Creates the empty state of one `shard`. `kinds` defines how named records are merged.
     #[must_use]
     pub fn new(
@@ -94,7 +106,7 @@ impl<H> Cluster<H> {
             merges: PendingMerges::default(),
             setup: SetupState::new(hasher),
             maintenance: Maintenance::default(),
-            pending: PendingRecords::default(),
+            recovering: PendingRecords::default(),
             absent_stores: AbsentStores::default(),
         }
     }
@@ -106,47 +118,47 @@ impl<H> Cluster<H> {
 
     // ---- handlers ----
 
-    pub(super) fn owner(&mut self) -> OwnerHandler<'_, H> {
+    pub(super) fn owner(&mut self) -> OwnerHandler<'_, HeldOutput> {
         OwnerHandler {
             cx: &mut self.cx,
             records: &mut self.records,
         }
     }
 
-    pub(super) fn claimant(&mut self) -> ClaimHandler<'_, H> {
+    pub(super) fn claimant(&mut self) -> ClaimHandler<'_, HeldOutput> {
         ClaimHandler {
             cx: &mut self.cx,
             records: &mut self.records,
         }
     }
 
-    pub(super) fn lookups(&mut self) -> LookupHandler<'_, H> {
+    pub(super) fn lookups(&mut self) -> LookupHandler<'_, HeldOutput> {
         LookupHandler {
             cx: &mut self.cx,
             records: &mut self.records,
             lookups: &mut self.lookups,
-            pending: &mut self.pending,
+            recovering: &mut self.recovering,
         }
     }
 
-    pub(super) fn setup(&mut self) -> SetupHandler<'_, H> {
+    pub(super) fn setup(&mut self) -> SetupHandler<'_, HeldOutput> {
         SetupHandler {
             cx: &mut self.cx,
             setup: &mut self.setup,
         }
     }
 
-    fn replicas(&mut self) -> ReplicaHandler<'_, H> {
+    fn replicas(&mut self) -> ReplicaHandler<'_, HeldOutput> {
         ReplicaHandler {
             cx: &mut self.cx,
             records: &mut self.records,
             deferred_claims: &mut self.deferred_claims,
             merges: &mut self.merges,
-            pending: &self.pending,
+            recovering: &self.recovering,
         }
     }
 
-    pub(super) fn maintenance(&mut self) -> MaintenanceHandler<'_, H> {
+    pub(super) fn maintenance(&mut self) -> MaintenanceHandler<'_, HeldOutput> {
         MaintenanceHandler {
             cx: &mut self.cx,
             records: &mut self.records,
@@ -154,11 +166,11 @@ impl<H> Cluster<H> {
         }
     }
 
-    pub(super) fn recovery(&mut self) -> RecoveryHandler<'_, H> {
+    pub(super) fn recovery(&mut self) -> RecoveryHandler<'_, HeldOutput> {
         RecoveryHandler {
             cx: &mut self.cx,
             records: &mut self.records,
-            pending: &mut self.pending,
+            recovering: &mut self.recovering,
         }
     }
 
@@ -173,17 +185,18 @@ impl<H> Cluster<H> {
             self.lookups.clear_not_found();
         }
         if moved {
-            // Do this before a reservation is granted for lack of arbiters.
+            // Give open reservations their new arbiters first. One whose arbiters are all gone
+            // would otherwise be granted without any.
             let me = self.cx.me().node;
-            let is_ours = |key| self.records.belongs_to_node(key, me);
+            let belongs_to_this_node = |key| self.records.belongs_to_node(key, me);
             SetupHandler {
                 cx: &mut self.cx,
                 setup: &mut self.setup,
             }
-            .on_ring_change(is_ours, now);
+            .on_ring_change(belongs_to_this_node, now);
         }
 
-        if self.records.unstored.is_some() {
+        if self.records.store_tracker.is_some() {
             let gone_nodes = gone.iter().map(|member| member.node);
             self.absent_stores.on_view(self.cx.view(), gone_nodes, now);
         }
@@ -216,11 +229,15 @@ impl<H> Cluster<H> {
     /// Continues as the new incarnation `me`, because this member was declared Down while it was
     /// running, and claims its calls again. It keeps all records (rules 15 and 22).
     pub fn on_renamed(&mut self, me: MemberId, now: Instant) {
-        let is_ours = |role: &Role<H>| matches!(role, Role::Owned(_) | Role::Claiming(_));
-        let owned = self.records.keys_where(|_, entry| is_ours(&entry.role));
+        let is_owned_or_claimed =
+            |role: &Role<HeldOutput>| matches!(role, Role::Owned(_) | Role::Claiming(_));
+        let owned = self
+            .records
+            .keys_where(|_, entry| is_owned_or_claimed(&entry.role));
 
         self.cx.topology.rejoin_as(me, now);
-        // Its links must reconnect (rule 26).
+        // The links of the new incarnation must reconnect before any member can count as silent
+        // (rule 26).
         self.start_grace_period(GracePeriod::after_stall(RECONNECT_TIME, now), now);
 
         for key in owned {
@@ -228,7 +245,7 @@ impl<H> Cluster<H> {
                 continue;
             };
 
-            let is_new = |owned: &OwnedCall<H>| owned.is_early() || owned.is_tentative();
+            let is_new = |owned: &OwnedCall<HeldOutput>| owned.is_early() || owned.is_tentative();
             if self.records.owned(key).is_some_and(is_new) || self.setup.is_undecided(key) {
                 // Nothing depends on its record yet, so it simply moves to the new incarnation.
                 if let Some(entry) = self.records.get_mut(key) {
@@ -321,7 +338,8 @@ impl<H> Cluster<H> {
             self.handle_frame(shard, session, frame, now);
         }
 
-        // A member that has stepped aside returns at once, without waiting for the next check.
+        // If this member has stopped serving SIP because it was cut off, the echo may let it resume
+        // at once, without waiting for the next check.
         if is_echo && self.cx.readiness.on_echo(from) && self.cx.readiness.is_aside() {
             self.cx.complete_round(now);
         }
@@ -372,7 +390,7 @@ impl<H> Cluster<H> {
         let from = shard.member;
         match frame {
             Frame::Batch(batch) => {
-                let pending = self.pending.calls_in(&batch);
+                let pending = self.recovering.calls_in(&batch);
                 self.replicas().on_batch(shard, session, batch, now);
                 for key in pending {
                     self.recovery().on_replicated(key, now);
@@ -405,7 +423,7 @@ impl<H> Cluster<H> {
                 self.lookups().on_located(from, located, now);
             }
             Frame::TakeOver(take_over) => {
-                let is_recovering = self.pending.parks(take_over.key);
+                let is_recovering = self.recovering.holds_messages_for(take_over.key);
                 self.claimant()
                     .on_take_over(shard, &take_over, is_recovering, now);
             }
@@ -457,17 +475,19 @@ impl<H> Cluster<H> {
 
     /// Handles a frame of call setup (SIP.md S3).
     fn on_setup_frame(&mut self, from: MemberShard, frame: Frame, now: Instant) {
-        // Adoption uses the same queries about silence as call setup.
+        // Maintenance sends the same queries about silent members, to decide when to take their
+        // calls over.
         if let Frame::Vouched(reply) = frame {
-            self.maintenance().on_witness_reply(from.member, reply, now);
+            self.maintenance().on_silence_reply(from.member, reply, now);
         }
 
-        // S3.9: a call whose first record is overdue gives way to another call of its INVITE.
+        // If a call's first record is overdue, another member may have started the call again. An
+        // arbiter's objection then makes this call give way (S3.9).
         if let Frame::Verdicts(verdicts) = &frame {
             for verdict in &verdicts.verdicts {
                 let owned = self.records.owned(verdict.key);
                 if verdict.judgement != ReservationResult::First
-                    && owned.is_some_and(|owned| owned.is_overdue(&self.cx, now))
+                    && owned.is_some_and(|owned| owned.is_first_record_overdue(&self.cx, now))
                 {
                     self.setup.mark_tentative(verdict.key);
                 }
@@ -588,7 +608,7 @@ impl<H> Cluster<H> {
             ClusterTimer::Readiness => {
                 let has_stepped_aside = self.cx.check_readiness(now);
                 if has_stepped_aside {
-                    self.drop_held(|_, message| is_sip(message), now);
+                    self.drop_waiting_messages(|_, message| is_sip(message), now);
                 }
             }
             ClusterTimer::HandOver => self.maintenance().hand_over_some(now),
@@ -603,7 +623,7 @@ impl<H> Cluster<H> {
             ClusterTimer::Queries => self.lookups().send_batched(now),
             ClusterTimer::Expire => self.maintenance().expire_some(now),
             ClusterTimer::Recovery => self.recovery().recover_some(now),
-            ClusterTimer::Suspicions => self.maintenance().query_witnesses(now),
+            ClusterTimer::Suspicions => self.maintenance().send_silence_queries(now),
             ClusterTimer::WithheldAcks => self.cx.ping_withholding(now),
             ClusterTimer::Waiters => {
                 let woken = self.cx.waiters.next_batch();
@@ -617,12 +637,12 @@ impl<H> Cluster<H> {
 
     fn resend_reservations(&mut self, to: MemberShard, now: Instant) {
         let me = self.cx.me().node;
-        let is_ours = |key| self.records.belongs_to_node(key, me);
+        let belongs_to_this_node = |key| self.records.belongs_to_node(key, me);
         SetupHandler {
             cx: &mut self.cx,
             setup: &mut self.setup,
         }
-        .resend_reservations(to, is_ours, now);
+        .resend_reservations(to, belongs_to_this_node, now);
     }
 
     fn tick_setup(&mut self, now: Instant) {
@@ -634,13 +654,13 @@ impl<H> Cluster<H> {
         .tick(is_early, now);
     }
 
-    /// Purges a tombstone if it is due (rule 20).
+    /// Removes the record of an ended call if that is due (rule 20).
     fn purge(&mut self, key: CallId, now: Instant) {
         if let Some(owned) = self.records.owned_mut(key)
             && let Some(mark) = owned.purge(&mut self.cx, now)
         {
             self.records.remove(key);
-            self.records.set_mark(key, mark);
+            self.records.set_release_mark(key, mark);
         }
     }
 
@@ -652,7 +672,7 @@ impl<H> Cluster<H> {
 
     /// Returns the next effect. Replication batches are formed here, from all changes since the
     /// last drain.
-    pub fn poll_effect(&mut self, now: Instant) -> Option<Effect<H>> {
+    pub fn poll_effect(&mut self, now: Instant) -> Option<Effect<HeldOutput>> {
         if self.cx.detector.has_time_passed(now) {
             // The process may have stalled in the middle of an iteration, holding old inputs.
             self.detect_stall(now);
@@ -663,7 +683,10 @@ impl<H> Cluster<H> {
             self.setup().flush();
             let record_for = |key, member| {
                 let owned = self.records.owned(key)?;
-                owned.record().lists(member).then(|| owned.aged(now))
+                owned
+                    .record()
+                    .lists(member)
+                    .then(|| owned.record_with_age(now))
             };
             self.cx.links().flush(record_for, now);
         }
@@ -707,14 +730,14 @@ impl<H> Cluster<H> {
             // The senders of the queued messages have timed out. A REGISTER that is served so late
             // could undo a newer one, because its old CSeq would count as a restart of the UA
             // (NAMES.md N13).
-            self.drop_held(|key, message| key.is_name() || is_sip(message), now);
+            self.drop_waiting_messages(|key, message| key.is_name() || is_sip(message), now);
         }
     }
 
     /// Aborts all claims, and drops the matching messages that wait for an owner. Another member
     /// may serve their retransmissions (rules 26 and 39).
-    fn drop_held(&mut self, matches: fn(CallId, &RelayPayload) -> bool, now: Instant) {
-        let has_queue = |role: &Role<H>| match role {
+    fn drop_waiting_messages(&mut self, matches: fn(CallId, &RelayPayload) -> bool, now: Instant) {
+        let has_queue = |role: &Role<HeldOutput>| match role {
             Role::Claiming(_) => true,
             Role::Owned(owned) => !owned.is_running(),
             Role::Replica(_) | Role::None => false,
@@ -731,7 +754,7 @@ impl<H> Cluster<H> {
 
         // This moves the messages of those claims to the lookups.
         self.run_pending(now);
-        self.cx.stats.dropped += self.lookups.drop_all(matches);
+        self.cx.stats.dropped += self.lookups.drop_messages_of_all_keys(matches);
     }
 
     /// Handles a shard that has become silent, or to which no indirect path was found.
@@ -756,8 +779,8 @@ impl<H> Cluster<H> {
         while let Some(work) = self.cx.work.next() {
             match work {
                 Work::Advance(key) => self.advance(key, now),
-                Work::Repair => self.maintenance().start_repair_scan(now),
-                Work::RecordStored(key) => {
+                Work::StartRepairScan => self.maintenance().start_repair_scan(now),
+                Work::AdvanceIfAwaited(key) => {
                     if self.lookups.has(key) || self.deferred_claims.has(key) {
                         self.advance(key, now);
                     }
@@ -780,11 +803,12 @@ impl<H> Cluster<H> {
                     self.lookups().route_later(key, queue, ballot, now);
                 }
                 Work::RelayVia(key, via) => self.lookups().relay_via(key, via, now),
-                // The record was loaded from the store during the lookup.
-                Work::NotFound(key, routed) if self.is_stored_only(key) => {
+                // The record was loaded from the store during the lookup, so the message is routed
+                // again.
+                Work::ReportNotFound(key, routed) if self.is_stored_only(key) => {
                     self.cx.work.route_all(key, vec![routed]);
                 }
-                Work::NotFound(key, routed) => {
+                Work::ReportNotFound(key, routed) => {
                     let may_return = self.absent_stores.may_hold_calls(
                         self.cx.view(),
                         self.cx.policy.copies,
@@ -800,15 +824,15 @@ impl<H> Cluster<H> {
                 Work::RequestMerge(key, to) => self.replicas().request_merge(key, to, now),
                 Work::InheritReservation(key) => self.setup().inherit_reservation(key, now),
                 Work::ArbitrateAgain(key, since) => self.setup().arbitrate_again(key, since, now),
-                Work::Granted(key) => self.owner().on_granted(key, now),
-                Work::Yielded(key) => self.setup().stop_arbitration(key),
+                Work::ResumeFirstCommit(key) => self.owner().on_granted(key, now),
+                Work::StopArbitration(key) => self.setup().stop_arbitration(key),
             }
         }
     }
 
     /// Returns whether the call is known here only from a stored record that is not restored yet.
     fn is_stored_only(&self, key: CallId) -> bool {
-        self.pending.parks(key) && !self.records.has_role(key)
+        self.recovering.holds_messages_for(key) && !self.records.has_role(key)
     }
 
     /// Re-evaluates everything about `key` that may be waiting for another member.
@@ -816,8 +840,9 @@ impl<H> Cluster<H> {
         match self.records.role_mut(key) {
             Some(Role::Owned(owned)) => {
                 owned.advance(&mut self.cx, now);
-                // The claimant whose claim was rejected accepts no more records of this ballot, so
-                // this member claims its own call again, above that claim.
+                // A member whose claim this owner has rejected accepts no more records of the
+                // current ballot. This member therefore claims its own call again, above the
+                // rejected ballot.
                 if let Some(ballot) = owned.ballot_to_supersede(now) {
                     if !key.is_name() && !self.cx.may_act(key, now) {
                         return self.cx.retry_initiative(key, now);
@@ -832,7 +857,8 @@ impl<H> Cluster<H> {
         }
 
         self.replicas().advance_deferred_claims(key, now);
-        // A former owner with a pending merge request claims only if that finds no owner.
+        // A former owner of a named record that is still sending its state to the new owner does
+        // not claim the record back. It claims only if those merge requests find no owner.
         if !self.merges.has(key) {
             self.claimant().advance_orphan(key, now);
         }

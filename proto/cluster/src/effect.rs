@@ -3,6 +3,11 @@
 //! The variant names are part of the released API. Where one is not the usual term, its comment
 //! begins with that term. An *output* is an externally visible action of a call, which the *gate*
 //! holds until the state behind it is replicated.
+//!
+//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
+//! owner, and the owner's ID. A member is *silent* if its reply to this member is overdue. The
+//! owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
+//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE.
 
 use bytes::Bytes;
 
@@ -13,10 +18,10 @@ use callring_base::flow::Flow;
 use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 
-/// An action for the shard to perform. `H` is an output held at the gate, opaque to the cluster
-/// layer.
+/// An action for the shard to perform. `HeldOutput` is the type of the outputs held at the gate,
+/// and is opaque to the cluster layer.
 #[derive(Debug)]
-pub enum Effect<H> {
+pub enum Effect<HeldOutput> {
     /// Send a frame to a member.
     Frame {
         /// The destination member.
@@ -31,7 +36,7 @@ pub enum Effect<H> {
         /// The call.
         key: CallId,
         /// The output.
-        output: H,
+        output: HeldOutput,
         /// How long it was held.
         held: Duration,
     },
@@ -40,7 +45,7 @@ pub enum Effect<H> {
         /// The call.
         key: CallId,
         /// The output.
-        output: H,
+        output: HeldOutput,
     },
     /// Deliver a message to an active call that this member owns.
     Deliver {
@@ -55,16 +60,17 @@ pub enum Effect<H> {
         key: CallId,
         /// The record, with its current age. Local CSeq numbers start above `cseq_floor` (rule 23).
         record: Box<Record>,
-        /// The highest CSeq lease of the record that was taken over.
+        /// The highest local CSeq number that earlier owners may have used.
         cseq_floor: u32,
-        /// When the first message for the orphaned call arrived, if any did.
+        /// When the first message arrived that has waited for this takeover, if any did.
         asked: Option<Instant>,
         /// The previous owner, if it was silent. [`MemberId::DARK`] means that the call was
         /// restored from a store, and that its endpoints went unserved for a while (rule 31).
         taken_from: Option<MemberId>,
     },
-    /// This member no longer owns the record: it has lost it to another, or has purged it. Discard
-    /// all its state at once (rule 8).
+    /// This member no longer owns the record: it has lost it to another member, or has removed it
+    /// because the call has ended or the record has expired. Discard all its state at once (rule
+    /// 8).
     Yielded {
         /// The call.
         key: CallId,
@@ -98,7 +104,8 @@ pub enum Effect<H> {
     Egress(Egress),
     /// The result of a signal sent from this member.
     SignalAnswer(SignalAnswer),
-    /// Record merged: a named record owned here has gained state from another member (NAMES.md N4).
+    /// Record merged: a named record owned here, such as a user's registrations, has gained state
+    /// from another member (NAMES.md N4).
     Grown {
         /// The named record.
         key: CallId,

@@ -18,7 +18,7 @@ use crate::api::Gauges;
 use crate::dispatch::Cluster;
 use crate::sabotage::{Break, Sabotage};
 
-impl<H> Cluster<H> {
+impl<HeldOutput> Cluster<HeldOutput> {
     /// Age of a replica's state in seconds, or 0 if this member has no replica of the call.
     #[doc(hidden)]
     #[deprecated(note = "use `state_age_ms`")]

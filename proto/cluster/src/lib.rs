@@ -2,11 +2,18 @@
 //! machines.
 //!
 //! It knows nothing of SIP. Listener addresses are opaque strings here, and call states are opaque
-//! bytes. Rule numbers refer to PROTOCOL.md.
+//! bytes. Rule numbers refer to PROTOCOL.md, numbers such as S3.1 to SIP.md, and numbers such as N2
+//! to NAMES.md.
 //!
-//! Each shard has one [`Cluster`], which owns a set of tables. Each part of the protocol has a
-//! handler that borrows only the tables that it may use. Handlers do not call back into each other:
-//! they queue work, which the dispatcher runs before the next input.
+//! One member *owns* each call, and replicates its *record* to a few others. The call's outputs,
+//! such as SIP messages, are held until the replicas have acknowledged the state behind them. If
+//! the owner fails, a replica *claims* the call and collects *promises* from the others, as in the
+//! first phase of Paxos. A *named record*, such as a user's registrations, is owned and replicated
+//! in the same way, but its competing states are merged.
+//!
+//! Each *shard*, or worker thread, has one [`Cluster`], which owns a set of tables. Each part of
+//! the protocol has a handler that borrows only the tables that it may use. Handlers do not call
+//! back into each other: they queue work, which the dispatcher runs before the next input.
 //!
 //! | module | responsibility | rules |
 //! |---|---|---|
@@ -15,13 +22,13 @@
 //! | `ownership` | acks and fencing | 5, 8 |
 //! | `replica` | replicas and promises | 4, 11, 18 |
 //! | `lookups` | routing to a call's owner | 9 |
-//! | `setup` | reservation of initial INVITEs | 27, SIP.md S3 |
+//! | `setup` | which member answers an initial INVITE | 27, SIP.md S3 |
 //! | `maintenance` | handover, repair, anti-entropy | 16, 17, 19, 21 |
-//! | `recovery`, `cold_start` | stores | 31 |
+//! | `recovery`, `cold_start` | restoring records from persistent storage | 31 |
 //! | `records` | the record table, and this member's role for each call | 4, 8, 13 |
-//! | `owner` | an owned call and its gate (output commit) | 5 to 8, 14, 17, 20, 23 |
+//! | `owner` | an owned call and its held outputs (output commit) | 5 to 8, 14, 17, 20, 23 |
 //! | `lineage` | what a record descends from | 20, 22 |
-//! | `context` | view, links, failure detection, releases, timers | 1, 18, 26, 36 |
+//! | `context` | view, links, failure detection, the majority, timers | 1, 18, 26, 36 |
 //! | `membership`, `view`, `ring` | SWIM and the hash ring | 1, 3, 37 |
 
 mod api;

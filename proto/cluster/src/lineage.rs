@@ -1,6 +1,10 @@
 //! The lineage of a call's record: the ballots that it descends from, its last step that an
 //! endpoint caused, and the absent members that may have the call (PROTOCOL.md rules 20 and 22).
 //!
+//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
+//! owner, and the owner's ID. A *step* is one version of the record under one ballot, and a
+//! record's *rank* is its ballot and version.
+//!
 //! When two owners of one call meet after a partition, their versions alone do not show whether one
 //! state includes the other. The lineage works like a version vector for this: it has the last
 //! version that the record contains of each earlier ballot.
@@ -65,7 +69,7 @@ pub(crate) struct Lineage {
     history: SmallVec<[Step; 1]>,
     /// The last step that followed a message from an endpoint or an operator.
     pub(crate) served: Step,
-    /// Former holders of the record that are out of contact and may be running.
+    /// Former owners and replicas that are out of contact, and may be running the call.
     pub(crate) absent: SmallVec<[MemberId; 1]>,
     /// The number of the call's CDRs that were delivered from states that were then discarded.
     pub(crate) revision: u32,
@@ -82,7 +86,7 @@ impl Lineage {
         }
     }
 
-    /// Reads the lineage of a record. If it has none, every step counts as served.
+    /// Reads the lineage of a record. If it has none, every step counts as caused by an endpoint.
     pub(crate) fn of(record: &Record) -> Self {
         match record.extensions().and_then(|fields| fields.get(TAG)) {
             Ok(Some(lineage)) => lineage,
@@ -127,8 +131,9 @@ impl Lineage {
         }
     }
 
-    /// Notes that the record has been reconciled with one of rank `rank` and lineage `other`. Room
-    /// is made before `rank` is added, so that its ballot is never the one that is dropped.
+    /// Notes that the record has been reconciled with another record, which has this `rank` and the
+    /// lineage `other`. Room is made before `rank` is added, so that its ballot is never the one
+    /// that is dropped.
     pub(crate) fn merge(&mut self, other: &Self, rank: (Ballot, Version)) {
         for step in &other.history {
             self.add(*step);

@@ -1,9 +1,9 @@
 //! Cluster membership by SWIM (Das, Gupta, Motivala 2002), implemented with foca.
 //!
 //! The *fabric* is the set of links between the nodes. Membership knows nothing of calls or
-//! records, and only passes members' metadata on. Its verdict is `Down`, which is final for an
-//! incarnation if a majority responds; see `verdict`. *Silence*, which moves calls at once, is
-//! detected separately on the fabric.
+//! records, and only passes members' metadata on. It declares a member `Down`, which is final for
+//! that incarnation if this node reaches a majority; see `verdict`. Each shard also has a much
+//! faster failure detector of its own, which does not depend on this module.
 //!
 //! ```text
 //!  Alive --no reply---> Suspect --suspicion over, fabric silent too--> Down
@@ -76,7 +76,7 @@ pub struct MembershipCounts {
     pub disbelieved: u64,
     /// Names rejected because another name has the same ID.
     pub collisions: u64,
-    /// Times that Down was postponed because the member was responding on the fabric.
+    /// Times that Down was postponed, for example because the member was responding on the fabric.
     pub put_off: u64,
     /// Times that this node had to take a new incarnation number.
     pub renamed: u64,
@@ -102,11 +102,11 @@ pub struct Membership {
     roster: Roster,
     /// foca's members, in its order, as last compared with the roster. Most datagrams change
     /// nothing. Cleared when the roster changes in another way.
-    compared: Vec<Member<Identity>>,
+    last_compared: Vec<Member<Identity>>,
     seeds: Vec<SocketAddr>,
     /// The highest incarnation number accepted from gossip; see [`Membership::set_ceiling`].
     ceiling: u32,
-    /// The incarnation in which each node last responded over its own link, and when.
+    /// The incarnation in which each node last responded on its link to this node, and when.
     linked: BTreeMap<NodeId, (Incarnation, Instant)>,
     /// This node has left, and ignores all input.
     has_left: bool,
@@ -138,7 +138,7 @@ impl Membership {
             foca: Foca::new(me, config.to_foca(SWIM_BYTES_MAX), rng, codec),
             config,
             roster,
-            compared: Vec::new(),
+            last_compared: Vec::new(),
             seeds: Vec::new(),
             ceiling: u32::MAX / 2,
             linked: BTreeMap::new(),
@@ -169,7 +169,7 @@ impl Membership {
         self.seeds = seeds.to_vec();
         if !self.has_left {
             self.contact_seeds();
-            self.reconcile(now);
+            self.sync_from_foca(now);
         }
     }
 
@@ -188,16 +188,16 @@ impl Membership {
 
         self.roster.note_contact(now);
         self.counts.refused += u64::from(!accepted);
-        self.reconcile(now);
+        self.sync_from_foca(now);
         if accepted {
-            self.on_contact(from, now);
+            self.revoke_if_marked_down(from, now);
             self.renew_suspicion(from, now);
         }
     }
 
     /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.grant_missed_time(now);
+        self.extend_suspicions_after_stall(now);
 
         // Take the alarms up to and including `now`.
         let later = self.alarms.split_off(&(now + Duration::from_nanos(1), 0));
@@ -219,7 +219,7 @@ impl Membership {
             self.on_timer(timer, now);
         }
 
-        self.reconcile(now);
+        self.sync_from_foca(now);
     }
 
     /// Returns when [`Membership::handle_timeout`] must next be called.
@@ -273,7 +273,7 @@ impl Membership {
         if let Ok(true) = self.roster.observe(&identity, MemberState::Down, now) {
             self.publish();
         }
-        self.finalise(identity);
+        self.finalise_down(identity);
         true
     }
 
@@ -287,7 +287,7 @@ impl Membership {
     /// Notes a frame from `node` on the fabric, which postpones declaring it Down.
     pub fn set_heard(&mut self, node: NodeId, at: Instant) {
         self.roster.set_received(node, at);
-        self.on_contact(node, at);
+        self.revoke_if_marked_down(node, at);
     }
 
     /// Returns the highest incarnation number known for `name`, or 0. A joining node requests it to
@@ -328,7 +328,8 @@ impl Membership {
             ..
         } = &timer
         {
-            // foca 2.0 makes a member take a new identity even if it has refuted the suspicion.
+            // Drop the timer if the member has refuted this suspicion. foca 2.0 would make it take
+            // a new identity regardless.
             let suspect = Member::new(member_id.clone(), *incarnation, State::Suspect);
             if !self.foca.iter_members().any(|member| *member == suspect) {
                 return;
@@ -338,7 +339,8 @@ impl Membership {
                 self.counts.put_off += 1;
                 return self.postpone_down(timer, now);
             }
-            // Rule 37: without a majority the verdict stays local, and foca keeps the suspect.
+            // Without a majority, this node may be the one that is cut off. The member is then Down
+            // only in this view, and foca keeps it as a suspect (PROTOCOL.md rule 37).
             if !self.has_majority(now) {
                 self.mark_down(member_id, now);
                 return self.postpone_down(timer, now);
@@ -349,8 +351,8 @@ impl Membership {
         self.note_fault(result);
     }
 
-    /// Returns whether the suspect has responded on the fabric recently, or this node seems
-    /// isolated.
+    /// Returns whether the suspect has responded on the fabric recently, or this node seems to be
+    /// the one that is cut off.
     fn may_be_alive(&self, suspect: &Identity, now: Instant) -> bool {
         let window = self.config.contact_window();
         let received = self.roster.received(suspect.member().node);
@@ -367,7 +369,7 @@ impl Membership {
     }
 
     /// Extends suspicion timers after a local stall, during which refutations were missed.
-    fn grant_missed_time(&mut self, now: Instant) {
+    fn extend_suspicions_after_stall(&mut self, now: Instant) {
         let due = self.next_deadline().unwrap_or(now);
         if now.since(due) < self.config.probe_rtt {
             return;
@@ -441,10 +443,10 @@ impl Membership {
 
     /// Removes the nodes that have long been gone, from both the roster and foca.
     fn forget(&mut self, now: Instant) {
-        self.compared.clear();
+        self.last_compared.clear();
         for gone in self.roster.forget(now) {
             self.linked.remove(&gone.member().node);
-            self.finalise(gone.clone());
+            self.finalise_down(gone.clone());
             let result = self
                 .foca
                 .handle_timer(Timer::RemoveDown(gone), &mut self.outbox);
@@ -454,7 +456,7 @@ impl Membership {
 
     /// Copies foca's changes into the roster, the alarms and the effects. It compares all members,
     /// because foca's notifications omit suspicion and do not always cover a change of identity.
-    fn reconcile(&mut self, now: Instant) {
+    fn sync_from_foca(&mut self, now: Instant) {
         if self.has_left {
             return;
         }
@@ -464,10 +466,10 @@ impl Membership {
         let mut has_returned = false;
         for (index, member) in self.foca.iter_membership_state().enumerate() {
             // Skip the members that have not changed since the last comparison.
-            match self.compared.get_mut(index) {
+            match self.last_compared.get_mut(index) {
                 Some(compared) if compared == member => continue,
                 Some(compared) => compared.clone_from(member),
-                None => self.compared.push(member.clone()),
+                None => self.last_compared.push(member.clone()),
             }
 
             if member.id().name == self.foca.identity().name {
@@ -548,7 +550,7 @@ impl Membership {
         self.effects
             .push_back(MembershipEffect::Renamed(me.member()));
 
-        self.compared.clear();
+        self.last_compared.clear();
         self.revoke_verdicts(now);
         self.roster.set_me(me, MemberState::Alive, now);
         true

@@ -1,8 +1,9 @@
 //! Messages on their way to a call's owner, and the queue in which they wait for it.
 //!
-//! A message is either SIP or a *signal*. Signals are opaque here except for the prefix of their
-//! body, and the request ID `ask`, which is 0 if no reply is expected. A *report* is a signal in
-//! which a member sends the owner a record that it has discarded (PROTOCOL.md rules 22 and 29).
+//! A message is either SIP or a *signal*. A signal is any other input for a call, for example from
+//! an operator. Signals are opaque here except for the prefix of their body, and the request ID
+//! `ask`, which is 0 if no reply is expected. A *report* is a signal in which a member sends the
+//! owner a record that it has discarded (PROTOCOL.md rules 22 and 29).
 
 use bytes::Bytes;
 
@@ -54,7 +55,8 @@ impl RoutedMessage {
         matches!(&self.message, RelayPayload::Sip { flow, .. } if !flow.is_stream())
     }
 
-    /// Returns whether it and `other` are copies of one report, which differ in the record's age.
+    /// Returns whether this message and `other` are copies of one report. Copies are not equal,
+    /// because the age of the record in them differs.
     pub(super) fn is_same_report(&self, other: &RelayPayload) -> bool {
         report_id(other).is_some_and(|id| report_id(&self.message) == Some(id))
     }
@@ -96,8 +98,9 @@ fn report_id(message: &RelayPayload) -> Option<ReportId> {
     }
 }
 
-/// Returns whether a message is a named record's response to a call: a user's bindings, or the
-/// result of an operation on a shared record. The call's next owner asks for it again.
+/// Returns whether a message is the response to a call's query of a named record (NAMES.md): a
+/// user's bindings, or the result of an operation on a record that applications share. If the
+/// response is lost, the call's next owner repeats the query.
 pub(super) fn is_record_response(message: &RelayPayload) -> bool {
     // The start of the JSON object in which a user's record returns its bindings.
     const BINDINGS: &[u8] = br#"{"phones":""#;
@@ -112,17 +115,21 @@ pub(super) struct MessageQueue(Vec<RoutedMessage>);
 impl MessageQueue {
     /// Queues a message unless it is a duplicate. Returns `false` if the queue is full.
     pub(super) fn push(&mut self, routed: RoutedMessage) -> bool {
-        if self.0.iter().any(|known| known.message == routed.message) {
+        if self
+            .0
+            .iter()
+            .any(|existing| existing.message == routed.message)
+        {
             return true;
         }
 
         // The copies of a repeated report would fill the queue.
-        if let Some(known) = self
+        if let Some(existing) = self
             .0
             .iter_mut()
-            .find(|known| known.is_same_report(&routed.message))
+            .find(|existing| existing.is_same_report(&routed.message))
         {
-            *known = routed;
+            *existing = routed;
             return true;
         }
 
@@ -167,8 +174,9 @@ impl MessageQueue {
         self.0.iter()
     }
 
-    /// Returns whether any message comes from outside the cluster, and so permits a claim (rule
-    /// 36). Reports, responses of named records and an arbiter's empty takeover trigger do not.
+    /// Returns whether any message comes from outside the cluster, and so permits a takeover even
+    /// without the majority (rule 36). Reports and responses of named records arise inside the
+    /// cluster. So does an empty SIP message, which only serves to trigger a lookup.
     pub(super) fn has_external(&self) -> bool {
         self.0.iter().any(|routed| match &routed.message {
             RelayPayload::Sip { bytes, .. } => !bytes.is_empty(),
@@ -182,7 +190,8 @@ impl MessageQueue {
         self.0.is_empty()
     }
 
-    /// Returns the payload of the first originate request (rule 30).
+    /// Returns the payload of the first request of an external client to originate this call (rule
+    /// 30).
     pub(super) fn originate_payload(&self) -> Option<&Bytes> {
         self.0.iter().find_map(|routed| routed.message.order())
     }

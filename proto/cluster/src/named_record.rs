@@ -2,8 +2,8 @@
 //! (NAMES.md).
 //!
 //! Two members may create one at the same time, and a partition leaves two owners that have both
-//! confirmed changes to UAs. Where a call keeps the higher of two states, a named record therefore
-//! merges them. States are opaque here; the record's kind defines the merge.
+//! confirmed changes to UAs. Competing states of a named record are therefore merged, whereas a
+//! call keeps only one of them. States are opaque here; the record's kind defines the merge.
 
 use std::fmt;
 use std::hash::Hasher as _;
@@ -28,14 +28,18 @@ pub struct AgedState<'a> {
 }
 
 /// Defines how each kind of named record is merged and when it expires (NAMES.md N3). All methods
-/// must be pure.
+/// must be pure. Their parameter `kind` is the number of the record's kind, which is part of its
+/// key.
 pub trait NamedRecordMerge: fmt::Debug + Send + Sync {
-    /// Merges two states into one of age zero. Must be commutative, associative and idempotent.
-    fn join(&self, kind: u8, one: AgedState<'_>, other: AgedState<'_>) -> Bytes;
-    /// Returns whether `one` contains all of `other`.
-    fn has_all(&self, kind: u8, one: AgedState<'_>, other: AgedState<'_>) -> bool;
-    /// Returns the state, at age zero, with which a successor continues. The previous owner may
-    /// have extended an expiry since it was written.
+    /// Merges two states of a record of this `kind` into one state of age zero. Must be
+    /// commutative, associative and idempotent.
+    fn join(&self, kind: u8, left: AgedState<'_>, right: AgedState<'_>) -> Bytes;
+    /// Returns whether `container` already has everything in `candidate`, so that the two need not
+    /// be merged.
+    fn has_all(&self, kind: u8, container: AgedState<'_>, candidate: AgedState<'_>) -> bool;
+    /// Returns the state, at age zero, with which a new owner continues after it has taken the
+    /// record over from an unresponsive one. That owner may have extended an expiry without
+    /// replicating it.
     fn inherit(&self, kind: u8, state: AgedState<'_>) -> Bytes;
     /// Returns how many milliseconds after it was written the state expires.
     fn lasts_ms(&self, kind: u8, state: &[u8]) -> u32;
@@ -62,19 +66,24 @@ impl<'a> From<&'a MergeRequest> for AgedState<'a> {
 pub(crate) struct RecordKinds(pub(crate) &'static dyn NamedRecordMerge);
 
 impl RecordKinds {
-    /// Returns whether `one` contains all of `other`.
-    pub(crate) fn has_all(self, key: CallId, one: AgedState<'_>, other: AgedState<'_>) -> bool {
-        other.state.is_empty()
-            || one.state == other.state
-            || (!one.state.is_empty() && self.0.has_all(kind(key), one, other))
+    /// Returns whether `container` already has everything in `candidate`.
+    pub(crate) fn has_all(
+        self,
+        key: CallId,
+        container: AgedState<'_>,
+        candidate: AgedState<'_>,
+    ) -> bool {
+        candidate.state.is_empty()
+            || container.state == candidate.state
+            || (!container.state.is_empty() && self.0.has_all(kind(key), container, candidate))
     }
 
     /// Merges two states.
-    pub(crate) fn merge(self, key: CallId, one: AgedState<'_>, other: AgedState<'_>) -> Bytes {
-        self.0.join(kind(key), one, other)
+    pub(crate) fn merge(self, key: CallId, left: AgedState<'_>, right: AgedState<'_>) -> Bytes {
+        self.0.join(kind(key), left, right)
     }
 
-    /// Returns the state with which a successor continues.
+    /// Returns the state with which a new owner continues; see [`NamedRecordMerge::inherit`].
     pub(crate) fn inherit(self, key: CallId, aged: AgedState<'_>) -> Bytes {
         self.0.inherit(kind(key), aged)
     }

@@ -1,10 +1,16 @@
-//! Handles acks for owned calls, and ends ownership on fencing or expiry.
+//! Handles acks for owned calls, and ends their ownership.
 //!
-//! On any proof of a higher ballot, the owner becomes a replica in one step (PROTOCOL.md rule 8).
+//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
+//! owner, and the owner's ID. On any proof of a higher ballot, the owner becomes a replica in one
+//! step (PROTOCOL.md rule 8).
 //!
 //! That is called *fencing*: a replica that has promised a higher ballot rejects the owner's
 //! records, and the owner then drops its held outputs and keeps only the record. If no record of
 //! the higher ballot follows, the former owner claims the call again (rule 15).
+//!
+//! A new call is *tentative* until its first record is committed. It can still lose its INVITE to
+//! another member's call then, and is withdrawn (SIP.md S3.9). A *named record* (`is_name`,
+//! NAMES.md), such as a user's registrations, is removed when its state expires.
 
 use crate::context::{ClusterContext, MemberShard};
 use crate::effect::Effect;
@@ -19,12 +25,12 @@ use callring_base::time::Instant;
 
 /// Handles owned calls, with access to the context and the record table.
 #[derive(Debug)]
-pub(crate) struct OwnerHandler<'a, H> {
-    pub(crate) cx: &'a mut ClusterContext<H>,
-    pub(crate) records: &'a mut RecordTable<H>,
+pub(crate) struct OwnerHandler<'a, HeldOutput> {
+    pub(crate) cx: &'a mut ClusterContext<HeldOutput>,
+    pub(crate) records: &'a mut RecordTable<HeldOutput>,
 }
 
-impl<H> OwnerHandler<'_, H> {
+impl<HeldOutput> OwnerHandler<'_, HeldOutput> {
     /// Handles a replication ack, which may reject some records.
     pub(crate) fn on_ack(&mut self, shard: MemberShard, ack: &ReplicationAck, now: Instant) {
         for sent in self.cx.streams.acked(shard, ack) {
@@ -45,13 +51,14 @@ impl<H> OwnerHandler<'_, H> {
                 owner: self.cx.me(),
             };
             let stamp = Instant::from_nanos(ack.echo);
-            if owned.ack(self.cx, shard.member, ballot, sent.version, stamp) {
+            if owned.note_ack(self.cx, shard.member, ballot, sent.version, stamp) {
                 owned.advance(self.cx, now);
             }
         }
     }
 
-    /// Yields the call if `promised` is a higher ballot (rule 8).
+    /// Yields the call if `promised` is a higher ballot than its own (rule 8). Unlike `yield_to`,
+    /// it checks that, and schedules the attempt to claim the call back.
     pub(crate) fn fenced(&mut self, key: CallId, promised: Ballot, now: Instant) {
         let owned = self.records.owned(key);
         if owned.is_none_or(|owned| owned.record().ballot >= promised) {
@@ -67,7 +74,7 @@ impl<H> OwnerHandler<'_, H> {
         self.cx.timers.revisit(until, key);
     }
 
-    /// Turns an owned call into a replica in one step (rule 8).
+    /// Turns an owned call into a replica in one step, and promises `ballot` (rule 8).
     pub(crate) fn yield_to(&mut self, key: CallId, ballot: Ballot, now: Instant) {
         let Some(entry) = self.records.get_mut(key) else {
             return;
@@ -82,9 +89,9 @@ impl<H> OwnerHandler<'_, H> {
             }
         };
 
-        entry.since = now;
+        entry.changed_at = now;
         if owned.is_tentative() {
-            self.cx.work.add(Work::Yielded(key));
+            self.cx.work.add(Work::StopArbitration(key));
         }
 
         let cause = if entry.is_handed_to(ballot) {
@@ -96,33 +103,36 @@ impl<H> OwnerHandler<'_, H> {
         entry.role = Role::Replica(Box::new(Replica { record, at: now }));
         self.records.yielded_at = Some(now);
 
-        // After a handover, the successor has the whole state already (NAMES.md N4).
+        // The new owner of a named record may lack this member's state, and is asked to merge it.
+        // After a handover it has that state already (NAMES.md N4).
         if key.is_name() && cause != YieldCause::Handover {
             self.cx.work.add(Work::RequestMerge(key, ballot.owner));
         }
     }
 
-    /// Continues a tentative call whose reservation has been granted again (SIP.md S3.9).
+    /// Continues a tentative call whose right to its INVITE has been confirmed (SIP.md S3.9).
     pub(crate) fn on_granted(&mut self, key: CallId, now: Instant) {
         if let Some(owned) = self.records.owned_mut(key) {
             owned.on_granted(self.cx, now);
         }
     }
 
-    /// Removes a tentative call and its held outputs, and releases its replicas. A tombstone could
-    /// end the call at a replica that has taken it over.
+    /// Removes a tentative call and its held outputs, and lets its replicas drop their records. It
+    /// writes no record of the call's end, because that could end the call at a replica that has
+    /// taken it over.
     pub(crate) fn withdraw(&mut self, key: CallId, now: Instant) {
         let Some(record) = self.records.owned(key).map(|owned| owned.record().clone()) else {
             return;
         };
 
-        // The call has had no effect, so drop any report that yielding it queues.
+        // Yielding may queue the record as a report for the next owner. The call has had no effect,
+        // so that report is dropped.
         let earlier_reports = self.cx.discarded.len();
         self.yield_to(key, record.ballot, now);
         self.cx.discarded.truncate(earlier_reports);
 
         self.records.remove(key);
-        self.records.set_mark(key, record.rank());
+        self.records.set_release_mark(key, record.rank());
         self.cx.release_listed(&record, record.rank(), now);
     }
 
@@ -142,8 +152,8 @@ impl<H> OwnerHandler<'_, H> {
         let mark = owned.record().rank();
         self.cx.release_listed(owned.record(), mark, now);
         entry.role = Role::None;
-        entry.since = now;
-        self.records.set_mark(key, mark);
+        entry.changed_at = now;
+        self.records.set_release_mark(key, mark);
 
         self.cx.effects.push(Effect::Yielded { key });
         self.cx.timers.revisit(now + T1_X64, key);

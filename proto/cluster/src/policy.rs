@@ -28,7 +28,7 @@ pub enum AlonePolicy {
 /// The point from which a call is replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicateFrom {
-    /// From its answer. Before that, other members have only its reservation.
+    /// From its answer. Before that, other members know only which member serves its INVITE.
     Confirmed,
     /// From the initial INVITE.
     Early,
@@ -50,7 +50,8 @@ pub struct Replication {
     pub copies: usize,
     /// The acks that an output waits for.
     pub ack: AckPolicy,
-    /// The minimum time after which a member that owes a reply is silent.
+    /// The minimum time after which a member that owes a reply is taken to be unresponsive
+    /// (*silent*).
     pub silence: Duration,
     /// What to do with a new call when no other member is alive.
     pub alone: AlonePolicy,

@@ -1,5 +1,7 @@
 //! Fault injection: safety rules that tests break on purpose, to show that the simulator detects
 //! it. A release build can break one only with the feature `sabotage`.
+//!
+//! PROTOCOL.md and SIP.md state each rule under its number, and define the terms used here.
 
 /// A violation of one safety rule of PROTOCOL.md, injected where the rule is enforced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -107,8 +109,8 @@ impl Break {
 
 macro_rules! reverts {
     ($($(#[$doc:meta])* $variant:ident = ($rules:literal, $name:literal),)+) => {
-        /// Like [`Break`], for the rules that only the checks from outside can verify. `Break` is
-        /// exhaustive and cannot grow.
+        /// Like [`Break`], for the rules that only the checks from outside can verify. It is a
+        /// separate type because `Break` is public and exhaustive, and so cannot gain variants.
         #[doc(hidden)]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]

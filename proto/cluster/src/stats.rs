@@ -62,19 +62,19 @@ pub struct Stats {
     /// Outputs released while no replica was present or, under `ack = site`, none in another site
     /// (rule 25).
     pub degraded: u64,
-    /// Outputs released.
+    /// Outputs, such as SIP messages, that were released after waiting for replication.
     pub released: u64,
     /// Calls taken over.
     pub takeovers: u64,
     /// Handover requests sent to successors (rule 16).
     pub invited: u64,
-    /// Calls promised to a successor in a handover.
+    /// Calls given to another member in a planned handover.
     pub handed_over: u64,
     /// Calls claimed because their owner was gone, without a message for them.
     pub adopted: u64,
     /// Missing replicas found by anti-entropy (rule 21).
     pub gaps: u64,
-    /// Claims started (rule 10).
+    /// Claims started, which are attempts to become the owner of a call (rule 10).
     pub claimed: u64,
     /// Completed changes of a replica set (rule 17).
     pub repaired: u64,
@@ -82,7 +82,7 @@ pub struct Stats {
     pub claims_refused: u64,
     /// Messages relayed to another member.
     pub relayed: u64,
-    /// Times that this member yielded to a higher ballot.
+    /// Times that this member gave a call up because it learnt of a later owner.
     pub fenced: u64,
     /// Messages dropped because a queue was full or they could not be routed in time.
     pub dropped: u64,
@@ -90,9 +90,10 @@ pub struct Stats {
     pub submitted: u64,
     /// Requests resubmitted because that member became silent.
     pub resubmitted: u64,
-    /// Calls whose owner died before they had a record, and whose caller got the fallback response.
+    /// Calls whose owner died before they had a record, and whose caller got a failure response
+    /// from this member.
     pub births_ended: u64,
-    /// Merges that added another member's state to a named record.
+    /// Merges that added another member's state to a named record, such as a user's registrations.
     pub names_merged: u64,
     /// How long outputs were held, in microseconds.
     pub gate_hold: Buckets,

@@ -4,8 +4,8 @@
 //! A view is immutable, and all its methods are pure. SIP listener addresses are opaque here.
 //!
 //! A *site* is a group of *zones*, and both are failure domains. Replicas are taken clockwise from
-//! a call's position on the [`Ring`], skipping members whose site or zone is already covered while
-//! others remain.
+//! a call's *position*, a hash that is part of its key, on the [`Ring`], skipping members whose
+//! site or zone is already covered while others remain.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -120,7 +120,7 @@ pub struct Metadata {
     pub load: u32,
     /// It has taken over calls from a draining member, and has yet to notify their endpoints.
     pub telling: bool,
-    /// The state of its store after a start.
+    /// The state of its persistent store after a start.
     pub night: ColdStartState,
 }
 
@@ -176,7 +176,7 @@ pub struct MemberInfo {
     pub name: Arc<str>,
     /// Its membership state.
     pub state: MemberState,
-    /// Its fabric address.
+    /// The address at which other nodes connect to it.
     pub cluster_addr: SocketAddr,
     /// Its metadata, or else that of an earlier incarnation, or else [`Metadata::unknown`].
     pub meta: Metadata,
@@ -232,11 +232,11 @@ impl View {
     /// Builds a view, keeping only the newest incarnation of each node.
     #[must_use]
     pub fn new(epoch: u64, me: MemberId, mut members: Vec<MemberInfo>) -> Self {
-        members.dyn_sort_by(|one, other| {
-            one.id
+        members.dyn_sort_by(|left, right| {
+            left.id
                 .node
-                .cmp(&other.id.node)
-                .then(other.id.incarnation.cmp(&one.id.incarnation))
+                .cmp(&right.id.node)
+                .then(right.id.incarnation.cmp(&left.id.incarnation))
         });
         members.dedup_by_key(|member| member.id.node);
 
@@ -337,8 +337,8 @@ impl View {
     /// records.
     #[must_use]
     pub fn is_gone(&self, id: MemberId) -> bool {
-        self.node(id.node).map_or(id == MemberId::DARK, |known| {
-            known.id.incarnation > id.incarnation || (known.id == id && !known.state.is_live())
+        self.node(id.node).map_or(id == MemberId::DARK, |newest| {
+            newest.id.incarnation > id.incarnation || (newest.id == id && !newest.state.is_live())
         })
     }
 
@@ -431,8 +431,8 @@ impl View {
             None,
         );
 
-        // Add the draining or newly started members, until the ring has had `copies` of those or
-        // `copies` of the others.
+        // Add the draining or newly started members on the way. The walk stops once it has passed
+        // `copies` of them, or `copies` members that accept replicas.
         let mut accepting = 0;
         let mut not_accepting = 0;
         for member in self.clockwise(position) {
@@ -449,8 +449,9 @@ impl View {
         holders
     }
 
-    /// Returns the first `count` members for a named record at `position`, regardless of its owner
-    /// (NAMES.md N8): clockwise, distinct zones first and draining members last.
+    /// Returns the first `count` members for a named record, such as a user's registrations, at
+    /// `position`, regardless of its owner (NAMES.md N8): clockwise, distinct zones first and
+    /// draining members last.
     #[must_use]
     pub fn places(&self, position: u64, count: usize) -> SmallVec<[MemberId; 4]> {
         let candidates = self

@@ -1,15 +1,26 @@
-//! The queue through which handlers pass work to each other instead of calling back.
-//! `Cluster::run_pending` drains it.
+//! The queue through which the handlers of the cluster layer pass work to each other, because they
+//! may not call each other. `Cluster::run_pending` drains it.
 //!
-//! ```text
-//!   Advance ──> Claim ──> won: AdvanceLookup ──> queued messages go to the owner
-//!    │            ├─────> lost: RouteLater ──> retried after a delay
-//!    │            └─────> obsolete, so the replica is dropped: Route
-//!    └──> AdvanceLookup, Route ──> from a replica, or for a new named record: Claim
-//!                       └────────> no member has it: NotFound ──> the sender is notified
-//! ```
+//! Most items serve to get a message to the owner of its call. A *lookup* finds that owner and
+//! relays the message. If the owner has failed, a member with a replica starts a *claim*, which is
+//! an attempt to become the owner. Items lead to further items as follows:
 //!
-//! Draining terminates: the only cycle is `Claim ──> Route ──> Claim`, and it drops a replica.
+//! | Event | Work that it queues |
+//! |---|---|
+//! | A lookup finds that this member should take the call over. | `Claim` |
+//! | A lookup finds that no member has the call. | `ReportNotFound` |
+//! | A claim succeeds. | `AdvanceLookup` |
+//! | A claim fails. | `RouteLater` |
+//! | A claim finds that the local replica is obsolete, and drops it. | `Route` |
+//!
+//! Draining terminates: the only cycle leads from `Claim` through `Route` to `Claim`, and it drops
+//! a replica.
+//!
+//! The last four variants of [`Work`] concern call setup. The owner of a new call *reserves* its
+//! INVITE transaction with the *arbiters*, the members that follow the hash of the Call-ID on the
+//! ring, so that only one member answers the INVITE. If the call's first record then takes too long
+//! to commit, another member may have started the call again, and the arbiters must be asked once
+//! more (SIP.md S3.9).
 
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use callring_base::ids::{Ballot, CallId, MemberId};
@@ -21,10 +32,11 @@ pub(super) enum Work {
     /// Re-evaluate a call, because a member that it waited for has responded or become silent.
     Advance(CallId),
     /// Start a scan for owned calls that lack replicas.
-    Repair,
-    /// A record was stored here, so lookups and claims that wait for it may proceed.
-    RecordStored(CallId),
-    /// Claim a call (rule 10).
+    StartRepairScan,
+    /// Re-evaluate a call whose record has just arrived, if a lookup or another member's claim
+    /// waits for it.
+    AdvanceIfAwaited(CallId),
+    /// Try to become the owner of a call (PROTOCOL.md rule 10).
     Claim {
         key: CallId,
         /// The messages that wait for it.
@@ -32,7 +44,7 @@ pub(super) enum Work {
         /// The owner, if it requested a handover (rule 16).
         handover_from: Option<MemberId>,
     },
-    /// The call has an owner, or is about to. Forward the messages that wait for it.
+    /// Re-evaluate the lookup of a call, so that its messages go to the new owner.
     AdvanceLookup(CallId),
     /// Route a message to the owner of a call.
     Route {
@@ -49,20 +61,25 @@ pub(super) enum Work {
         queue: Vec<RoutedMessage>,
         ballot: Ballot,
     },
-    /// Relay the queued messages through this member, which can reach an owner that is silent here.
+    /// Relay the call's queued messages through the given member, which can reach the owner
+    /// although this member cannot.
     RelayVia(CallId, MemberId),
-    /// No member has the call that this message was for.
-    NotFound(CallId, RoutedMessage),
-    /// Send the local state of a named record to this member for merging.
+    /// Report that no member has the call that this message was for.
+    ReportNotFound(CallId, RoutedMessage),
+    /// Send the local state of a named record (NAMES.md), such as a user's registrations, to the
+    /// given member, which is to merge it into its own.
     RequestMerge(CallId, MemberId),
-    /// A call was taken over, so inherit its reservation.
+    /// Take responsibility for the INVITE reservation of a call that this member has taken over.
     InheritReservation(CallId),
-    /// The first record of a call has been uncommitted since this time (SIP.md S3.9).
+    /// Ask the arbiters again about a call whose first record is overdue. The INVITE counts as
+    /// waiting since the given time.
     ArbitrateAgain(CallId, Instant),
-    /// The reservation of a call with such an uncommitted first record has been granted again.
-    Granted(CallId),
-    /// A call with an uncommitted first record has been given up to another owner.
-    Yielded(CallId),
+    /// Continue to commit the first record of a call, because the arbiters have confirmed its
+    /// reservation or need not be asked.
+    ResumeFirstCommit(CallId),
+    /// Stop asking the arbiters about a call that this member gave up before its first record was
+    /// committed.
+    StopArbitration(CallId),
 }
 
 /// What limits the rate at which a lookup may query all members.
@@ -100,7 +117,7 @@ impl WorkQueue {
     }
 
     /// Queues a claim for which these messages are waiting.
-    pub(super) fn claim_for(&mut self, key: CallId, queue: MessageQueue) {
+    pub(super) fn claim_with_messages(&mut self, key: CallId, queue: MessageQueue) {
         self.add(Work::Claim {
             key,
             queue,
@@ -108,8 +125,9 @@ impl WorkQueue {
         });
     }
 
-    /// Queues a claim for which no message is waiting.
-    pub(super) fn claim(&mut self, key: CallId, handover_from: Option<MemberId>) {
+    /// Queues a claim for which no message is waiting. `handover_from` is the owner, if it has
+    /// requested the claim.
+    pub(super) fn claim_without_messages(&mut self, key: CallId, handover_from: Option<MemberId>) {
         self.add(Work::Claim {
             key,
             queue: MessageQueue::default(),
@@ -117,9 +135,11 @@ impl WorkQueue {
         });
     }
 
-    /// Reports messages whose call no member has.
-    pub(super) fn not_found(&mut self, key: CallId, queue: Vec<RoutedMessage>) {
-        let work = queue.into_iter().map(|routed| Work::NotFound(key, routed));
+    /// Queues a report for each of these messages that no member has their call.
+    pub(super) fn report_not_found(&mut self, key: CallId, queue: Vec<RoutedMessage>) {
+        let work = queue
+            .into_iter()
+            .map(|routed| Work::ReportNotFound(key, routed));
         self.added.extend(work);
     }
 

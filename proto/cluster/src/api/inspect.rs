@@ -26,20 +26,21 @@ pub struct Gauges {
     pub copies: u64,
     /// Owned calls with fewer live replicas than the policy requires.
     pub under_replicated: u64,
-    /// Owned calls that are not answered yet, and so are not replicated.
+    /// Owned calls that are still being set up: they need no replicas yet, or have no committed
+    /// version.
     pub in_setup: u64,
     /// Answered calls that would be lost if this member failed. These are owned calls whose
     /// committed version no other present member has acknowledged, and replicas of an absent
     /// owner's calls that list no other present member.
     pub uncovered: u64,
-    /// Outputs held at the gate.
+    /// Outputs, such as SIP messages, that wait until their call's state is replicated.
     pub held: u64,
     /// Owned user records (registrations).
     pub names: u64,
     /// User and subscription records, owned or replicated, that would be lost if this member
     /// failed.
     pub names_uncovered: u64,
-    /// Owned shared records.
+    /// Owned shared records, which applications read and change (NAMES.md N23).
     pub shared: u64,
     /// Shared records, owned or replicated, that would be lost if this member failed.
     pub shared_uncovered: u64,
@@ -69,9 +70,10 @@ impl Gauges {
 pub struct RecordStatus {
     /// Whether this member owns the call.
     pub owned: bool,
-    /// Whether the call is owned here, activated and replicating.
+    /// Whether the call is owned here and replicating. After a takeover, that begins when the
+    /// replicas have acknowledged the new owner.
     pub active: bool,
-    /// The record's ballot.
+    /// The record's ballot: its epoch and its owner.
     pub ballot: Ballot,
     /// The highest ballot promised here.
     pub promised: Ballot,
@@ -96,19 +98,20 @@ pub struct RecordStatus {
 pub struct TableSizes {
     /// Records that are owned, claimed or replicated here.
     pub records: usize,
-    /// Entries with only a promise or a release mark.
+    /// Entries without a record, which hold only a promised ballot or the mark of a dropped
+    /// replica.
     pub bare: usize,
     /// Lookups and cached routes.
     pub lookups: usize,
-    /// Calls with deferred claims.
+    /// Calls for which another member's claim waits until this member has checked the owner.
     pub claims: usize,
-    /// Member shards with unconfirmed releases.
+    /// Shards of other members that have yet to confirm a permission to drop a replica.
     pub releases: usize,
     /// Calls that wait for a member to respond.
     pub waits: usize,
 }
 
-impl<H> Cluster<H> {
+impl<HeldOutput> Cluster<HeldOutput> {
     /// Returns the local status of the record of `key`.
     #[must_use]
     pub fn record_status(&self, key: CallId) -> Option<RecordStatus> {
@@ -184,7 +187,7 @@ impl<H> Cluster<H> {
     }
 
     /// Counts a named record like a call, and adds the result to the gauges of its kind.
-    fn gauge_named_record(&self, kind: u8, role: &Role<H>, gauges: &mut Gauges) {
+    fn gauge_named_record(&self, kind: u8, role: &Role<HeldOutput>, gauges: &mut Gauges) {
         let mut counted = Gauges::default();
         self.gauge(role, &mut counted);
 
@@ -203,7 +206,7 @@ impl<H> Cluster<H> {
     }
 
     /// Adds one entry of the record table to the gauges.
-    fn gauge(&self, role: &Role<H>, gauges: &mut Gauges) {
+    fn gauge(&self, role: &Role<HeldOutput>, gauges: &mut Gauges) {
         match role {
             Role::Owned(owned) => self.gauge_owned(owned, gauges),
             Role::Replica(replica) => {
@@ -222,7 +225,7 @@ impl<H> Cluster<H> {
         }
     }
 
-    fn gauge_owned(&self, owned: &OwnedCall<H>, gauges: &mut Gauges) {
+    fn gauge_owned(&self, owned: &OwnedCall<HeldOutput>, gauges: &mut Gauges) {
         let record = owned.record();
         gauges.held += owned.held() as u64;
         if record.has_ended() {
@@ -230,8 +233,8 @@ impl<H> Cluster<H> {
         }
         gauges.owned += 1;
 
-        // An empty named record, or a call without a committed version, has released no answer yet,
-        // so none can be lost.
+        // An empty named record, or a call without a committed version, has sent no response that
+        // its loss could contradict.
         let is_blank = record.key.is_name() && record.state.is_empty();
         let is_uncommitted = is_blank || (owned.is_active() && owned.committed() == 0);
         let is_early = owned.is_early() && !owned.awaits_replica_target();
@@ -294,7 +297,7 @@ impl<H> Cluster<H> {
     #[must_use]
     pub fn state_age_ms(&self, key: CallId, now: Instant) -> u32 {
         match self.records.role(key) {
-            Some(Role::Replica(replica)) => replica.aged(now).age_ms,
+            Some(Role::Replica(replica)) => replica.record_with_age(now).age_ms,
             Some(Role::Owned(owned)) => owned.age_ms(now),
             _ => 0,
         }
@@ -303,18 +306,19 @@ impl<H> Cluster<H> {
     /// Returns the number of outputs held for all calls.
     #[must_use]
     pub fn held_total(&self) -> usize {
-        self.cx.held
+        self.cx.held_outputs
     }
 
-    /// Returns whether a replica's owner is absent and this member is its successor.
+    /// Returns whether the record's owner is unreachable, and this member is the first reachable
+    /// replica, which should take over.
     #[must_use]
     pub fn is_successor_of(&self, key: CallId) -> bool {
         self.records.is_successor(key, &self.cx)
     }
 
-    /// Returns whether more than half of the last settled view responds, counting this member. One
-    /// of two is enough. Without a majority no timer may end a call, because another member may
-    /// have taken it over.
+    /// Returns whether more than half of the members respond, counting this one. The count uses the
+    /// last view in which all members responded. One of two is enough. Without a majority no timer
+    /// may end a call, because another member may have taken it over.
     #[must_use]
     pub fn holds_majority(&self, key: CallId) -> bool {
         self.cx.holds_majority(key)
@@ -338,13 +342,14 @@ impl<H> Cluster<H> {
         self.cx.is_in_minority()
     }
 
-    /// Returns whether this member is in the grace period after a stall or isolation.
+    /// Returns whether this member has recently stalled or received nothing, and still gives the
+    /// others time to respond before it takes them for failed (PROTOCOL.md rule 26).
     #[must_use]
     pub fn is_in_grace_period(&self) -> bool {
         self.cx.detector.is_in_grace_period()
     }
 
-    /// Returns the members that have a silent shard.
+    /// Returns the members that have a *silent* shard: one whose reply to this member is overdue.
     #[must_use]
     pub fn silent_members(&self) -> Vec<MemberId> {
         let mut members: Vec<MemberId> = self
@@ -367,9 +372,9 @@ impl<H> Cluster<H> {
         trips
     }
 
-    /// Returns the live member on `node`, if it responds on its link or through a witness. Both its
-    /// first shard and the shard for `key` are checked, because the latter may be the only one that
-    /// is being probed.
+    /// Returns the live member on `node`, if it responds on its link or through a third member.
+    /// Both its first shard and the shard for `key` are checked, because the latter may be the only
+    /// one that is being probed.
     #[must_use]
     pub fn reachable(&self, node: NodeId, key: Option<CallId>) -> Option<MemberId> {
         let member = self.cx.view().node(node)?.id;
@@ -386,7 +391,7 @@ impl<H> Cluster<H> {
     /// Pings a member, so that [`Cluster::reachable`] soon reflects a failure.
     pub fn ping(&mut self, node: NodeId, key: CallId, now: Instant) {
         if let Some(member) = self.reachable(node, Some(key)) {
-            self.cx.probe(member, key, now);
+            self.cx.ping_and_watch(member, key, now);
         }
     }
 }

@@ -12,9 +12,9 @@ use crate::view::MemberState;
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::time::{Instant, millis};
 
-impl<H> Cluster<H> {
+impl<HeldOutput> Cluster<HeldOutput> {
     /// Returns whether this member has a replica of a running call that may be missing from the
-    /// lists of the `owners`.
+    /// listings of `owners`, the members that have listed their calls.
     #[doc(hidden)]
     #[must_use]
     pub fn is_unlisted_by(&self, key: CallId, owners: &[MemberId]) -> bool {
@@ -34,9 +34,10 @@ impl<H> Cluster<H> {
             return !owners.contains(&owner);
         }
 
-        // A former owner's record is current after a handover, and outdated after a takeover.
-        let has_yielded = entry.ballot().owner.node != me;
-        let was_handed_over = entry.successor().is_some();
+        // The record names this node as its owner. It counts unless another node has taken the call
+        // over, in which case it is outdated. After a planned handover it is still current.
+        let has_yielded = entry.highest_ballot().owner.node != me;
+        let was_handed_over = entry.handover_successor().is_some();
         !has_yielded || was_handed_over
     }
 
@@ -51,8 +52,8 @@ impl<H> Cluster<H> {
     #[doc(hidden)]
     #[must_use]
     pub fn separated_members(&self) -> Vec<NodeId> {
-        // With the majority, the calls of members that are down are adopted on this side, and their
-        // new owners list them.
+        // With the majority, the calls of members that are down are taken over on this side, and
+        // their new owners list them.
         if !self.cx.is_in_minority() {
             return Vec::new();
         }

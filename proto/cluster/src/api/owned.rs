@@ -8,6 +8,9 @@
 //! A call is *early* until its state is first replicated. A *tombstone* is the record of a call
 //! that has ended.
 //!
+//! A *handover* is a planned change of owner. A *ballot* is an epoch, which rises with each change
+//! of owner, and the owner's ID.
+//!
 //! The table in `context/mod.rs` defines `may_act` and `is_absent`.
 
 use bytes::Bytes;
@@ -23,7 +26,7 @@ use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::limits::T1_X64;
 use callring_base::time::{Duration, Instant};
 
-impl<H> Cluster<H> {
+impl<HeldOutput> Cluster<HeldOutput> {
     /// Registers a new local call. It has no replicas until its first [`Cluster::replicate`].
     pub fn register_call(&mut self, key: CallId, now: Instant) {
         let ballot = Ballot {
@@ -40,7 +43,7 @@ impl<H> Cluster<H> {
     /// Replicates a new `state` of the call. Outputs held afterwards wait for this version.
     pub fn replicate(&mut self, key: CallId, state: Bytes, end: Ending, now: Instant) {
         if let Some(owned) = self.records.owned_mut(key) {
-            owned.change(&mut self.cx, state, end, now);
+            owned.change_state(&mut self.cx, state, end, now);
             self.run_pending(now);
         }
     }
@@ -49,7 +52,7 @@ impl<H> Cluster<H> {
     ///
     /// An output caused only by a timer (`by_timer`) also waits until `may_act` holds, because
     /// another member may have taken the call over.
-    pub fn hold(&mut self, key: CallId, output: H, by_timer: bool, now: Instant) {
+    pub fn hold(&mut self, key: CallId, output: HeldOutput, by_timer: bool, now: Instant) {
         match self.records.owned_mut(key) {
             Some(owned) => owned.hold(&mut self.cx, output, by_timer, now),
             None => self.cx.effects.push(Effect::Drop { key, output }),
@@ -72,8 +75,9 @@ impl<H> Cluster<H> {
         }
     }
 
-    /// Keeps the tombstone of an ended call as if it had ended at `then`. An originated call needs
-    /// that, so that a repeated request with its identifier starts no second call (rule 30).
+    /// Keeps the tombstone of an ended call as if it had ended at `then`. A call that an external
+    /// client has originated needs that, so that a repeated request with its identifier starts no
+    /// second call (rule 30).
     pub fn keep_tombstone(&mut self, key: CallId, then: Instant, now: Instant) {
         if let Some(owned) = self.records.owned_mut(key)
             && let Some(purge_at) = &mut owned.purge_at
@@ -111,11 +115,13 @@ impl<H> Cluster<H> {
     }
 
     /// Returns whether an output that needs no commit may be sent at once. It must not overtake a
-    /// held output, nor a durable write (rule 31h).
+    /// held output. Under `ack = disk`, it must also wait until the call's version is in the store
+    /// (rule 31h).
     #[doc(hidden)]
     #[must_use]
     pub fn may_bypass_gate(&self, key: CallId) -> bool {
-        let waits = |owned: &OwnedCall<H>| owned.held() > 0 || owned.awaits_write(&self.cx);
+        let waits =
+            |owned: &OwnedCall<HeldOutput>| owned.held() > 0 || owned.awaits_write(&self.cx);
         !self.records.owned(key).is_some_and(waits)
     }
 
@@ -152,7 +158,8 @@ impl<H> Cluster<H> {
         Some(owned.record().ballot.epoch)
     }
 
-    /// Returns whether this member owns the call and may act for it.
+    /// Returns whether this member owns the call and may process its input. After a takeover, that
+    /// is so only once the replicas have acknowledged the new owner.
     #[must_use]
     pub fn is_active(&self, key: CallId) -> bool {
         self.records.owned(key).is_some_and(OwnedCall::is_running)
@@ -172,18 +179,20 @@ impl<H> Cluster<H> {
             .is_some_and(OwnedCall::awaits_replica_target)
     }
 
-    /// Returns whether the policy requires replicas and no other member can hold one.
+    /// Returns whether the policy requires replicas, and no other member can hold one for this call
+    /// now.
     #[must_use]
     pub fn is_alone(&self, key: CallId) -> bool {
-        self.cx.policy.copies > 1 && self.cx.propose(key, &Members::new()).is_empty()
+        self.cx.policy.copies > 1 && self.cx.propose_replicas(key, &Members::new()).is_empty()
     }
 
     // ---- calls that are hibernated, or unreplicated because this member is alone ----
 
-    /// Stores a new serialisation of an unchanged call, without replicating it.
+    /// Keeps a new serialisation of an unchanged call in its record, without a new version and
+    /// without replicating it.
     pub fn store_state(&mut self, key: CallId, state: Bytes, now: Instant) {
         if let Some(owned) = self.records.owned_mut(key) {
-            owned.keep_state(state, now);
+            owned.set_state(state, now);
         }
     }
 
@@ -195,10 +204,11 @@ impl<H> Cluster<H> {
         Some((owned.record().state.clone(), age))
     }
 
-    /// Returns whether there is neither another member nor a store to replicate to.
+    /// Returns whether no other member is live and this one has no store, so that no call's record
+    /// has anywhere to go.
     #[must_use]
     pub fn has_no_replica_target(&self) -> bool {
-        self.cx.topology.alone_since().is_some() && self.records.unstored.is_none()
+        self.cx.topology.alone_since().is_some() && self.records.store_tracker.is_none()
     }
 
     /// Notes that the call needs replicas but no member is available. Once one is,
@@ -216,7 +226,7 @@ impl<H> Cluster<H> {
             && !owned.record().has_ended()
         {
             owned.start_replication(&self.cx);
-            owned.begin(&mut self.cx, now);
+            owned.send_first_record(&mut self.cx, now);
             self.run_pending(now);
         }
     }
@@ -234,12 +244,12 @@ impl<H> Cluster<H> {
             return (0, false);
         };
 
-        let is_known = owned
+        let is_acked_by_all = owned
             .record()
             .listed()
             .filter(|member| *member != self.cx.me() && !self.cx.is_absent(*member, key))
             .all(|member| owned.is_lease_acked_by(member));
-        (owned.record().lease, is_known)
+        (owned.record().lease, is_acked_by_all)
     }
 
     /// Leases another block, which is replicated with the next change, or alone if none follows.

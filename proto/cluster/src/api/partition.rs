@@ -15,6 +15,11 @@
 //! earlier ballot, from which `fork` finds the served steps that either record lacks. The shard
 //! then selects a state, and passes it to `reconcile`.
 //!
+//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
+//! owner, and the owner's ID. An *absent* member is one that is down or does not respond. A
+//! member's *port is closed* if its host has refused a connection, so that its process has probably
+//! stopped.
+//!
 //! The table in `context/mod.rs` defines the predicates about members and the majority.
 
 use crate::context::ClusterTimer;
@@ -27,7 +32,7 @@ use callring_base::limits::T1;
 use callring_base::time::Instant;
 
 #[doc(hidden)]
-impl<H> Cluster<H> {
+impl<HeldOutput> Cluster<HeldOutput> {
     /// Returns whether this member may act for a call without a message from an endpoint.
     pub fn may_act(&mut self, key: CallId, now: Instant) -> bool {
         self.cx.may_act(key, now)
@@ -39,9 +44,9 @@ impl<H> Cluster<H> {
         self.cx.is_connected(key, now)
     }
 
-    /// Returns whether the tasks of an owned call may have effects now. Without the right to act on
-    /// its own initiative, this member must have served the call since it lost the majority.
-    /// Contact is not enough, because endpoints also respond to a member that has been replaced.
+    /// Returns whether the tasks of an owned call may have effects now. Unless `may_act` holds,
+    /// this member must have served the call since it lost the majority. Contact is not enough,
+    /// because endpoints also respond to a member that has been replaced.
     pub fn may_run_tasks(&mut self, key: CallId, now: Instant) -> bool {
         if self.cx.may_act(key, now) {
             return true;
@@ -66,11 +71,12 @@ impl<H> Cluster<H> {
         }
     }
 
-    /// Notes that a message from an endpoint or a signal has reached an owned call.
+    /// Notes that a message from an endpoint or an operator has reached an owned call. This
+    /// includes `note_served`, and also updates the time that `may_run_tasks` checks.
     pub fn note_input(&mut self, key: CallId, now: Instant) {
         let initiative = &self.cx.initiative;
-        let is_outdated = |owned: &OwnedCall<H>| {
-            initiative.is_in_minority() || initiative.has_regained_since(owned.served_at)
+        let is_outdated = |owned: &OwnedCall<HeldOutput>| {
+            initiative.lacks_strict_majority() || initiative.has_regained_since(owned.served_at)
         };
         // Check before the mutable access, which marks the record for the store.
         if self.records.owned(key).is_some_and(is_outdated)
@@ -88,13 +94,13 @@ impl<H> Cluster<H> {
     pub fn has_yielded(&self, key: CallId, epoch: u32) -> bool {
         match self.epoch(key) {
             Some(current) => current != epoch,
-            None => self.records.get(key).is_some() || self.records.mark(key).is_some(),
+            None => self.records.get(key).is_some() || self.records.release_mark(key).is_some(),
         }
     }
 
     /// Returns whether the member that `hint` names is unreachable but may be running. One that
-    /// responds through a witness does not count, because a lookup can ask it. The hint comes from
-    /// the locator in a tag or branch, and is the lowest 16 bits of the owner's node ID.
+    /// responds through a third member does not count, because a lookup can ask it. The hint comes
+    /// from one of callring's tags or branches, and is the lowest 16 bits of the owner's node ID.
     #[must_use]
     pub fn may_run_unseen(&self, hint: u16, key: CallId) -> bool {
         let is_named = |node: &NodeId| node.0 & 0xffff == u64::from(hint);
@@ -125,11 +131,12 @@ impl<H> Cluster<H> {
     /// `is_in_minority`, this is true for one of two members, unless the other's port is closed.
     #[must_use]
     pub fn may_be_split(&self) -> bool {
-        self.cx.initiative.is_in_minority()
+        self.cx.initiative.lacks_strict_majority()
     }
 
-    /// Returns whether a live member has owed a reply for T1/2. After false alarms, it can take a
-    /// call over long before this member finds it silent.
+    /// Returns whether a live member has owed a reply for T1/2. That member may be taking calls
+    /// over already, although this one has not found it silent yet, because false alarms lengthen
+    /// this member's timeout.
     #[doc(hidden)]
     #[must_use]
     pub fn has_overdue_member(&self, key: CallId, now: Instant) -> bool {
@@ -158,8 +165,8 @@ impl<H> Cluster<H> {
         self.cx.readiness.is_aside()
     }
 
-    /// Returns whether this member has stepped aside, and has since reached neither members nor
-    /// endpoints.
+    /// Returns whether this member is stepping aside, or has returned alone and has since had no
+    /// contact with members or endpoints.
     pub fn is_out_of_service(&mut self) -> bool {
         let is_falling_silent = false;
         self.is_aside()
@@ -167,7 +174,8 @@ impl<H> Cluster<H> {
                 && self.cx.initiative.seems_disconnected(is_falling_silent))
     }
 
-    /// Returns whether this member has stepped aside, and its endpoints may have moved to others.
+    /// Returns whether this member's endpoints may have moved to other members: it is stepping
+    /// aside, or has returned alone and no endpoint has reached it since.
     #[must_use]
     pub fn may_be_deserted(&self) -> bool {
         self.cx.readiness.may_have_lost_endpoints()
@@ -197,17 +205,18 @@ impl<H> Cluster<H> {
         self.records
             .iter()
             .filter_map(|(_, entry)| entry.record())
-            .chain(self.pending.records())
+            .chain(self.recovering.records())
             .filter(|record| !record.key.is_name())
     }
 
     /// Notes that an endpoint of some call has sent a message to this node.
     pub fn on_endpoint_contact(&mut self, now: Instant) {
-        self.cx.readiness.is_reached = true;
+        self.cx.readiness.is_reached_by_endpoint = true;
         self.assume_contact(now);
     }
 
-    /// Counts as having contact, without a message from an endpoint.
+    /// Counts as having contact, like `on_endpoint_contact`, but without a message from an
+    /// endpoint. `may_be_deserted` is not affected.
     pub fn assume_contact(&mut self, now: Instant) {
         let has_begun = self.cx.initiative.on_contact(now);
         if !has_begun {
@@ -220,7 +229,8 @@ impl<H> Cluster<H> {
         }
         self.maintenance().scan_for_orphans(now);
         self.maintenance().start_repair_scan(now);
-        // The scan may be pausing after its last refusal.
+        // The scan for calls whose owner is gone may be waiting for its next pass, because its last
+        // one could claim nothing. Run it now.
         self.cx.timers.set(now, ClusterTimer::Adopt);
     }
 
@@ -229,8 +239,8 @@ impl<H> Cluster<H> {
         self.cx.initiative.poll_probe(now)
     }
 
-    /// Removes a call whose reservation was denied, if no output has depended on its record (SIP.md
-    /// S3.9). Returns whether it did.
+    /// Removes a new call that has lost the right to answer its INVITE, if no output has depended
+    /// on its record (SIP.md S3.9). Returns whether it did.
     pub fn withdraw(&mut self, key: CallId, now: Instant) -> bool {
         let is_tentative = self.records.owned(key).is_some_and(OwnedCall::is_tentative);
         if is_tentative {
@@ -252,10 +262,10 @@ impl<H> Cluster<H> {
 
     /// Records the current version as a served step, if a later heal could need to know that.
     fn note_step(&mut self, key: CallId, cause: StepCause) {
-        // One of two members can be in a partition too, which only the minority of `Initiative`
-        // covers.
-        let is_cut_off = self.cx.initiative.is_in_minority();
-        let matters = |owned: &OwnedCall<H>| {
+        // This test, unlike `Cluster::is_in_minority`, also covers one of two members, which can be
+        // in a partition too.
+        let is_cut_off = self.cx.initiative.lacks_strict_majority();
+        let matters = |owned: &OwnedCall<HeldOutput>| {
             is_cut_off || owned.has_lineage() || owned.committed() < owned.record().version
         };
         // Check before the mutable access, which marks the record for the store.
@@ -287,8 +297,8 @@ impl<H> Cluster<H> {
     }
 
     /// Continues an owned call from the `result` of a fork with `other`. This member claims the
-    /// call again, so that the new ballot fences both former ones and uses CSeq numbers above both
-    /// leases (rules 22 and 23).
+    /// call again, so that the new ballot fences both former ones and uses CSeq numbers above those
+    /// that either may have used (rules 22 and 23).
     pub fn reconcile(&mut self, other: &Record, result: Reconciled, now: Instant) {
         let key = other.key;
         let Some(owned) = self.records.owned_mut(key) else {
@@ -298,7 +308,7 @@ impl<H> Cluster<H> {
         // A third ballot can defeat the claim, and its owner may lack this member's steps. The
         // former record is therefore queued as a report first, before `OwnedCall::reconcile`
         // overwrites its state and the evidence that it has diverged.
-        if let Some(former) = owned.diverged(other.ballot.owner, now) {
+        if let Some(former) = owned.record_to_report(other.ballot.owner, now) {
             self.cx.report_discarded(former, owned.record().ballot);
         }
 
@@ -327,7 +337,7 @@ impl<H> Cluster<H> {
             .is_some_and(|owned| owned.is_kept_for_absent(now))
     }
 
-    /// Returns whether an owned call has steps that are not committed for lack of contact.
+    /// Returns whether an owned call has suspended its commits because this member may be cut off.
     #[must_use]
     pub fn is_withheld(&self, key: CallId) -> bool {
         self.records.owned(key).is_some_and(OwnedCall::is_withheld)

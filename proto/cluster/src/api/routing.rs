@@ -2,6 +2,11 @@
 //!
 //! Any member can receive a message for any call. These methods pass it to the lookups, which find
 //! the owner and relay the message, or start a takeover. The result arrives later as an effect.
+//!
+//! A *named record* (`is_name`, NAMES.md), such as a user's registrations, has a key that any
+//! member can compute. Its *ring position* is a hash of its name, which selects the members that
+//! keep it. To *claim* a record is to try to become its owner. A *signal* is an input other than
+//! SIP, for example from an operator.
 
 use crate::context::MemberShard;
 use crate::dispatch::Cluster;
@@ -11,13 +16,14 @@ use crate::work_queue::RateLimit;
 use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 
-impl<H> Cluster<H> {
-    /// Routes `message` to the owner of `key`. `hint` is the owner named in the message's locator.
+impl<HeldOutput> Cluster<HeldOutput> {
+    /// Routes `message` to the owner of `key`. `hint` is the lowest 16 bits of the presumed owner's
+    /// node ID, from one of callring's tags or branches.
     pub fn route(&mut self, key: CallId, hint: Option<u16>, message: RelayPayload, now: Instant) {
         let hint = hint.and_then(|hint| self.cx.view().by_hint(hint));
         let routed = RoutedMessage::local(message, now);
         if key.is_name() {
-            self.lookups.note_named(key);
+            self.lookups.note_named_message(key);
         }
 
         self.lookups()
@@ -29,7 +35,7 @@ impl<H> Cluster<H> {
     /// here. On the links they would delay the messages for calls.
     #[must_use]
     pub fn is_congested(&self) -> bool {
-        self.cx.is_congested() || self.lookups.is_behind(&self.records)
+        self.cx.is_congested() || self.lookups.has_named_backlog(&self.records)
     }
 
     /// Returns how long the message of the delivery that was just polled has waited at this member.
@@ -39,7 +45,9 @@ impl<H> Cluster<H> {
         now.since(self.cx.effects.received_at.unwrap_or(now))
     }
 
-    /// Routes `message` to the owner of `key`, whose ballot is at least `ballot`.
+    /// Like [`Cluster::route`], but after a short random delay, and to an owner whose epoch and ID
+    /// are at least `ballot`. A report of a discarded record is dropped if a copy is being relayed
+    /// already.
     pub fn route_to(&mut self, key: CallId, ballot: Ballot, message: RelayPayload, now: Instant) {
         if self.lookups.is_relaying_report(key, &message) {
             return;
@@ -82,7 +90,10 @@ impl<H> Cluster<H> {
         }
 
         // An earlier call may have had this key, and the new one must start above its epoch.
-        let used_epoch = self.records.mark(key).map_or(0, |(ballot, _)| ballot.epoch);
+        let used_epoch = self
+            .records
+            .release_mark(key)
+            .map_or(0, |(ballot, _)| ballot.epoch);
         let entry = self.records.entry(key, now);
         entry.seen_epoch = entry.seen_epoch.max(used_epoch);
 
@@ -92,16 +103,18 @@ impl<H> Cluster<H> {
         self.run_pending(now);
     }
 
-    /// Returns whether this member is first at the record's ring position and lacks the record.
+    /// Returns whether this member lacks the record although it is the first reachable member at
+    /// the record's ring position.
     #[must_use]
     pub fn lacks_record(&self, key: CallId) -> bool {
-        self.record(key).is_none() && self.cx.first_at(key, &[]) == Some(self.cx.me())
+        self.record(key).is_none()
+            && self.cx.first_reachable_on_ring(key, &[]) == Some(self.cx.me())
     }
 
     /// Claims a named record for which no message is waiting. It is created here unless a member
     /// has it (NAMES.md N2).
     pub fn claim_name(&mut self, key: CallId, now: Instant) {
-        self.cx.work.claim(key, None);
+        self.cx.work.claim_without_messages(key, None);
         self.run_pending(now);
     }
 }

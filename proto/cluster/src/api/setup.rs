@@ -10,14 +10,14 @@ use crate::dispatch::Cluster;
 #[cfg(doc)]
 use crate::effect::Effect;
 use crate::policy::MergedPolicy;
-use crate::setup::{Destination, PlacementConstraint, key_at, place};
+use crate::setup::{Destination, PlacementConstraint, place, placeholder_key};
 use crate::view::Role;
 use crate::wire::{Frame, InviteOutcome, RelayPayload, Reservation, Submit};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::Instant;
 
-impl<H> Cluster<H> {
+impl<HeldOutput> Cluster<HeldOutput> {
     // ---- own reservations ----
 
     /// Reserves the INVITE transaction of a new local call. Nothing that carries the call's To tag
@@ -39,7 +39,8 @@ impl<H> Cluster<H> {
         self.setup().on_invite_retransmitted(key, now);
     }
 
-    /// Reports an ACK in the INVITE transaction of an owned call that has had no final response.
+    /// Reports an ACK in the INVITE transaction of an owned call that has sent no final response.
+    /// In a partition, an arbiter on the other side may have rejected the INVITE.
     #[doc(hidden)]
     pub fn on_early_ack(&mut self, key: CallId, now: Instant) {
         if self.is_early(key) {
@@ -53,8 +54,8 @@ impl<H> Cluster<H> {
     /// Returns whether another member is an arbiter for `position`.
     #[must_use]
     pub fn has_other_arbiters(&self, position: u64) -> bool {
-        let holders = self.cx.holders(position);
-        holders.iter().any(|member| *member != self.cx.me())
+        let arbiters = self.cx.arbiters_at(position);
+        arbiters.iter().any(|member| *member != self.cx.me())
     }
 
     /// Returns the call and owner of a transaction, if they are known locally.
@@ -82,8 +83,8 @@ impl<H> Cluster<H> {
 
     // ---- requests served by other members ----
 
-    /// Chooses the member that serves a new call at `position`. Returns `None` if no member accepts
-    /// it.
+    /// Chooses the member that serves a new call at `position`, which is called *placing* the call.
+    /// Returns `None` if no member accepts it.
     #[must_use]
     pub fn place(&self, position: u64, constraint: PlacementConstraint<'_>) -> Option<MemberId> {
         place(&self.cx, position, constraint)
@@ -124,7 +125,8 @@ impl<H> Cluster<H> {
     /// Forwards a message that belongs to a request already submitted to `to`, or a response to
     /// a request that `to` sent outside a call.
     pub fn forward_submitted(&mut self, position: u64, to: MemberId, submit: Submit) {
-        self.cx.send(to, key_at(position), Frame::Submit(submit));
+        self.cx
+            .send(to, placeholder_key(position), Frame::Submit(submit));
     }
 
     /// Returns the member that this transaction was submitted to, if it is still present.
@@ -190,8 +192,8 @@ impl<H> Cluster<H> {
         self.run_pending(now);
     }
 
-    /// Returns whether this transaction needs a query while more than half of the query budget is
-    /// used.
+    /// Returns whether routing by this transaction would need a query to the arbiters, and more
+    /// than half of the rate limit for such queries is used.
     pub fn is_lookup_limited(&mut self, transaction: u128, now: Instant) -> bool {
         self.setup.queries.tokens.is_half_spent(now) && self.setup.call_of(transaction).is_none()
     }

@@ -1,8 +1,9 @@
 //! The shard's API for its store: writing changes, and loading records (PROTOCOL.md rule 31).
 //!
-//! The cluster layer does no IO. It tracks which records have changed, and the shard takes them
-//! with [`Cluster::take_unstored`] and writes them in the background. Under `ack = disk`, commits
-//! and acks also wait for a *durable write*, whose start and end the shard reports (rule 31h).
+//! A *store* is the persistent storage from which a node restores its calls after a restart. The
+//! cluster layer does no IO. It tracks which records have changed, and the shard takes them with
+//! [`Cluster::take_unstored`] and writes them in the background. Under `ack = disk`, commits and
+//! acks also wait for a *durable write*, whose start and end the shard reports (rule 31h).
 
 use crate::dispatch::Cluster;
 use crate::owner::OwnedCall;
@@ -13,24 +14,25 @@ use crate::work_queue::Work;
 use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
 
-impl<H> Cluster<H> {
+impl<HeldOutput> Cluster<HeldOutput> {
     /// Schedules every record for writing to an empty store, and tracks changes from then on.
     pub fn store_all(&mut self) {
         self.resync_store(&[]);
     }
 
-    /// The store holds entries of unknown content under `keys`. [`Cluster::take_unstored`] then
-    /// returns every record, and a deletion for each key that is no longer in use.
+    /// Resynchronises a store that holds entries of unknown content under `keys`.
+    /// [`Cluster::take_unstored`] then returns every record, and a deletion for each key that is no
+    /// longer in use.
     pub fn resync_store(&mut self, keys: &[CallId]) {
-        let known = self.records.iter().map(|(key, _)| key);
-        self.records.unstored = Some(Box::new(StoreTracker::new(known, keys)));
+        let in_memory = self.records.iter().map(|(key, _)| key);
+        self.records.store_tracker = Some(Box::new(StoreTracker::new(in_memory, keys)));
     }
 
     /// Returns whether [`Cluster::take_unstored`] has any keys to check.
     #[must_use]
     pub fn has_unstored(&self) -> bool {
         self.records
-            .unstored
+            .store_tracker
             .as_deref()
             .is_some_and(StoreTracker::has_dirty)
     }
@@ -38,7 +40,7 @@ impl<H> Cluster<H> {
     /// Checks up to `limit` keys, and returns the records to write. `None` means that the key must
     /// be deleted.
     pub fn take_unstored(&mut self, limit: usize, now: Instant) -> Vec<(CallId, Option<Record>)> {
-        let keys: Vec<CallId> = std::iter::from_fn(|| self.records.unstored.as_mut()?.pop())
+        let keys: Vec<CallId> = std::iter::from_fn(|| self.records.store_tracker.as_mut()?.pop())
             .take(limit)
             .collect();
         keys.into_iter()
@@ -49,20 +51,20 @@ impl<H> Cluster<H> {
     /// Returns the key with the record to write, or with no record if the key must be deleted.
     /// Returns `None` if the store needs no change. A change counts as written from now on.
     fn take_change(&mut self, key: CallId, now: Instant) -> Option<(CallId, Option<Record>)> {
-        // After a restart, nothing would show that a first record needs a new verdict of the
-        // arbiters (SIP.md S3.9).
+        // A call whose first record is not committed may still lose its INVITE to another member's
+        // call. A restart would forget that, so the record is not stored yet (SIP.md S3.9).
         let is_tentative = self.records.owned(key).is_some_and(OwnedCall::is_tentative);
         let record = match self.records.get(key) {
-            Some(entry) if !is_tentative => entry.stored(now),
+            Some(entry) if !is_tentative => entry.record_to_persist(now),
             _ => None,
         };
         // A record that was loaded and is not decided yet must stay in the store.
-        if record.is_none() && self.pending.contains(key) {
+        if record.is_none() && self.recovering.contains(key) {
             return None;
         }
 
-        let unstored = self.records.unstored.as_mut()?;
-        let is_change = unstored.update(key, record.as_ref());
+        let store_tracker = self.records.store_tracker.as_mut()?;
+        let is_change = store_tracker.update(key, record.as_ref());
         is_change.then_some((key, record))
     }
 
@@ -129,16 +131,17 @@ impl<H> Cluster<H> {
     /// [`Cluster::load`], which first finds out whether the call still exists.
     pub fn restore(&mut self, record: Record, now: Instant) {
         let key = record.key;
-        if let Some(unstored) = &mut self.records.unstored {
-            unstored.note_stored(key);
+        if let Some(store_tracker) = &mut self.records.store_tracker {
+            store_tracker.note_stored(key);
         }
 
-        if self.records.get(key).is_none() && self.records.mark(key).is_none() {
+        if self.records.get(key).is_none() && self.records.release_mark(key).is_none() {
             self.recovery().insert_orphan(record, &[], now);
         }
     }
 
-    /// Takes a record from the store. For up to `max_wait` it waits for the nodes that it lists.
+    /// Takes a record from the store, and queries the members before it restores or drops it. For
+    /// up to `max_wait`, that decision waits for the nodes that the record lists.
     pub fn load(&mut self, assessed: AssessedRecord, max_wait: Duration, now: Instant) {
         self.recovery().load(assessed, max_wait, now);
     }
@@ -146,13 +149,13 @@ impl<H> Cluster<H> {
     /// The recovery outcome of the loaded records.
     #[must_use]
     pub fn recovery_counts(&self) -> RecoveryCounts {
-        self.pending.counts()
+        self.recovering.counts()
     }
 
     /// Returns the next task for the shard's probes, which ask endpoints whether a stored call
     /// still exists.
     pub fn poll_probe(&mut self) -> Option<ProbeEvent> {
-        self.pending.probes.pop_front()
+        self.recovering.probes.pop_front()
     }
 
     /// Reports whether an endpoint has confirmed the call.

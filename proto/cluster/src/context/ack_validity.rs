@@ -1,9 +1,10 @@
-//! Decides whether an old ack of a named record is still valid (NAMES.md N9).
+//! Decides whether a replica's old ack of a named record is still valid (NAMES.md N9).
 //!
-//! An ack is valid while its sender cannot have found the owner silent, because it may then have
-//! promised the record to another member. For a call, the owner infers that from an unbroken series
-//! of replies, or *echoes* (PROTOCOL.md rule 6). A named record, such as a user's registrations, is
-//! idle for a minute between two refreshes, so its series always has a gap.
+//! A replica finds the owner *silent* if the owner's reply is overdue, and may then promise the
+//! record to another member. Its ack is valid only while that cannot have happened. For a call, the
+//! owner infers that from an unbroken series of replies, or *echoes* (PROTOCOL.md rule 6). A named
+//! record, such as a user's registrations, is idle for a minute between two refreshes, so its
+//! series of echoes always has a gap.
 //!
 //! Replicas therefore report silence explicitly, with a `Missed` frame. A stream is ordered, so
 //! that frame precedes every later echo. A fresh echo without a preceding `Missed` proves that the
@@ -16,7 +17,7 @@ use callring_base::ids::MemberId;
 use callring_base::time::{Duration, Instant};
 
 /// After a longer gap between echoes, records are resent regardless. The other side of a partition
-/// may have given the replica a higher ballot without the replica finding this member silent.
+/// may have given the record a new owner without the replica finding this member silent.
 const GAP_MAX: Duration = Duration::from_secs(2);
 
 /// Since when the acks of one member shard are valid.

@@ -1,9 +1,10 @@
 //! Estimates how long a frame was on its way, so that the time in links and buffers counts towards
 //! the age of a record (PROTOCOL.md rule 24).
 //!
-//! The monotonic clocks of two members have unrelated origins, but run at almost the same rate. The
-//! fastest stamped frame so far therefore shows when a later frame would have arrived if it had not
-//! waited. No wall clock is involved.
+//! A *stamp* is a reading of the sender's monotonic clock in a frame, and an *echo* is a reply that
+//! returns a stamp. The monotonic clocks of two members have unrelated origins, but run at almost
+//! the same rate. The fastest stamped frame so far therefore shows when a later frame would have
+//! arrived if it had not waited. No wall clock is involved.
 
 use std::collections::BTreeMap;
 

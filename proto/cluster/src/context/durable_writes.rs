@@ -1,5 +1,6 @@
-//! The commits and acks that wait for this member's store under `ack = disk` (PROTOCOL.md rule
-//! 31h). One write is under way at a time, and everything that arises meanwhile shares the next.
+//! The commits and acks that wait for a write to this member's persistent store under `ack = disk`
+//! (PROTOCOL.md rule 31h). One write is under way at a time, and everything that arises meanwhile
+//! shares the next.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ use callring_base::time::Instant;
 pub(crate) struct DurableWrite {
     /// The records to write.
     pub(crate) keys: BTreeSet<CallId>,
-    /// The rank at which each owned record was written.
+    /// The ballot and version at which each owned record was written.
     pub(crate) owned: Vec<(CallId, (Ballot, Version))>,
     /// The acks to send once the write is durable, each with its receiver.
     pub(crate) acks: Vec<(MemberShard, ReplicationAck)>,
@@ -45,9 +46,9 @@ impl DurableWrites {
     }
 }
 
-impl<H> ClusterContext<H> {
-    /// Acknowledges a batch. If that must wait for the store, an echo shows the owner that this
-    /// shard runs.
+impl<HeldOutput> ClusterContext<HeldOutput> {
+    /// Acknowledges a batch, after the next write if acks wait for the store. In that case a `Pong`
+    /// echoes the batch's timestamp at once, which shows the owner that this shard runs.
     pub(crate) fn acknowledge(&mut self, to: MemberShard, ack: ReplicationAck) {
         if !self.writes.is_enabled {
             return self.send_ack(to, ack);
@@ -61,7 +62,8 @@ impl<H> ClusterContext<H> {
         self.writes.next.acks.push((to, ack));
     }
 
-    /// Sends an ack if the link is up. The receiver ignores one from an earlier session.
+    /// Sends an ack without waiting for the store, if the link is up. The receiver ignores one from
+    /// an earlier session.
     pub(crate) fn send_ack(&mut self, to: MemberShard, ack: ReplicationAck) {
         if self.streams.session(to).is_some() {
             self.streams.to(to).push_control(Frame::Ack(ack));
@@ -80,7 +82,8 @@ impl<H> ClusterContext<H> {
     pub(crate) fn on_pong(&mut self, from: MemberShard, now: Instant) {
         if self.withholds_ack(from) {
             let at = now + self.policy.silence / 4;
-            self.timers.arm(at, ClusterTimer::WithheldAcks);
+            self.timers
+                .set_unless_pending(at, ClusterTimer::WithheldAcks);
         }
     }
 

@@ -11,23 +11,23 @@ use callring_base::time::Instant;
 
 /// An effect that has not been polled.
 #[derive(Debug)]
-struct QueuedEffect<H> {
-    effect: Effect<H>,
+struct QueuedEffect<HeldOutput> {
+    effect: Effect<HeldOutput>,
     /// For a delivery, when its message reached this member.
     received_at: Option<Instant>,
 }
 
 /// The pending effects of one shard, oldest first.
 #[derive(Debug)]
-pub(crate) struct EffectQueue<H> {
+pub(crate) struct EffectQueue<HeldOutput> {
     /// The index of this shard, which is the source address of its frames.
     shard: u16,
-    effects: VecDeque<QueuedEffect<H>>,
+    effects: VecDeque<QueuedEffect<HeldOutput>>,
     /// If the effect that was polled last is a delivery, when its message reached this member.
     pub(crate) received_at: Option<Instant>,
 }
 
-impl<H> EffectQueue<H> {
+impl<HeldOutput> EffectQueue<HeldOutput> {
     pub(super) fn new(shard: u16) -> Self {
         Self {
             shard,
@@ -36,7 +36,7 @@ impl<H> EffectQueue<H> {
         }
     }
 
-    pub(crate) fn push(&mut self, effect: Effect<H>) {
+    pub(crate) fn push(&mut self, effect: Effect<HeldOutput>) {
         self.effects.push_back(QueuedEffect {
             effect,
             received_at: None,
@@ -55,8 +55,8 @@ impl<H> EffectQueue<H> {
     /// Takes back the deliveries to `call` that have not been polled. Messages that do not fit the
     /// returned queue are counted in `dropped`.
     ///
-    /// The call's released outputs are dropped like held ones, because the shard would execute them
-    /// with the former state under the next ballot.
+    /// The call's outputs that are released but not polled are dropped too. The caller is replacing
+    /// the call's state, and the shard would otherwise execute outputs of the former state.
     pub(crate) fn recall(&mut self, call: CallId, dropped: &mut u64) -> MessageQueue {
         let mut recalled = MessageQueue::default();
         for queued in std::mem::take(&mut self.effects) {
@@ -80,7 +80,7 @@ impl<H> EffectQueue<H> {
         recalled
     }
 
-    pub(crate) fn poll(&mut self) -> Option<Effect<H>> {
+    pub(crate) fn poll(&mut self) -> Option<Effect<HeldOutput>> {
         let queued = self.effects.pop_front()?;
         self.received_at = queued.received_at;
         Some(queued.effect)
@@ -98,7 +98,8 @@ impl<H> EffectQueue<H> {
         }
     }
 
-    /// Sends a frame, even if this member is isolated.
+    /// Sends a frame on the direct link. Unlike `ClusterContext::send_shard`, it does so even if
+    /// this member is isolated (PROTOCOL.md rule 26).
     pub(super) fn send(&mut self, to: MemberShard, frame: Frame) {
         self.push(Effect::Frame {
             to: to.member,

@@ -14,8 +14,10 @@
 //! shard received from this member after that time. While such echoes follow each other closely,
 //! the shard cannot have found this member silent.
 //!
-//! After this member has itself stalled or been isolated, its timeouts prove nothing. In the
-//! [`GracePeriod`] that follows, each shard is *unconfirmed* until it echoes a new timestamp.
+//! This member *stalls* if its process does not run for a while, and is *isolated* if it receives
+//! nothing although two or more members owe it a reply. After either, its timeouts prove nothing.
+//! In the [`GracePeriod`] that follows, each shard is *unconfirmed* until it echoes a new
+//! timestamp.
 //!
 //! The table in `context/mod.rs` defines the predicates that combine silence with other evidence.
 
@@ -31,8 +33,8 @@ use callring_base::time::{Duration, Instant};
 const SILENCE_ROUND_TRIPS: u32 = 8;
 /// The highest power of two by which repeated false alarms multiply `silence`.
 const BACKOFF_MAX: u32 = 4;
-/// The multiple of `floor` beyond which false alarms do not raise `silence`, and for which a shard
-/// may send frames without an echo.
+/// False alarms raise `silence` to at most this multiple of `floor`. A shard that sends frames but
+/// no echo for as long is taken to have a one-way link.
 const SILENCE_MAX_FACTOR: u32 = 24;
 /// A round trip of more than this multiple of `floor` is taken for an outage of the link.
 const OUTAGE_FACTOR: u32 = 8;
@@ -200,7 +202,7 @@ impl FailureDetector {
             .max(contact.rtt.unwrap_or_default() * SILENCE_ROUND_TRIPS)
     }
 
-    /// Returns the time after which `shard` can find this member silent.
+    /// Returns the shortest time after which `shard` can find this member silent.
     pub(crate) fn least_silence(&self, shard: MemberShard) -> Duration {
         let contact = self.contacts.get(&shard);
         contact.map_or(self.floor, |contact| self.base_timeout(contact))
@@ -315,8 +317,9 @@ impl FailureDetector {
             return;
         }
 
-        // The shard received from this member no earlier than `before` and no later than `now`. To
-        // find it silent in between, it needed its own `silence`, which is close to the local one.
+        // The shard received a frame of this member no earlier than `before`, and another no later
+        // than `now`. It can have found this member silent in between only if that span reaches its
+        // own `silence`, which is close to the local one.
         let is_unbroken = contact
             .echo
             .is_some_and(|before| now.since(before) < base / 4 * 3);
@@ -436,8 +439,9 @@ impl FailureDetector {
         self.grace.as_ref().is_some_and(GracePeriod::is_isolated)
     }
 
-    /// Returns whether this member has recently stalled or been isolated. It may have missed
-    /// reservations of INVITEs then, and must not grant any (rule 27).
+    /// Returns whether this member has recently stalled or been isolated. It may then have missed
+    /// that another member serves an INVITE, and must not grant that INVITE to a second one (rule
+    /// 27).
     #[must_use]
     pub(crate) fn must_abstain(&self, now: Instant) -> bool {
         self.grace.is_some() || now < self.abstain_until
@@ -486,7 +490,8 @@ impl FailureDetector {
     /// Handles a refused connection to `member`. Returns the shards that became silent.
     ///
     /// An ICMP error is not authenticated. A shard must therefore also have sent nothing for the
-    /// time on which rule 6 relies.
+    /// usual timeout, because an owner relies on its replicas not finding it silent any sooner
+    /// (rule 6).
     pub(crate) fn on_port_closed(&mut self, member: MemberId, now: Instant) -> Vec<MemberShard> {
         let mut silent = Vec::new();
         for (shard, contact) in self.contacts.range_mut(MemberShard::first(member)..) {
@@ -633,8 +638,9 @@ impl FailureDetector {
         Some(due.max(self.grace_ended_at))
     }
 
-    /// Returns each shard from which a reply is due, and when to search for an indirect path to it
-    /// (rule 35). That leaves three quarters of the base timeout until it becomes silent.
+    /// Returns each shard from which a reply is due, and when to search for a path to it through a
+    /// third member (rule 35). That leaves three quarters of the base timeout until it becomes
+    /// silent.
     pub(super) fn search_starts(&self) -> impl Iterator<Item = (MemberShard, Instant)> + '_ {
         self.awaited.iter().filter_map(|shard| {
             let contact = self.contacts.get(shard)?;

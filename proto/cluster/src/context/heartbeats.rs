@@ -1,6 +1,7 @@
 //! Pings idle links, so that silence is detected before a request needs to know (PROTOCOL.md rule
 //! 38).
 //!
+//! A shard is *silent* if its reply is overdue, and an *echo* is a reply that returns a timestamp.
 //! While nothing is overdue, any frame from a shard postpones its ping. One end of an idle link
 //! therefore pings, and the other only replies. From the first overdue reply, every link is pinged.
 
@@ -13,10 +14,10 @@ const PINGS_PER_SECOND: u32 = 40;
 /// acks valid (NAMES.md N9) and measures the round trip.
 const ECHO_INTERVAL: Duration = Duration::from_secs(1);
 
-const fn greatest_common_divisor(one: u16, other: u16) -> u16 {
-    match other {
-        0 => one,
-        _ => greatest_common_divisor(other, one % other),
+const fn greatest_common_divisor(dividend: u16, divisor: u16) -> u16 {
+    match divisor {
+        0 => dividend,
+        _ => greatest_common_divisor(divisor, dividend % divisor),
     }
 }
 
@@ -25,10 +26,10 @@ fn is_within(at: Option<Instant>, span: Duration, now: Instant) -> bool {
     at.is_some_and(|at| now.since(at) < span)
 }
 
-impl<H> ClusterContext<H> {
-    /// Sends the pings that are due. A shard that has no calls (`is_empty`) and no release pending
-    /// depends on no other member, and sends none. The timer runs in any case, because its lateness
-    /// reveals a stall.
+impl<HeldOutput> ClusterContext<HeldOutput> {
+    /// Sends the pings that are due. A shard that has no calls (`is_empty`) and no unconfirmed
+    /// release (a permission to drop a replica) depends on no other member, and sends none. The
+    /// timer runs in any case, because its lateness reveals a stall.
     pub(crate) fn send_heartbeats(&mut self, is_empty: bool, now: Instant) {
         let interval = self.heartbeat_interval();
         self.sends_heartbeats = !is_empty || self.streams.releases.due(self.view()) > 0;
@@ -40,7 +41,7 @@ impl<H> ClusterContext<H> {
                 self.links().send_stamps(now);
             }
         } else if self.detector.suspects_no_shard() && self.paths.is_empty() {
-            // No shard is silent or unconfirmed, and no indirect path is in use or being sought.
+            // No shard is suspected, and none is being reached or sought through a third member.
             self.ping_quiet_links(interval, now);
         } else {
             self.ping_all_due(interval / 2, now);
@@ -48,7 +49,8 @@ impl<H> ClusterContext<H> {
 
         self.settle_view();
         self.update_initiative(now);
-        self.timers.arm(now + interval, ClusterTimer::Heartbeats);
+        self.timers
+            .set_unless_pending(now + interval, ClusterTimer::Heartbeats);
     }
 
     /// Returns the interval at which each of `count` shards can be pinged within the capped rate.
@@ -93,9 +95,9 @@ impl<H> ClusterContext<H> {
         self.ping_if(is_due, now);
     }
 
-    /// Returns whether some ring position maps both to this shard and to `other`. A position
-    /// selects a shard modulo the member's number of shards, so the two indexes must be equal
-    /// modulo the greatest common divisor of those numbers.
+    /// Returns whether some call can belong both to this shard and to `other`. A call's position on
+    /// the hash ring selects a shard modulo the member's number of shards, so the two indexes must
+    /// be equal modulo the greatest common divisor of those numbers.
     fn shares_calls_with(&self, other: MemberShard) -> bool {
         let ours = self.topology.own_info().map_or(1, |info| info.meta.shards);
         let theirs = self.topology.shards.get(&other.member).copied();

@@ -1,15 +1,23 @@
 //! The indirect paths of one shard: the witnesses through which other shards still respond when
 //! their direct links do not (PROTOCOL.md rule 35). All state is per member shard, none per call.
 //!
-//! A *witness* is a third member that forwards frames. A path is *proven* once the shard has echoed
-//! a timestamp through one. `witnesses` takes the steps between these phases:
+//! A *witness* is a third member that forwards frames. A path is *proven* once the shard has
+//! *echoed* a timestamp through one, that is, has replied to a forwarded ping. A shard is *silent*
+//! if its reply on the direct link is overdue.
 //!
-//! ```text
-//!   New -> PingedFew -> PingedAll -> Failed
-//!           ^     |        |         |
-//!           |     v  echo  v         v
-//!      Checking <-> Confirmed <------+
-//! ```
+//! `witnesses.rs` moves a path between the variants of [`Phase`]:
+//!
+//! | From | Event | To |
+//! |---|---|---|
+//! | `New` | The search starts. | `PingedFew` |
+//! | `PingedFew` | No echo arrives in time. | `PingedAll` |
+//! | `PingedAll` | No echo arrives in time. | `Failed`, which retries |
+//! | any | An echo arrives through a witness. | `Confirmed` |
+//! | `Confirmed` | The periodic check is due. | `Checking` |
+//! | `Checking` | No echo arrives in time. | `PingedFew` |
+//!
+//! A search fails at once if there is no witness to ask. A path is removed when the direct link
+//! works again.
 
 use std::collections::BTreeMap;
 
@@ -55,8 +63,9 @@ pub(super) struct Path {
     pub(super) since: Instant,
     /// When the latest step was taken, in which witnesses were pinged.
     pub(super) pinged: Instant,
-    /// The shard finds this member silent, although its own frames may still arrive.
-    pub(super) is_requested: bool,
+    /// The shard has asked to be sent frames through a witness, because it finds this member
+    /// silent. Its own frames may still arrive on the direct link.
+    pub(super) is_requested_by_shard: bool,
     /// How often the current search was restarted because this member stalled.
     pub(super) restarts: u8,
 }
@@ -70,7 +79,7 @@ impl Path {
             echo: None,
             since: now,
             pinged: now,
-            is_requested: false,
+            is_requested_by_shard: false,
             restarts: 0,
         }
     }
@@ -110,7 +119,7 @@ impl IndirectPaths {
         detector: &FailureDetector,
     ) -> Option<MemberShard> {
         let path = self.all.get(&shard)?;
-        let is_in_use = path.is_requested || detector.is_silent(shard);
+        let is_in_use = path.is_requested_by_shard || detector.is_silent(shard);
         if is_in_use { path.witness } else { None }
     }
 
@@ -120,7 +129,8 @@ impl IndirectPaths {
     }
 
     /// Returns the shards of `member` that count towards the majority through a witness. The
-    /// witness must respond itself, because an isolated member does not check its paths.
+    /// witness must respond itself, because a member that receives nothing stops checking its
+    /// paths.
     pub(super) fn witnessed(
         &self,
         member: MemberId,
@@ -156,7 +166,7 @@ impl IndirectPaths {
         };
 
         // The shard receives nothing on this link. Its frames count only until a path is proven.
-        if path.is_requested && !is_echo {
+        if path.is_requested_by_shard && !is_echo {
             return path.echo.is_none();
         }
 
@@ -165,7 +175,8 @@ impl IndirectPaths {
         true
     }
 
-    /// Restarts all searches and checks, because the earlier ones prove nothing (rule 26).
+    /// Restarts all searches and checks. This member has stalled or received nothing for a while,
+    /// so the earlier ones prove nothing (rule 26).
     pub(crate) fn start_grace_period(&mut self, now: Instant) {
         self.all.retain(|_, path| path.echo.is_some());
         for path in self.all.values_mut() {

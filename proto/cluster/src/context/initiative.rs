@@ -1,5 +1,5 @@
-//! Decides whether this member may act for a call on its own initiative: run its timers, adopt it
-//! or move it (PROTOCOL.md rule 36).
+//! Decides whether this member may act for a call on its own initiative: run its timers, take it
+//! over without a message for it (*adopt* it) or move it (PROTOCOL.md rule 36).
 //!
 //! That needs the majority. A period in which at most half of the members respond is a *minority*.
 //! One of two members cannot tell a failed peer from its own lost network, so *contact* decides: a
@@ -8,7 +8,7 @@
 //!
 //! Contact that begins late suggests that this member's network was down, and that the others have
 //! taken its calls over. It therefore counts only after a *probation*, in which their links return
-//! and they can fence this member.
+//! and they can *fence* this member: show it that its calls have new owners.
 //!
 //! [`Initiative::check_contact`] and the queries that use it take `&mut self`, because they request
 //! a probe if there has been no contact. [`Initiative::poll_probe`] passes that on to the shard.
@@ -23,7 +23,7 @@ use callring_base::time::{Duration, Instant};
 use super::majority::Headcount;
 use super::stall::RECONNECT_TIME;
 
-/// The interval between probes of endpoints grows from this value to the next.
+/// The interval between probes of endpoints grows from this value to `PROBE_INTERVAL_MAX`.
 const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// A member that has been alone for this long probes even if no action waits for contact.
@@ -32,12 +32,14 @@ const FIRST_PROBE_AFTER: Duration = Duration::from_secs(3);
 const WARN_AFTER: Duration = Duration::from_secs(10);
 /// Contact that begins later than this after the first probe shows that the network was down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// A member that has met no other since its start must also find them first, so only the first
-/// probe counts for it.
+/// The same limit for a member that has met no other since its start. The others need longer to
+/// fence it, because it must find them first, so only a response to the first probe counts as
+/// prompt.
 const PROBE_TIMEOUT_AFTER_START: Duration = PROBE_INTERVAL_MIN;
-/// Such contact counts only after this long, in which the links to the other members return.
+/// Late contact counts only after this long, in which the links to the other members return.
 const PROBATION: Duration = Duration::from_secs(3);
-/// In a larger cluster, the others may have declared this member down and contact it less often.
+/// The probation among more than two members, where the others may have declared this member down
+/// and contact it less often.
 const PROBATION_AMONG_MANY: Duration = Duration::from_secs(12);
 /// A member that has started alone finds its seeds within this time after its network has returned.
 const JOIN_TIME: Duration = Duration::from_secs(5);
@@ -51,9 +53,10 @@ const ADOPTION_AFTER: Duration = Duration::from_millis(800);
 /// A message that arrives this soon after the loss of the majority may have entered the cluster
 /// before it, at another member.
 const FORWARDING_TIME: Duration = Duration::from_millis(1_250);
-/// A member that is outnumbered waits this long for its links before it takes a call over.
+/// A member that reaches fewer than half of the members waits this long for its links before it
+/// takes a call over.
 const LINK_WAIT: Duration = Duration::from_secs(2);
-/// It waits this long if it was in a minority within [`FLAP_MEMORY`] before.
+/// The same wait for a member that was in a minority within [`FLAP_MEMORY`] before.
 const LINK_WAIT_WHILE_FLAPPING: Duration = Duration::from_secs(10);
 const FLAP_MEMORY: Duration = Duration::from_secs(30);
 
@@ -119,8 +122,8 @@ pub(crate) struct Initiative {
     resumes_at: Option<Instant>,
     /// When the previous minority ended.
     regained_at: Option<Instant>,
-    /// When the last long time without members and endpoints ended. While the links come back one
-    /// by one, a new minority can begin.
+    /// When this member last regained the majority after a long time without members and endpoints.
+    /// While the links come back one by one, a new minority can begin.
     reconnected_at: Option<Instant>,
     /// Another member has responded since the start.
     pub(super) has_met_others: bool,
@@ -195,7 +198,8 @@ impl Initiative {
         }
     }
 
-    /// Stops counting contact, and probes while the shared address may still lead here.
+    /// Stops counting contact, and probes while a virtual IP that the nodes share may still be on
+    /// this node.
     pub(super) fn step_aside(&mut self) {
         self.is_aside = true;
         self.check_contact();
@@ -220,8 +224,8 @@ impl Initiative {
 
     /// Returns whether at most half of the members responded at the last update. Unlike
     /// `ClusterContext::is_in_minority`, this is true for one of two members, unless the other's
-    /// port is closed.
-    pub(crate) fn is_in_minority(&self) -> bool {
+    /// host has refused a connection, which shows that its process has stopped.
+    pub(crate) fn lacks_strict_majority(&self) -> bool {
         self.minority.is_some()
     }
 
@@ -232,7 +236,7 @@ impl Initiative {
 
     /// Returns whether this member is in a minority whose size has not changed for
     /// `RECONNECT_TIME`. During a heal the size changes, as the links return one by one.
-    pub(super) fn is_lasting(&self, now: Instant) -> bool {
+    pub(super) fn is_minority_stable(&self, now: Instant) -> bool {
         self.minority
             .as_ref()
             .is_some_and(|minority| now.since(minority.changed_at) >= RECONNECT_TIME)
@@ -267,9 +271,10 @@ impl Initiative {
         self.regained_at.is_some_and(|at| at > since)
     }
 
-    /// Returns whether this member has just regained the majority. Until the next update, it still
-    /// seems to lack it.
-    pub(super) fn is_resuming(&self, now: Instant) -> bool {
+    /// Returns whether this member must still wait after a long minority, so that the others can
+    /// fence it first. That includes a long minority that still seems to last, because its end is
+    /// noticed only at the next update.
+    pub(super) fn must_wait_after_heal(&self, now: Instant) -> bool {
         let is_long = |minority: &Minority| now.since(minority.since) >= ADOPTION_AFTER;
         self.resumes_at.is_some_and(|at| now < at) || self.minority.as_ref().is_some_and(is_long)
     }
@@ -293,8 +298,9 @@ impl Initiative {
         lacks_members && self.can_probe && !self.check_contact()
     }
 
-    /// Returns whether fewer than half of the members respond, and they may have lost the endpoints
-    /// too, just after the `arrival` of a message. Asks for a probe if so.
+    /// Returns whether this member may have lost its whole network around the `arrival` of a
+    /// message: fewer than half of the members respond, the message arrived before that began or
+    /// just after, and there has been no contact. Asks for a probe if so.
     pub(crate) fn may_be_disconnected_since(&mut self, arrival: Instant) -> bool {
         let may_predate_minority = self.minority.as_ref().is_some_and(|minority| {
             minority.is_outnumbered() && arrival < minority.since + FORWARDING_TIME

@@ -18,14 +18,14 @@ use callring_base::time::Instant;
 
 /// Handles the traffic that concerns a link rather than a call.
 #[derive(Debug)]
-pub(crate) struct LinkHandler<'a, H> {
+pub(crate) struct LinkHandler<'a, HeldOutput> {
     pub(super) detector: &'a mut FailureDetector,
     pub(super) streams: &'a mut Streams,
-    pub(super) effects: &'a mut EffectQueue<H>,
+    pub(super) effects: &'a mut EffectQueue<HeldOutput>,
     pub(super) stats: &'a mut Stats,
 }
 
-impl<H> LinkHandler<'_, H> {
+impl<HeldOutput> LinkHandler<'_, HeldOutput> {
     /// Starts `session` with `shard`.
     pub(super) fn up(&mut self, shard: MemberShard, session: u64, now: Instant) {
         self.streams.up(shard, session, now);
@@ -63,7 +63,7 @@ impl<H> LinkHandler<'_, H> {
         let Some(session) = stream.session() else {
             return;
         };
-        // Rule 26: a ping would count as a sign of life, and keep the others from taking over.
+        // A ping would count as a sign of life, and keep the others from taking over (rule 26).
         if self.detector.is_isolated() {
             return self.effects.send(to, Frame::Deaf(Isolated { session }));
         }
@@ -79,7 +79,8 @@ impl<H> LinkHandler<'_, H> {
         }
     }
 
-    /// Sends each linked shard a stamp (rule 24). No reply becomes due.
+    /// Sends each linked shard a timestamp, from which it estimates this member's clock (rule 24).
+    /// No reply becomes due.
     pub(super) fn send_stamps(&mut self, now: Instant) {
         for (shard, _) in self.streams.linked().collect::<Vec<_>>() {
             self.send_ping(shard, now);
@@ -108,7 +109,8 @@ impl<H> LinkHandler<'_, H> {
         self.streams.send_releases(from, now);
     }
 
-    /// Starts a grace period, and pings all members.
+    /// Starts a grace period, in which no member counts as failed until it has had time to respond,
+    /// and pings all members.
     pub(crate) fn start_grace_period(&mut self, grace: GracePeriod, now: Instant) {
         self.detector.start_grace_period(grace, now);
         self.ping_all(now);
@@ -131,7 +133,8 @@ impl<H> LinkHandler<'_, H> {
         }
     }
 
-    /// Sends what is due on the replication streams. This member must not be isolated (rule 26).
+    /// Sends what is due on the replication streams. Do not call it while this member is isolated,
+    /// because it must then send nothing (rule 26).
     ///
     /// `record` returns the current record for a member, or `None` if the call has ended, moved or
     /// stopped listing that member since it was queued.
@@ -143,7 +146,7 @@ impl<H> LinkHandler<'_, H> {
         let streams = &mut *self.streams;
         streams.lingering = None;
 
-        // Only the streams that linger stay pending.
+        // A stream stays pending only if its records may wait for a later batch.
         streams.pending.retain(|&to| {
             let Some(stream) = streams.senders.get_mut(&to) else {
                 return false;

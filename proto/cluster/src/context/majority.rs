@@ -5,6 +5,9 @@
 //! members from it, and each side would soon be the majority of its own view. A view therefore
 //! replaces the settled one only if it keeps most of the members that may still be running.
 //!
+//! A member's *port is closed* if its host has refused a connection. Its process has probably
+//! stopped then, and so is not on the other side of a partition.
+//!
 //! The table in `context/mod.rs` defines the predicates that use this count.
 
 use std::collections::BTreeSet;
@@ -19,7 +22,8 @@ use callring_base::time::Instant;
 pub(super) struct Headcount {
     /// Their number, counting this member.
     pub(super) responding: usize,
-    /// They are more than half. One of two members also is, if the other's port is closed.
+    /// They are more than half. One of two members also counts as a majority if the other's port is
+    /// closed.
     pub(super) is_majority: bool,
 }
 
@@ -66,8 +70,8 @@ impl Majority {
         responds: impl Fn(MemberId) -> bool,
     ) -> bool {
         let view = &topology.view;
-        let is_known = |info: &MemberInfo| self.settled.contains(&info.id.node);
-        let is_unchanged = view.live().count() == self.settled.len() && view.live().all(is_known);
+        let is_settled = |info: &MemberInfo| self.settled.contains(&info.id.node);
+        let is_unchanged = view.live().count() == self.settled.len() && view.live().all(is_settled);
         if is_unchanged {
             return false;
         }
@@ -79,7 +83,9 @@ impl Majority {
         let are_enough = may_replace(&live, &previous);
 
         let was_held = self.is_held(topology, &responds);
-        // A partition removes members one by one, and an idle shard may not find the rest silent.
+        // A partition removes members from the view one by one, and an idle shard may not notice
+        // that the rest are lost too. A view that has shrunk is therefore not settled while any
+        // member is suspect.
         let may_lose_more = !previous.is_subset(&live)
             && view.live().any(|info| info.state == MemberState::Suspect);
         let settles = are_enough && !may_lose_more && topology.others().all(&responds);
@@ -91,8 +97,8 @@ impl Majority {
 
     /// Returns whether more than half of the settled view responds, counting this member. One of
     /// two is enough. A cluster of two could otherwise not survive a failure.
-    /// `Headcount::is_majority` is stricter, and lets `Initiative` require contact with endpoints
-    /// in that case.
+    /// `Headcount::is_majority` is stricter, so that `Initiative` can require the remaining member
+    /// to show that endpoints still reach it.
     pub(crate) fn is_held(&self, topology: &Topology, responds: impl Fn(MemberId) -> bool) -> bool {
         let headcount = self.count(topology, responds);
         headcount.is_majority || (self.is_of_two() && headcount.responding == 1)

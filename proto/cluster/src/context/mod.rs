@@ -1,8 +1,14 @@
 //! State shared by all handlers of the cluster layer.
 //!
-//! Each part owns its state. [`ClusterContext`] holds the parts, and has the operations that need
-//! several of them. It knows a call only as a key with a ring position that may wait for other
-//! members.
+//! Each submodule owns one piece of that state. [`ClusterContext`] holds the pieces, and has the
+//! operations that need several of them. It knows a call only by its key, which includes the call's
+//! *position* on the hash ring.
+//!
+//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
+//! owner, and the owner's ID. A record's *rank* is its ballot and version. An owner is *fenced*
+//! when it learns of a higher ballot. To *release* a replica is to let its member drop it. A *named
+//! record* (`is_name`, NAMES.md), such as a user's registrations, has a key that any member can
+//! compute.
 //!
 //! # Predicates about members and the majority
 //!
@@ -12,7 +18,8 @@
 //! - It is *gone* if the view has it as Down or departed, or has a later incarnation of its node.
 //! - It is *silent* if it owes this member a reply and the failure detector's timeout has expired.
 //! - It is *unconfirmed* if it has echoed no new timestamp in the current grace period, which
-//!   follows a stall, isolation or rejoin of this member.
+//!   begins when this member has stalled, has received from no other (was *isolated*), or has
+//!   rejoined.
 //! - It has a *path* if it responds through a third member, the *witness*.
 //! - Its port is *closed* if its host has refused a connection, so its process has probably
 //!   stopped.
@@ -20,7 +27,8 @@
 //! The majority is counted in the *settled view*, the last view in which all members responded, and
 //! includes this member. While at most half of that view responds, this member has *contact* if an
 //! endpoint has reached it since it lost the others. Contact that begins late counts only after a
-//! delay, and none counts while this member has stepped aside (`readiness.rs`).
+//! delay, and none counts while this member has *stepped aside*, that is, stopped serving SIP
+//! because it is cut off (`readiness.rs`).
 //!
 //! In the table, the first row of a predicate gives its meaning, and further rows contrast it with
 //! its neighbours.
@@ -50,11 +58,11 @@
 //! | | Only the shards for the key count. Paths count, and unconfirmed shards do not. |
 //! | `is_in_minority` | At most half of the settled view responds, except for one of two. |
 //! | | Unlike in `holds_majority`, any shard of a member counts. `Cluster` exports this one. |
-//! | `Initiative::is_in_minority` | At most half responded at the last `update_initiative`. |
+//! | `Initiative::lacks_strict_majority` | At most half responded at the last count. |
 //! | | Unlike the previous one, it is true for one of two, unless the other's port is closed. |
-//! | `Cluster::may_be_split` | This is the exported name of `Initiative::is_in_minority`. |
+//! | `Cluster::may_be_split` | This is the exported name of `Initiative::lacks_strict_majority`. |
 //! | `may_act` | This member holds the majority, and may act without a message from an endpoint. |
-//! | | For a call, one of two also needs contact while `Initiative::is_in_minority` holds. |
+//! | | For a call, one of two also needs contact while `Initiative::lacks_strict_majority` holds. |
 //! | | For a call, it is also false for 2 s after a heal in which others may have adopted calls. |
 //! | `may_act_for` | This member holds the majority, or the given owner has restarted or left. |
 //! | | Unlike `may_act`, it needs no contact and does not wait after a heal. |
@@ -140,8 +148,8 @@ const CONGESTED_WAITERS: usize = 1_024;
 const ISOLATION_PROBES: usize = 4;
 /// How often a call is re-evaluated while this member may not act for it, in nanoseconds.
 const INITIATIVE_RETRY_NS: u64 = 500_000_000;
-/// How often unadopted orphans are scanned again. Their successor may have died too, or the
-/// majority may be back.
+/// The interval between scans for replicas whose owner is gone and has not been replaced. The
+/// member that should take over may have died too, or the majority may be back.
 pub(crate) const RESCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether a record must be sent at once.
@@ -160,9 +168,10 @@ pub(crate) struct DiscardedRecord {
     pub(crate) next_ballot: Ballot,
 }
 
-/// The state shared by all handlers. `H` is the type of the outputs held at the gate.
+/// The state shared by all handlers. `HeldOutput` is the type of the outputs, such as SIP messages,
+/// that wait until their call's state is replicated.
 #[derive(Debug)]
-pub(crate) struct ClusterContext<H> {
+pub(crate) struct ClusterContext<HeldOutput> {
     pub(crate) policy: Replication,
     /// How each kind of named record is merged.
     pub(crate) kinds: RecordKinds,
@@ -181,32 +190,32 @@ pub(crate) struct ClusterContext<H> {
     pub(crate) waiters: Waiters,
     pub(crate) timers: Timers,
     pub(crate) work: WorkQueue,
-    pub(crate) effects: EffectQueue<H>,
+    pub(crate) effects: EffectQueue<HeldOutput>,
     pub(crate) takeovers: TakeoverLog,
     /// This shard had a record or a pending release at the last heartbeat.
     sends_heartbeats: bool,
-    /// The number of outputs held at all gates.
-    pub(crate) held: usize,
+    /// The number of outputs that wait for replication, over all calls.
+    pub(crate) held_outputs: usize,
     /// Whether to emit [`Effect::Outbid`] for a record that a higher ballot has superseded.
     pub(crate) reports_superseded: bool,
     /// Whether to fill `discarded` instead of emitting [`Effect::EndedHere`].
     pub(crate) reports_discarded: bool,
-    /// The records that this member has given up, and whose steps the next owner may lack (rule
-    /// 22).
+    /// The records that this member has given up, and whose latest versions the next owner may lack
+    /// (rule 22).
     pub(crate) discarded: VecDeque<DiscardedRecord>,
     pub(crate) stats: Stats,
     pub(crate) rng: Rng,
 }
 
 /// Returns the earlier of two optional deadlines.
-fn earlier(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
-    match (one, other) {
-        (Some(one), Some(other)) if other.as_nanos() < one.as_nanos() => Some(other),
-        _ => one.or(other),
+fn earlier(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> {
+    match (first, second) {
+        (Some(first), Some(second)) if second.as_nanos() < first.as_nanos() => Some(second),
+        _ => first.or(second),
     }
 }
 
-impl<H> ClusterContext<H> {
+impl<HeldOutput> ClusterContext<HeldOutput> {
     /// Creates the context of a shard that has no links.
     pub(crate) fn new(
         view: Arc<View>,
@@ -233,7 +242,7 @@ impl<H> ClusterContext<H> {
             effects: EffectQueue::new(shard),
             takeovers: TakeoverLog::default(),
             sends_heartbeats: false,
-            held: 0,
+            held_outputs: 0,
             reports_superseded: false,
             reports_discarded: false,
             discarded: VecDeque::new(),
@@ -250,7 +259,7 @@ impl<H> ClusterContext<H> {
         &self.topology.view
     }
 
-    pub(crate) fn links(&mut self) -> LinkHandler<'_, H> {
+    pub(crate) fn links(&mut self) -> LinkHandler<'_, HeldOutput> {
         LinkHandler {
             detector: &mut self.detector,
             streams: &mut self.streams,
@@ -259,7 +268,7 @@ impl<H> ClusterContext<H> {
         }
     }
 
-    pub(crate) fn witnesses(&mut self) -> WitnessHandler<'_, H> {
+    pub(crate) fn witnesses(&mut self) -> WitnessHandler<'_, HeldOutput> {
         WitnessHandler { cx: self }
     }
 
@@ -268,15 +277,15 @@ impl<H> ClusterContext<H> {
         self.sabotage.breaks(rule)
     }
 
-    /// Returns whether the rank `one` is above `other`. Ranks compare by ballot, then by version
-    /// (rule 2).
-    pub(crate) fn is_newer(&self, one: (Ballot, Version), other: (Ballot, Version)) -> bool {
+    /// Returns whether `rank` is above `baseline`. Ranks compare by ballot, then by version (rule
+    /// 2).
+    pub(crate) fn is_newer(&self, rank: (Ballot, Version), baseline: (Ballot, Version)) -> bool {
         if self.breaks(Break::VersionBeforeBallot) {
-            let (ballot, version) = one;
-            let (other_ballot, other_version) = other;
-            return (version, ballot) > (other_version, other_ballot);
+            let (ballot, version) = rank;
+            let (baseline_ballot, baseline_version) = baseline;
+            return (version, ballot) > (baseline_version, baseline_ballot);
         }
-        one > other
+        rank > baseline
     }
 
     /// Returns whether frames to `member` take the direct link, and it has yet to echo `stamp`.
@@ -294,7 +303,8 @@ impl<H> ClusterContext<H> {
         rtt.unwrap_or_default() * 8
     }
 
-    /// Returns how long a fenced owner waits for a record of the higher ballot (rule 15).
+    /// Returns how long a fenced owner waits for a record of the higher ballot before it claims the
+    /// call again (rule 15).
     pub(crate) fn fenced_wait(&self) -> Duration {
         self.policy.silence * 2
     }
@@ -327,7 +337,7 @@ impl<H> ClusterContext<H> {
     /// Installs a new view, and returns what has changed.
     pub(crate) fn set_view(&mut self, view: Arc<View>, now: Instant) -> ViewChange {
         if self.awaits_first_member() {
-            self.timers.arm(now, ClusterTimer::Readiness);
+            self.timers.set_unless_pending(now, ClusterTimer::Readiness);
         }
         self.paths.on_view(now);
         self.majority
@@ -351,8 +361,9 @@ impl<H> ClusterContext<H> {
             self.links().up(MemberShard { member, shard }, session, now);
         }
 
-        self.timers.arm(now, ClusterTimer::Heartbeats);
-        self.timers.arm(now, ClusterTimer::Readiness);
+        self.timers
+            .set_unless_pending(now, ClusterTimer::Heartbeats);
+        self.timers.set_unless_pending(now, ClusterTimer::Readiness);
     }
 
     /// Drops the state about a member that is gone. If it is Down only in this member's view, it
@@ -470,7 +481,8 @@ impl<H> ClusterContext<H> {
             return true;
         }
 
-        // A named record's ack also survives a gap in which the replica reported no silence.
+        // An ack of a named record also survives a gap between echoes, unless the replica has
+        // reported that it found this member silent.
         let is_valid = |session| self.streams.ack_validity.is_valid(shard, session, stamp);
         key.is_name()
             && self.detector.is_fresh(shard, now)
@@ -491,8 +503,10 @@ impl<H> ClusterContext<H> {
                 && self.streams.responds(member, &self.detector, needs_frame)
         };
         if self.majority.settle(&self.topology, responds) {
-            // No frame has arrived, so nothing else would release the outputs that timers caused.
-            self.work.add(Work::Repair);
+            // The majority is back because the view has shrunk, and not because a frame has
+            // arrived. Only a scan of the calls then releases the outputs that have waited for the
+            // majority.
+            self.work.add(Work::StartRepairScan);
         }
     }
 
@@ -512,7 +526,7 @@ impl<H> ClusterContext<H> {
 
     /// Returns whether too few members respond to act for the cluster, regardless of the call. One
     /// of two members is not in a minority in this sense, unlike in that of
-    /// `Initiative::is_in_minority`.
+    /// `Initiative::lacks_strict_majority`.
     pub(crate) fn is_in_minority(&self) -> bool {
         let responds = |member| self.responds(member);
         !self.majority.is_held(&self.topology, responds)
@@ -524,9 +538,10 @@ impl<H> ClusterContext<H> {
             return false;
         }
 
-        // A member that is Down in this view alone keeps its session (rule 37). When that verdict
-        // is revoked, only a frame ends the minority: the member may have restarted.
-        let needs_frame = self.initiative.is_in_minority();
+        // A member that is Down in this view alone keeps its session (rule 37). Once it is no
+        // longer marked Down, that session proves nothing, because the member may have restarted.
+        // Only a frame from it therefore ends the minority.
+        let needs_frame = self.initiative.lacks_strict_majority();
         self.streams.responds(member, &self.detector, needs_frame)
             || self
                 .paths
@@ -537,11 +552,11 @@ impl<H> ClusterContext<H> {
 
     /// Returns whether `owner` has restarted or left, and so cannot be across a partition.
     fn has_restarted_or_left(&self, owner: MemberId) -> bool {
-        self.view().node(owner.node).is_some_and(|known| {
-            let current = known.id.incarnation;
+        self.view().node(owner.node).is_some_and(|current_info| {
+            let current = current_info.id.incarnation;
             let has_restarted =
                 current > owner.incarnation && current.boot != owner.incarnation.boot;
-            has_restarted || known.state == MemberState::Left
+            has_restarted || current_info.state == MemberState::Left
         })
     }
 
@@ -572,11 +587,11 @@ impl<H> ClusterContext<H> {
         if self.majority.is_of_two() {
             self.update_initiative(now);
         }
-        if self.initiative.is_in_minority() && self.majority.is_of_two() {
+        if self.initiative.lacks_strict_majority() && self.majority.is_of_two() {
             self.initiative.check_contact()
         } else {
             // After a heal, an owner on the other side needs time to fence this member.
-            !self.initiative.is_resuming(now)
+            !self.initiative.must_wait_after_heal(now)
         }
     }
 
@@ -596,12 +611,13 @@ impl<H> ClusterContext<H> {
     pub(crate) fn seems_disconnected(&mut self, now: Instant) -> bool {
         self.update_initiative(now);
         let is_falling_silent =
-            !self.initiative.is_in_minority() && self.detector.is_falling_silent(now);
+            !self.initiative.lacks_strict_majority() && self.detector.is_falling_silent(now);
         self.initiative.seems_disconnected(is_falling_silent)
             && !self.sabotage.reverts(Revert::ActsWhileCutOff)
     }
 
     /// Returns whether this member may claim a call of `owner` without a message from an endpoint.
+    /// Unlike `may_act`, it can hold without the majority if the owner has restarted or left.
     pub(crate) fn may_claim(&mut self, owner: MemberId, key: CallId, now: Instant) -> bool {
         let is_reverted = self.sabotage.reverts(Revert::ActsWhileCutOff);
         let is_own = owner.node == self.me().node;
@@ -612,13 +628,14 @@ impl<H> ClusterContext<H> {
         // An owner that has restarted or left cannot be serving the call across a partition. After
         // a long minority, however, a member on the other side may have taken the call over.
         if self.has_restarted_or_left(owner) {
-            if is_reverted || !self.initiative.is_resuming(now) {
+            if is_reverted || !self.initiative.must_wait_after_heal(now) {
                 return true;
             }
 
-            // The owner's node is on this side, and no heal is in progress.
+            // The owner's node is on this side of the partition, and the number of responding
+            // members is stable, so the partition is not healing.
             let is_back = self.responding_incarnation(owner, key).is_some();
-            if is_back && self.initiative.is_lasting(now) {
+            if is_back && self.initiative.is_minority_stable(now) {
                 return true;
             }
         }
@@ -635,10 +652,10 @@ impl<H> ClusterContext<H> {
     }
 
     /// Returns whether this member has lacked the majority recently, and so waits for links that
-    /// have failed again. That includes the time before a minority begins, because the shards that
-    /// handle one call can become silent before the other shards of their members.
+    /// have failed again. That includes the time before a minority begins, because one shard of a
+    /// member can become silent before the others.
     pub(crate) fn awaits_flapping_link(&mut self, now: Instant) -> bool {
-        let may_wait = self.must_await_majority(now) || !self.initiative.is_in_minority();
+        let may_wait = self.must_await_majority(now) || !self.initiative.lacks_strict_majority();
         may_wait && self.majority.total() > 2 && self.initiative.is_flapping(now)
     }
 
@@ -649,7 +666,7 @@ impl<H> ClusterContext<H> {
         self.timers.revisit(Instant::from_nanos(next), key);
     }
 
-    // ---- absent holders (rules 20 and 22) ----
+    // ---- members that may be running a call across a partition (rules 20 and 22) ----
 
     /// Returns whether `member` is absent although its process may be running. The placeholder
     /// owner of a stored record never is.
@@ -671,8 +688,8 @@ impl<H> ClusterContext<H> {
 
     /// Returns whether the node of `member` has left, or is down with its port closed.
     pub(crate) fn has_stopped(&self, member: MemberId) -> bool {
-        let known = self.view().node(member.node);
-        known.is_some_and(|info| self.majority.has_stopped(info))
+        let current_info = self.view().node(member.node);
+        current_info.is_some_and(|info| self.majority.has_stopped(info))
     }
 
     /// Returns the current incarnation of the node of `member`, if that responds.
@@ -687,7 +704,12 @@ impl<H> ClusterContext<H> {
 
     /// Pings `member`, and wakes `key` when it responds or becomes silent. Returns the timestamp
     /// whose echo proves liveness.
-    pub(crate) fn probe(&mut self, member: MemberId, key: CallId, now: Instant) -> Instant {
+    pub(crate) fn ping_and_watch(
+        &mut self,
+        member: MemberId,
+        key: CallId,
+        now: Instant,
+    ) -> Instant {
         // A fenced owner's replica names this member, from which no reply would ever arrive.
         if member == self.me() {
             return now;
@@ -723,7 +745,7 @@ impl<H> ClusterContext<H> {
         }
 
         for member in others.into_iter().take(ISOLATION_PROBES) {
-            self.probe(member, key, now);
+            self.ping_and_watch(member, key, now);
         }
         false
     }
@@ -763,14 +785,15 @@ impl<H> ClusterContext<H> {
 
     // ---- replicas ----
 
-    /// Returns the members that the ring assigns to `position`.
-    pub(crate) fn holders(&self, position: u64) -> SmallVec<[MemberId; 4]> {
+    /// Returns the *arbiters* for `position`: the members that the ring assigns to it, which decide
+    /// who serves a new INVITE.
+    pub(crate) fn arbiters_at(&self, position: u64) -> SmallVec<[MemberId; 4]> {
         self.view().holders(position, self.policy.copies)
     }
 
     /// Proposes a replica set. Members of `keep` stay unless they are absent, and the ring supplies
     /// the rest. The proposal takes effect only once a record lists it (rule 3).
-    pub(crate) fn propose(&self, key: CallId, keep: &Members) -> Members {
+    pub(crate) fn propose_replicas(&self, key: CallId, keep: &Members) -> Members {
         let count = self.policy.copies.saturating_sub(1);
         let mut members: Members = keep
             .iter()
@@ -781,11 +804,11 @@ impl<H> ClusterContext<H> {
 
         let missing = count.saturating_sub(members.len());
         let avoid = |member| members.contains(&member) || self.is_absent(member, key);
-        let proposed = self.topology.proposed(key, missing, avoid);
+        let proposed = self.topology.ring_candidates(key, missing, avoid);
         members.extend(proposed);
 
-        // Do this last. The ring proposes a member of another site first, whatever is listed, which
-        // would add a second one.
+        // Do this last. The ring proposes a member of another site first, whatever is listed
+        // already, so adding one before that step would result in two.
         if let Some(off_site) = self.missing_off_site(key, &members) {
             members.insert(0, off_site);
             members.truncate(count);
@@ -804,26 +827,33 @@ impl<H> ClusterContext<H> {
         }
 
         let avoid = |member| !is_off_site(&member) || self.is_absent(member, key);
-        self.topology.proposed(key, 1, avoid).first().copied()
+        self.topology
+            .ring_candidates(key, 1, avoid)
+            .first()
+            .copied()
     }
 
     /// Returns the first member at the record's position that is neither unreachable nor in
     /// `excluded` (NAMES.md N2).
-    pub(crate) fn first_at(&self, key: CallId, excluded: &[MemberId]) -> Option<MemberId> {
-        let is_present =
+    pub(crate) fn first_reachable_on_ring(
+        &self,
+        key: CallId,
+        excluded: &[MemberId],
+    ) -> Option<MemberId> {
+        let is_available =
             |member: &MemberId| *member == self.me() || !self.is_unreachable(*member, key);
         self.view()
             .places(key.position, usize::MAX)
             .into_iter()
-            .find(|member| is_present(member) && !excluded.contains(member))
+            .find(|member| is_available(member) && !excluded.contains(member))
     }
 
     /// Queues the latest version of `key` for `member`, and wakes the call on its reply.
     ///
     /// A record still lists a member that is gone while its replica set changes. Expecting that
-    /// member's ack would recreate the state that [`Self::forget`] has dropped, and it would stay
-    /// silent until the next view.
-    pub(crate) fn replicate(
+    /// member's ack would recreate the state that [`Self::forget`] has dropped, and the failure
+    /// detector would list it as silent until the next view.
+    pub(crate) fn enqueue_record(
         &mut self,
         member: MemberId,
         key: CallId,
@@ -874,8 +904,9 @@ impl<H> ClusterContext<H> {
         let to = self.topology.shard_of(member, key);
         self.streams.releases.insert(to, key, mark);
 
-        // Without the majority, the release for a silent member waits until that responds. It may
-        // still receive frames, and its side of a partition may need the replica (rule 18).
+        // Without the majority, the release for a silent member waits until that member responds.
+        // If the links have failed in one direction only, it would still receive the release, and
+        // drop a replica that its side of the partition needs (rule 18).
         let responds = |other| !self.is_absent(other, key);
         if responds(member) || self.majority.count(&self.topology, responds).is_majority {
             self.streams.send_releases(to, now);
@@ -897,17 +928,19 @@ impl<H> ClusterContext<H> {
         }
     }
 
-    /// Schedules a scan for orphans if a replica's `owner` is gone. The record may have been in
-    /// flight when that was declared.
+    /// Schedules a scan for calls to take over if a replica's `owner` is gone. The record may have
+    /// been in flight during the scan that followed the owner's failure.
     pub(crate) fn scan_if_orphaned(&mut self, owner: MemberId, now: Instant) {
         if self.view().is_gone(owner) {
-            self.timers.arm(now + RESCAN_INTERVAL, ClusterTimer::Adopt);
+            self.timers
+                .set_unless_pending(now + RESCAN_INTERVAL, ClusterTimer::Adopt);
         }
     }
 
     // ---- outputs ----
 
-    /// Queues `record` for the shard, which reports it to an owner of at least `next_ballot`.
+    /// Queues the whole `record` for the shard, which sends it to an owner of at least
+    /// `next_ballot`. That owner may lack versions of it (rule 22).
     pub(crate) fn report_discarded(&mut self, record: Record, next_ballot: Ballot) {
         self.discarded.push_back(DiscardedRecord {
             record,
@@ -915,8 +948,8 @@ impl<H> ClusterContext<H> {
         });
     }
 
-    /// Notifies the owner of `ballot` if an endpoint ended the call in the `former` record (rule
-    /// 22). An end caused by a timer is not reported.
+    /// Reports `former` to the owner of `ballot` only if an endpoint ended the call in it, so that
+    /// the call is not resurrected (rule 22). An end caused by a timer is not reported.
     pub(crate) fn report_ended(&mut self, former: &Record, ballot: Ballot) {
         if former.end != Ending::ByPhone {
             return;
@@ -930,7 +963,9 @@ impl<H> ClusterContext<H> {
         }
     }
 
-    /// Reports that `former` has been superseded by `ballot` (rules 22 and 29).
+    /// Reports a call's `former` record if `ballot` is higher than its own. The shard then notifies
+    /// the new owner of legs that it may not know (rule 29). If discarded records are reported,
+    /// this includes `report_ended` (rule 22).
     pub(crate) fn report_superseded(&mut self, former: &Record, ballot: Ballot) {
         if former.ballot >= ballot || former.key.is_name() {
             return;
@@ -966,7 +1001,7 @@ impl<H> ClusterContext<H> {
     /// Sends a frame to a shard, through its witness if the direct link has failed.
     pub(crate) fn send_shard(&mut self, to: MemberShard, frame: Frame) {
         if let Some(witness) = self.paths.witness(to, &self.detector) {
-            return self.witnesses().send(witness, to, &frame);
+            return self.witnesses().send_through(witness, to, &frame);
         }
 
         // Rule 26: an isolated member sends nothing, so that the others take over.

@@ -68,8 +68,9 @@ impl Outages {
 
     /// Returns until when a message must wait if another member may yet report a state of its call.
     pub(crate) fn hold_until(&self, routed: &RoutedMessage, now: Instant) -> Option<Instant> {
-        // A SIP message may have been buffered in the link from its ingress. A named record's
-        // response may follow a merge, which any link can have brought.
+        // A SIP message may have been buffered in the link from the node that received it. The
+        // response to a call's query, such as for a user's registrations, may contain state that
+        // was merged after the partition, over any link.
         let ended_at = match &routed.message {
             RelayPayload::Sip { flow, .. } => self.links.get(&flow.ingress)?.resumed_at?,
             signal if is_record_response(signal) => self.reconnected_at?,

@@ -9,6 +9,9 @@
 //! The failure detector is not enough for this: its timeouts grow with the latency, and it does not
 //! watch the links of a shard without calls.
 //!
+//! A member's *port is closed* if its host has refused a connection, so that its process has
+//! probably stopped.
+//!
 //! The table in `context/mod.rs` defines `is_in_minority` and the related predicates.
 
 use super::{ClusterContext, ClusterTimer, MemberShard};
@@ -38,7 +41,7 @@ pub(crate) struct Readiness {
     /// The setting `minority = "wait"`.
     pub(crate) needs_majority: bool,
     /// An endpoint has reached this shard since it last returned.
-    pub(crate) is_reached: bool,
+    pub(crate) is_reached_by_endpoint: bool,
     phase: Phase,
     /// The members whose echoes have arrived in this round.
     echoed: Vec<MemberId>,
@@ -53,7 +56,7 @@ impl Readiness {
 
     /// Returns whether this member has stepped aside, and no endpoint has returned to it.
     pub(crate) fn may_have_lost_endpoints(&self) -> bool {
-        self.is_aside() || (self.returned_at().is_some() && !self.is_reached)
+        self.is_aside() || (self.returned_at().is_some() && !self.is_reached_by_endpoint)
     }
 
     /// Returns whether closed ports count for nothing. A firewall can report them too, so they must
@@ -80,11 +83,11 @@ impl Readiness {
     }
 }
 
-impl<H> ClusterContext<H> {
+impl<HeldOutput> ClusterContext<HeldOutput> {
     /// Runs the periodic check. Returns whether this member has just stepped aside.
     pub(crate) fn check_readiness(&mut self, now: Instant) -> bool {
         self.timers
-            .arm(now + CHECK_INTERVAL, ClusterTimer::Readiness);
+            .set_unless_pending(now + CHECK_INTERVAL, ClusterTimer::Readiness);
         if self.complete_round(now) {
             return false;
         }
@@ -105,7 +108,7 @@ impl<H> ClusterContext<H> {
             self.initiative.step_aside();
         } else if was_aside {
             self.readiness.phase = Phase::Returned(now);
-            self.readiness.is_reached = false;
+            self.readiness.is_reached_by_endpoint = false;
             self.initiative.end_step_aside(now);
         }
         must_wait && !was_aside
@@ -117,7 +120,8 @@ impl<H> ClusterContext<H> {
         self.readiness.needs_majority && self.has_started_alone()
     }
 
-    /// Steps aside without a round, because no seed has responded.
+    /// Steps aside without a round, because none of the addresses configured for joining has
+    /// responded.
     pub(crate) fn start_without_seeds(&mut self) {
         if self.awaits_first_member() {
             self.readiness.phase = Phase::Aside;
@@ -127,7 +131,7 @@ impl<H> ClusterContext<H> {
 
     /// Starts the next round, unless too many members have yet to echo. Returns whether it did.
     pub(crate) fn complete_round(&mut self, now: Instant) -> bool {
-        if self.is_outnumbered() || self.awaits_first_member() {
+        if self.may_be_replaced() || self.awaits_first_member() {
             return false;
         }
 
@@ -141,7 +145,7 @@ impl<H> ClusterContext<H> {
         true
     }
 
-    /// Returns whether `member` has echoed in this round, or responds through a witness.
+    /// Returns whether `member` has echoed in this round, or responds through a third member.
     fn has_echoed(&self, member: MemberId) -> bool {
         self.readiness.echoed.contains(&member)
             || self
@@ -152,12 +156,13 @@ impl<H> ClusterContext<H> {
     }
 
     /// Returns whether the members without an echo may be serving the calls instead of this one.
-    fn is_outnumbered(&self) -> bool {
+    fn may_be_replaced(&self) -> bool {
         let total = self.majority.total();
         let is_replaceable = self.policy.copies > 1 || self.readiness.needs_majority;
 
-        // The other of two members is not more than half, and without replicas no member could
-        // continue this one's calls. Only `minority = "wait"` overrides the latter.
+        // A member of a cluster of two never steps aside, because the other is not more than half.
+        // Nor does one whose calls have no replicas, because no member could continue them, unless
+        // `minority = "wait"` is set.
         if total <= 2 || !is_replaceable || self.sabotage.reverts(Revert::ActsWhileCutOff) {
             return false;
         }
@@ -178,15 +183,16 @@ impl<H> ClusterContext<H> {
     }
 
     /// Returns whether it is too early to continue without the others: their links may still return
-    /// (rule 36), they are not found silent yet, or a grace period lasts (rule 26).
+    /// (rule 36), the failure detector's timeouts for them have not expired yet, or it still allows
+    /// them time after a stall or isolation of this member (rule 26).
     fn awaits_links(&mut self, now: Instant) -> bool {
         self.must_await_majority(now)
-            || !self.initiative.is_in_minority()
+            || !self.initiative.lacks_strict_majority()
             || self.detector.is_in_grace_period()
     }
 
     /// Pings one shard of each member without an echo. If all replies fail together, the failure
-    /// detector finds this member isolated.
+    /// detector concludes that this member is the one that is cut off.
     fn ping_unanswered(&mut self, now: Instant) {
         let is_due = |cx: &Self, shard: MemberShard| {
             cx.is_counterpart(shard) && !cx.has_echoed(shard.member)

@@ -1,9 +1,10 @@
 //! Reliable delivery of releases, which let a member drop its replica (PROTOCOL.md rules 17, 18 and
 //! 20).
 //!
-//! A lost release leaves a replica that is never updated. Once all members that it lists are gone
-//! it would be claimed, and resurrect an ended call. A release is therefore resent in every session
-//! until a later timestamp is echoed, which proves delivery because streams are ordered.
+//! A lost release leaves a replica that is never updated. Once the other members that its record
+//! lists are gone, the call would be taken over from that replica, even if it has ended. A release
+//! is therefore resent in every session until a later timestamp is echoed, which proves delivery
+//! because streams are ordered.
 
 use std::collections::BTreeMap;
 
@@ -14,15 +15,15 @@ use crate::wire::{Frame, Release};
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::time::Instant;
 
-/// The version in the release mark of a purged tombstone. It is above every version of its ballot,
-/// and shows that the call has ended.
+/// The version in the release mark of an ended call whose record has been removed. It is above
+/// every version of its ballot, and shows that the call has ended.
 pub(crate) const ENDED: Version = Version::MAX;
 
-/// The maximum number of unconfirmed releases in flight to one member shard. A returning member may
-/// be due a hundred thousand, more than a link accepts at once.
+/// The maximum number of unconfirmed releases in flight to one member shard. A hundred thousand may
+/// be pending for a member that returns, more than a link accepts at once.
 const IN_FLIGHT_MAX: usize = 1_024;
 
-/// The ballot and version up to which a replica is released.
+/// The ballot (epoch and owner) and the version up to which a replica is released.
 pub(crate) type ReleaseMark = (Ballot, Version);
 
 /// A release that has been sent and is not confirmed.

@@ -1,11 +1,14 @@
 //! The replication stream from this shard to one shard of another member: ordered, windowed, with
 //! cumulative acks.
 //!
-//! The queue holds *keys*. A record is serialised when the window has space, at the version that it
-//! has then. A slow member therefore costs memory per call, not per change, and a new session
-//! resends current state instead of old frames (PROTOCOL.md rule 18). Records that become due while
-//! others are in flight share a batch. An idle stream sends at once; on a busy one, a record that
-//! no output waits for goes with the next urgent one.
+//! A *session* lasts from the establishment of the link to its loss, and a *position* is the
+//! sequence number of a record within it.
+//!
+//! The queue holds only the keys of calls. A record is serialised when the window has space, at the
+//! version that it has then. A slow member therefore costs memory per call, not per change, and a
+//! new session resends current state instead of old frames (PROTOCOL.md rule 18). Records that
+//! become due while others are in flight share a batch. An idle stream sends at once; on a busy
+//! one, a record that no output waits for goes with the next urgent one.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -56,7 +59,8 @@ impl BatchPace {
 pub(crate) struct InFlight {
     /// The call.
     pub(crate) key: CallId,
-    /// The epoch at which it was sent. An ack counts for no other (rule 5).
+    /// The owner's epoch when it was sent. The ack counts only if the owner still has that epoch
+    /// (rule 5).
     pub(crate) epoch: u32,
     /// The version that was sent.
     pub(crate) version: Version,
@@ -127,7 +131,7 @@ impl ReplicationStream {
         self.due = self.due.map(|_| AT_ONCE);
     }
 
-    /// Returns when the queued keys are due, if that is later than `now`.
+    /// Returns until when the stream may delay its queued keys, or `None` if it need not wait.
     #[must_use]
     pub(crate) fn lingers_until(&self, now: Instant) -> Option<Instant> {
         self.due.filter(|due| *due > now && self.control.is_empty())

@@ -3,14 +3,14 @@
 //! A *stall* is a time in which this process did not run, and an *echo* is a reply that returns one
 //! of its timestamps.
 //!
-//! During the period, no member counts as silent until it has echoed a new timestamp or has had
-//! time to. An isolated member, which receives from no other, also stops sending, so that the
-//! others find it silent and take over. This module sets the duration; the failure detector applies
-//! it to each member.
+//! A member normally counts as *silent* once its reply is overdue by the timeout `silence`. During
+//! the grace period, none does until it has echoed a new timestamp or has had time to. An isolated
+//! member, which receives from no other, also stops sending, so that the others find it silent and
+//! take over. This module sets the duration; the failure detector applies it to each member.
 
 use callring_base::time::{Duration, Instant};
 
-/// The time allowed for lost links to reconnect, with a wide margin. Rule 26 calls it T.
+/// The time allowed for lost links to reconnect, with a wide margin. PROTOCOL.md calls it T.
 pub(crate) const RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// A member that had two or more others and receives nothing for this long assumes that it is the
 /// only one left.

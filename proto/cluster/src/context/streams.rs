@@ -1,10 +1,11 @@
-//! The replication streams between this shard and the shards of other members, with their releases.
-//! Each frame on a stream belongs to one session of the link (PROTOCOL.md rule 18).
+//! The replication streams between this shard and the shards of other members, with the *releases*
+//! on them, which allow a member to drop a replica. Each frame on a stream belongs to one session
+//! of the link (PROTOCOL.md rule 18).
 //!
 //! A *session* lasts from the establishment of a link to its loss. The sending end of each stream
-//! is a [`ReplicationStream`]. The receiving end is only the next expected position, because a
-//! batch that is out of order or from another session is dropped, and a new session resends current
-//! state.
+//! is a [`ReplicationStream`]. The receiving end is only the next expected *position*, or sequence
+//! number, because a batch that is out of order or from another session is dropped, and a new
+//! session resends current state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -99,8 +100,9 @@ impl Streams {
         self.outages.forget(member.node);
     }
 
-    /// Sends `Missed` to a shard that is silent or newly linked, so that it no longer relies on
-    /// this member's earlier acks of named records (NAMES.md N9).
+    /// Sends `Missed` to a shard that has stopped responding or is newly linked, so that it no
+    /// longer relies on this member's earlier acks of named records, such as registrations
+    /// (NAMES.md N9).
     pub(crate) fn send_missed(&mut self, to: MemberShard) {
         if let Some(session) = self.session(to) {
             self.to(to).push_control(Frame::Missed(Missed { session }));
@@ -118,7 +120,8 @@ impl Streams {
     }
 
     /// Accepts a batch if it is the next in `session`, and returns the position to acknowledge.
-    /// Returns `None` for a stale batch. Only sabotage passes no `session`, which accepts any.
+    /// Returns `None` for a stale batch. Only fault injection in tests passes no `session`, which
+    /// accepts any batch.
     pub(crate) fn accept(
         &mut self,
         from: MemberShard,

@@ -16,7 +16,7 @@ const LOG_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct TakeoverLog(BTreeMap<MemberId, u64>);
 
 impl TakeoverLog {
-    /// Counts a takeover from the silent `owner`.
+    /// Counts a takeover from `owner`, which had stopped responding.
     pub(crate) fn note(&mut self, owner: MemberId, timers: &mut Timers, now: Instant) {
         if self.0.is_empty() {
             timers.set(now + LOG_DELAY, ClusterTimer::TakeoverLog);
@@ -27,8 +27,9 @@ impl TakeoverLog {
     pub(crate) fn flush(&mut self, view: &View) {
         for (owner, calls) in std::mem::take(&mut self.0) {
             // Look up by node, because it may have returned as a new incarnation.
-            let known = view.node(owner.node);
-            let name = known.map_or_else(|| format!("{owner:?}"), |info| info.name.to_string());
+            let current_info = view.node(owner.node);
+            let name =
+                current_info.map_or_else(|| format!("{owner:?}"), |info| info.name.to_string());
             tracing::info!(target: "callring::members", calls, of = name, "took over");
         }
     }

@@ -10,9 +10,9 @@ use callring_base::time::Instant;
 /// again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ClusterTimer {
-    /// Re-evaluate a call's claim, lookup or orphaned promise.
+    /// Re-evaluate all that waits for one call, such as a claim or a lookup.
     Revisit(CallId),
-    /// Purge a tombstone.
+    /// Remove the record of a call that has ended.
     Purge(CallId),
     /// Continue to repair under-replicated calls.
     Repair,
@@ -22,11 +22,11 @@ pub(crate) enum ClusterTimer {
     Readiness,
     /// Continue to hand calls over.
     HandOver,
-    /// Continue to adopt orphans.
+    /// Continue to take over calls whose owner is gone.
     Adopt,
     /// Run anti-entropy on the next segment of the ring.
     AntiEntropy,
-    /// Continue to move replicas to their ring positions.
+    /// Continue to move replicas to the members that the hash ring assigns.
     RebalanceReplicas,
     /// Hand some calls over to members that own few.
     RebalanceOwners,
@@ -36,9 +36,9 @@ pub(crate) enum ClusterTimer {
     TakeoverLog,
     /// Continue to send newly linked members the records that they lack.
     Resend,
-    /// Continue to re-evaluate woken calls.
+    /// Continue to re-evaluate the calls that have waited for a member's reply.
     Waiters,
-    /// Continue to send merge requests for named records.
+    /// Continue to send the states of named records, such as registrations, to their owners.
     Merges,
     /// Remove expired named records.
     Expire,
@@ -46,7 +46,7 @@ pub(crate) enum ClusterTimer {
     Queries,
     /// Query the members about records from the store.
     Recovery,
-    /// Query the other members about silent ones.
+    /// Ask the other members whether an unresponsive member responds to them.
     Suspicions,
     /// Ping the replicas whose acks wait for their stores.
     WithheldAcks,
@@ -61,6 +61,7 @@ pub(crate) struct Timers {
 }
 
 impl Timers {
+    /// Sets a timer, in addition to any that is set for another time.
     pub(crate) fn set(&mut self, at: Instant, timer: ClusterTimer) {
         self.due.insert((at, timer));
     }
@@ -75,8 +76,9 @@ impl Timers {
         self.due.remove(&(at, timer));
     }
 
-    /// Sets a recurring timer unless it is already set, for whatever time.
-    pub(crate) fn arm(&mut self, at: Instant, timer: ClusterTimer) {
+    /// Sets a recurring timer, unless an earlier call has set it and it has not fired yet. Its time
+    /// is not changed then.
+    pub(crate) fn set_unless_pending(&mut self, at: Instant, timer: ClusterTimer) {
         if self.armed.insert(timer) {
             self.set(at, timer);
         }

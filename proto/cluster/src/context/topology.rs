@@ -3,6 +3,11 @@
 //!
 //! Besides the current view it keeps the previous one, because views change at different moments on
 //! different members, and a record may still be where the previous ring placed it.
+//!
+//! A member is *gone* if membership reports it as down or left, or knows a later incarnation of its
+//! node. A call's *position* on the hash ring selects its *holders*, the members that follow it
+//! there. A *named record* (`is_name`, NAMES.md), such as a user's registrations, has a key that
+//! any member can compute.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +18,8 @@ use crate::view::{MemberInfo, MemberState, View};
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::Instant;
 
-/// One shard of one member: the unit that owns calls, holds replicas and can be silent.
+/// One shard of one member: the unit that owns calls, holds replicas and is monitored by the
+/// failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct MemberShard {
     /// The member.
@@ -72,9 +78,9 @@ impl Topology {
         let is_alone = self.others().next().is_none();
         self.alone_since = is_alone.then(|| self.alone_since.unwrap_or(now));
 
-        let is_known = |info: &MemberInfo| self.previous_view.is_live(info.id);
+        let was_live = |info: &MemberInfo| self.previous_view.is_live(info.id);
         ViewChange {
-            joined: !self.view.live().all(is_known),
+            joined: !self.view.live().all(was_live),
             // Most views only update a member's load, and must not trigger any work.
             moved: ring_inputs(&self.view) != ring_inputs(&self.previous_view),
         }
@@ -107,8 +113,8 @@ impl Topology {
 
     /// Returns the shard of `member` that handles `key`.
     pub(crate) fn shard_of(&self, member: MemberId, key: CallId) -> MemberShard {
-        let known = self.shards.get(&member).copied();
-        let shards = known.or_else(|| self.view.member(member).map(|info| info.meta.shards));
+        let announced = self.shards.get(&member).copied();
+        let shards = announced.or_else(|| self.view.member(member).map(|info| info.meta.shards));
         MemberShard {
             member,
             shard: key.shard(shards.unwrap_or(1)),
@@ -143,15 +149,16 @@ impl Topology {
             return Some(member);
         }
 
-        let known = self.view.node(member.node)?;
-        (known.state.is_live() && known.id != member).then_some(known.id)
+        let current = self.view.node(member.node)?;
+        (current.state.is_live() && current.id != member).then_some(current.id)
     }
 
     /// Returns whether a member is live, or was declared down and may still be running.
     pub(super) fn may_return(&self, member: MemberId) -> bool {
-        let known = self.view.node(member.node);
-        let is_down = |known: &MemberInfo| known.id == member && known.state == MemberState::Down;
-        !self.view.is_gone(member) || known.is_some_and(is_down)
+        let current = self.view.node(member.node);
+        let is_down =
+            |current: &MemberInfo| current.id == member && current.state == MemberState::Down;
+        !self.view.is_gone(member) || current.is_some_and(is_down)
     }
 
     /// Returns whether a member that is gone, or a later incarnation of it, may still have its
@@ -175,7 +182,7 @@ impl Topology {
 
     /// Returns the replicas that the ring proposes, except this member and those to `avoid`. For a
     /// named record, these are simply the first members at its position (NAMES.md N8).
-    pub(crate) fn proposed(
+    pub(crate) fn ring_candidates(
         &self,
         key: CallId,
         count: usize,
@@ -196,7 +203,7 @@ impl Topology {
     /// For a named record, returns the members whose metadata has not arrived. They may have any
     /// named record, but are not yet on the ring of a node that has just started. For a call,
     /// returns none.
-    pub(crate) fn unplaced(&self, key: CallId) -> impl Iterator<Item = MemberId> {
+    pub(crate) fn members_without_metadata(&self, key: CallId) -> impl Iterator<Item = MemberId> {
         let unknown = move |info: &&MemberInfo| key.is_name() && !info.known;
         self.view.live().filter(unknown).map(|info| info.id)
     }

@@ -1,4 +1,4 @@
-//! Calls that wait for a member to respond or become silent.
+//! Calls that wait until a member responds, or until the failure detector's timeout for it expires.
 //!
 //! A few waiters are woken at once. Thousands are woken in batches, because every reply concerns
 //! all waiters and thousands of replies arrive per second.
@@ -77,7 +77,7 @@ impl Waiters {
     /// Sets the timer for the next batch, if woken calls are pending.
     pub(crate) fn schedule(&self, timers: &mut Timers, now: Instant) {
         if self.has_woken() {
-            timers.arm(now + WAKE_INTERVAL, ClusterTimer::Waiters);
+            timers.set_unless_pending(now + WAKE_INTERVAL, ClusterTimer::Waiters);
         }
     }
 

@@ -1,8 +1,10 @@
 //! Searches for a witness that still reaches a shard, and sends frames through it (PROTOCOL.md rule
 //! 35).
 //!
-//! Only an echo from the shard itself proves a path, so no witness is waited for. The search starts
-//! as soon as a reply is overdue, and normally ends before the shard becomes silent.
+//! A shard is *silent* once its reply on the direct link is overdue by the timeout `silence`. Only
+//! an *echo*, the shard's own reply to a forwarded ping, proves a path, so no witness is waited
+//! for. The search starts as soon as a reply is late, and normally ends before the shard becomes
+//! silent.
 //!
 //! A *witness* is a third member that forwards frames. The search first pings the shard through the
 //! two most likely witnesses, then through all, and then retries with a growing interval. The
@@ -21,8 +23,8 @@ use callring_base::time::{Duration, Instant};
 
 /// How many witnesses a search asks first.
 const FIRST_WITNESSES: usize = 2;
-/// For how many times `silence` a proven path may return no echo, once the search for another has
-/// asked all witnesses. A takeover would leave two owners until the direct link is back.
+/// If a path has worked before, the last step of a new search waits this many times `silence`.
+/// Giving up too early would cause a takeover, and leave two owners until the direct link is back.
 const PROVEN_PATH_WAIT: u32 = 3;
 /// The highest power of two by which `silence` is multiplied between the retries of a search.
 const BACKOFF_MAX: u32 = 4;
@@ -47,6 +49,7 @@ struct Penalty {
     is_in_doubt: bool,
     /// It is not the witness of any path yet.
     is_unused: bool,
+    /// It is not an edge node, which relays SIP and owns no calls.
     is_not_edge: bool,
     /// It is in the site of one end of the failed link, and so may be affected too.
     shares_site: bool,
@@ -56,11 +59,11 @@ struct Penalty {
 
 /// Handles indirect paths, with access to the context only.
 #[derive(Debug)]
-pub(crate) struct WitnessHandler<'a, H> {
-    pub(super) cx: &'a mut ClusterContext<H>,
+pub(crate) struct WitnessHandler<'a, HeldOutput> {
+    pub(super) cx: &'a mut ClusterContext<HeldOutput>,
 }
 
-impl<H> WitnessHandler<'_, H> {
+impl<HeldOutput> WitnessHandler<'_, HeldOutput> {
     // ---- searching ----
 
     /// Starts and continues the searches that are due. Returns the silent shards for which none has
@@ -125,7 +128,7 @@ impl<H> WitnessHandler<'_, H> {
         // A forwarded ping belongs to no session.
         for witness in witnesses {
             let stamp = now.as_nanos();
-            self.send(witness, shard, &Frame::Ping(Ping { session: 0, stamp }));
+            self.send_through(witness, shard, &Frame::Ping(Ping { session: 0, stamp }));
         }
 
         let has_failed = matches!(phase, Phase::Failed(_));
@@ -135,8 +138,8 @@ impl<H> WitnessHandler<'_, H> {
                 path.since = now;
             }
             path.witness = None;
-            path.is_requested = false;
-        } else if path.is_requested {
+            path.is_requested_by_shard = false;
+        } else if path.is_requested_by_shard {
             // Only a direct echo ends the path, and a shard without records sends no heartbeats.
             self.cx.links().ping(shard, now);
         }
@@ -179,7 +182,8 @@ impl<H> WitnessHandler<'_, H> {
                     None => silence / 4,
                 };
 
-                // A stalled witness may have been replaced among the first, so they are repeated.
+                // The most likely witnesses are pinged again, outside the budget. They may have
+                // changed since the first step, if one has stalled.
                 let mut others = witnesses.split_off(witnesses.len().min(FIRST_WITNESSES));
                 others.retain(|_| self.cx.paths.budget.take(now));
                 witnesses.append(&mut others);
@@ -192,8 +196,8 @@ impl<H> WitnessHandler<'_, H> {
             Phase::Failed(retries) => {
                 // Ask the most likely witness, and one of the others in turn.
                 if witnesses.len() > 2 {
-                    let turn = 1 + retries as usize % (witnesses.len() - 1);
-                    witnesses = vec![witnesses[0], witnesses[turn]];
+                    let rotating_index = 1 + retries as usize % (witnesses.len() - 1);
+                    witnesses = vec![witnesses[0], witnesses[rotating_index]];
                 }
 
                 // The retries back off only once the shard is silent.
@@ -270,8 +274,8 @@ impl<H> WitnessHandler<'_, H> {
         ranked.into_iter().map(|(_, witness)| witness).collect()
     }
 
-    /// Returns the longest round trip to `subject` through one of `witnesses`. A witness is at most
-    /// as far from the subject as it is by way of this member.
+    /// Returns the longest round trip to `subject` through one of `witnesses`. The distance from a
+    /// witness to the subject is unknown, and is bounded by the detour through this member.
     fn round_trip(&self, subject: MemberShard, witnesses: &[MemberShard]) -> Duration {
         let rtt = |shard: &MemberShard| self.cx.detector.rtt(*shard).unwrap_or_default();
         witnesses.iter().map(rtt).max().unwrap_or_default() * 2 + rtt(&subject)
@@ -302,16 +306,16 @@ impl<H> WitnessHandler<'_, H> {
     // ---- forwarding ----
 
     /// Sends `frame` to `to` through `witness`.
-    pub(super) fn send(&mut self, witness: MemberShard, to: MemberShard, frame: &Frame) {
+    pub(super) fn send_through(&mut self, witness: MemberShard, to: MemberShard, frame: &Frame) {
         let address = self.cx.effects.address(to);
         let is_silent = self.cx.detector.is_silent(to);
         if let Some(forwarded) = Forwarded::new(self.cx.me(), to.member, address, is_silent, frame)
         {
-            self.send_directly(witness, &forwarded);
+            self.send_on_link(witness, &forwarded);
         }
     }
 
-    fn send_directly(&mut self, to: MemberShard, forwarded: &Forwarded) {
+    fn send_on_link(&mut self, to: MemberShard, forwarded: &Forwarded) {
         if !self.cx.detector.is_isolated() {
             self.cx.effects.send(to, forwarded.to_frame());
         }
@@ -351,12 +355,12 @@ impl<H> WitnessHandler<'_, H> {
             shard: address.from_shard,
         };
         if forwarded.is_silent {
-            self.on_request(origin, sender, now);
+            self.on_path_requested(origin, sender, now);
         }
 
         match frame {
             Frame::Ping(Ping { session, stamp }) => {
-                self.send(
+                self.send_through(
                     sender,
                     origin,
                     &Frame::Pong(Pong {
@@ -390,7 +394,7 @@ impl<H> WitnessHandler<'_, H> {
             shard: header.address.to_shard,
         };
         if self.cx.streams.session(to).is_some() {
-            self.send_directly(to, forwarded);
+            self.send_on_link(to, forwarded);
             self.cx.ping_suspect(to, now);
         }
     }
@@ -403,14 +407,14 @@ impl<H> WitnessHandler<'_, H> {
 
     /// Uses `witness` for frames to `origin`, which finds this member silent. Replies are due at
     /// once, so this does not wait for an echo.
-    fn on_request(&mut self, origin: MemberShard, witness: MemberShard, now: Instant) {
+    fn on_path_requested(&mut self, origin: MemberShard, witness: MemberShard, now: Instant) {
         let path = self
             .cx
             .paths
             .all
             .entry(origin)
             .or_insert_with(|| Path::new(Phase::Confirmed, now));
-        path.is_requested = true;
+        path.is_requested_by_shard = true;
 
         if path.witness.is_none() {
             path.witness = Some(witness);
@@ -448,7 +452,7 @@ impl<H> WitnessHandler<'_, H> {
         if is_new && self.cx.detector.is_silent(origin) {
             self.log_path(origin);
             // The path may restore the majority, for which outputs of timers wait.
-            self.cx.work.add(Work::Repair);
+            self.cx.work.add(Work::StartRepairScan);
         }
         true
     }
@@ -460,8 +464,9 @@ impl<H> WitnessHandler<'_, H> {
         }
     }
 
-    /// Repeats an unconfirmed release through the witness of `to`, which has claimed the call from
-    /// its replica. It would otherwise claim again and again until the direct link is back.
+    /// Repeats an unconfirmed release (the permission to drop a replica) through the witness of
+    /// `to`. That shard has just tried to take the call over from the replica, and would keep
+    /// trying until the direct link is back.
     pub(crate) fn repeat_release(&mut self, to: MemberShard, key: CallId) {
         if let Some((ballot, version)) = self.cx.streams.releases.mark(to, key)
             && let Some(witness) = self.cx.paths.witness(to, &self.cx.detector)
@@ -471,7 +476,7 @@ impl<H> WitnessHandler<'_, H> {
                 ballot,
                 version,
             };
-            self.send(witness, to, &Frame::Release(release));
+            self.send_through(witness, to, &Frame::Release(release));
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::wire::{
     Address, Ending, Frame, InviteOutcome, Members, Ping, RelayPayload, Reservation, Submit,
 };
 
-impl<H> Cluster<H> {
+impl<HeldOutput> Cluster<HeldOutput> {
     /// Returns frames that show other members that this shard runs, for a caller that stops it
     /// during a write. They change no state, and may overtake other frames.
     #[doc(hidden)]

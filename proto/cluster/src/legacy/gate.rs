@@ -7,20 +7,20 @@ use callring_base::time::Instant;
 
 #[derive(Debug)]
 #[deprecated(note = "the cluster no longer uses this type; there is no public replacement")]
-pub struct Gate<H>(crate::owner::Gate<H>);
+pub struct Gate<HeldOutput>(crate::owner::Gate<HeldOutput>);
 
-impl<H> Default for Gate<H> {
+impl<HeldOutput> Default for Gate<HeldOutput> {
     fn default() -> Self {
         Self(crate::owner::Gate::default())
     }
 }
 
-impl<H> Gate<H> {
-    pub fn hold(&mut self, version: Version, output: H, by_timer: bool, now: Instant) {
+impl<HeldOutput> Gate<HeldOutput> {
+    pub fn hold(&mut self, version: Version, output: HeldOutput, by_timer: bool, now: Instant) {
         self.0.hold(version, output, by_timer, now);
     }
 
-    pub fn release(&mut self, committed: Version, cut_off: bool) -> Option<(H, Instant)> {
+    pub fn release(&mut self, committed: Version, cut_off: bool) -> Option<(HeldOutput, Instant)> {
         self.0.release(committed, cut_off)
     }
 

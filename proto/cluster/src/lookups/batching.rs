@@ -1,5 +1,6 @@
-//! Batches lookup queries during a flood of misses, as when tags of ended calls are replayed or all
-//! UAs return after an outage.
+//! Batches the queries for the owners of calls during a flood of *misses*, which are queries that
+//! find no owner or get no reply. That happens, for example, when tags of ended calls are replayed
+//! or all UAs return after an outage.
 //!
 //! Each member then gets one frame per round, however many queries there are. Calls with a local
 //! replica or cached route need no query, and are not delayed.
@@ -26,7 +27,7 @@ const NOT_FOUND_MAX: usize = 16_384;
 /// Detects a flood of misses, and collects queries while it lasts.
 #[derive(Debug)]
 pub(super) struct QueryBatcher {
-    /// The allowance for queries that the members at a position missed or left unanswered.
+    /// Each miss takes a token. Batching starts when none is left.
     misses: TokenBucket,
     /// The allowance for lookups that go on to query all members.
     pub(super) broadcasts: TokenBucket,
@@ -96,11 +97,11 @@ impl NotFoundCache {
     }
 }
 
-impl<H> LookupHandler<'_, H> {
+impl<HeldOutput> LookupHandler<'_, HeldOutput> {
     /// Queries a member about a call, at once or in the next batch.
-    pub(super) fn locate(&mut self, member: MemberId, key: CallId, now: Instant) {
+    pub(super) fn send_query(&mut self, member: MemberId, key: CallId, now: Instant) {
         if !self.lookups.batcher.is_active(now) {
-            self.cx.probe(member, key, now);
+            self.cx.ping_and_watch(member, key, now);
             return self.cx.send(member, key, Frame::Locate(Locate { key }));
         }
 
@@ -112,7 +113,7 @@ impl<H> LookupHandler<'_, H> {
 
         self.cx
             .timers
-            .arm(now + BATCH_INTERVAL, ClusterTimer::Queries);
+            .set_unless_pending(now + BATCH_INTERVAL, ClusterTimer::Queries);
     }
 
     /// Sends the collected queries, in one frame per member shard.
@@ -125,7 +126,7 @@ impl<H> LookupHandler<'_, H> {
         }
     }
 
-    /// Handles the reply to a batch, which lists the calls that `from` does not know.
+    /// Handles the reply to a batch, which lists the calls of which `from` has no record.
     pub(crate) fn on_unknown(&mut self, from: MemberId, unknown: Keys, now: Instant) {
         for key in unknown.keys {
             let located = Located {

@@ -1,15 +1,24 @@
-//! The state of one lookup: what is known of a call owned elsewhere, and the messages that wait for
-//! its owner. A finished lookup serves as the route for later messages.
+//! The state of one lookup: the search for the owner of a call that this member does not own, and
+//! the messages that wait for that owner. A finished lookup is cached as the route for later
+//! messages.
 //!
-//! ```text
-//!   route -> QueryingHolders -> Relayed(to) -> idle route
-//!              |  ^               | silent: successor, or this member
-//!              v  |               v
-//!           QueryingAll         Paused (rejected, colliding claims)
-//!              |
-//!              v
-//!           not found
-//! ```
+//! These are the main transitions between the variants of [`LookupPhase`]:
+//!
+//! | From | Event | To |
+//! |---|---|---|
+//! | `Idle` | A message arrives, and no owner is known. | `QueryingLikely` |
+//! | `QueryingLikely` | No reply leads to an owner. | `QueryingAll` |
+//! | `Idle`, or querying | The owner, or a replica to take over from it, is known. | `Relayed` |
+//! | `Relayed` | The receiver has confirmed the messages. | `Idle` |
+//! | `Relayed` | The receiver is unreachable or not the owner. | `Idle`, to choose again |
+//! | `QueryingAll` | The replies do not prove that the call is unknown. | `Paused` |
+//! | any | A claim has failed. | `Paused` |
+//! | `Paused` | The pause is over. | as from `Idle` |
+//!
+//! The lookup is removed if no member has the call, or if this member claims it.
+//!
+//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
+//! owner, and the owner's ID. The highest ballot that the lookup has seen names the presumed owner.
 
 use smallvec::SmallVec;
 
@@ -27,13 +36,14 @@ pub(super) type MemberList = SmallVec<[MemberId; 6]>;
 pub(super) enum LookupPhase {
     /// Nothing is in progress.
     Idle,
-    /// The members at the position and the hinted owner have been queried.
-    QueryingHolders,
+    /// The members that the hash ring assigns to the call, and the one in `Lookup::hint`, have been
+    /// queried.
+    QueryingLikely,
     /// All members have been queried.
     QueryingAll,
     /// The queued messages have been relayed.
     Relayed(RelayAttempt),
-    /// Waits until this time, after colliding claims or a rejection.
+    /// The next attempt starts at this time.
     Paused(Instant),
 }
 
@@ -41,16 +51,19 @@ pub(super) enum LookupPhase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RelayAttempt {
     pub(super) to: MemberId,
-    /// An echo of this timestamp in the same session proves that the member received them.
+    /// The timestamp of the ping that accompanied the messages. When the member `to` echoes it in
+    /// the same session, the messages count as received.
     pub(super) stamp: Instant,
-    /// The session used, or `None` if nothing was sent, for lack of a link or during an isolation.
+    /// The session of the link to that member. It is `None` if there was no link, or if this member
+    /// sent nothing because it was receiving from no other member (PROTOCOL.md rule 26).
     pub(super) session: Option<u64>,
-    /// The witness that they were sent through, if any (rule 35).
+    /// The third member that forwarded the messages because the direct link had failed (rule 35).
     pub(super) witness: Option<MemberShard>,
 }
 
 impl RelayAttempt {
-    /// Returns whether frames now go through a `witness` that the messages were not sent through.
+    /// Returns whether frames are now forwarded by a `witness` other than the one used for these
+    /// messages, which may therefore have been lost.
     pub(super) fn is_rerouted(&self, witness: Option<MemberShard>) -> bool {
         witness.is_some() && witness != self.witness
     }
@@ -66,16 +79,17 @@ pub(super) struct KnownOwner {
 /// A lookup, and afterwards the route that it found.
 #[derive(Debug)]
 pub(super) struct Lookup {
-    /// The presumed owner.
+    /// The owner that the first message suggested, for example in its tag. It may be out of date.
     pub(super) hint: Option<MemberId>,
     pub(super) phase: LookupPhase,
-    /// The members whose replies are awaited in this attempt, and when they were last queried.
+    /// The members whose replies are awaited in this attempt.
     pub(super) asked: MemberList,
+    /// When the latest queries were sent.
     pub(super) asked_at: Instant,
     /// The members that have replied in this attempt.
     pub(super) answered: MemberList,
-    /// One of the members that have answered has the record.
-    pub(super) has_holder: bool,
+    /// A reply in this attempt came from the owner or from a replica.
+    pub(super) is_record_found: bool,
     /// The highest ballot that replies or the local replica have shown.
     pub(super) known_owner: Option<KnownOwner>,
     /// The ballot whose owner a replica has reported as silent.
@@ -88,9 +102,9 @@ pub(super) struct Lookup {
     pub(super) since: Instant,
     /// When the latest message was routed.
     pub(super) used_at: Instant,
-    /// The sender of a queued message limits its own rate, so this lookup may query all members
-    /// without a token from the shared bucket.
-    pub(super) is_paced: bool,
+    /// The sender of a queued message limits its own rate. This lookup may therefore query all
+    /// members without a token from the bucket that limits such broadcasts.
+    pub(super) is_sender_limited: bool,
 }
 
 impl Lookup {
@@ -101,24 +115,24 @@ impl Lookup {
             asked: SmallVec::new(),
             asked_at: now,
             answered: SmallVec::new(),
-            has_holder: false,
+            is_record_found: false,
             known_owner: None,
             reported_silent: None,
             excluded: SmallVec::new(),
             queue: MessageQueue::default(),
             since: now,
             used_at: now,
-            is_paced: false,
+            is_sender_limited: false,
         }
     }
 
     /// Returns whether no message is waiting, in whatever phase.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(super) fn has_no_messages(&self) -> bool {
         self.queue.is_empty()
     }
 
     /// Notes a ballot of the call and, if it is known, its replica set. A lower ballot is ignored.
-    pub(super) fn learn(&mut self, ballot: Ballot, members: Option<&Members>) {
+    pub(super) fn note_ballot(&mut self, ballot: Ballot, members: Option<&Members>) {
         match &mut self.known_owner {
             Some(known_owner) if known_owner.ballot > ballot => {}
             Some(known_owner) if known_owner.ballot == ballot => {
@@ -134,10 +148,10 @@ impl Lookup {
     }
 
     /// Ends the current attempt. The messages and what is known of the owner stay.
-    pub(super) fn reset(&mut self) {
+    pub(super) fn end_attempt(&mut self) {
         self.phase = LookupPhase::Idle;
         self.asked.clear();
         self.answered.clear();
-        self.has_holder = false;
+        self.is_record_found = false;
     }
 }

@@ -1,11 +1,16 @@
-//! Lookups: route a message to its call's owner when the call is owned elsewhere or orphaned.
+//! Lookups: route a message to its call's owner when this member is not the owner.
 //!
-//! A lookup never changes ownership. If this member is the successor, it queues a claim.
+//! A lookup never changes ownership. If the owner is unreachable and this member is its
+//! *successor*, the first reachable replica in the record's list, the lookup queues a claim to take
+//! the call over.
 //!
 //! Each call with waiting messages has one [`Lookup`]. It takes the owner from a local replica, or
-//! else queries the members at the call's ring position and then all members (`query`). It relays
-//! the messages and keeps them until their receipt is confirmed (`route`). It then stays for a
-//! while as a cached route.
+//! else queries the members that the hash ring assigns to the call, and then all members (`query`).
+//! It relays the messages and keeps them until their receipt is confirmed (`route`). It then stays
+//! for a while as a cached route.
+//!
+//! A *named record* (`is_name`, NAMES.md), such as a user's registrations, has a key that any
+//! member can compute. Its messages are routed by lookups too (`named_record`).
 
 mod batching;
 mod lookup;
@@ -26,9 +31,9 @@ use callring_base::ids::{CallId, MemberId};
 use callring_base::map::{KeyedState, Map};
 use callring_base::time::Instant;
 
-/// Messages for named records count as congested once this many have been routed since, and
-/// including, one that is still waiting.
-const NAMES_WINDOW: usize = 512;
+/// How many of the latest messages for named records are tracked. If the oldest of them still waits
+/// for its owner, there is a backlog.
+const NAMED_MESSAGES_WINDOW: usize = 512;
 
 /// All lookups of one shard.
 #[derive(Debug)]
@@ -38,7 +43,7 @@ pub(super) struct Lookups {
     not_found: NotFoundCache,
     batcher: QueryBatcher,
     /// The keys of the latest messages for named records, oldest first.
-    names: VecDeque<CallId>,
+    recent_named_keys: VecDeque<CallId>,
 }
 
 impl Lookups {
@@ -47,7 +52,7 @@ impl Lookups {
             open: Map::with_hasher(hasher),
             not_found: NotFoundCache::default(),
             batcher: QueryBatcher::default(),
-            names: VecDeque::new(),
+            recent_named_keys: VecDeque::new(),
         }
     }
 
@@ -66,19 +71,20 @@ impl Lookups {
     }
 
     /// Notes a local message for a named record.
-    pub(super) fn note_named(&mut self, key: CallId) {
-        if self.names.len() >= NAMES_WINDOW {
-            self.names.pop_front();
+    pub(super) fn note_named_message(&mut self, key: CallId) {
+        if self.recent_named_keys.len() >= NAMED_MESSAGES_WINDOW {
+            self.recent_named_keys.pop_front();
         }
-        self.names.push_back(key);
+        self.recent_named_keys.push_back(key);
     }
 
-    /// Returns whether the oldest of the last [`NAMES_WINDOW`] messages for named records still
-    /// waits for an owner.
-    pub(super) fn is_behind<H>(&self, records: &RecordTable<H>) -> bool {
+    /// Returns whether the oldest of the last [`NAMED_MESSAGES_WINDOW`] messages for named records
+    /// still waits for an owner.
+    pub(super) fn has_named_backlog<HeldOutput>(&self, records: &RecordTable<HeldOutput>) -> bool {
         let is_unserved =
             |key: &CallId| records.claiming(*key).is_some() || self.has_messages(*key);
-        self.names.len() >= NAMES_WINDOW && self.names.front().is_some_and(is_unserved)
+        self.recent_named_keys.len() >= NAMED_MESSAGES_WINDOW
+            && self.recent_named_keys.front().is_some_and(is_unserved)
     }
 
     /// Drops the queued messages for `key` that match.
@@ -89,7 +95,10 @@ impl Lookups {
     }
 
     /// Drops the matching messages of all lookups, and returns their number.
-    pub(super) fn drop_all(&mut self, matches: fn(CallId, &RelayPayload) -> bool) -> u64 {
+    pub(super) fn drop_messages_of_all_keys(
+        &mut self,
+        matches: fn(CallId, &RelayPayload) -> bool,
+    ) -> u64 {
         self.open
             .iter_mut()
             .map(|(key, lookup)| lookup.queue.remove(|message| matches(*key, message)))
@@ -97,11 +106,14 @@ impl Lookups {
     }
 
     fn has_messages(&self, key: CallId) -> bool {
-        self.open.get(&key).is_some_and(|lookup| !lookup.is_idle())
+        self.open
+            .get(&key)
+            .is_some_and(|lookup| !lookup.has_no_messages())
     }
 
-    /// Returns whether an earlier copy of this report has been relayed, and will be resent if it is
-    /// lost (rule 22).
+    /// Returns whether an earlier copy of `report` has been relayed, and will be resent if it is
+    /// lost. A report carries a record that this member has discarded to the call's owner, and is
+    /// repeated until the owner confirms it (rule 22).
     pub(crate) fn is_relaying_report(&self, key: CallId, report: &RelayPayload) -> bool {
         self.open.get(&key).is_some_and(|lookup| {
             matches!(lookup.phase, LookupPhase::Relayed(_))
@@ -133,9 +145,10 @@ impl Lookups {
 
 /// Handles lookups, with access to the context and the tables of records and lookups.
 #[derive(Debug)]
-pub(super) struct LookupHandler<'a, H> {
-    pub(super) cx: &'a mut ClusterContext<H>,
-    pub(super) records: &'a mut RecordTable<H>,
+pub(super) struct LookupHandler<'a, HeldOutput> {
+    pub(super) cx: &'a mut ClusterContext<HeldOutput>,
+    pub(super) records: &'a mut RecordTable<HeldOutput>,
     pub(super) lookups: &'a mut Lookups,
-    pub(super) pending: &'a mut PendingRecords,
+    /// The records that were loaded from the store, and are not restored or dropped yet.
+    pub(super) recovering: &'a mut PendingRecords,
 }

@@ -3,8 +3,9 @@
 //! Any member can compute the key of a *named record*, such as a user's registrations (NAMES.md),
 //! and of a call that an external client asks the cluster to *originate* (PROTOCOL.md rule 30).
 //! Such a record may not exist yet, and two members should not both create it. While no owner is
-//! known, its messages therefore go to the first member at its ring position. That member either
-//! has the record or creates it with a claim (N2). A read never creates one (N9).
+//! known, its messages therefore go to the first reachable member that the hash ring assigns to its
+//! key. That member either has the record or creates it with a claim (N2). A read never creates one
+//! (N9).
 
 use super::LookupHandler;
 use crate::message_queue::{MessageQueue, RoutedMessage};
@@ -13,7 +14,7 @@ use callring_base::ids::CallId;
 use callring_base::time::Instant;
 
 /// Returns whether this message creates the record if it does not exist.
-pub(super) fn creates(key: CallId, message: &RelayPayload) -> bool {
+pub(super) fn creates_missing_record(key: CallId, message: &RelayPayload) -> bool {
     if key.is_name() {
         match message {
             RelayPayload::Sip { .. } => true,
@@ -27,15 +28,15 @@ pub(super) fn creates(key: CallId, message: &RelayPayload) -> bool {
     }
 }
 
-impl<H> LookupHandler<'_, H> {
-    /// Relays the queued messages to the first present member at the position. If that is this
-    /// member, it claims the record or queries the others.
-    pub(super) fn route_to_first(&mut self, key: CallId, now: Instant) {
+impl<HeldOutput> LookupHandler<'_, HeldOutput> {
+    /// Relays the queued messages to the first reachable member on the ring. If that is this
+    /// member, it claims the record if a message creates it, and otherwise queries the others.
+    pub(super) fn route_to_first_on_ring(&mut self, key: CallId, now: Instant) {
         let Some(lookup) = self.lookups.open.get(&key) else {
             return;
         };
 
-        let first = self.cx.first_at(key, &lookup.excluded);
+        let first = self.cx.first_reachable_on_ring(key, &lookup.excluded);
         match first.filter(|first| *first != self.cx.me()) {
             Some(first) => self.relay_all(key, first, now),
             None if self.has_creating_message(key) => self.claim_from_lookup(key),
@@ -43,7 +44,7 @@ impl<H> LookupHandler<'_, H> {
         }
     }
 
-    /// Returns whether the queued messages go to the first member at the position while no owner is
+    /// Returns whether the queued messages go to the first member on the ring while no owner is
     /// known.
     pub(super) fn routes_by_position(&self, key: CallId) -> bool {
         key.is_name() || self.has_creating_message(key)
@@ -55,25 +56,26 @@ impl<H> LookupHandler<'_, H> {
             lookup
                 .queue
                 .iter()
-                .any(|routed| creates(key, &routed.message))
+                .any(|routed| creates_missing_record(key, &routed.message))
         })
     }
 
     /// Ends the lookup, and claims the record for its messages.
     fn claim_from_lookup(&mut self, key: CallId) {
         let messages = self.lookups.close(key).take();
-        self.claim_for(key, messages);
+        self.claim_or_create(key, messages);
     }
 
-    /// Starts a claim, which finds the record if any member has it and creates it otherwise.
-    pub(super) fn claim_for(&mut self, key: CallId, messages: Vec<RoutedMessage>) {
+    /// For a named record, queues a claim, which finds the record if any member has it and creates
+    /// it otherwise. For a call, leaves that decision to the shard.
+    pub(super) fn claim_or_create(&mut self, key: CallId, messages: Vec<RoutedMessage>) {
         if !key.is_name() {
             // A request to originate a call is reported as not found. The shard then decides
             // whether it has capacity for a new call, and claims it if so.
             let (originates, others): (Vec<_>, _) = messages
                 .into_iter()
-                .partition(|routed| creates(key, &routed.message));
-            self.cx.work.not_found(key, originates);
+                .partition(|routed| creates_missing_record(key, &routed.message));
+            self.cx.work.report_not_found(key, originates);
             return self.cx.work.route_all(key, others);
         }
 
@@ -81,22 +83,25 @@ impl<H> LookupHandler<'_, H> {
         for routed in messages {
             queue.push(routed);
         }
-        self.cx.work.claim_for(key, queue);
+        self.cx.work.claim_with_messages(key, queue);
     }
 
-    /// Handles a lookup that has found neither an owner nor a successor. The record still exists if
-    /// any member has it, even under a lower ballot or without being listed (N9).
+    /// Handles a lookup that has found neither a reachable owner nor a replica that should take
+    /// over. If any member has the record, even from an earlier owner, it still exists and this
+    /// member claims it (N9).
     pub(super) fn on_named_not_found(&mut self, key: CallId) {
-        let is_held = self
+        let is_record_found = self
             .lookups
             .open
             .get(&key)
-            .is_some_and(|lookup| lookup.has_holder)
+            .is_some_and(|lookup| lookup.is_record_found)
             || self.records.replica(key).is_some();
-        if is_held || self.has_creating_message(key) {
+        if is_record_found || self.has_creating_message(key) {
             return self.claim_from_lookup(key);
         }
 
-        self.cx.work.not_found(key, self.lookups.close(key).take());
+        self.cx
+            .work
+            .report_not_found(key, self.lookups.close(key).take());
     }
 }

@@ -3,10 +3,14 @@
 //! Queries are rate-limited, and only requests with an authentic *locator* cause them. That is the
 //! call key in one of callring's own tags or branches.
 //!
-//! A lookup first queries the likely holders of the record, and then all members. Concluding that a
-//! call does not exist is the delicate step, because the resulting 481 makes an endpoint hang up.
-//! That needs a [`Denial`]: negative replies from enough members that one would have had a replica.
-//! Without it the lookup is retried, and the endpoint gets no response and retransmits.
+//! A lookup first queries the members that the hash ring assigns to the call, and then all members.
+//! Concluding that a call does not exist is the delicate step, because the resulting 481 makes an
+//! endpoint hang up. That needs a [`Denial`]: negative replies from enough members that one would
+//! have had a replica. Without it the lookup is retried, and the endpoint gets no response and
+//! retransmits.
+//!
+//! A member is *silent* if its reply to this member is overdue. A *named record* (`is_name`,
+//! NAMES.md), such as a user's registrations, has a key that any member can compute.
 
 use super::LookupHandler;
 use super::lookup::{LookupPhase, MemberList};
@@ -20,7 +24,8 @@ use callring_base::time::{Duration, Instant};
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay before retrying a lookup for a call that only silent members can have.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// A route that leads nowhere for this long is stale. No change of owner takes so long.
+/// If messages have waited this long and no member has led to the last known owner, that owner is
+/// forgotten. No change of owner takes so long.
 const STALE_ROUTE_AFTER: Duration = Duration::from_secs(1);
 
 /// How many members have replied that they lack the call.
@@ -34,14 +39,14 @@ enum Denial {
     ByAll,
 }
 
-impl<H> LookupHandler<'_, H> {
+impl<HeldOutput> LookupHandler<'_, HeldOutput> {
     /// Waits for the replies of `members`, and resends the query if `retransmit` is set.
     fn await_replies(&mut self, key: CallId, members: &[MemberId], retransmit: bool, now: Instant) {
         for member in members {
             self.cx.watch(*member, key);
             if retransmit && self.lookups.batcher.retransmissions.take(now) {
                 self.lookups.batcher.note_miss(now);
-                self.locate(*member, key, now);
+                self.send_query(*member, key, now);
             }
         }
 
@@ -51,15 +56,16 @@ impl<H> LookupHandler<'_, H> {
         }
     }
 
-    /// Returns the members most likely to have the record. A named record is looked up only there,
-    /// so it uses twice as many: the replacements of silent replicas follow them on the ring.
-    fn likely_holders(&self, key: CallId) -> MemberList {
+    /// Returns the members most likely to have the record. A named record is never looked up at all
+    /// members, so twice as many are returned for it. That covers the replacements of silent
+    /// replicas, which follow those replicas on the ring.
+    fn likely_members(&self, key: CallId) -> MemberList {
         let copies = self.cx.policy.copies.max(2);
         let count = copies.saturating_mul(if key.is_name() { 2 } else { 1 });
         self.cx
             .topology
             .recent_holders(key.position, count)
-            .chain(self.cx.topology.unplaced(key))
+            .chain(self.cx.topology.members_without_metadata(key))
             .collect()
     }
 
@@ -88,28 +94,28 @@ impl<H> LookupHandler<'_, H> {
         match lookup.phase {
             LookupPhase::Idle | LookupPhase::Paused(_) | LookupPhase::Relayed(..) => {
                 let holders = self
-                    .likely_holders(key)
+                    .likely_members(key)
                     .into_iter()
                     .chain(lookup.hint)
                     .collect();
-                self.begin_step(key, LookupPhase::QueryingHolders, holders, now);
+                self.begin_step(key, LookupPhase::QueryingLikely, holders, now);
             }
             // A record that is created on demand is looked up only at its ring position.
-            LookupPhase::QueryingHolders | LookupPhase::QueryingAll
+            LookupPhase::QueryingLikely | LookupPhase::QueryingAll
                 if self.routes_by_position(key) =>
             {
                 self.on_named_not_found(key);
             }
-            LookupPhase::QueryingHolders => {
+            LookupPhase::QueryingLikely => {
                 self.lookups.batcher.note_miss(now);
-                if !lookup.is_paced && !self.lookups.batcher.broadcasts.take(now) {
+                if !lookup.is_sender_limited && !self.lookups.batcher.broadcasts.take(now) {
                     return self.drop_lookup(key, now);
                 }
 
                 let all = self.cx.view().live().map(|info| info.id).collect();
                 self.begin_step(key, LookupPhase::QueryingAll, all, now);
             }
-            LookupPhase::QueryingAll => self.not_found(key, now),
+            LookupPhase::QueryingAll => self.on_no_owner_found(key, now),
         }
     }
 
@@ -133,7 +139,7 @@ impl<H> LookupHandler<'_, H> {
         let mut awaited = unasked.clone();
         awaited.retain(|member| !self.cx.is_unreachable(*member, key));
         for member in &unasked {
-            self.locate(*member, key, now);
+            self.send_query(*member, key, now);
         }
         let none_awaited = awaited.is_empty();
         if let Some(lookup) = self.lookups.open.get_mut(&key) {
@@ -159,8 +165,8 @@ impl<H> LookupHandler<'_, H> {
         let (answered, unanswered): (MemberList, MemberList) =
             others.partition(|member| lookup.answered.contains(member));
 
-        // A member that became silent during the query may just have sent a replica to one that
-        // denied having it.
+        // A member that was asked has become silent instead of replying. It may be the owner, and
+        // may have replicated the call to another member just after that member's negative reply.
         if unanswered
             .iter()
             .any(|member| lookup.asked.contains(member))
@@ -186,8 +192,8 @@ impl<H> LookupHandler<'_, H> {
         }
     }
 
-    /// Decides for a member that knows no other. It may just have started, and not have found the
-    /// members that have the call yet.
+    /// Decides whether the call may be denied if no other member is live. This member may just have
+    /// started, and not yet have found the members that have the call.
     fn denial_while_alone(&self, now: Instant) -> Denial {
         let long_enough = |since| now.since(since) >= ISOLATION_TIMEOUT;
         let is_alone =
@@ -201,7 +207,8 @@ impl<H> LookupHandler<'_, H> {
         }
     }
 
-    /// Retries the lookup later. No response is safer than a 481, because the UA retransmits.
+    /// Retries the lookup later. Sending no response is safer than sending a 481, because the UA
+    /// retransmits.
     pub(super) fn retry_later(&mut self, key: CallId, now: Instant) {
         let is_flood =
             self.lookups.known_owner(key).is_none() && self.lookups.batcher.is_active(now);
@@ -227,7 +234,7 @@ impl<H> LookupHandler<'_, H> {
     fn retry_in(&mut self, key: CallId, pause: Duration, now: Instant) {
         let until = now + pause;
         if let Some(lookup) = self.lookups.open.get_mut(&key) {
-            lookup.reset();
+            lookup.end_attempt();
             lookup.excluded.clear();
             lookup.phase = LookupPhase::Paused(until);
             self.cx.timers.revisit(until, key);
@@ -235,19 +242,20 @@ impl<H> LookupHandler<'_, H> {
     }
 
     /// Handles a lookup in which all members have been queried, and none leads to an owner.
-    pub(super) fn not_found(&mut self, key: CallId, now: Instant) {
+    pub(super) fn on_no_owner_found(&mut self, key: CallId, now: Instant) {
         let was_known = self.lookups.known_owner(key).is_some();
         let denial = match self.denial(key, now) {
-            // No third member can deny it, and a caller must not wait until the other is down.
+            // In a cluster of two, no third member can reply in place of the unreachable one. The
+            // caller must not wait until membership declares that member down.
             Denial::None if self.cx.continues_without_other(key, now) => Denial::ByMost,
             denial => denial,
         };
 
-        // A call that was known may be changing owner, or too few members have replied.
+        // A call whose owner was once known may be changing owner, or too few members have replied.
         if was_known || denial == Denial::None {
             self.forget_unconfirmed_owner(key);
             if denial == Denial::ByAll {
-                self.forget_route(key, now);
+                self.forget_stale_owner(key, now);
             }
             return self.retry_later(key, now);
         }
@@ -258,18 +266,18 @@ impl<H> LookupHandler<'_, H> {
         let queue = lookup.queue.take();
 
         if denial == Denial::ByMost {
-            return self.deny_some(key, queue, now);
+            return self.on_denied_by_most(key, queue, now);
         }
 
         self.lookups.open.remove(&key);
         self.lookups.not_found.add(key, now);
-        self.cx.work.not_found(key, queue);
+        self.cx.work.report_not_found(key, queue);
     }
 
     /// Handles a denial by most members. The silent ones may be partitioned off with all replicas,
-    /// so senders that would abandon the call wait until membership declares those members down.
-    /// Other messages, such as an INVITE, fail at once.
-    fn deny_some(&mut self, key: CallId, queue: Vec<RoutedMessage>, now: Instant) {
+    /// so a message whose sender would abandon the call on a 481 waits until membership declares
+    /// those members down. Other messages, such as an INVITE, fail at once.
+    fn on_denied_by_most(&mut self, key: CallId, queue: Vec<RoutedMessage>, now: Instant) {
         let (waiting, others): (Vec<_>, Vec<_>) = queue
             .into_iter()
             .partition(|routed| routed.not_found_is_final);
@@ -285,7 +293,7 @@ impl<H> LookupHandler<'_, H> {
             self.retry_in(key, RETRY_DELAY, now);
         }
 
-        self.cx.work.not_found(key, others);
+        self.cx.work.report_not_found(key, others);
     }
 
     /// Forgets the owner if it is absent and was the only source of information. It may have died
@@ -299,9 +307,10 @@ impl<H> LookupHandler<'_, H> {
         }
     }
 
-    /// Forgets a route that still leads nowhere after all members have replied repeatedly. The call
-    /// may have been lost with its replicas. A member that knows the call will report it again.
-    fn forget_route(&mut self, key: CallId, now: Instant) {
+    /// Forgets the last known owner if it still has not been reached after all members have replied
+    /// repeatedly. The call may have been lost with its replicas. If a member has the record, its
+    /// next reply names the owner again.
+    fn forget_stale_owner(&mut self, key: CallId, now: Instant) {
         if let Some(lookup) = self.lookups.open.get_mut(&key)
             && now.since(lookup.since) >= STALE_ROUTE_AFTER
         {
@@ -321,23 +330,24 @@ impl<H> LookupHandler<'_, H> {
         if !lookup.answered.contains(&from) {
             lookup.answered.push(from);
         }
-        lookup.has_holder |= !matches!(located.standing, LocateResult::Unknown { .. });
+        lookup.is_record_found |= !matches!(located.standing, LocateResult::Unknown { .. });
 
         match located.standing {
             LocateResult::Owner { ballot } => {
                 lookup.excluded.retain(|member| *member != from);
                 lookup.reported_silent = None;
-                lookup.learn(ballot, None);
+                lookup.note_ballot(ballot, None);
             }
             LocateResult::Copy {
                 ballot,
                 members,
                 owner_silent,
             } => {
-                lookup.learn(ballot, Some(&members));
+                lookup.note_ballot(ballot, Some(&members));
                 let known_ballot = lookup.known_owner.as_ref().map(|known| known.ballot);
                 if owner_silent && known_ballot == Some(ballot) {
-                    // That replica's evidence decides the claim, so no local evidence is needed.
+                    // That replica would claim the call on its own evidence, so this member need
+                    // not wait until the owner is silent to it too.
                     lookup.reported_silent = Some(ballot);
                 }
             }
@@ -346,7 +356,7 @@ impl<H> LookupHandler<'_, H> {
 
         if matches!(
             lookup.phase,
-            LookupPhase::QueryingHolders | LookupPhase::QueryingAll
+            LookupPhase::QueryingLikely | LookupPhase::QueryingAll
         ) {
             self.advance_lookup(key, now);
         }
@@ -362,12 +372,12 @@ impl<H> LookupHandler<'_, H> {
             return;
         }
 
-        lookup.reset();
+        lookup.end_attempt();
         lookup.excluded.push(from);
 
         let owner = lookup.known_owner.as_ref().map(|known| known.ballot.owner);
         match not_owner.ballot {
-            Some(ballot) if ballot.owner != from => lookup.learn(ballot, None),
+            Some(ballot) if ballot.owner != from => lookup.note_ballot(ballot, None),
             // The member has forgotten the call, so the route is obsolete.
             _ if owner == Some(from) => lookup.known_owner = None,
             _ => {}
@@ -389,15 +399,15 @@ impl<H> LookupHandler<'_, H> {
         };
 
         match rejection.refusal {
-            RejectionReason::Owner { ballot } => lookup.learn(ballot, None),
+            RejectionReason::Owner { ballot } => lookup.note_ballot(ballot, None),
             RejectionReason::Promised { ballot } | RejectionReason::Alive { ballot } => {
-                lookup.learn(ballot, None);
+                lookup.note_ballot(ballot, None);
                 let queue = lookup.queue.take();
                 self.route_later(key, queue, ballot, now);
             }
             RejectionReason::NoCopy => {
                 lookup.excluded.push(from);
-                lookup.reset();
+                lookup.end_attempt();
                 self.advance_lookup(key, now);
             }
         }

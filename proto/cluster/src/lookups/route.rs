@@ -12,6 +12,11 @@
 //!
 //! A relayed message has no ack of its own. It is sent with a ping, and stays in the lookup until
 //! the reply (the *echo*) arrives, so that it can be sent again if the link or the receiver fails.
+//!
+//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
+//! owner, and the owner's ID. A former owner is *fenced* once it has learnt of a higher ballot. A
+//! *named record* (`is_name`, NAMES.md), such as a user's registrations, has a key that any member
+//! can compute.
 
 use std::ops::Range;
 
@@ -19,7 +24,7 @@ use rand::RngExt as _;
 
 use super::LookupHandler;
 use super::lookup::{LookupPhase, RelayAttempt};
-use super::named_record::creates;
+use super::named_record::creates_missing_record;
 use crate::message_queue::{RoutedMessage, WAIT_MAX};
 use crate::records::{RecordEntry, Role};
 use crate::wire::{Frame, NotOwner, Relay, TakeOver};
@@ -40,8 +45,9 @@ const ROUTE_RETENTION: Duration = Duration::from_secs(64);
 /// is idle.
 const LOOKUPS_MAX: usize = 65_536;
 
-impl<H> LookupHandler<'_, H> {
+impl<HeldOutput> LookupHandler<'_, HeldOutput> {
     /// Routes the messages after a short random delay, so that two claimants do not collide again.
+    /// `ballot` names the presumed owner, unless its epoch is 0.
     pub(crate) fn route_later(
         &mut self,
         key: CallId,
@@ -56,18 +62,19 @@ impl<H> LookupHandler<'_, H> {
         let pause = Duration::from_micros(self.cx.rng.random_range(RETRY_JITTER_US));
         let me = self.cx.me();
         let lookup = self.lookups.entry(key, None, now);
-        if lookup.is_idle() {
-            // The timeout of a cached route belongs to its earlier messages.
+        if lookup.has_no_messages() {
+            // `since` still refers to the earlier messages of this cached route. The new ones must
+            // not time out because of those.
             let oldest = queue.iter().map(|routed| routed.since).min();
             lookup.since = lookup.since.max(oldest.unwrap_or(now));
         }
 
         // A ballot of epoch 0 names no owner.
         if ballot.owner != me && ballot.epoch > 0 {
-            lookup.learn(ballot, None);
+            lookup.note_ballot(ballot, None);
         }
 
-        lookup.reset();
+        lookup.end_attempt();
         lookup.phase = LookupPhase::Paused(now + pause);
 
         for routed in queue {
@@ -87,15 +94,16 @@ impl<H> LookupHandler<'_, H> {
         routed: RoutedMessage,
         now: Instant,
     ) {
-        let is_pending = self.pending.parks(key);
+        let is_pending = self.recovering.holds_messages_for(key);
         let is_queued = match self.records.role_mut(key) {
-            Some(Role::None) | None if is_pending => self.pending.park(key, routed),
+            Some(Role::None) | None if is_pending => self.recovering.park(key, routed),
             Some(Role::Owned(owned)) if owned.is_running() => {
                 if owned.awaits_report(now)
                     && let Some(until) = self.cx.streams.outages.hold_until(&routed, now)
                 {
-                    // A link has just recovered. The message waits for the other side to report
-                    // its state of the call, which the endpoints may have seen (rule 22).
+                    // A link has just recovered from a partition, in which the other side may have
+                    // run this call too. The message waits for that side to report its state, which
+                    // may replace the one here (rule 22).
                     self.cx.timers.revisit(until, key);
                     self.lookups.entry(key, None, now).queue.push(routed)
                 } else {
@@ -109,7 +117,7 @@ impl<H> LookupHandler<'_, H> {
                 // The negative cache does not apply to a request that originates the call.
                 let is_known_missing = !has_replica && self.lookups.not_found.has(key, now);
                 if is_known_missing && !routed.message.is_originate_request() {
-                    return self.cx.work.add(Work::NotFound(key, routed));
+                    return self.cx.work.add(Work::ReportNotFound(key, routed));
                 }
                 self.add_to_lookup(key, hint, &routed, now)
             }
@@ -121,7 +129,7 @@ impl<H> LookupHandler<'_, H> {
         if rate_limit == RateLimit::BySender
             && let Some(lookup) = self.lookups.open.get_mut(&key)
         {
-            lookup.is_paced = true;
+            lookup.is_sender_limited = true;
         }
     }
 
@@ -142,7 +150,7 @@ impl<H> LookupHandler<'_, H> {
                 lookup.phase,
                 LookupPhase::Relayed(..) | LookupPhase::Paused(_)
             ) {
-                lookup.reset();
+                lookup.end_attempt();
             }
         }
         lookup.used_at = now;
@@ -206,7 +214,7 @@ impl<H> LookupHandler<'_, H> {
             return;
         };
         if let Some((ballot, members)) = replica_route {
-            lookup.learn(ballot, Some(&members));
+            lookup.note_ballot(ballot, Some(&members));
         }
 
         if lookup.queue.is_empty() {
@@ -215,23 +223,24 @@ impl<H> LookupHandler<'_, H> {
 
         if now.since(lookup.since) >= WAIT_MAX {
             self.cx.stats.dropped += lookup.queue.take().len() as u64;
-            lookup.reset();
+            lookup.end_attempt();
             return self.cache_route(key, now);
         }
 
         match lookup.phase {
             LookupPhase::Paused(until) if now < until => {}
             LookupPhase::Relayed(relayed) => self.advance_relayed(key, relayed, now),
-            _ => self.decide(key, now),
+            _ => self.choose_next_hop(key, now),
         }
     }
 
-    /// Returns whether relayed messages were not sent, or may have been lost with the link or the
-    /// witness.
+    /// Returns whether relayed messages were not sent, or may have been lost because the link's
+    /// session or the member that forwards frames (the *witness*) has changed.
     fn needs_resending(&self, key: CallId, sent: &RelayAttempt) -> bool {
-        // Nothing can be sent while the isolation lasts, so a resend would be of no use.
-        let is_held = sent.session.is_none() && self.cx.detector.is_isolated();
-        (self.cx.session(sent.to, key) != sent.session && !is_held)
+        // A member that receives from no other is *isolated*, and sends nothing while that lasts,
+        // so a resend would be of no use.
+        let must_wait_to_send = sent.session.is_none() && self.cx.detector.is_isolated();
+        (self.cx.session(sent.to, key) != sent.session && !must_wait_to_send)
             || sent.is_rerouted(self.cx.witness(sent.to, key))
     }
 
@@ -249,15 +258,15 @@ impl<H> LookupHandler<'_, H> {
         if self.cx.is_unreachable(to, key) {
             // The unanswered messages go to the next owner (SIP.md S3.6). If the receiver was not
             // the owner, it is skipped in the choice of a successor.
-            lookup.reset();
+            lookup.end_attempt();
             let owner = lookup.known_owner.as_ref().map(|known| known.ballot.owner);
             if owner.is_some_and(|owner| owner != to) {
                 lookup.excluded.push(to);
             }
-            self.decide(key, now);
+            self.choose_next_hop(key, now);
         } else if needs_resending {
-            lookup.reset();
-            self.decide(key, now);
+            lookup.end_attempt();
+            self.choose_next_hop(key, now);
         } else if !has_arrived {
             self.cx.watch(to, key);
             self.cx.timers.revisit(now + RELAY_RETENTION, key);
@@ -273,13 +282,13 @@ impl<H> LookupHandler<'_, H> {
 
     /// Chooses where the queued messages go: to the owner, to its successor or into a claim. If
     /// neither is known, queries the other members.
-    fn decide(&mut self, key: CallId, now: Instant) {
+    fn choose_next_hop(&mut self, key: CallId, now: Instant) {
         let Some(lookup) = self.lookups.open.get(&key) else {
             return;
         };
         let Some(known_owner) = lookup.known_owner.clone() else {
             if self.routes_by_position(key) {
-                self.route_to_first(key, now);
+                self.route_to_first_on_ring(key, now);
             } else {
                 self.query_members(key, now);
             }
@@ -331,21 +340,22 @@ impl<H> LookupHandler<'_, H> {
         }
     }
 
-    /// Returns the successor to which this member is handing the call over, unless it is absent.
+    /// Returns the successor to which this member is handing the call over, unless that successor
+    /// is unreachable.
     fn handed_to(&self, key: CallId) -> Option<MemberId> {
-        let successor = self.records.get(key)?.successor()?;
+        let successor = self.records.get(key)?.handover_successor()?;
         (!self.cx.is_unreachable(successor, key)).then_some(successor)
     }
 
     /// Reclaims a call that this member was fenced from, once the new owner's record is overdue
     /// (rule 15).
     fn reclaim(&mut self, key: CallId, now: Instant) {
-        let since = self.records.get(key).map_or(now, |entry| entry.since);
+        let since = self.records.get(key).map_or(now, |entry| entry.changed_at);
         let until = since + self.cx.fenced_wait();
         if now >= until {
             self.take_over(key, now);
         } else if let Some(lookup) = self.lookups.open.get_mut(&key) {
-            lookup.reset();
+            lookup.end_attempt();
             lookup.phase = LookupPhase::Paused(until);
             self.cx.timers.revisit(until, key);
         }
@@ -374,14 +384,17 @@ impl<H> LookupHandler<'_, H> {
         if let Some(until) = self.records.backoff_until(key, self.cx)
             && now < until
         {
-            // The claimant's record may arrive earlier.
+            // Another member is claiming the call, so this one backs off. It checks again sooner,
+            // because that member's first record may arrive before the back-off ends.
             let until = until.min(now + self.cx.policy.silence);
-            lookup.reset();
+            lookup.end_attempt();
             lookup.phase = LookupPhase::Paused(until);
             return self.cx.timers.revisit(until, key);
         }
 
-        self.cx.work.claim_for(key, self.lookups.close(key));
+        self.cx
+            .work
+            .claim_with_messages(key, self.lookups.close(key));
     }
 
     /// Relays all queued messages.
@@ -410,9 +423,10 @@ impl<H> LookupHandler<'_, H> {
 
     /// Pings the member that messages are about to be relayed to, and waits for its echo.
     fn await_receipt(&mut self, key: CallId, to: MemberId, now: Instant) {
-        let stamp = self.cx.probe(to, key, now);
+        let stamp = self.cx.ping_and_watch(to, key, now);
         let witness = self.cx.witness(to, key);
-        // Rule 26: an isolated member sends nothing on its links.
+        // An isolated member sends nothing on its direct links, so that the others take its calls
+        // over (rule 26). The messages are then marked as unsent.
         let is_sent = witness.is_some() || !self.cx.detector.is_isolated();
         let session = if is_sent {
             self.cx.session(to, key)
@@ -439,10 +453,10 @@ impl<H> LookupHandler<'_, H> {
         let hops = relay.hops.saturating_add(1);
         let role = self.records.role(key);
         let has_replica = matches!(role, Some(Role::Replica(_)));
-        let creates_record = creates(key, &relay.message);
+        let creates_record = creates_missing_record(key, &relay.message);
 
-        let is_local =
-            matches!(role, Some(Role::Owned(_) | Role::Claiming(_))) || self.pending.parks(key);
+        let is_local = matches!(role, Some(Role::Owned(_) | Role::Claiming(_)))
+            || self.recovering.holds_messages_for(key);
         let may_forward = (has_replica || key.is_name() || creates_record) && hops <= HOPS_MAX;
         let routed = RoutedMessage {
             message: relay.message,
@@ -455,10 +469,10 @@ impl<H> LookupHandler<'_, H> {
             self.route_message(key, None, RateLimit::Shared, routed, now);
         } else if !has_replica && creates_record {
             // The message has used up its hops, because the members disagree on which of them is
-            // first at the ring position. This one creates the record.
-            self.claim_for(key, vec![routed]);
+            // first on the ring for this key. This member therefore creates the record.
+            self.claim_or_create(key, vec![routed]);
         } else {
-            let ballot = self.records.get(key).map(RecordEntry::ballot);
+            let ballot = self.records.get(key).map(RecordEntry::highest_ballot);
             self.cx
                 .send(from, key, Frame::NotOwner(NotOwner { key, ballot }));
         }

@@ -1,12 +1,13 @@
 //! Anti-entropy: an owner and each replica compare their records in the background (PROTOCOL.md
 //! rule 21).
 //!
-//! It resends lagging replicas and repeats earlier releases, but infers nothing from absence.
+//! The owner resends records that a replica lacks, and *releases* obsolete replicas, which allows
+//! their members to drop them. That a member lacks a record never causes one to be deleted.
 //!
 //! The ring is divided into equal ranges of positions, called *segments*. For one segment at a
 //! time, the owner sends each linked shard the count and hash of the records that it should hold
-//! (`Frame::Digest`). Only if they differ does that shard reply with the ballot and version, or
-//! *mark*, of each of its replicas (`Frame::Gaps`).
+//! (`Frame::Digest`). Only if they differ does that shard reply with the ballot (epoch and owner)
+//! and version, or *mark*, of each of its replicas (`Frame::Gaps`).
 
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
@@ -64,7 +65,7 @@ impl SegmentSum {
     }
 }
 
-impl<H> MaintenanceHandler<'_, H> {
+impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// Schedules a fast comparison of the whole ring after a link has come up.
     pub(crate) fn start_anti_entropy_catch_up(&mut self, now: Instant) {
         self.jobs.anti_entropy.catch_up_segments = RING_SEGMENTS;
@@ -204,7 +205,7 @@ impl<H> MaintenanceHandler<'_, H> {
             Some(mark) => *mark < record.rank(),
             None => is_complete,
         };
-        let is_lacking = |owned: &OwnedCall<H>| {
+        let is_lacking = |owned: &OwnedCall<HeldOutput>| {
             owned.record().lists(shard.member)
                 && self.cx.topology.shard_of(shard.member, owned.record().key) == shard
                 && owned.is_acked_by(shard.member)
@@ -246,13 +247,14 @@ impl<H> MaintenanceHandler<'_, H> {
                 Some(owned) if owned.record().lists(shard.member) => None,
                 Some(owned) => Some(owned.record().rank()),
                 None => {
-                    // At the same ballot, the other replica may be needed for a takeover.
+                    // Only a local record of a higher ballot shows that the replica is obsolete.
+                    // Under the same ballot, it may be needed for a takeover.
                     let (ballot, _) = mark;
                     let later = self
                         .records
                         .record(key)
                         .filter(|record| record.ballot > ballot);
-                    self.records.mark(key).max(later.map(Record::rank))
+                    self.records.release_mark(key).max(later.map(Record::rank))
                 }
             };
             if obsolete_up_to.is_some_and(|rank| rank >= mark) {

@@ -1,12 +1,15 @@
-//! Starts takeovers seconds before membership reports a silent member Down, given a hint that it
-//! has failed: its port is closed, it is silent to a majority, or its clients or address have moved
-//! elsewhere (PROTOCOL.md rule 34, FLOWS.md F4.6).
+//! Starts takeovers seconds before membership reports a failed member as Down (PROTOCOL.md rule 34,
+//! FLOWS.md F4.6).
 //!
-//! This decides only when successors claim. As for any claim, each replica promises on its own
-//! evidence.
+//! A member is *silent* if its reply to this member is overdue. That alone moves no idle call. It
+//! also takes a *hint* that the member has failed: its host refuses connections, it is silent to a
+//! majority, or its clients or address have moved elsewhere.
+//!
+//! This module decides only when the replicas try to take over. As in any takeover, each of the
+//! other replicas checks the owner for itself before it agrees.
 //!
 //! A member with such a hint is called *abandoned*. The hint alone proves nothing, so the member is
-//! pinged, and its calls are adopted only if it then becomes silent.
+//! pinged, and its calls are taken over only if it then becomes silent.
 
 use std::collections::BTreeMap;
 
@@ -42,10 +45,10 @@ impl Abandonments {
         self.0.get(&member) == Some(&Abandonment::Confirmed)
     }
 
-    /// Returns whether successors claim this call of `owner` without waiting for a message.
-    pub(super) fn is_orphaned<H>(
+    /// Returns whether this call of `owner` is taken over without waiting for a message for it.
+    pub(super) fn is_orphaned<HeldOutput>(
         &self,
-        cx: &ClusterContext<H>,
+        cx: &ClusterContext<HeldOutput>,
         owner: MemberId,
         key: CallId,
     ) -> bool {
@@ -54,7 +57,7 @@ impl Abandonments {
     }
 }
 
-impl<H> MaintenanceHandler<'_, H> {
+impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// Handles a hint that `member` has failed, from `reporter` or, if `None`, from this member.
     /// Pings all its shards, because only their silence confirms the hint.
     pub(crate) fn on_abandoned(
@@ -109,7 +112,8 @@ impl<H> MaintenanceHandler<'_, H> {
         }
 
         abandonments.insert(member, Abandonment::Confirmed);
-        // A reporter has notified all members, but not its own other shards.
+        // If the hint came from a reporter, that has notified all other members already. Only its
+        // own other shards are left.
         self.report_abandoned(member, reporter);
         self.handle_abandoned(now);
     }
@@ -129,7 +133,8 @@ impl<H> MaintenanceHandler<'_, H> {
         }
     }
 
-    /// Adopts the member's calls, and notifies local calls whose clients were connected to it.
+    /// Starts a scan for the calls of abandoned members, and notifies the shard, whose calls may
+    /// have had connections on them.
     fn handle_abandoned(&mut self, now: Instant) {
         self.scan_for_orphans(now);
         self.cx.effects.push(Effect::Deserted);

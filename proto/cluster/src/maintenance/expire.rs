@@ -1,5 +1,5 @@
-//! Removes expired named records (NAMES.md N7). A periodic scan finds them, because it is harmless
-//! if they stay a minute longer.
+//! Removes expired *named records* (`is_name`), such as a user's registrations (NAMES.md N7). A
+//! periodic scan finds them, because it is harmless if they stay a minute longer.
 
 use super::MaintenanceHandler;
 use super::ring_cursor::RingCursor;
@@ -21,12 +21,12 @@ pub(super) struct ExpiryScan {
     found_any: bool,
 }
 
-impl<H> MaintenanceHandler<'_, H> {
+impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// Checks a bounded number of owned named records for expiry.
     pub(crate) fn expire_some(&mut self, now: Instant) {
         let scan = &mut self.jobs.expiry;
         scan.cursor.resume();
-        let is_named = |owned: &OwnedCall<H>| owned.record().key.is_name();
+        let is_named = |owned: &OwnedCall<HeldOutput>| owned.record().key.is_name();
         scan.cursor
             .scan_owned(self.records, RECORDS_PER_ROUND, is_named);
         scan.found_any |= scan.cursor.found() > 0;
@@ -42,12 +42,12 @@ impl<H> MaintenanceHandler<'_, H> {
         if !scan.cursor.is_over() {
             self.cx
                 .timers
-                .arm(now + ROUND_INTERVAL, ClusterTimer::Expire);
+                .set_unless_pending(now + ROUND_INTERVAL, ClusterTimer::Expire);
         } else if std::mem::take(&mut scan.found_any) {
-            // Without named records the scans stop, until activating one restarts them.
+            // Without named records the scans stop, until this member becomes the owner of one.
             self.cx
                 .timers
-                .arm(now + SCAN_INTERVAL, ClusterTimer::Expire);
+                .set_unless_pending(now + SCAN_INTERVAL, ClusterTimer::Expire);
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Handover and draining: a live owner asks successors to claim its calls (PROTOCOL.md rule 16).
 //!
-//! A claim is the only way to become owner, so the owner merely requests one and then promises. If
-//! the request is ignored, the owner keeps the call.
+//! A member becomes the owner only by a *claim*, which the others grant with a *promise*. The owner
+//! therefore merely asks one of the call's replicas, the *successor*, to claim, and then promises.
+//! If the request is ignored, the owner keeps the call.
 
 use super::MaintenanceHandler;
 use super::ring_cursor::{RingCursor, STEP_INTERVAL};
@@ -28,7 +29,7 @@ pub(super) struct DrainProgress {
     cursor: RingCursor,
 }
 
-impl<H> MaintenanceHandler<'_, H> {
+impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// Starts or stops the drain according to this member's metadata in the view.
     pub(crate) fn note_draining(&mut self, now: Instant) {
         let own = self.cx.topology.own_info();
@@ -56,7 +57,7 @@ impl<H> MaintenanceHandler<'_, H> {
         if !cursor.is_over() {
             self.cx
                 .timers
-                .arm(now + STEP_INTERVAL, ClusterTimer::HandOver);
+                .set_unless_pending(now + STEP_INTERVAL, ClusterTimer::HandOver);
         }
     }
 
@@ -66,7 +67,7 @@ impl<H> MaintenanceHandler<'_, H> {
             return self.cancel_handovers(now);
         }
 
-        let is_live = |owned: &OwnedCall<H>| !owned.record().has_ended();
+        let is_live = |owned: &OwnedCall<HeldOutput>| !owned.record().has_ended();
         let cursor = &mut self.jobs.draining.cursor;
         cursor.resume();
         cursor.scan_owned(self.records, HANDOVERS_PER_ROUND, is_live);
@@ -86,10 +87,12 @@ impl<H> MaintenanceHandler<'_, H> {
         } else {
             STEP_INTERVAL
         };
-        self.cx.timers.arm(now + pause, ClusterTimer::HandOver);
+        self.cx
+            .timers
+            .set_unless_pending(now + pause, ClusterTimer::HandOver);
     }
 
-    /// Asks a successor to claim the call, if there is one and the call is quiescent.
+    /// Asks a successor to claim the call, if there is one and the call has nothing in progress.
     fn hand_over(&mut self, key: CallId, now: Instant) {
         let Some(owned) = self.records.owned_mut(key) else {
             return;
@@ -119,7 +122,8 @@ impl<H> MaintenanceHandler<'_, H> {
         }
     }
 
-    /// Handles an owner's handover request. Only a replica at the owner's current ballot may claim.
+    /// Handles an owner's handover request. This member claims only if its replica has the owner's
+    /// current epoch.
     pub(crate) fn on_handover_request(&mut self, from: MemberId, request: &HandoverRequest) {
         let key = request.key;
         let own = self.cx.topology.own_info();
@@ -133,7 +137,7 @@ impl<H> MaintenanceHandler<'_, H> {
         let replica = self.records.replica(key);
         let is_current = replica.is_some_and(|replica| replica.record.ballot == request.ballot);
         if is_current && request.ballot.owner == from {
-            self.cx.work.claim(key, Some(from));
+            self.cx.work.claim_without_messages(key, Some(from));
         }
     }
 }

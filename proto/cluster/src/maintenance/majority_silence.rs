@@ -1,9 +1,11 @@
-//! Detects that a member is silent to a majority, which starts the adoption of its calls before
+//! Detects that a member is silent to a majority, which starts the takeover of its calls before
 //! membership reports it Down (PROTOCOL.md rule 34).
 //!
-//! While a shard stays silent, this member asks the others in rounds whether it is silent to them
-//! too. Those that confirm it are the *witnesses* of that round. The replies of different rounds
-//! are not added up, so the majority must find the shard silent at about the same time.
+//! A shard is *silent* if its reply is overdue by the timeout `silence`. While that lasts, this
+//! member asks the others in rounds whether it is silent to them too. Those that confirm it are the
+//! *witnesses* of that round. They forward no frames, unlike the witnesses of
+//! `context/witnesses.rs`. The replies of different rounds are not added up, so the majority must
+//! find the shard silent at about the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -34,7 +36,7 @@ impl Suspicion {
     }
 }
 
-impl<H> MaintenanceHandler<'_, H> {
+impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// Starts to time the silence of `shard`.
     pub(crate) fn suspect(&mut self, shard: MemberShard, now: Instant) {
         let suspicion = Suspicion {
@@ -47,11 +49,13 @@ impl<H> MaintenanceHandler<'_, H> {
 
     fn schedule_round(&mut self, now: Instant) {
         let at = now + self.cx.policy.silence * ROUND;
-        self.cx.timers.arm(at, ClusterTimer::Suspicions);
+        self.cx
+            .timers
+            .set_unless_pending(at, ClusterTimer::Suspicions);
     }
 
     /// Queries the other members about one shard of each member that has been silent long enough.
-    pub(crate) fn query_witnesses(&mut self, now: Instant) {
+    pub(crate) fn send_silence_queries(&mut self, now: Instant) {
         let silence = self.cx.policy.silence;
         self.jobs.suspicions.retain(|shard, suspicion| {
             self.cx.is_cut_off(*shard) && now.since(suspicion.since) < silence * QUERY_PERIOD.end
@@ -86,9 +90,9 @@ impl<H> MaintenanceHandler<'_, H> {
         }
     }
 
-    /// Counts a witness. Only a reply can complete the majority, so one of two members never
-    /// decides alone.
-    pub(crate) fn on_witness_reply(&mut self, from: MemberId, reply: SilenceReply, now: Instant) {
+    /// Counts a reply that confirms the silence, and reports the member as failed once a majority
+    /// has. Only a reply can complete the majority, so one of two members never decides alone.
+    pub(crate) fn on_silence_reply(&mut self, from: MemberId, reply: SilenceReply, now: Instant) {
         let SilenceReply { member, shard, .. } = reply;
         let subject = MemberShard { member, shard };
         let Some(suspicion) = self.jobs.suspicions.get_mut(&subject) else {

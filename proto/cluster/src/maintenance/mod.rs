@@ -1,5 +1,6 @@
-//! Background maintenance: repair, adoption, rebalancing, handover, expiry and anti-entropy. Each
-//! job runs in bounded rounds, so that no event-loop iteration grows with the number of calls.
+//! Background maintenance: the repair of replica sets, the takeover of calls whose owner is gone
+//! (*adoption*), rebalancing, handover, expiry and anti-entropy. Each job runs in bounded rounds,
+//! so that no event-loop iteration grows with the number of calls.
 //!
 //! A job keeps its progress in [`Maintenance`], usually as a cursor over the ring. Its timer calls
 //! a method named `…_some`, which does one round and sets the timer again if work remains.
@@ -30,7 +31,9 @@ pub(super) struct Maintenance {
     /// The progress of the resend to each member.
     resends: BTreeMap<MemberId, ring_cursor::RingCursor>,
     adoption: orphans::Adoption,
+    /// The live members that appear to have failed.
     abandonments: early_takeover::Abandonments,
+    /// The unresponsive shards about which the other members are being asked.
     suspicions: BTreeMap<MemberShard, majority_silence::Suspicion>,
     replica_rebalance: rebalance_replicas::ReplicaRebalance,
     owner_rebalance: rebalance_owners::OwnerRebalance,
@@ -41,15 +44,15 @@ pub(super) struct Maintenance {
 
 /// Runs maintenance, with access to the context, the record table and the jobs' progress.
 #[derive(Debug)]
-pub(super) struct MaintenanceHandler<'a, H> {
-    pub(super) cx: &'a mut ClusterContext<H>,
-    pub(super) records: &'a mut RecordTable<H>,
+pub(super) struct MaintenanceHandler<'a, HeldOutput> {
+    pub(super) cx: &'a mut ClusterContext<HeldOutput>,
+    pub(super) records: &'a mut RecordTable<HeldOutput>,
     pub(super) jobs: &'a mut Maintenance,
 }
 
-impl<H> MaintenanceHandler<'_, H> {
+impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// Returns the owner's handler, which removes expired named records.
-    fn owner(&mut self) -> OwnerHandler<'_, H> {
+    fn owner(&mut self) -> OwnerHandler<'_, HeldOutput> {
         OwnerHandler {
             cx: self.cx,
             records: self.records,

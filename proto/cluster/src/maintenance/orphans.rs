@@ -1,12 +1,14 @@
-//! Adoption: successors claim the calls of a member that is gone, at a limited rate and only in a
-//! majority (PROTOCOL.md rules 9 and 19, section 4).
+//! Adoption: takes over the calls of a member that is gone, at a limited rate and normally only
+//! with the majority (PROTOCOL.md rules 9 and 19, section 4).
 //!
 //! An *orphan* is a replica whose owner is gone or has been confirmed as failed (rule 34). Its
-//! *successor* is the first member in the record's list that is reachable. The ring is scanned in
-//! steps, and is scanned again until a whole scan finds no orphan.
+//! *successor* is the first member in the record's list that is reachable, and *claims* the call to
+//! become its owner. The ring is scanned in steps, and is scanned again until a whole scan finds no
+//! orphan.
 //!
-//! This covers calls that receive no message. A SIP message or signal triggers the takeover of a
-//! silent member's call at once; silence alone does so only under rule 34.
+//! This covers calls that receive no message. A message for a call triggers its takeover as soon as
+//! the owner stops responding. An idle call waits until membership or other evidence confirms the
+//! failure (`early_takeover`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,8 +26,9 @@ use callring_base::time::{Duration, Instant};
 /// Below that, the replies set the pace.
 const CLAIMS_PER_ROUND: usize = 96;
 const ROUND_INTERVAL: Duration = Duration::from_millis(2);
-/// Undecided claims may fill one part in this many of the work window. Each causes further waits
-/// once it is won, and is retransmitted until then.
+/// Undecided claims may fill one part in this many of the *work window*, the number of calls that
+/// may wait for other members at a time. Each causes further waits once it is won, and is
+/// retransmitted until then.
 const UNDECIDED_SHARE: usize = 4;
 /// For each place in the record's list, a member lets this many scans pass before it claims an
 /// orphan in place of the successor.
@@ -48,11 +51,11 @@ pub(super) struct Adoption {
     scans_survived: BTreeMap<CallId, u32>,
 }
 
-impl<H> MaintenanceHandler<'_, H> {
+impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// Starts a scan for the calls of members that are gone.
     pub(crate) fn scan_for_orphans(&mut self, now: Instant) {
         self.jobs.adoption.cursor.begin();
-        self.cx.timers.arm(now, ClusterTimer::Adopt);
+        self.cx.timers.set_unless_pending(now, ClusterTimer::Adopt);
     }
 
     /// Schedules a claim for a call that this node's previous incarnation owned.
@@ -70,7 +73,7 @@ impl<H> MaintenanceHandler<'_, H> {
             let replica = self.records.replica(key);
             if replica.is_some_and(|replica| replica.record.ballot.owner.node == self.cx.me().node)
             {
-                self.cx.work.claim(key, None);
+                self.cx.work.claim_without_messages(key, None);
                 self.jobs.adoption.claimed.push(key);
                 claims += 1;
             }
@@ -101,7 +104,9 @@ impl<H> MaintenanceHandler<'_, H> {
         } else {
             STEP_INTERVAL
         };
-        self.cx.timers.arm(now + pause, ClusterTimer::Adopt);
+        self.cx
+            .timers
+            .set_unless_pending(now + pause, ClusterTimer::Adopt);
     }
 
     /// Continues the scan. Returns whether orphans await handling.
@@ -139,7 +144,7 @@ impl<H> MaintenanceHandler<'_, H> {
         {
             if self.consider_adoption(key, now) {
                 self.jobs.adoption.scans_survived.remove(&key);
-                self.cx.work.claim(key, None);
+                self.cx.work.claim_without_messages(key, None);
                 self.jobs.adoption.claimed.push(key);
                 claims += 1;
                 self.cx.stats.adopted += 1;
@@ -162,13 +167,14 @@ impl<H> MaintenanceHandler<'_, H> {
             return false;
         }
 
-        let is_our_turn = self.records.is_successor(key, self.cx) || self.count_survived_scan(key);
-        is_our_turn && self.cx.may_claim(owner, key, now)
+        let should_claim = self.records.is_successor(key, self.cx) || self.count_survived_scan(key);
+        should_claim && self.cx.may_claim(owner, key, now)
     }
 
     /// Counts a scan that an orphan has survived. Returns whether its successor is so overdue that
-    /// it probably has no replica. Each later listed member waits a little longer before it claims.
-    /// Rule 9 only serves liveness, so this is safe.
+    /// it probably has no replica. Each member further down the record's list waits a little longer
+    /// before it claims. Any replica may safely claim; the order only avoids competing claims (rule
+    /// 9).
     fn count_survived_scan(&mut self, key: CallId) -> bool {
         let listed = self.records.members_of(key, self.cx);
         let place = listed

@@ -1,7 +1,8 @@
 //! Adapts the rate of repair and replica rebalancing to the queueing delay of the links.
 //!
 //! Their records share the replication streams with those that outputs wait for. A sudden queue
-//! also makes every ack too old to count (rule 6), so that no call commits until it has drained.
+//! also makes every ack too old to count, because an ack must be recent (PROTOCOL.md rule 6), so
+//! that no call commits until it has drained.
 //!
 //! The size of a round is therefore controlled like a congestion window: it grows by an eighth
 //! after each full round, and is halved while any reply is later than the link's latency explains.
@@ -14,7 +15,8 @@ const FIRST_ROUND: usize = 16;
 const SMALLEST_ROUND: usize = 2;
 /// The queueing delay above which rounds shrink. An ack is valid for at least 25 ms by default.
 const TARGET_DELAY: Duration = Duration::from_millis(8);
-/// Links may be slow for other reasons, so a round always covers one record in this many.
+/// Links may be slow for other reasons, so the size of a round is at least the number of records
+/// divided by this.
 const ROUNDS_MAX: usize = 1_000;
 
 /// The number of calls whose replica set a job may change per round.
@@ -33,9 +35,9 @@ impl Default for Pace {
 
 impl Pace {
     /// Returns the size of the next round, for a shard with this many `records`.
-    pub(super) fn begin_round<H>(
+    pub(super) fn begin_round<HeldOutput>(
         &mut self,
-        cx: &ClusterContext<H>,
+        cx: &ClusterContext<HeldOutput>,
         records: usize,
         now: Instant,
     ) -> usize {

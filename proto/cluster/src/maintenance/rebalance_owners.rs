@@ -1,8 +1,8 @@
 //! Rebalances ownership: overloaded members hand calls over to a new or returning member once it
 //! has their replicas (PROTOCOL.md rule 16).
 //!
-//! The numbers follow from the advertised loads, once per change of the ring. Small differences are
-//! ignored, so that calls do not keep moving.
+//! How many calls move follows from the loads that the members advertise, once per change of the
+//! ring. Small differences are ignored, so that calls do not keep moving.
 //!
 //! The job waits for the replicas to move, counts the calls that can be handed over, and derives a
 //! quota for each member that lacks calls. It then requests handovers in rounds until it has tried
@@ -44,14 +44,14 @@ struct Fraction {
     total: u64,
 }
 
-impl<H> MaintenanceHandler<'_, H> {
+impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// Schedules ownership to be rebalanced, after the replicas have been.
     pub(super) fn plan_owner_rebalance(&mut self, now: Instant) {
         self.jobs.owner_rebalance.not_before = Some(now + START_DELAY);
         self.jobs.owner_rebalance.cursor.stop();
         self.cx
             .timers
-            .arm(now + START_DELAY, ClusterTimer::RebalanceOwners);
+            .set_unless_pending(now + START_DELAY, ClusterTimer::RebalanceOwners);
     }
 
     /// Cancels the plan because the ring has changed again.
@@ -67,7 +67,7 @@ impl<H> MaintenanceHandler<'_, H> {
                 return self
                     .cx
                     .timers
-                    .arm(not_before, ClusterTimer::RebalanceOwners);
+                    .set_unless_pending(not_before, ClusterTimer::RebalanceOwners);
             }
             self.jobs.owner_rebalance.not_before = None;
             if handover_shares(self.cx.view(), self.cx.me()).is_empty() {
@@ -84,7 +84,7 @@ impl<H> MaintenanceHandler<'_, H> {
         if self.jobs.owner_rebalance.counting {
             self.cx
                 .timers
-                .arm(now + STEP_INTERVAL, ClusterTimer::RebalanceOwners);
+                .set_unless_pending(now + STEP_INTERVAL, ClusterTimer::RebalanceOwners);
             return;
         }
 
@@ -98,14 +98,14 @@ impl<H> MaintenanceHandler<'_, H> {
         if !self.jobs.owner_rebalance.cursor.is_over() {
             self.cx
                 .timers
-                .arm(now + ROUND_INTERVAL, ClusterTimer::RebalanceOwners);
+                .set_unless_pending(now + ROUND_INTERVAL, ClusterTimer::RebalanceOwners);
         }
     }
 
     /// Continues to count the movable calls. Once all are counted, sets each member's quota and
     /// clears `counting`.
     fn count_movable(&mut self) {
-        let is_movable = |owned: &OwnedCall<H>| {
+        let is_movable = |owned: &OwnedCall<HeldOutput>| {
             let record = owned.record();
             owned.is_quiescent() && !record.has_ended() && !record.key.is_name()
         };

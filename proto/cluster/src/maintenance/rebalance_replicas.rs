@@ -1,12 +1,12 @@
-//! Moves the replicas of owned calls to their ring positions after members join, leave or drain
-//! (PROTOCOL.md rule 17).
+//! Moves the replicas of owned calls to the members that the hash ring assigns, after members join,
+//! leave or drain (PROTOCOL.md rule 17).
 //!
-//! The owner drives this at a limited rate, one change per call at a time, and only while no member
-//! involved is silent. Silent members are replaced by repair.
+//! The owner drives this at a limited rate, one change per call at a time, and only while all
+//! members involved respond. `repair` replaces those that do not.
 //!
-//! A named record (`is_name`, NAMES.md) is looked up only at its ring position, so its ownership
-//! moves there too. That takes a second step, and the scan is repeated until all named records are
-//! in place.
+//! A named record (`is_name`, NAMES.md), such as a user's registrations, is looked up only at the
+//! members that the ring assigns, so its ownership moves to the first of them. That takes a second
+//! step, and the scan is repeated until all named records are in place.
 
 use super::MaintenanceHandler;
 use super::pace::Pace;
@@ -36,7 +36,7 @@ pub(super) struct ReplicaRebalance {
     named_only: bool,
 }
 
-impl<H> MaintenanceHandler<'_, H> {
+impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// Schedules a rebalance for when the view has been stable for a while.
     pub(crate) fn plan_replica_rebalance(&mut self, now: Instant) {
         self.jobs.replica_rebalance.cursor.stop();
@@ -45,7 +45,7 @@ impl<H> MaintenanceHandler<'_, H> {
         self.jobs.replica_rebalance.named_only = false;
         self.cx
             .timers
-            .arm(now + SETTLE_TIME, ClusterTimer::RebalanceReplicas);
+            .set_unless_pending(now + SETTLE_TIME, ClusterTimer::RebalanceReplicas);
     }
 
     /// Rebalances a bounded number of owned calls.
@@ -55,7 +55,7 @@ impl<H> MaintenanceHandler<'_, H> {
                 return self
                     .cx
                     .timers
-                    .arm(not_before, ClusterTimer::RebalanceReplicas);
+                    .set_unless_pending(not_before, ClusterTimer::RebalanceReplicas);
             }
             self.jobs.replica_rebalance.not_before = None;
             self.jobs.replica_rebalance.pace = Pace::default();
@@ -63,7 +63,7 @@ impl<H> MaintenanceHandler<'_, H> {
         }
 
         let named_only = self.jobs.replica_rebalance.named_only;
-        let is_candidate = |owned: &OwnedCall<H>| {
+        let is_candidate = |owned: &OwnedCall<HeldOutput>| {
             owned.is_active() && (!named_only || owned.record().key.is_name())
         };
         let cursor = &mut self.jobs.replica_rebalance.cursor;
@@ -80,7 +80,7 @@ impl<H> MaintenanceHandler<'_, H> {
         self.move_found_replicas(now);
         self.cx
             .timers
-            .arm(now + pause, ClusterTimer::RebalanceReplicas);
+            .set_unless_pending(now + pause, ClusterTimer::RebalanceReplicas);
     }
 
     /// Moves the replicas of the calls that the scan has found, as many as the pace allows.
@@ -124,7 +124,7 @@ impl<H> MaintenanceHandler<'_, H> {
             self.jobs.replica_rebalance.not_before = Some(now + RETRY_DELAY);
             self.cx
                 .timers
-                .arm(now + RETRY_DELAY, ClusterTimer::RebalanceReplicas);
+                .set_unless_pending(now + RETRY_DELAY, ClusterTimer::RebalanceReplicas);
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Repair of under-replicated calls, and the resend of records to a member that is linked again.
 //!
-//! Whenever a member joins, leaves or becomes silent, a scan of the owned calls finds those whose
-//! replica set must change, and changes them at the rate that [`Pace`] allows. When a session
-//! starts, the records that the member lacks are sent again, beginning with those that outputs wait
-//! for (PROTOCOL.md rule 18).
+//! Whenever a member joins, leaves or stops responding, a scan of the owned calls finds those whose
+//! replica set must change, and changes them at the rate that [`Pace`] allows. When a link to a
+//! member comes up, the records that the member lacks are sent again, beginning with those that
+//! outputs wait for (PROTOCOL.md rule 18).
 
 use std::collections::BTreeSet;
 
@@ -34,17 +34,17 @@ pub(super) struct RepairProgress {
 }
 
 /// Returns whether `member` is a replica that has not acknowledged the current version.
-fn lacks<H>(owned: &OwnedCall<H>, member: MemberId) -> bool {
+fn lacks<HeldOutput>(owned: &OwnedCall<HeldOutput>, member: MemberId) -> bool {
     owned.record().lists(member) && !owned.is_acked_by(member)
 }
 
-impl<H> MaintenanceHandler<'_, H> {
+impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// Starts a scan for under-replicated calls.
     pub(crate) fn start_repair_scan(&mut self, now: Instant) {
         self.jobs.repair.cursor.begin();
         self.cx
             .timers
-            .arm(now + ROUND_INTERVAL, ClusterTimer::Repair);
+            .set_unless_pending(now + ROUND_INTERVAL, ClusterTimer::Repair);
     }
 
     /// Repairs a bounded number of calls.
@@ -72,9 +72,12 @@ impl<H> MaintenanceHandler<'_, H> {
                 break;
             };
 
-            // A call that may also be running on a returning member is repaired beyond the pace.
+            // After a partition, a returning member may be running the same call. Such a call is
+            // repaired even if the round is full, so that one of its two owners yields soon.
             let owned = self.records.owned(key);
-            if has_room || owned.is_some_and(|owned| owned.has_surviving_holder(self.cx)) {
+            if has_room
+                || owned.is_some_and(|owned| owned.has_returned_holder_without_restart(self.cx))
+            {
                 changed += usize::from(self.repair_call(key, now));
             } else {
                 repair.postponed.insert(key);
@@ -87,7 +90,9 @@ impl<H> MaintenanceHandler<'_, H> {
             repair.pace = Pace::default();
         } else {
             let pause = if found { ROUND_INTERVAL } else { STEP_INTERVAL };
-            self.cx.timers.arm(now + pause, ClusterTimer::Repair);
+            self.cx
+                .timers
+                .set_unless_pending(now + pause, ClusterTimer::Repair);
         }
     }
 
@@ -140,7 +145,8 @@ impl<H> MaintenanceHandler<'_, H> {
 
         self.jobs.resends.retain(|_, cursor| !cursor.is_over());
         if !self.jobs.resends.is_empty() {
-            cx.timers.arm(now + STEP_INTERVAL, ClusterTimer::Resend);
+            cx.timers
+                .set_unless_pending(now + STEP_INTERVAL, ClusterTimer::Resend);
         }
     }
 }

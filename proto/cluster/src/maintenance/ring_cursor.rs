@@ -70,11 +70,11 @@ impl RingCursor {
     }
 
     /// Scans for matching entries until `enough` are queued or the step's budget is used.
-    pub(super) fn scan<H>(
+    pub(super) fn scan<HeldOutput>(
         &mut self,
-        records: &RecordTable<H>,
+        records: &RecordTable<HeldOutput>,
         enough: usize,
-        matches: impl Fn(&RecordEntry<H>) -> bool,
+        matches: impl Fn(&RecordEntry<HeldOutput>) -> bool,
     ) {
         let mut visited = 0;
         while self.remaining > 0 && visited < ENTRIES_PER_STEP && self.found.len() < enough {
@@ -94,11 +94,11 @@ impl RingCursor {
     }
 
     /// Like [`RingCursor::scan`], for owned calls.
-    pub(super) fn scan_owned<H>(
+    pub(super) fn scan_owned<HeldOutput>(
         &mut self,
-        records: &RecordTable<H>,
+        records: &RecordTable<HeldOutput>,
         enough: usize,
-        matches: impl Fn(&OwnedCall<H>) -> bool,
+        matches: impl Fn(&OwnedCall<HeldOutput>) -> bool,
     ) {
         self.scan(records, enough, |entry| entry.owned().is_some_and(&matches));
     }

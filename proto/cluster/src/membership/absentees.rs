@@ -1,7 +1,8 @@
 //! Informs members of which nodes were Down before they started (PROTOCOL.md rule 36).
 //!
 //! SWIM gives a joining node only the live members. A Down node may be serving calls behind a
-//! partition, and a member that did not know of it would deny those calls.
+//! partition, and a member that did not know of it would reject requests for those calls as
+//! unknown.
 //!
 //! Such a node is an *absentee*. Members send their absentees in reply to SWIM messages, each with
 //! the time for which it is still to be remembered, so that passing a report on does not extend it.

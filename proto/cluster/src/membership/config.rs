@@ -88,7 +88,7 @@ impl MembershipConfig {
             .max(self.probe_period * SUSPICION_PERIODS_MIN)
     }
 
-    /// Returns how recently a suspect must have responded on the fabric for Down to be postponed.
+    /// Returns how recently a suspect must have sent a frame on its link for Down to be postponed.
     pub(super) fn contact_window(&self) -> Duration {
         self.suspicion_applied() / SUSPICION_PERIODS_MIN
     }

@@ -15,12 +15,12 @@ use callring_base::ids::{Incarnation, MemberId, NodeId};
 /// The longest node name in bytes. A message with a longer one is rejected.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// A node's name, incarnation and fabric address.
+/// A node's name, incarnation and cluster address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The name in the node's certificate.
     pub name: Arc<str>,
-    /// The fabric address, fixed for the incarnation.
+    /// The address at which other nodes connect to it, fixed for the incarnation.
     pub addr: SocketAddr,
     /// The incarnation.
     pub incarnation: Incarnation,

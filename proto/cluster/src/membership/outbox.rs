@@ -15,7 +15,7 @@ pub(super) const KIND_LEAVING: u8 = 2;
 /// The first byte of a datagram that lists the nodes that are Down. Wire version 3 ignores it.
 pub(super) const KIND_ABSENTEES: u8 = 3;
 
-/// Collects foca's outputs. Its notifications are ignored; see `Membership::reconcile`.
+/// Collects foca's outputs. Its notifications are ignored; see `Membership::sync_from_foca`.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     pub(super) sends: Vec<(SocketAddr, Bytes)>,

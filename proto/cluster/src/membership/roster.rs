@@ -1,9 +1,11 @@
 //! The roster of known nodes, from which views are built. It only records states and never detects
 //! them.
 //!
-//! foca decides who is alive, and `Membership::reconcile` copies its results here. The roster adds
-//! what foca lacks: metadata, the difference between Down and Left, verdicts that hold only in this
-//! view (rule 37), and the nodes that are known only from other members' reports.
+//! foca, the SWIM library, decides who is alive, and `Membership::sync_from_foca` copies its
+//! results here. The roster adds what foca lacks: metadata, the difference between Down and Left,
+//! *revocable* verdicts, by which a member without the majority marks another as Down in its own
+//! view only (PROTOCOL.md rule 37), and *absentees*, the nodes that are known only from other
+//! members' reports that they are Down.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -37,7 +39,7 @@ struct RosterEntry {
     since: Instant,
     /// The newest incarnation that announced that it was leaving.
     leaving: Option<Incarnation>,
-    /// When its last fabric frame arrived, if the runtime reports that.
+    /// When the last frame arrived on its link, if the runtime reports that.
     received: Option<Instant>,
     /// The node is Down only in this member's view (PROTOCOL.md rule 37).
     revocable: bool,
@@ -99,37 +101,37 @@ impl Roster {
         now: Instant,
     ) -> Result<bool, Collision> {
         let node = identity.member().node;
-        let Some(known) = self.nodes.get(&node) else {
+        let Some(existing) = self.nodes.get(&node) else {
             self.set(node, identity.clone(), state, now);
             return Ok(true);
         };
 
-        if known.identity.name != identity.name {
+        if existing.identity.name != identity.name {
             if self.refused.len() >= REFUSED_MAX {
                 self.refused.clear();
             }
             let is_new = self.refused.insert(identity.name.clone());
             return if is_new {
-                Err(Collision(known.identity.name.clone()))
+                Err(Collision(existing.identity.name.clone()))
             } else {
                 Ok(false)
             };
         }
 
-        let has_left = known.leaving == Some(identity.incarnation);
+        let has_left = existing.leaving == Some(identity.incarnation);
         let state = if state == MemberState::Down && has_left {
             MemberState::Left
         } else {
             state
         };
         // In gossip, a node with a revocable verdict is still a suspect.
-        let gossiped = if known.revocable {
+        let gossiped = if existing.revocable {
             MemberState::Suspect
         } else {
-            known.state
+            existing.state
         };
-        let is_unchanged = known.identity == *identity && gossiped == state;
-        if is_unchanged || identity.incarnation < known.identity.incarnation {
+        let is_unchanged = existing.identity == *identity && gossiped == state;
+        if is_unchanged || identity.incarnation < existing.identity.incarnation {
             return Ok(false);
         }
 
@@ -140,13 +142,13 @@ impl Roster {
     fn set(&mut self, id: NodeId, identity: Identity, state: MemberState, now: Instant) {
         self.absentees.remove(&id);
 
-        let known = self.nodes.get(&id);
+        let existing = self.nodes.get(&id);
         let entry = RosterEntry {
             identity,
             state,
             since: now,
-            leaving: known.and_then(|node| node.leaving),
-            received: known.and_then(|node| node.received),
+            leaving: existing.and_then(|node| node.leaving),
+            received: existing.and_then(|node| node.received),
             revocable: false,
         };
         self.nodes.insert(id, entry);
@@ -403,7 +405,8 @@ impl Roster {
     fn info(&self, id: NodeId, node: &RosterEntry) -> MemberInfo {
         let incarnation = node.identity.incarnation;
         let (meta, known) = match self.metadata.get(&id) {
-            // The same boot ID means the same process, even under a new incarnation number.
+            // The metadata is current if this process sent it. The same boot ID means the same
+            // process, even under a new incarnation number.
             Some((sender, meta)) => (meta.clone(), sender.boot == incarnation.boot),
             None => (Metadata::unknown(), false),
         };

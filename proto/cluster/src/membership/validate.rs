@@ -1,4 +1,4 @@
-//! Validates gossip before it reaches foca, which trusts all input.
+//! Validates gossip before it reaches foca, the SWIM library, which trusts all input.
 //!
 //! Only a responsive member itself can change its incarnation or address. For an unresponsive one,
 //! others may report a later incarnation, but no large jump. No number may exceed a ceiling that
@@ -37,9 +37,9 @@ impl Membership {
     /// Like [`Membership::set_heard`], for a link that this incarnation of the member established.
     pub fn set_heard_as(&mut self, member: MemberId, at: Instant) {
         self.roster.set_received(member.node, at);
-        let known = self.roster.identity(member.node);
-        if known.is_some_and(|known| known.incarnation.boot == member.incarnation.boot) {
-            self.on_contact(member.node, at);
+        let listed = self.roster.identity(member.node);
+        if listed.is_some_and(|listed| listed.incarnation.boot == member.incarnation.boot) {
+            self.revoke_if_marked_down(member.node, at);
         }
         self.linked.insert(member.node, (member.incarnation, at));
     }
@@ -49,10 +49,10 @@ impl Membership {
     pub fn set_linked(&mut self, remote: Identity, now: Instant) {
         self.set_heard_as(remote.member(), now);
 
-        let known = self.roster.identity(remote.member().node);
-        if !self.has_left && known.is_some_and(|known| known.incarnation < remote.incarnation) {
+        let listed = self.roster.identity(remote.member().node);
+        if !self.has_left && listed.is_some_and(|listed| listed.incarnation < remote.incarnation) {
             self.gossip_state(Member::alive(remote));
-            self.reconcile(now);
+            self.sync_from_foca(now);
         }
     }
 
@@ -80,7 +80,7 @@ impl Membership {
             return false;
         }
 
-        self.compared.clear();
+        self.last_compared.clear();
         if self.roster.set_leaving(&identity) {
             self.gossip_state(Member::down(identity));
         }
@@ -112,7 +112,8 @@ impl Membership {
             return None;
         }
 
-        // The report precedes the reply to a joining node, and probes repeat it in case of loss.
+        // Send the list of Down nodes ahead of the reply to a joining node. Replies to probes
+        // repeat it, in case it is lost.
         if matches!(
             header.message,
             Message::Announce | Message::Feed | Message::Ping(_)
@@ -187,11 +188,11 @@ impl Membership {
 
         // The first matching arm decides. An older incarnation is harmless, because it loses.
         match self.roster.identity(node) {
-            Some(known) if incarnation < known.incarnation => None,
-            Some(known) if incarnation == known.incarnation => {
-                (known.addr != entry.addr).then_some(GossipRejection::AddressChanged)
+            Some(listed) if incarnation < listed.incarnation => None,
+            Some(listed) if incarnation == listed.incarnation => {
+                (listed.addr != entry.addr).then_some(GossipRejection::AddressChanged)
             }
-            Some(known) if incarnation.number - known.incarnation.number > STEP_MAX => {
+            Some(listed) if incarnation.number - listed.incarnation.number > STEP_MAX => {
                 Some(GossipRejection::IncarnationTooHigh)
             }
             None if self.roster.count() >= NODES_MAX => Some(GossipRejection::TooManyNodes),

@@ -2,9 +2,9 @@
 //! (PROTOCOL.md rule 37).
 //!
 //! Declaring a member Down is called a *verdict* here. A member that reaches half of the members or
-//! fewer may itself be the one that is cut off. Its verdicts are *revocable*: foca keeps the member
-//! as a suspect and goes on probing it, so no other member learns of them and the suspect keeps its
-//! incarnation.
+//! fewer may itself be the one that is cut off. Its verdicts are *revocable*: foca, the SWIM
+//! library, keeps the member as a suspect and goes on probing it, so no other member learns of them
+//! and the suspect keeps its incarnation.
 
 use foca::{Member, State};
 
@@ -38,7 +38,8 @@ impl Membership {
     }
 
     /// Marks a suspect as Down in this member's view, and with it all that have been suspect for as
-    /// long. Their own timers start only when this member has probed them.
+    /// long. foca starts its timer for a suspect only when this member has probed it, which would
+    /// delay those verdicts.
     pub(super) fn mark_down(&mut self, suspect: &Identity, now: Instant) {
         let overdue = self.roster.suspects(self.config.suspicion_applied(), now);
         let mut changed = false;
@@ -54,8 +55,8 @@ impl Membership {
     }
 
     /// Revokes all revocable verdicts if `node` has one, because it has responded. The others are
-    /// probably back too, and a claim must not skip them.
-    pub(super) fn on_contact(&mut self, node: NodeId, now: Instant) {
+    /// probably back too, and a takeover must not skip them.
+    pub(super) fn revoke_if_marked_down(&mut self, node: NodeId, now: Instant) {
         if self.roster.is_revocable(node) {
             self.revoke_verdicts(now);
             self.publish();
@@ -86,12 +87,12 @@ impl Membership {
     pub(super) fn revoke_verdicts(&mut self, now: Instant) {
         if self.roster.revoke(now) {
             self.revoked_at = Some(now);
-            self.compared.clear();
+            self.last_compared.clear();
         }
     }
 
     /// Makes a verdict final without announcing it.
-    pub(super) fn finalise(&mut self, member: Identity) {
+    pub(super) fn finalise_down(&mut self, member: Identity) {
         let down = std::iter::once(Member::down(member));
         let broadcast = false;
         let result = self.foca.apply_many(down, broadcast, &mut self.outbox);

@@ -17,6 +17,11 @@
 //! 3. Under `ack = disk`, it limits the commit to what the local store has written.
 //! 4. It requests new acks in place of stale ones, and releases the committed outputs.
 //!
+//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
+//! owner, and the owner's ID. A *named record* (`is_name`, NAMES.md), such as a user's
+//! registrations, has a key that any member can compute. A record lists its replicas in `members`
+//! and, during a change of replicas, the previous ones in `old`.
+//!
 //! The table in `context/mod.rs` defines `is_absent`, `may_act`, `is_connected` and
 //! `seems_disconnected`.
 
@@ -31,8 +36,8 @@ use crate::wire::{Members, Record};
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::time::{Instant, micros};
 
-/// Replaces the timestamp of an ack that is too old, once the record has been sent again. It is the
-/// earliest instant, so the member's next ack of that version replaces this one.
+/// Replaces the timestamp of a stale ack once the record has been sent again. It is the earliest
+/// instant, so the member's next ack of the same version replaces the stale ack.
 const RESENT: Instant = Instant::from_nanos(0);
 
 /// The acks that a version needs.
@@ -48,7 +53,7 @@ enum CommitCondition {
     Immediate,
 }
 
-fn commit_condition<H>(stage: Stage, cx: &ClusterContext<H>) -> CommitCondition {
+fn commit_condition<HeldOutput>(stage: Stage, cx: &ClusterContext<HeldOutput>) -> CommitCondition {
     // Every live replica must have the first record of a new owner, whatever the policy, so that
     // each has the new ballot before an output depends on it (rule 14).
     if stage == Stage::Activating {
@@ -68,7 +73,7 @@ fn commit_condition<H>(stage: Stage, cx: &ClusterContext<H>) -> CommitCondition 
 }
 
 /// Returns whether a member of `list` is present in another site.
-fn has_off_site<H>(cx: &ClusterContext<H>, key: CallId, list: &Members) -> bool {
+fn has_off_site<HeldOutput>(cx: &ClusterContext<HeldOutput>, key: CallId, list: &Members) -> bool {
     list.iter()
         .any(|member| cx.view().is_off_site(*member) && !cx.is_absent(*member, key))
 }
@@ -110,12 +115,12 @@ impl Acks {
 
     /// Stores an ack, unless a later one of the same member is known.
     fn insert(&mut self, ack: MemberAck) {
-        let Some(known) = self.get_mut(ack.member) else {
+        let Some(existing) = self.get_mut(ack.member) else {
             return self.0.push(ack);
         };
 
-        if (ack.version, ack.stamp) > (known.version, known.stamp) {
-            *known = ack;
+        if (ack.version, ack.stamp) > (existing.version, existing.stamp) {
+            *existing = ack;
         }
     }
 
@@ -137,9 +142,9 @@ impl Acks {
 
     /// Returns the highest version for which the members in `list` meet the condition, or `None` if
     /// none of them is present. Adds members whose ack is too old to `stale`.
-    fn covered<H>(
+    fn acked_version<HeldOutput>(
         &self,
-        cx: &ClusterContext<H>,
+        cx: &ClusterContext<HeldOutput>,
         key: CallId,
         list: &Members,
         condition: CommitCondition,
@@ -148,7 +153,7 @@ impl Acks {
     ) -> Option<Version> {
         let off_site_only = condition == CommitCondition::OffSite && has_off_site(cx, key, list);
 
-        let mut covered: Option<Version> = None;
+        let mut acked_version: Option<Version> = None;
         for member in list.iter().copied().filter(|member| *member != cx.me()) {
             if cx.is_absent(member, key) || (off_site_only && !cx.view().is_off_site(member)) {
                 continue;
@@ -171,23 +176,23 @@ impl Acks {
             };
 
             // The slowest member decides if all must acknowledge, and otherwise the fastest.
-            covered = Some(match covered {
+            acked_version = Some(match acked_version {
                 None => version,
                 Some(other) if condition == CommitCondition::All => other.min(version),
                 Some(other) => other.max(version),
             });
         }
 
-        covered
+        acked_version
     }
 }
 
-impl<H> OwnedCall<H> {
+impl<HeldOutput> OwnedCall<HeldOutput> {
     /// Records an ack. Returns whether it counts: it must be for the current ballot and from a
     /// listed incarnation (rule 5).
-    pub(crate) fn ack(
+    pub(crate) fn note_ack(
         &mut self,
-        cx: &ClusterContext<H>,
+        cx: &ClusterContext<HeldOutput>,
         member: MemberId,
         ballot: Ballot,
         version: Version,
@@ -214,7 +219,7 @@ impl<H> OwnedCall<H> {
     }
 
     /// Returns whether the current version must yet become durable (rule 31h).
-    pub(crate) fn awaits_write(&self, cx: &ClusterContext<H>) -> bool {
+    pub(crate) fn awaits_write(&self, cx: &ClusterContext<HeldOutput>) -> bool {
         cx.writes.is_enabled && !self.is_early() && self.stored < self.record.version
     }
 
@@ -222,7 +227,7 @@ impl<H> OwnedCall<H> {
     /// to `stale`.
     fn commit_point(
         &self,
-        cx: &ClusterContext<H>,
+        cx: &ClusterContext<HeldOutput>,
         now: Instant,
         stale: &mut Members,
     ) -> CommitPoint {
@@ -238,13 +243,17 @@ impl<H> OwnedCall<H> {
         let Record {
             key, members, old, ..
         } = &self.record;
-        let by_members = self.acks.covered(cx, *key, members, condition, now, stale);
-        let by_old = self.acks.covered(cx, *key, old, condition, now, stale);
+        let by_members = self
+            .acks
+            .acked_version(cx, *key, members, condition, now, stale);
+        let by_old = self
+            .acks
+            .acked_version(cx, *key, old, condition, now, stale);
 
         CommitPoint {
             // A list whose members are all absent does not hold the version up, because the
-            // protocol favours availability (rule 7). A path through a witness is of no use here,
-            // since records travel only on direct links.
+            // protocol favours availability (rule 7). That holds even if they respond through a
+            // third member, since records travel only on direct links.
             version: by_members.unwrap_or(latest).min(by_old.unwrap_or(latest)),
             is_alone: by_members.is_none() && by_old.is_none(),
         }
@@ -254,31 +263,34 @@ impl<H> OwnedCall<H> {
     /// that the member may have promised the call. Then the record itself must be acknowledged
     /// again.
     ///
-    /// Every reply wakes all calls that wait for the member. If each then sent another request,
-    /// the replies would queue up until none was fresh.
-    fn refresh_ack(&mut self, cx: &mut ClusterContext<H>, member: MemberId, now: Instant) {
+    /// Every reply wakes all calls that wait for the member. If each call then sent another
+    /// request, the replies would queue up until none was fresh. While a reply is due, this
+    /// therefore sends no ping, and repeats the record only once per ack.
+    fn refresh_ack(&mut self, cx: &mut ClusterContext<HeldOutput>, member: MemberId, now: Instant) {
         let key = self.record.key;
         let shard = cx.topology.shard_of(member, key);
         let owes_reply = cx.detector.owes_reply(shard);
 
         if !cx.detector.is_fresh(shard, now) {
             if !owes_reply {
-                cx.probe(member, key, now);
+                cx.ping_and_watch(member, key, now);
             }
         } else if self.acks.mark_resent(member) || !owes_reply {
             cx.streams.to(shard).enqueue(key);
         }
     }
 
-    /// Returns whether a commit has been withheld for lack of contact (rule 36).
+    /// Returns whether commits are suspended, because this member may be cut off from the other
+    /// members and the endpoints (rule 36).
     pub(crate) fn is_withheld(&self) -> bool {
         self.is_withheld
     }
 
     /// Returns whether this member holds the outputs of a message from before it was cut off and
-    /// stopped serving SIP (*stepped aside*). Another member has served that message, unless the
-    /// call gets a further one here (rule 39).
-    fn awaits_retransmission(&self, cx: &ClusterContext<H>) -> bool {
+    /// stopped serving SIP (*stepped aside*). Another member may have served a retransmission of
+    /// that message meanwhile. The outputs therefore wait until the call gets a further message
+    /// here (rule 39).
+    fn awaits_retransmission(&self, cx: &ClusterContext<HeldOutput>) -> bool {
         let returned_at = cx.readiness.returned_at();
         let is_unserved_since_return = returned_at.is_some_and(|at| self.served_at < at);
         let holds_outputs_of_input = self.last_input > self.committed && !self.gate.is_empty();
@@ -287,7 +299,12 @@ impl<H> OwnedCall<H> {
 
     /// Decides whether commits are withheld. A member that reaches neither members nor endpoints
     /// would commit steps that no endpoint sees (rule 36).
-    fn update_withheld(&mut self, cx: &mut ClusterContext<H>, is_alone: bool, now: Instant) {
+    fn update_withheld(
+        &mut self,
+        cx: &mut ClusterContext<HeldOutput>,
+        is_alone: bool,
+        now: Instant,
+    ) {
         let key = self.record.key;
         let may_be_cut_off = is_alone || cx.readiness.is_aside();
         let is_disconnected = may_be_cut_off && !key.is_name() && cx.seems_disconnected(now);
@@ -304,7 +321,12 @@ impl<H> OwnedCall<H> {
     ///
     /// The commit is refused while commits are withheld, in which case a retry is scheduled, and
     /// while the call's first record may still lose to another call of the same INVITE.
-    fn approve_commit(&mut self, cx: &mut ClusterContext<H>, is_alone: bool, now: Instant) -> bool {
+    fn approve_commit(
+        &mut self,
+        cx: &mut ClusterContext<HeldOutput>,
+        is_alone: bool,
+        now: Instant,
+    ) -> bool {
         self.update_withheld(cx, is_alone, now);
         if self.is_withheld {
             cx.retry_initiative(self.record.key, now);
@@ -318,7 +340,7 @@ impl<H> OwnedCall<H> {
 
     /// Advances the committed version, and releases the outputs that it covers. A claimed call is
     /// activated instead, once its current version is committed (rule 14).
-    pub(super) fn commit(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+    pub(super) fn commit(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
         let mut stale = Members::new();
         let CommitPoint {
             version: mut committed,
@@ -349,7 +371,7 @@ impl<H> OwnedCall<H> {
 
         let is_waiting = releasable < self.record.version;
         // Evaluate the call again when a replica responds or becomes silent.
-        if is_waiting || self.transient.change.is_some() || !self.gate.is_empty() {
+        if is_waiting || self.transient.reconfiguration.is_some() || !self.gate.is_empty() {
             for member in self.record.listed() {
                 cx.watch(member, self.record.key);
             }
@@ -362,17 +384,17 @@ impl<H> OwnedCall<H> {
 
         if self.stage == Stage::Activating {
             if !is_waiting {
-                self.activated(cx, now);
+                self.finish_activation(cx, now);
             }
             return;
         }
 
         let is_degraded = self.lacks_redundancy(cx, is_alone);
-        self.release(cx, releasable, is_degraded, now);
+        self.release_outputs(cx, releasable, is_degraded, now);
     }
 
     /// Returns whether outputs leave with less redundancy than the policy requires (rule 25).
-    fn lacks_redundancy(&self, cx: &ClusterContext<H>, is_alone: bool) -> bool {
+    fn lacks_redundancy(&self, cx: &ClusterContext<HeldOutput>, is_alone: bool) -> bool {
         let wants_off_site = cx.policy.ack == AckPolicy::Site;
         let lacks_off_site =
             wants_off_site && !has_off_site(cx, self.record.key, &self.record.members);
@@ -383,8 +405,8 @@ impl<H> OwnedCall<H> {
     /// a timer caused (`by_timer`) also waits until this member may act on its own (rule 36).
     pub(crate) fn hold(
         &mut self,
-        cx: &mut ClusterContext<H>,
-        output: H,
+        cx: &mut ClusterContext<HeldOutput>,
+        output: HeldOutput,
         by_timer: bool,
         now: Instant,
     ) {
@@ -394,7 +416,7 @@ impl<H> OwnedCall<H> {
             self.record.version
         };
         self.gate.hold(version, output, by_timer, now);
-        cx.held = cx.held.saturating_add(1);
+        cx.held_outputs = cx.held_outputs.saturating_add(1);
 
         self.advance(cx, now);
         if !self.gate.is_empty() {
@@ -403,7 +425,7 @@ impl<H> OwnedCall<H> {
     }
 
     /// Sends the current version at once, because an output depends on it.
-    pub(crate) fn expedite(&self, cx: &mut ClusterContext<H>) {
+    pub(crate) fn expedite(&self, cx: &mut ClusterContext<HeldOutput>) {
         for member in self.record.listed() {
             cx.expedite(member, self.record.key);
         }
@@ -411,9 +433,9 @@ impl<H> OwnedCall<H> {
 
     /// Releases the outputs up to `committed`. `is_degraded` means that they are counted as sent
     /// with less redundancy than the policy requires (rule 25).
-    pub(super) fn release(
+    pub(super) fn release_outputs(
         &mut self,
-        cx: &mut ClusterContext<H>,
+        cx: &mut ClusterContext<HeldOutput>,
         committed: Version,
         is_degraded: bool,
         now: Instant,
@@ -427,7 +449,7 @@ impl<H> OwnedCall<H> {
         while let Some((output, since)) = self.gate.release(committed, holds_timer_outputs) {
             self.released_at = now;
             let held = now.since(since);
-            cx.held = cx.held.saturating_sub(1);
+            cx.held_outputs = cx.held_outputs.saturating_sub(1);
             cx.stats.released += 1;
             cx.stats.degraded += u64::from(is_degraded);
             cx.stats.gate_hold.record(micros(held));

@@ -51,7 +51,8 @@ enum HolderStatus {
     Returning,
     /// It has returned as a replica, and has acknowledged the current version.
     UpToDate,
-    /// It has returned as this incarnation, which is not a replica and can be released.
+    /// It has returned as this incarnation, which the record does not list. It can be *released*,
+    /// that is, allowed to drop its replica.
     Releasable(MemberId),
     /// It has stopped, and will report nothing.
     Stopped,
@@ -130,7 +131,7 @@ pub struct Reconciled {
     pub corrects_cdr: bool,
 }
 
-impl<H> OwnedCall<H> {
+impl<HeldOutput> OwnedCall<HeldOutput> {
     /// Returns the initial divergence of a call whose steps have not been tracked. All committed
     /// steps count as served.
     fn initial_divergence(&self) -> Box<Divergence> {
@@ -152,7 +153,7 @@ impl<H> OwnedCall<H> {
     }
 
     /// Returns the former holders of the record that are out of contact and may be running.
-    fn absent(&self) -> &[MemberId] {
+    fn absent_holders(&self) -> &[MemberId] {
         match &self.divergence {
             Some(divergence) => &divergence.lineage.absent,
             None => &[],
@@ -185,8 +186,9 @@ impl<H> OwnedCall<H> {
 
     /// Notes that the current version is a served step.
     ///
-    /// A call without a lineage normally needs none. If this member is cut off from the others, it
-    /// starts one now, because it finds its replicas absent only later.
+    /// Most calls have no lineage and need none. If this member is cut off from the others
+    /// (`is_cut_off`), it starts one now. It finds the call's replicas absent only later, and would
+    /// not have tracked this step by then.
     pub(crate) fn note_served(&mut self, cause: StepCause, is_cut_off: bool) {
         if cause == StepCause::Input {
             self.last_input = self.record.version;
@@ -205,7 +207,7 @@ impl<H> OwnedCall<H> {
     }
 
     /// Adds `member` to the absent holders if it is absent and may be running the call.
-    fn note_if_absent(&mut self, cx: &ClusterContext<H>, member: MemberId) {
+    fn note_if_absent(&mut self, cx: &ClusterContext<HeldOutput>, member: MemberId) {
         let key = self.record.key;
         let ended_by = self
             .divergence
@@ -214,7 +216,7 @@ impl<H> OwnedCall<H> {
         // A member that has the tombstone will not continue the call.
         let has_tombstone =
             self.record.has_ended() && (self.is_acked_by(member) || ended_by == Some(member));
-        if key.is_name() || has_tombstone || self.absent().contains(&member) {
+        if key.is_name() || has_tombstone || self.absent_holders().contains(&member) {
             return;
         }
 
@@ -228,30 +230,33 @@ impl<H> OwnedCall<H> {
     }
 
     /// Adds the record's absent replicas to the absent holders, before they are replaced.
-    pub(super) fn note_absent_replicas(&mut self, cx: &ClusterContext<H>) {
+    pub(super) fn note_absent_replicas(&mut self, cx: &ClusterContext<HeldOutput>) {
         for member in self.record.listed().collect::<Members>() {
             self.note_if_absent(cx, member);
         }
     }
 
     /// Returns whether an absent holder is in contact again.
-    pub(crate) fn has_returned_holder(&self, cx: &ClusterContext<H>) -> bool {
-        self.absent().iter().any(|holder| {
+    pub(crate) fn has_returned_holder(&self, cx: &ClusterContext<HeldOutput>) -> bool {
+        self.absent_holders().iter().any(|holder| {
             cx.responding_incarnation(*holder, self.record.key)
                 .is_some()
         })
     }
 
     /// Returns whether an absent holder is in contact again, and has not restarted meanwhile.
-    pub(crate) fn has_surviving_holder(&self, cx: &ClusterContext<H>) -> bool {
-        self.absent().iter().any(|holder| {
+    pub(crate) fn has_returned_holder_without_restart(
+        &self,
+        cx: &ClusterContext<HeldOutput>,
+    ) -> bool {
+        self.absent_holders().iter().any(|holder| {
             let current = cx.responding_incarnation(*holder, self.record.key);
             current.is_some_and(|current| current.incarnation.boot == holder.incarnation.boot)
         })
     }
 
     /// Returns what has become of an absent `holder`.
-    fn holder_status(&self, cx: &ClusterContext<H>, holder: MemberId) -> HolderStatus {
+    fn holder_status(&self, cx: &ClusterContext<HeldOutput>, holder: MemberId) -> HolderStatus {
         match cx.responding_incarnation(holder, self.record.key) {
             Some(current) if self.record.lists(current) => {
                 if self.is_acked_by(current) {
@@ -260,7 +265,8 @@ impl<H> OwnedCall<H> {
                     HolderStatus::Returning
                 }
             }
-            // Rule 18: other members must have the record before this one drops it.
+            // The holder may drop its replica only once the current replicas have the record (rule
+            // 18).
             Some(current) if self.is_quiescent() => HolderStatus::Releasable(current),
             Some(_) => HolderStatus::Returning,
             None if cx.has_stopped(holder) => HolderStatus::Stopped,
@@ -269,13 +275,14 @@ impl<H> OwnedCall<H> {
     }
 
     /// Forgets the absent holders that have stopped, or have returned and been sent the record or a
-    /// release. Either shows such a member this ballot, and the lower ballot yields.
+    /// release. Both frames carry this member's ballot, so a holder that still owns the call under
+    /// a lower ballot yields.
     ///
     /// A member that yields then reports its own state, so a tombstone is kept for that report.
-    pub(super) fn settle_holders(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+    pub(super) fn settle_holders(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
         // Iterate backwards, because settled holders are removed.
-        for index in (0..self.absent().len()).rev() {
-            match self.holder_status(cx, self.absent()[index]) {
+        for index in (0..self.absent_holders().len()).rev() {
+            match self.holder_status(cx, self.absent_holders()[index]) {
                 HolderStatus::Absent | HolderStatus::Returning => continue,
                 HolderStatus::UpToDate => {
                     self.divergence().returned_at = Some(now);
@@ -294,7 +301,7 @@ impl<H> OwnedCall<H> {
     }
 
     /// If the call has ended, sets the timer for its purge, which is due at `earliest` or later.
-    fn purge_no_earlier_than(&mut self, cx: &mut ClusterContext<H>, earliest: Instant) {
+    fn purge_no_earlier_than(&mut self, cx: &mut ClusterContext<HeldOutput>, earliest: Instant) {
         if let Some(purge_at) = &mut self.purge_at {
             *purge_at = (*purge_at).max(earliest);
             cx.timers
@@ -306,7 +313,11 @@ impl<H> OwnedCall<H> {
     ///
     /// Besides the record's replicas, this considers *strays*, which may have a replica without
     /// being listed, and members that have not acknowledged the release of theirs.
-    pub(super) fn update_absent_holders(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+    pub(super) fn update_absent_holders(
+        &mut self,
+        cx: &mut ClusterContext<HeldOutput>,
+        now: Instant,
+    ) {
         let gone: Vec<MemberId> = self
             .record
             .listed()
@@ -323,11 +334,12 @@ impl<H> OwnedCall<H> {
 
     /// Returns whether the lineage lists an absent holder.
     pub(super) fn has_absent_holder(&self) -> bool {
-        !self.absent().is_empty()
+        !self.absent_holders().is_empty()
     }
 
-    /// Returns the record to report to the `next` owner, if that owner may lack steps of it.
-    pub(crate) fn diverged(&mut self, next: MemberId, now: Instant) -> Option<Record> {
+    /// Returns the record to report to the `next` owner, or `None` if that owner cannot lack any
+    /// step that endpoints have seen.
+    pub(crate) fn record_to_report(&mut self, next: MemberId, now: Instant) -> Option<Record> {
         let had_absent = self
             .divergence
             .as_ref()
@@ -355,7 +367,7 @@ impl<H> OwnedCall<H> {
     /// Returns the record of an owner that drops its held outputs. Steps that are not committed do
     /// not count as served in it, because no endpoint has seen them.
     pub(super) fn abandoned_record(&mut self, now: Instant) -> Record {
-        let mut record = self.aged(now);
+        let mut record = self.record_with_age(now);
         let committed = self.committed;
 
         let divergence = self.divergence();
@@ -397,7 +409,7 @@ impl<H> OwnedCall<H> {
     /// the limit of the CSeq numbers that its owner may use (rule 23), and that claim continues
     /// above the leases of both records.
     pub(crate) fn reconcile(&mut self, other: &Record, result: Reconciled, now: Instant) {
-        self.keep_state(result.state, now);
+        self.set_state(result.state, now);
         let before = Step::new(self.record.rank());
         self.divergence().lineage.add(before);
 

@@ -1,12 +1,14 @@
 //! Guards the first record of a new call (SIP.md S3.9).
 //!
 //! The member that serves an initial INVITE reserves its transaction with the *arbiters*, the
-//! members at the call's ring position. Their *verdict* ensures that only one call answers it.
+//! members that follow the hash of the Call-ID on the ring. Their *verdict* ensures that only one
+//! call answers it.
 //!
 //! Until another member has the call's first record, the others can start the call again or respond
-//! to its caller, and no ballot fences this owner. The call is *tentative* until that record is
-//! committed. If the commit comes so late that the others may have found this member silent, it
-//! needs a new verdict. All outputs are held meanwhile, so a call that loses has had no effect.
+//! to its caller, and nothing would stop this owner. The call is *tentative* until that record is
+//! committed. If the commit comes so late that the others may have taken this member for failed
+//! (*silent*), it needs a new verdict. All outputs are held meanwhile, so a call that loses has had
+//! no effect.
 //!
 //! The table in `context/mod.rs` defines `may_act`.
 
@@ -22,27 +24,32 @@ use callring_base::time::{Duration, Instant};
 pub(super) enum FirstRecord {
     /// It is committed, or the call needs no guard.
     Settled,
-    /// It was written at the call's `released_at`, and is not committed yet.
+    /// The record is not committed yet. `OwnedCall::released_at` is when it was written.
     Written,
     /// The arbiters are being asked again.
     InDoubt,
-    /// The arbiters granted the reservation again at the call's `released_at`.
+    /// The arbiters have granted the reservation again. `OwnedCall::released_at` is when they did.
     Granted,
 }
 
-impl<H> OwnedCall<H> {
+impl<HeldOutput> OwnedCall<HeldOutput> {
     /// Returns whether the call has a first record, and no output has depended on it yet.
     pub(crate) fn is_tentative(&self) -> bool {
         self.first_record != FirstRecord::Settled
     }
 
     /// Returns whether the others may have found this member silent while the call was tentative.
-    pub(crate) fn is_overdue(&self, cx: &ClusterContext<H>, now: Instant) -> bool {
+    pub(crate) fn is_first_record_overdue(
+        &self,
+        cx: &ClusterContext<HeldOutput>,
+        now: Instant,
+    ) -> bool {
         let waited = now.since(self.released_at);
         match self.first_record {
             FirstRecord::Settled => false,
             FirstRecord::Written => {
-                waited >= cx.policy.silence && waited >= self.silence(cx).min(T1 / 2)
+                waited >= cx.policy.silence
+                    && waited >= self.replica_silence_timeout(cx).min(T1 / 2)
             }
             FirstRecord::InDoubt => true,
             // Under overload, every round trip may take longer than `silence`.
@@ -51,7 +58,7 @@ impl<H> OwnedCall<H> {
     }
 
     /// Returns the least time after which all replicas can find this member silent.
-    fn silence(&self, cx: &ClusterContext<H>) -> Duration {
+    fn replica_silence_timeout(&self, cx: &ClusterContext<HeldOutput>) -> Duration {
         self.record
             .listed()
             .map(|member| cx.topology.shard_of(member, self.record.key))
@@ -64,20 +71,21 @@ impl<H> OwnedCall<H> {
     /// schedules a retry or requests a new verdict. `is_alone` means that no replica is present.
     pub(super) fn settle_first_record(
         &mut self,
-        cx: &mut ClusterContext<H>,
+        cx: &mut ClusterContext<HeldOutput>,
         is_alone: bool,
         now: Instant,
     ) -> bool {
         let key = self.record.key;
         let has_output_of_input = !self.gate.is_empty() && !self.gate.has_by_timer();
         if is_alone && !has_output_of_input && !cx.may_act(key, now) {
-            // Without `may_act`, outputs of timers stay at the gate. The commit would release
-            // nothing, so it is postponed and the call can still be given up.
+            // No replica is present, and any held outputs come from timers, which wait until this
+            // member may act on its own. The commit would release nothing, so it is postponed, and
+            // the call can still be given up.
             cx.retry_initiative(key, now);
             return false;
         }
 
-        if !self.is_overdue(cx, now) || cx.sabotage.reverts(Revert::HeldInviteServed) {
+        if !self.is_first_record_overdue(cx, now) || cx.sabotage.reverts(Revert::HeldInviteServed) {
             self.first_record = FirstRecord::Settled;
         } else if self.first_record != FirstRecord::InDoubt {
             self.first_record = FirstRecord::InDoubt;
@@ -88,7 +96,7 @@ impl<H> OwnedCall<H> {
     }
 
     /// Continues a call whose reservation has been granted again.
-    pub(crate) fn on_granted(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+    pub(crate) fn on_granted(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
         if self.first_record == FirstRecord::InDoubt {
             self.first_record = FirstRecord::Granted;
             self.released_at = now;

@@ -11,24 +11,24 @@ use callring_base::time::Instant;
 
 /// An output that waits at the gate.
 #[derive(Debug)]
-struct Held<H> {
+struct Held<HeldOutput> {
     /// The version that must be committed first.
     version: Version,
     /// When the output was held.
     since: Instant,
-    /// Only a timer caused the output. It waits until this member may act on its own initiative,
-    /// because the other side of a partition may have taken the call over.
+    /// Only a timer caused the output. It waits while this member lacks the majority, because the
+    /// other side of a partition may have taken the call over.
     by_timer: bool,
-    output: H,
+    output: HeldOutput,
 }
 
 /// The held outputs of one call, oldest first.
 #[derive(Debug)]
-pub(crate) struct Gate<H> {
-    held: VecDeque<Held<H>>,
+pub(crate) struct Gate<HeldOutput> {
+    held: VecDeque<Held<HeldOutput>>,
 }
 
-impl<H> Default for Gate<H> {
+impl<HeldOutput> Default for Gate<HeldOutput> {
     fn default() -> Self {
         Self {
             held: VecDeque::new(),
@@ -36,9 +36,15 @@ impl<H> Default for Gate<H> {
     }
 }
 
-impl<H> Gate<H> {
+impl<HeldOutput> Gate<HeldOutput> {
     /// Holds `output` until `version` is committed.
-    pub(crate) fn hold(&mut self, version: Version, output: H, by_timer: bool, now: Instant) {
+    pub(crate) fn hold(
+        &mut self,
+        version: Version,
+        output: HeldOutput,
+        by_timer: bool,
+        now: Instant,
+    ) {
         debug_assert!(self.held.back().is_none_or(|last| last.version <= version));
 
         if !by_timer {
@@ -63,7 +69,7 @@ impl<H> Gate<H> {
         &mut self,
         committed: Version,
         holds_timer_outputs: bool,
-    ) -> Option<(H, Instant)> {
+    ) -> Option<(HeldOutput, Instant)> {
         let oldest = self.held.front()?;
         if oldest.version > committed || (holds_timer_outputs && oldest.by_timer) {
             return None;
@@ -73,7 +79,7 @@ impl<H> Gate<H> {
     }
 
     /// Removes the oldest output unconditionally, and returns it with the time when it was held.
-    pub(crate) fn pop_oldest(&mut self) -> Option<(H, Instant)> {
+    pub(crate) fn pop_oldest(&mut self) -> Option<(HeldOutput, Instant)> {
         let oldest = self.held.pop_front();
         if self.held.is_empty() {
             // Free the buffer: most gates are usually empty.

@@ -14,7 +14,14 @@
 //! call is a *tombstone*, which is *purged* once no retransmission can need it. A key for which
 //! `is_name` holds belongs to a named record (NAMES.md), such as a user's registrations.
 //!
-//! The table in `context/mod.rs` defines *gone* and `is_absent`.
+//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
+//! owner, and the owner's ID. A member becomes the owner by *claiming* a higher ballot, and the
+//! former owner is *fenced* when it learns of that ballot.
+//!
+//! A member is *gone* if membership reports it as down or left, or knows a later incarnation of its
+//! node. It is *absent* if it is gone or its reply is overdue. An *absent holder* is a former owner
+//! or replica that may be running the call across a partition; the call's *lineage* lists those
+//! (`divergence`).
 
 mod commit;
 mod divergence;
@@ -81,7 +88,7 @@ pub(super) enum YieldCause {
 
 /// A call or named record that this member owns.
 #[derive(Debug)]
-pub(super) struct OwnedCall<H> {
+pub(super) struct OwnedCall<HeldOutput> {
     record: Record,
     /// When `record.state` was written.
     written_at: Instant,
@@ -90,14 +97,17 @@ pub(super) struct OwnedCall<H> {
     awaits_replica_target: bool,
     /// Whether the first record may still lose to another call of the same INVITE.
     first_record: FirstRecord,
-    /// A commit has been withheld for lack of contact (rule 36).
+    /// Commits are suspended, because this member may be cut off from the other members and the
+    /// endpoints (rule 36).
     is_withheld: bool,
     /// Some version has been committed without a replica.
     has_committed_alone: bool,
     /// The last version that a message from an endpoint or an operator caused. A version that is
     /// committed at once need not be noted.
     last_input: Version,
-    /// When this member got the call, or last served it without the right to act (rule 36).
+    /// When this member got the call, or last handled a message from an endpoint for it. A message
+    /// updates this only while the member lacks the majority, or if it has regained the majority
+    /// since (rule 36).
     pub(super) served_at: Instant,
     /// A message from an endpoint or an operator has caused the current version, or an earlier one
     /// that was still uncommitted when the current one was made.
@@ -111,12 +121,13 @@ pub(super) struct OwnedCall<H> {
     stored: Version,
     /// The first version that contains the latest extension of the lease, or 0 (rule 23).
     lease_version: Version,
-    gate: Gate<H>,
+    gate: Gate<HeldOutput>,
     transient: LazyTransient,
     /// Set once the call has changed owner or has had an absent holder. The lineage is kept here,
     /// and is added to `record` only when that is sent or stored.
     divergence: Option<Box<Divergence>>,
-    /// When an output was last released. [`FirstRecord`] gives its meaning before that.
+    /// When an output was last released. Until the first record is committed, it is instead the
+    /// time from which that commit is timed; see [`FirstRecord`].
     released_at: Instant,
     /// When the tombstone may be purged: 64*T1 after the call ended, unless that was postponed.
     pub(super) purge_at: Option<Instant>,
@@ -129,7 +140,8 @@ pub(super) struct WonClaim {
     pub(super) record: Record,
     /// The lineage of that record, if it descends from another.
     pub(super) lineage: Option<Lineage>,
-    /// Other members that may have a replica.
+    /// Other members that may have a replica. Those that do not become replicas are allowed to drop
+    /// it.
     pub(super) stray: Members,
     /// The previous owner, if it is silent.
     pub(super) taken_from: Option<MemberId>,
@@ -137,7 +149,7 @@ pub(super) struct WonClaim {
     pub(super) queue: MessageQueue,
 }
 
-impl<H> OwnedCall<H> {
+impl<HeldOutput> OwnedCall<HeldOutput> {
     fn new(record: Record, stage: Stage, now: Instant) -> Self {
         Self {
             record,
@@ -180,10 +192,11 @@ impl<H> OwnedCall<H> {
         } else {
             None
         };
-        // The new ballot begins with a change of replicas, in the version that `begin` writes. The
-        // previous replicas are listed as `old`, so they receive that ballot too (rule 14).
+        // The new ballot begins with a change of replicas, in the version that `send_first_record`
+        // writes. The previous replicas are listed as `old`, so they receive that ballot too (rule
+        // 14).
         let transient = TransientState {
-            change: Some(won.record.version + 1),
+            reconfiguration: Some(won.record.version + 1),
             stray: won.stray,
             taken_from: won.taken_from,
             queue: won.queue,
@@ -200,8 +213,8 @@ impl<H> OwnedCall<H> {
     }
 
     /// Sends the first record of a new ballot, or of a call that was kept local, to its replicas.
-    pub(super) fn begin(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
-        self.bump(cx, now);
+    pub(super) fn send_first_record(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
+        self.replicate_next_version_now(cx, now);
         self.advance(cx, now);
     }
 
@@ -211,8 +224,9 @@ impl<H> OwnedCall<H> {
         &self.record
     }
 
-    /// Returns the record with its current age (rule 24) and its lineage.
-    pub(super) fn aged(&self, now: Instant) -> Record {
+    /// Returns a copy of the record to send or store, with its current age (rule 24) and its
+    /// lineage.
+    pub(super) fn record_with_age(&self, now: Instant) -> Record {
         let mut record = Record {
             age_ms: self.age_ms(now),
             ..self.record.clone()
@@ -280,23 +294,23 @@ impl<H> OwnedCall<H> {
 
     #[cfg(test)]
     pub(super) fn is_changing(&self) -> bool {
-        self.transient.change.is_some()
+        self.transient.reconfiguration.is_some()
     }
 
     // ---- state changes ----
 
     /// Replicates a new `state`. Outputs held afterwards wait for this version.
-    pub(super) fn change(
+    pub(super) fn change_state(
         &mut self,
-        cx: &mut ClusterContext<H>,
+        cx: &mut ClusterContext<HeldOutput>,
         state: Bytes,
         end: Ending,
         now: Instant,
     ) {
-        // Once the last served version is committed, the next one counts only if it is served too.
+        // `is_serving` carries over to the new version only while the current one is uncommitted.
         self.is_serving &= self.committed < self.record.version;
 
-        self.keep_state(state, now);
+        self.set_state(state, now);
         if end != Ending::No {
             self.purge_at.get_or_insert(now + T1_X64);
         }
@@ -305,7 +319,8 @@ impl<H> OwnedCall<H> {
         self.record.end = self.record.end.max(end);
 
         // This is the first record, and its commit is timed from now. If that is late, another
-        // member may have started the call again, and the arbiters must be asked (SIP.md S3.9).
+        // member may have started the call again, so the members that arbitrate its INVITE must be
+        // asked again (SIP.md S3.9).
         if self.stage == Stage::Early && !self.awaits_replica_target {
             self.first_record = FirstRecord::Written;
             self.released_at = now;
@@ -322,31 +337,32 @@ impl<H> OwnedCall<H> {
                 .set(now + retention, ClusterTimer::Purge(self.record.key));
         }
 
-        // Only the version that ends the call is urgent. Later ones just complete its transactions.
+        // If nothing else is in progress, the record may wait for the next batch; holding an output
+        // expedites it. The version that ends the call is always sent at once.
         let urgency = if !ends_call && self.is_quiescent() {
             Urgency::MayLinger
         } else {
             Urgency::Immediate
         };
-        self.replicate(cx, urgency, now);
+        self.replicate_next_version(cx, urgency, now);
 
         self.advance(cx, now);
     }
 
-    /// Stores the state, and resets its age.
-    pub(super) fn keep_state(&mut self, state: Bytes, now: Instant) {
+    /// Replaces the state and resets its age, without a new version.
+    pub(super) fn set_state(&mut self, state: Bytes, now: Instant) {
         self.transient.free_if_empty();
         self.record.state = state;
         self.record.age_ms = 0;
         self.written_at = now;
     }
 
-    /// Starts replication if the call has no replicas yet.
-    pub(super) fn start_replication(&mut self, cx: &ClusterContext<H>) {
+    /// Chooses the replicas of a call that has none yet, and makes it active. It sends nothing.
+    pub(super) fn start_replication(&mut self, cx: &ClusterContext<HeldOutput>) {
         if self.stage == Stage::Early {
             self.stage = Stage::Active;
             self.awaits_replica_target = false;
-            self.record.members = cx.propose(self.record.key, &Members::new());
+            self.record.members = cx.propose_replicas(self.record.key, &Members::new());
         }
     }
 
@@ -369,12 +385,17 @@ impl<H> OwnedCall<H> {
     }
 
     /// Increments the version, and sends it to all listed members at once.
-    fn bump(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
-        self.replicate(cx, Urgency::Immediate, now);
+    fn replicate_next_version_now(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
+        self.replicate_next_version(cx, Urgency::Immediate, now);
     }
 
     /// Increments the version, and queues it for all listed members.
-    fn replicate(&mut self, cx: &mut ClusterContext<H>, urgency: Urgency, now: Instant) {
+    fn replicate_next_version(
+        &mut self,
+        cx: &mut ClusterContext<HeldOutput>,
+        urgency: Urgency,
+        now: Instant,
+    ) {
         let key = self.record.key;
         self.record.version += 1;
 
@@ -386,20 +407,20 @@ impl<H> OwnedCall<H> {
         self.record.degraded = present + 1 < cx.policy.copies;
 
         for member in listed {
-            cx.replicate(member, key, urgency, now);
+            cx.enqueue_record(member, key, urgency, now);
         }
     }
 
     /// Releases committed outputs, and advances any reconfiguration.
-    pub(super) fn advance(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+    pub(super) fn advance(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
         if self.stage == Stage::Early {
             let is_degraded = self.awaits_replica_target && cx.policy.copies > 1;
-            return self.release(cx, 0, is_degraded, now);
+            return self.release_outputs(cx, 0, is_degraded, now);
         }
 
         if self.record.version < self.lease_version {
             // No change has followed the extension of the lease.
-            self.bump(cx, now);
+            self.replicate_next_version_now(cx, now);
         }
 
         if self.needs_repair(cx) {
@@ -410,7 +431,7 @@ impl<H> OwnedCall<H> {
         // a present member that is not listed.
         loop {
             self.commit(cx, now);
-            if self.stage == Stage::Activating || !self.finish_change(cx, now) {
+            if self.stage == Stage::Activating || !self.finish_reconfiguration(cx, now) {
                 break;
             }
             self.repair(cx, now);
@@ -430,7 +451,7 @@ impl<H> OwnedCall<H> {
     }
 
     /// Starts to serve the call once all live listed members have the new ballot (rule 14).
-    fn activated(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+    fn finish_activation(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
         let key = self.record.key;
         self.stage = Stage::Active;
 
@@ -463,7 +484,8 @@ impl<H> OwnedCall<H> {
         }
 
         if key.is_name() {
-            cx.timers.arm(now + EXPIRY_SCAN_DELAY, ClusterTimer::Expire);
+            cx.timers
+                .set_unless_pending(now + EXPIRY_SCAN_DELAY, ClusterTimer::Expire);
         }
         cx.work.add(Work::InheritReservation(key));
 
@@ -480,9 +502,9 @@ impl<H> OwnedCall<H> {
     }
 
     /// For [`Break::ResumeFenced`]: resumes the call as if it had not been fenced.
-    pub(super) fn resume_fenced(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+    pub(super) fn resume_fenced(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
         self.committed = self.record.version;
-        self.activated(cx, now);
+        self.finish_activation(cx, now);
         self.advance(cx, now);
     }
 
@@ -490,7 +512,7 @@ impl<H> OwnedCall<H> {
     /// and returns the record.
     pub(super) fn step_down(
         mut self,
-        cx: &mut ClusterContext<H>,
+        cx: &mut ClusterContext<HeldOutput>,
         ballot: Ballot,
         cause: YieldCause,
         now: Instant,
@@ -498,27 +520,29 @@ impl<H> OwnedCall<H> {
         let key = self.record.key;
         let is_handover = cause == YieldCause::Handover;
 
-        // A tombstone is reported again when this member discards it as a replica (rule 22).
+        // The returned record becomes a replica. If it is a tombstone, it is reported to the next
+        // owner when that replica is discarded (rule 22), so it must show whether endpoints can
+        // have seen the end.
         let is_end_uncommitted = self.record.has_ended() && self.committed < self.record.version;
         let record = if is_end_uncommitted && !is_handover && !key.is_name() {
             self.abandoned_record(now)
         } else {
-            self.aged(now)
+            self.record_with_age(now)
         };
 
         // In a handover there is nothing to report, because the promise carried the record.
-        let diverged = self.diverged(ballot.owner, now);
+        let report = self.record_to_report(ballot.owner, now);
         if !is_handover {
-            match diverged {
-                Some(diverged) if cx.reports_discarded => {
-                    cx.report_discarded(diverged, ballot);
+            match report {
+                Some(report) if cx.reports_discarded => {
+                    cx.report_discarded(report, ballot);
                 }
                 _ => cx.report_ended(&record, ballot),
             }
         }
 
         while let Some((output, since)) = self.gate.pop_oldest() {
-            cx.held = cx.held.saturating_sub(1);
+            cx.held_outputs = cx.held_outputs.saturating_sub(1);
             let effect = if cx.breaks(Break::YieldKeepsHeld) {
                 Effect::Release {
                     key,
@@ -542,10 +566,11 @@ impl<H> OwnedCall<H> {
     }
 
     /// Purges a tombstone once all replicas have it, no absent member may have the call and no
-    /// retransmission can arrive (rule 20). Returns the release mark, or `None` if it is too early.
+    /// retransmission can arrive (rule 20). Returns the release mark, which shows later claimants
+    /// that the call has ended, or `None` if it is too early.
     pub(super) fn purge(
         &mut self,
-        cx: &mut ClusterContext<H>,
+        cx: &mut ClusterContext<HeldOutput>,
         now: Instant,
     ) -> Option<ReleaseMark> {
         // A tombstone that is kept for longer than usual already has a timer for its purge.
@@ -581,7 +606,7 @@ impl<H> OwnedCall<H> {
 
         let mark = (self.record.ballot, ENDED);
         cx.release_listed(&self.record, mark, now);
-        cx.held = cx.held.saturating_sub(self.gate.len());
+        cx.held_outputs = cx.held_outputs.saturating_sub(self.gate.len());
         cx.effects.push(Effect::Yielded { key });
         Some(mark)
     }
@@ -610,7 +635,7 @@ impl<H> OwnedCall<H> {
     /// Asks `successor` to claim the call.
     pub(super) fn request_handover(
         &mut self,
-        cx: &mut ClusterContext<H>,
+        cx: &mut ClusterContext<HeldOutput>,
         successor: MemberId,
         now: Instant,
     ) {
@@ -646,12 +671,15 @@ impl<H> OwnedCall<H> {
 
     // ---- rejected claims ----
 
-    /// Handles a claim that this member rejected. The claimant accepts no further records of this
-    /// ballot (rule 4). The reaction is delayed, because the claim may be old or a higher ballot
-    /// may be about to arrive.
+    /// Handles a claim that this member rejected.
+    ///
+    /// The claimant has promised its own ballot to itself, and so rejects further records of this
+    /// member's ballot (rule 4). This member must therefore claim a higher one; see
+    /// `ballot_to_supersede`. It waits first, because the claim may be old, or a record of a higher
+    /// ballot may be about to arrive.
     pub(super) fn on_claim_rejected(
         &mut self,
-        cx: &mut ClusterContext<H>,
+        cx: &mut ClusterContext<HeldOutput>,
         from: MemberId,
         ballot: Ballot,
         now: Instant,
@@ -672,8 +700,8 @@ impl<H> OwnedCall<H> {
             return;
         }
 
-        // The claimant has a stray replica, because it missed this member's takeover. It is
-        // released only once no change of replicas is in progress (rule 18).
+        // The claimant has a replica that the record does not list, because it missed this member's
+        // takeover. It may drop that only once no change of replicas is in progress (rule 18).
         let is_settled = self.stage == Stage::Active && self.record.old.is_empty();
         if is_settled {
             cx.release_replica(from, key, self.record.rank(), now);

@@ -2,8 +2,8 @@
 //! them (NAMES.md N4, N5, N7, N8).
 //!
 //! A *named record*, such as a user's registrations, has a key that any member can compute. Members
-//! look for it only at its position on the hash ring, so its replicas and its owner must move when
-//! the ring changes.
+//! look for it only at the members that follow its key on the hash ring, so its replicas and its
+//! owner must move when the ring changes.
 
 use super::{OwnedCall, Stage};
 use crate::context::ClusterContext;
@@ -16,8 +16,8 @@ use callring_base::time::{Duration, Instant, millis};
 /// How long an expired record is kept, so that it has expired on all replicas too.
 const EXPIRED_RETENTION: Duration = Duration::from_secs(5);
 
-impl<H> OwnedCall<H> {
-    fn as_aged(&self, now: Instant) -> AgedState<'_> {
+impl<HeldOutput> OwnedCall<HeldOutput> {
+    fn state_with_age(&self, now: Instant) -> AgedState<'_> {
         AgedState {
             state: &self.record.state,
             age_ms: self.age_ms(now),
@@ -26,7 +26,8 @@ impl<H> OwnedCall<H> {
 
     /// Returns whether all versions are committed and no reconfiguration is in progress.
     fn is_settled(&self) -> bool {
-        let is_reconfiguring = !self.record.old.is_empty() || self.transient.change.is_some();
+        let is_reconfiguring =
+            !self.record.old.is_empty() || self.transient.reconfiguration.is_some();
         self.stage == Stage::Active && !is_reconfiguring && self.committed >= self.record.version
     }
 
@@ -34,7 +35,7 @@ impl<H> OwnedCall<H> {
     /// replicated. The sender retransmits until then.
     pub(crate) fn merge_from(
         &mut self,
-        cx: &mut ClusterContext<H>,
+        cx: &mut ClusterContext<HeldOutput>,
         from: MemberId,
         request: &MergeRequest,
         now: Instant,
@@ -44,11 +45,17 @@ impl<H> OwnedCall<H> {
         }
 
         let key = self.record.key;
-        // A state that adds anything is acknowledged only on a retransmission, after the merge.
-        if !cx.kinds.has_all(key, self.as_aged(now), request.into()) {
-            let merged = cx.kinds.merge(key, self.as_aged(now), request.into());
+        // If the request adds anything, the merged state must be replicated first. The ack is then
+        // sent in reply to a retransmission of the request.
+        if !cx
+            .kinds
+            .has_all(key, self.state_with_age(now), request.into())
+        {
+            let merged = cx
+                .kinds
+                .merge(key, self.state_with_age(now), request.into());
             cx.stats.names_merged += 1;
-            self.change(cx, merged, Ending::No, now);
+            self.change_state(cx, merged, Ending::No, now);
             cx.effects.push(Effect::Grown { key });
             return None;
         }
@@ -71,7 +78,11 @@ impl<H> OwnedCall<H> {
     /// Moves the replicas to the first members at the ring position, and then ownership to the very
     /// first (N8). It takes at most one of those steps at a time. Returns whether both were already
     /// in place.
-    pub(crate) fn follow_ring(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
+    pub(crate) fn follow_ring(
+        &mut self,
+        cx: &mut ClusterContext<HeldOutput>,
+        now: Instant,
+    ) -> bool {
         let key = self.record.key;
         let me = cx.me();
         let wanted: Members = self.ring_replicas(cx);
@@ -99,11 +110,11 @@ impl<H> OwnedCall<H> {
     }
 
     /// Returns whether the state has expired on all replicas, and nothing is in progress (N7).
-    pub(crate) fn may_expire(&self, cx: &ClusterContext<H>, now: Instant) -> bool {
+    pub(crate) fn may_expire(&self, cx: &ClusterContext<HeldOutput>, now: Instant) -> bool {
         let key = self.record.key;
         let has_expired =
             cx.kinds
-                .has_expired_for(key, self.as_aged(now), millis(EXPIRED_RETENTION));
+                .has_expired_for(key, self.state_with_age(now), millis(EXPIRED_RETENTION));
         has_expired && self.is_settled() && self.gate.is_empty()
     }
 }

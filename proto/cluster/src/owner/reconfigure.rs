@@ -1,8 +1,9 @@
 //! Changes the replica set of an owned call (PROTOCOL.md rules 3 and 17).
 //!
-//! A silent replica is replaced at once. Moving replicas to match the ring is left to maintenance.
-//! Records travel only on direct links, so the test is `is_absent`, even if the replica responds
-//! through a witness. The table in `context/mod.rs` defines that predicate.
+//! A replica that is *silent*, because its reply is overdue, is replaced at once. Moving replicas
+//! to match the ring is left to maintenance. Records travel only on direct links, so the test is
+//! `is_absent`, even if the replica responds through a third member. The table in `context/mod.rs`
+//! defines that predicate.
 //!
 //! A change takes two versions, like joint consensus. The first lists the new replicas as `members`
 //! and the previous ones as `old`, and outputs then need acks from both lists. Once it is
@@ -18,14 +19,14 @@ use crate::sabotage::Break;
 use crate::wire::Members;
 use callring_base::time::Instant;
 
-impl<H> OwnedCall<H> {
+impl<HeldOutput> OwnedCall<HeldOutput> {
     /// Returns whether the call is active and has no `old` replicas left from an earlier change.
     fn can_reconfigure(&self) -> bool {
         self.stage == Stage::Active && self.record.old.is_empty()
     }
 
     /// Returns whether a replica must be replaced, and no other reconfiguration is in progress.
-    pub(super) fn needs_repair(&self, cx: &ClusterContext<H>) -> bool {
+    pub(super) fn needs_repair(&self, cx: &ClusterContext<HeldOutput>) -> bool {
         if !self.can_reconfigure() {
             return false;
         }
@@ -39,14 +40,14 @@ impl<H> OwnedCall<H> {
     }
 
     /// Returns whether all replicas are in this site although one could be in another.
-    fn lacks_off_site(&self, cx: &ClusterContext<H>) -> bool {
+    fn lacks_off_site(&self, cx: &ClusterContext<HeldOutput>) -> bool {
         let off_site = cx.missing_off_site(self.record.key, &self.record.members);
         off_site.is_some() && cx.policy.copies > 1
     }
 
     /// Returns whether the call has too few replicas, an absent one, or none in another site that
     /// could have one.
-    pub(crate) fn is_under_replicated(&self, cx: &ClusterContext<H>) -> bool {
+    pub(crate) fn is_under_replicated(&self, cx: &ClusterContext<HeldOutput>) -> bool {
         let record = &self.record;
         let awaits_member = self.awaits_replica_target
             && !record.has_ended()
@@ -62,24 +63,25 @@ impl<H> OwnedCall<H> {
             || self.lacks_off_site(cx)
     }
 
-    /// Returns whether a call has kept its old replicas beside new ones that were silent.
-    pub(crate) fn is_over_replicated(&self, cx: &ClusterContext<H>) -> bool {
+    /// Returns whether a call lists more replicas than the policy requires. That happens if its old
+    /// replicas were kept because the new ones were silent.
+    pub(crate) fn is_over_replicated(&self, cx: &ClusterContext<HeldOutput>) -> bool {
         self.record.members.len() >= cx.policy.copies && !self.record.key.is_name()
     }
 
     /// Replaces missing replicas if there are candidates. Only one reconfiguration runs at a time.
-    pub(crate) fn repair(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+    pub(crate) fn repair(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
         self.note_absent_replicas(cx);
         if !self.can_reconfigure() {
             return;
         }
 
-        let members = cx.propose(self.record.key, &self.record.members);
+        let members = cx.propose_replicas(self.record.key, &self.record.members);
         let listed = &self.record.members;
         let has_new_member = members.iter().any(|member| !listed.contains(member));
 
-        // A successor may list more replicas than needed, so one that is gone may need no
-        // replacement.
+        // After a takeover, the record may list more replicas than needed. A replica that is gone
+        // can then be dropped without a replacement.
         let is_complete = members.len() + 1 >= cx.policy.copies;
         let can_drop_gone = is_complete && listed.iter().any(|member| cx.view().is_gone(*member));
 
@@ -91,16 +93,16 @@ impl<H> OwnedCall<H> {
     }
 
     /// Returns the replica set that the ring proposes.
-    pub(super) fn ring_replicas(&self, cx: &ClusterContext<H>) -> Members {
+    pub(super) fn ring_replicas(&self, cx: &ClusterContext<HeldOutput>) -> Members {
         let count = cx.policy.copies.saturating_sub(1);
         cx.topology
-            .proposed(self.record.key, count, |_| false)
+            .ring_candidates(self.record.key, count, |_| false)
             .into_iter()
             .collect()
     }
 
     /// Moves the replicas to the ring's proposal, unless any member involved is absent.
-    pub(crate) fn move_replicas(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+    pub(crate) fn move_replicas(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
         if !self.can_reconfigure() {
             return;
         }
@@ -129,7 +131,7 @@ impl<H> OwnedCall<H> {
     /// in both.
     pub(crate) fn change_members(
         &mut self,
-        cx: &mut ClusterContext<H>,
+        cx: &mut ClusterContext<HeldOutput>,
         members: Members,
         now: Instant,
     ) {
@@ -140,24 +142,28 @@ impl<H> OwnedCall<H> {
             for old in std::mem::take(&mut self.record.old) {
                 cx.release_replica(old, self.record.key, mark, now);
             }
-            return self.bump(cx, now);
+            return self.replicate_next_version_now(cx, now);
         }
 
-        self.transient.change = Some(self.record.version + 1);
+        self.transient.reconfiguration = Some(self.record.version + 1);
         tracing::debug!(
             key = ?self.record.key,
             from = ?self.record.old,
             to = ?self.record.members,
             "replica set changed"
         );
-        self.bump(cx, now);
+        self.replicate_next_version_now(cx, now);
     }
 
     /// Completes a reconfiguration once it is committed in both lists, and releases the old
     /// replicas (rule 17). If no new replica has acknowledged anything, the old ones are kept
     /// instead. Returns whether the reconfiguration has ended in either way.
-    pub(super) fn finish_change(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
-        let change = self.transient.change;
+    pub(super) fn finish_reconfiguration(
+        &mut self,
+        cx: &mut ClusterContext<HeldOutput>,
+        now: Instant,
+    ) -> bool {
+        let change = self.transient.reconfiguration;
         if change.is_none_or(|change| self.committed < change) {
             return false;
         }
@@ -168,7 +174,7 @@ impl<H> OwnedCall<H> {
             return true;
         }
 
-        if self.is_change_unacked(cx) {
+        if self.is_reconfiguration_unacked(cx) {
             return false;
         }
 
@@ -178,8 +184,8 @@ impl<H> OwnedCall<H> {
 
     /// Writes the second version of a change, which empties `old`, and releases the old replicas
     /// and strays that are not among the new ones.
-    fn release_old_replicas(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
-        self.transient.change = None;
+    fn release_old_replicas(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
+        self.transient.reconfiguration = None;
         // The leaving members may have been sent records up to this version.
         let latest = self.record.rank();
         let stray = std::mem::take(&mut self.transient.stray);
@@ -198,7 +204,7 @@ impl<H> OwnedCall<H> {
             .collect();
 
         cx.stats.repaired += 1;
-        self.bump(cx, now);
+        self.replicate_next_version_now(cx, now);
         for member in leaving {
             cx.release_replica(member, self.record.key, latest, now);
         }
@@ -206,15 +212,15 @@ impl<H> OwnedCall<H> {
 
     /// Returns whether a present member has yet to acknowledge the change. The release must wait
     /// for that: it makes earlier versions obsolete (rule 13), and the member may have no other.
-    fn is_change_unacked(&self, cx: &ClusterContext<H>) -> bool {
+    fn is_reconfiguration_unacked(&self, cx: &ClusterContext<HeldOutput>) -> bool {
         self.record.members.iter().any(|&member| {
-            self.acks.version(member) < self.transient.change
+            self.acks.version(member) < self.transient.reconfiguration
                 && !cx.is_absent(member, self.record.key)
         })
     }
 
-    /// Returns whether no new member has acknowledged anything of this ballot, so that the change
-    /// is committed only because all are absent.
+    /// Returns whether no new member has acknowledged anything of this ballot, in which case the
+    /// change is committed only because they are all absent.
     fn has_no_acks_from_members(&self) -> bool {
         self.record
             .members
@@ -224,7 +230,7 @@ impl<H> OwnedCall<H> {
 
     /// Keeps the silent members listed, because none has replaced them. If this member fails next,
     /// their replicas are all that is left of the call.
-    fn keep_silent_replicas(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+    fn keep_silent_replicas(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
         let others: BTreeSet<_> = self
             .record
             .listed()
@@ -235,7 +241,7 @@ impl<H> OwnedCall<H> {
             .into_iter()
             .partition(|other| cx.view().is_gone(*other));
 
-        self.transient.change = None;
+        self.transient.reconfiguration = None;
         // Later incarnations of members that are gone are released once another member has the
         // call.
         self.transient.stray = gone
@@ -245,6 +251,6 @@ impl<H> OwnedCall<H> {
 
         self.record.old.clear();
         self.record.members = kept;
-        self.bump(cx, now);
+        self.replicate_next_version_now(cx, now);
     }
 }

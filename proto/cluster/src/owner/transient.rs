@@ -16,18 +16,20 @@ use callring_base::time::Instant;
 #[derive(Debug, Default)]
 pub(super) struct TransientState {
     /// The version that started the current reconfiguration (rule 17).
-    pub(super) change: Option<Version>,
+    pub(super) reconfiguration: Option<Version>,
     /// Members that have a replica but are not listed, as found by the claim: the former owner, and
-    /// any left by an earlier change. They are released when the reconfiguration completes.
+    /// any left by an earlier change. They may drop it when the reconfiguration completes.
     pub(super) stray: Members,
     /// The handover that this member has requested (rule 16).
     pub(super) handover: Option<RequestedHandover>,
     /// Since when a handover has waited for the call to become idle.
     pub(super) handover_since: Option<Instant>,
+    /// A higher ballot that another member has claimed in vain. That member rejects this owner's
+    /// records until the owner has claimed a ballot above it.
     pub(super) rejected_claim: Option<RejectedClaim>,
-    /// The silent previous owner, until the call is active here.
+    /// The previous owner, if the call was taken over without its consent. Cleared on activation.
     pub(super) taken_from: Option<MemberId>,
-    /// Messages that arrived during activation.
+    /// Messages that wait for the activation, in which the replicas acknowledge the new owner.
     pub(super) queue: MessageQueue,
 }
 
@@ -77,7 +79,7 @@ impl LazyTransient {
         let has_claim =
             self.rejected_claim.is_some() || self.taken_from.is_some() || !self.queue.is_empty();
         let has_handover = self.handover.is_some() || self.handover_since.is_some();
-        let has_reconfiguration = self.change.is_some() || !self.stray.is_empty();
+        let has_reconfiguration = self.reconfiguration.is_some() || !self.stray.is_empty();
 
         if !has_claim && !has_handover && !has_reconfiguration {
             self.0 = None;

@@ -4,6 +4,10 @@
 //! state of the old role (PROTOCOL.md rule 8). The promise outlasts the roles. It is a *ballot*, an
 //! epoch number and an owner, below which this member accepts no record. A *release mark* is the
 //! ballot and version up to which an owner has allowed this member to drop its replica.
+//!
+//! Two kinds of record are never written to the store. A *placeholder* is the empty record from
+//! which a claim starts if the record may not exist yet. An *early* call is one that was created
+//! here and has not been replicated.
 
 use super::pending_claim::PendingClaim;
 use super::replica::Replica;
@@ -14,53 +18,56 @@ use crate::wire::Record;
 use callring_base::ids::{Ballot, MemberId};
 use callring_base::time::Instant;
 
-/// How often the wait between competing claims doubles at most (rule 15).
+/// The most times that the wait between competing claims is doubled (rule 15).
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;
 
 /// This member's role for a call.
 #[derive(Debug)]
-pub(crate) enum Role<H> {
+pub(crate) enum Role<HeldOutput> {
     /// No record, only a promise or a release mark.
     None,
     /// Holds a replica.
     Replica(Box<Replica>),
-    /// Is claiming the call.
+    /// Is trying to become the owner, and waits for the other members' promises.
     Claiming(Box<PendingClaim>),
     /// Owns the call.
-    Owned(Box<OwnedCall<H>>),
+    Owned(Box<OwnedCall<HeldOutput>>),
 }
 
 /// All that this member knows about a call.
 #[derive(Debug)]
-pub(crate) struct RecordEntry<H> {
-    /// No ballot below this is stored, acked or promised (rule 4).
+pub(crate) struct RecordEntry<HeldOutput> {
+    /// The highest ballot promised. Records and claims of lower ballots are rejected (rule 4).
     pub(crate) promised: Ballot,
-    /// The highest epoch that a rejection or another member's claim has revealed (rule 10).
+    /// The highest epoch that a rejection or another member's claim has revealed. This member's
+    /// next claim must be above it (rule 10).
     pub(crate) seen_epoch: u32,
     /// Records up to this mark were released and must not be stored again (rule 18). Boxed, like
     /// `handed_to`, because most calls have none.
-    pub(crate) released: Option<Box<ReleaseMark>>,
-    pub(crate) role: Role<H>,
+    pub(crate) release_mark: Option<Box<ReleaseMark>>,
+    pub(crate) role: Role<HeldOutput>,
     /// The successor to which this member promised its call in a handover (rule 16).
     pub(crate) handed_to: Option<Box<MemberId>>,
-    /// When the role last changed, a record was last stored, or a claim was last promised. The
-    /// waits of rule 15, and the expiry of an entry without a role, run from then.
-    pub(crate) since: Instant,
+    /// When the role last changed, a record was last stored, or a claim was last promised. Three
+    /// periods start at this time: a former owner's wait for the new owner's record, the back-off
+    /// between competing claims (both rule 15), and the lifetime of an entry without a role.
+    pub(crate) changed_at: Instant,
 }
 
-impl<H> RecordEntry<H> {
+impl<HeldOutput> RecordEntry<HeldOutput> {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             promised: Ballot::default(),
             seen_epoch: 0,
-            released: None,
+            release_mark: None,
             role: Role::None,
             handed_to: None,
-            since: now,
+            changed_at: now,
         }
     }
 
-    /// Returns the record, in any role.
+    /// Returns the latest record known here, in any role. During a claim, that may be one from
+    /// another member's promise. A placeholder is not returned.
     pub(crate) fn record(&self) -> Option<&Record> {
         match &self.role {
             Role::None => None,
@@ -71,24 +78,25 @@ impl<H> RecordEntry<H> {
     }
 
     /// Returns the highest ballot that this member knows.
-    pub(crate) fn ballot(&self) -> Ballot {
+    pub(crate) fn highest_ballot(&self) -> Ballot {
         self.record()
             .map_or(self.promised, |record| record.ballot.max(self.promised))
     }
 
-    /// Returns the record to store, if any.
-    pub(crate) fn stored(&self, now: Instant) -> Option<Record> {
+    /// Returns the record to write to the store, with its current age. Unlike `record`, it returns
+    /// the local replica during a claim, and nothing for an early call.
+    pub(crate) fn record_to_persist(&self, now: Instant) -> Option<Record> {
         match &self.role {
             Role::None => None,
-            Role::Replica(replica) => Some(replica.aged(now)),
+            Role::Replica(replica) => Some(replica.record_with_age(now)),
             Role::Claiming(claim) => {
-                Some(claim.replica().aged(now)).filter(|record| !record.is_placeholder())
+                Some(claim.replica().record_with_age(now)).filter(|record| !record.is_placeholder())
             }
-            Role::Owned(owned) => (!owned.is_early()).then(|| owned.aged(now)),
+            Role::Owned(owned) => (!owned.is_early()).then(|| owned.record_with_age(now)),
         }
     }
 
-    pub(crate) fn owned(&self) -> Option<&OwnedCall<H>> {
+    pub(crate) fn owned(&self) -> Option<&OwnedCall<HeldOutput>> {
         match &self.role {
             Role::Owned(owned) => Some(owned),
             _ => None,
@@ -106,7 +114,7 @@ impl<H> RecordEntry<H> {
     pub(crate) fn take_claim(&mut self, now: Instant) -> Option<Box<PendingClaim>> {
         match std::mem::replace(&mut self.role, Role::None) {
             Role::Claiming(claim) => {
-                self.since = now;
+                self.changed_at = now;
                 Some(claim)
             }
             other => {
@@ -116,15 +124,22 @@ impl<H> RecordEntry<H> {
         }
     }
 
-    /// Returns the time before which this member must not supersede another member's claim. It is
-    /// later for each claim that has failed since the replica was written (rule 15).
-    pub(crate) fn backoff_until(&self, cx: &ClusterContext<H>) -> Option<Instant> {
+    /// Returns the time before which this member must not claim the call, or `None` if no other
+    /// member is competing for it.
+    ///
+    /// While replies are slow, two claimants could keep superseding each other, so that neither
+    /// claim completes. The wait therefore doubles with each epoch that has been claimed since the
+    /// replica was written (rule 15).
+    pub(crate) fn backoff_until(&self, cx: &ClusterContext<HeldOutput>) -> Option<Instant> {
         let claimant = self.promised.owner;
         let replica_epoch = self.replica()?.record.ballot.epoch;
         // Each claim since the replica was written has raised the epoch.
         let claims = self.promised.epoch.checked_sub(replica_epoch)?;
 
-        // A ballot that has only fenced this member may belong to a claim that failed long ago.
+        // There is contention only if an earlier claim has produced no record, and the latest one
+        // is from another member that is not gone. `seen_epoch` shows that this member has seen
+        // that claim or a rejection. If it has only been fenced by the ballot, the claim may have
+        // failed long ago.
         let is_contended = claims > 1
             && self.seen_epoch >= self.promised.epoch
             && claimant != cx.me()
@@ -134,7 +149,7 @@ impl<H> RecordEntry<H> {
         }
 
         let factor = 1 << claims.min(BACKOFF_DOUBLINGS_MAX);
-        Some(self.since + cx.fenced_wait() * factor)
+        Some(self.changed_at + cx.fenced_wait() * factor)
     }
 
     /// Raises the promise to `ballot`.
@@ -147,8 +162,8 @@ impl<H> RecordEntry<H> {
         let (ballot, _) = mark;
         self.promise(ballot);
 
-        let known = self.released.get_or_insert_with(|| Box::new(mark));
-        **known = mark.max(**known);
+        let existing = self.release_mark.get_or_insert_with(|| Box::new(mark));
+        **existing = mark.max(**existing);
     }
 
     /// Returns whether this member has handed the call over to the owner of `ballot`.
@@ -156,8 +171,9 @@ impl<H> RecordEntry<H> {
         self.handed_to.as_deref() == Some(&ballot.owner)
     }
 
-    /// Returns the successor of a handover, unless another member has been promised since.
-    pub(crate) fn successor(&self) -> Option<MemberId> {
+    /// Returns the member to which this member has handed the call over, unless it has promised the
+    /// call to a different member since.
+    pub(crate) fn handover_successor(&self) -> Option<MemberId> {
         let owner = self.promised.owner;
         self.is_handed_to(self.promised).then_some(owner)
     }

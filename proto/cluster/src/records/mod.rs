@@ -4,6 +4,9 @@
 //! A *release mark* is the ballot and version up to which the owner allowed a replica to be
 //! dropped. It outlives the entry and is sent with promises, so that a claim from a stale replica
 //! cannot resurrect the call (PROTOCOL.md rule 13).
+//!
+//! A *ballot* is an epoch and the ID of an owner. A *named record* (`is_name`, NAMES.md), such as a
+//! user's registrations, has a key that any member can compute.
 
 mod entry;
 mod pending_claim;
@@ -38,7 +41,7 @@ struct ReleaseMarks {
 impl ReleaseMarks {
     fn insert(&mut self, key: CallId, mark: ReleaseMark) {
         match self.marks.get_mut(&key) {
-            Some(known) => *known = mark.max(*known),
+            Some(existing) => *existing = mark.max(*existing),
             None => {
                 self.marks.insert(key, mark);
                 self.order.push_back(key);
@@ -55,29 +58,29 @@ impl ReleaseMarks {
 
 /// All records of one shard, one entry per key.
 #[derive(Debug)]
-pub(super) struct RecordTable<H> {
-    entries: BoxMap<CallId, RecordEntry<H>>,
+pub(super) struct RecordTable<HeldOutput> {
+    entries: BoxMap<CallId, RecordEntry<HeldOutput>>,
     released: ReleaseMarks,
     /// The changes that await writing, or `None` if this member has no store.
-    pub(super) unstored: Option<Box<StoreTracker>>,
+    pub(super) store_tracker: Option<Box<StoreTracker>>,
     /// When an owned record last became a replica.
     pub(super) yielded_at: Option<Instant>,
 }
 
-impl<H> RecordTable<H> {
+impl<HeldOutput> RecordTable<HeldOutput> {
     pub(super) fn new(hasher: KeyedState) -> Self {
         Self {
             entries: Map::with_hasher(hasher),
             released: ReleaseMarks::default(),
-            unstored: None,
+            store_tracker: None,
             yielded_at: None,
         }
     }
 
     /// Marks the key for writing to the store. Every mutable access to an entry calls this.
     pub(super) fn touch(&mut self, key: CallId) {
-        if let Some(unstored) = &mut self.unstored {
-            unstored.touch(key);
+        if let Some(store_tracker) = &mut self.store_tracker {
+            store_tracker.touch(key);
         }
     }
 
@@ -89,23 +92,23 @@ impl<H> RecordTable<H> {
         self.entries.is_empty()
     }
 
-    pub(super) fn get(&self, key: CallId) -> Option<&RecordEntry<H>> {
+    pub(super) fn get(&self, key: CallId) -> Option<&RecordEntry<HeldOutput>> {
         self.entries.get(&key)
     }
 
-    pub(super) fn get_mut(&mut self, key: CallId) -> Option<&mut RecordEntry<H>> {
+    pub(super) fn get_mut(&mut self, key: CallId) -> Option<&mut RecordEntry<HeldOutput>> {
         self.touch(key);
         self.entries.get_mut(&key)
     }
 
     /// Returns the entry, creating an empty one if necessary.
-    pub(super) fn entry(&mut self, key: CallId, now: Instant) -> &mut RecordEntry<H> {
+    pub(super) fn entry(&mut self, key: CallId, now: Instant) -> &mut RecordEntry<HeldOutput> {
         self.touch(key);
         self.entries
             .get_or_insert_with(key, || RecordEntry::new(now))
     }
 
-    pub(super) fn insert(&mut self, key: CallId, entry: RecordEntry<H>) {
+    pub(super) fn insert(&mut self, key: CallId, entry: RecordEntry<HeldOutput>) {
         self.touch(key);
         self.entries.insert(key, entry);
     }
@@ -115,7 +118,7 @@ impl<H> RecordTable<H> {
         self.entries.remove(&key);
     }
 
-    pub(super) fn role(&self, key: CallId) -> Option<&Role<H>> {
+    pub(super) fn role(&self, key: CallId) -> Option<&Role<HeldOutput>> {
         self.get(key).map(|entry| &entry.role)
     }
 
@@ -124,7 +127,7 @@ impl<H> RecordTable<H> {
         !matches!(self.role(key), None | Some(Role::None))
     }
 
-    pub(super) fn role_mut(&mut self, key: CallId) -> Option<&mut Role<H>> {
+    pub(super) fn role_mut(&mut self, key: CallId) -> Option<&mut Role<HeldOutput>> {
         self.get_mut(key).map(|entry| &mut entry.role)
     }
 
@@ -134,7 +137,7 @@ impl<H> RecordTable<H> {
     }
 
     /// Returns the members that the local record lists, in their current incarnations.
-    pub(super) fn members_of(&self, key: CallId, cx: &ClusterContext<H>) -> Members {
+    pub(super) fn members_of(&self, key: CallId, cx: &ClusterContext<HeldOutput>) -> Members {
         self.record(key)
             .into_iter()
             .flat_map(Record::listed)
@@ -142,8 +145,9 @@ impl<H> RecordTable<H> {
             .collect()
     }
 
-    /// Returns whether a replica's owner is absent and this member is its successor.
-    pub(super) fn is_successor(&self, key: CallId, cx: &ClusterContext<H>) -> bool {
+    /// Returns whether the record's owner is unreachable, and this member is its *successor*: the
+    /// first listed replica that is not unreachable.
+    pub(super) fn is_successor(&self, key: CallId, cx: &ClusterContext<HeldOutput>) -> bool {
         let Some(record) = self.record(key) else {
             return false;
         };
@@ -156,11 +160,15 @@ impl<H> RecordTable<H> {
     }
 
     /// See [`RecordEntry::backoff_until`].
-    pub(super) fn backoff_until(&self, key: CallId, cx: &ClusterContext<H>) -> Option<Instant> {
+    pub(super) fn backoff_until(
+        &self,
+        key: CallId,
+        cx: &ClusterContext<HeldOutput>,
+    ) -> Option<Instant> {
         self.get(key)?.backoff_until(cx)
     }
 
-    pub(super) fn owned(&self, key: CallId) -> Option<&OwnedCall<H>> {
+    pub(super) fn owned(&self, key: CallId) -> Option<&OwnedCall<HeldOutput>> {
         self.get(key)?.owned()
     }
 
@@ -177,7 +185,7 @@ impl<H> RecordTable<H> {
         self.get(key)?.replica()
     }
 
-    pub(super) fn owned_mut(&mut self, key: CallId) -> Option<&mut OwnedCall<H>> {
+    pub(super) fn owned_mut(&mut self, key: CallId) -> Option<&mut OwnedCall<HeldOutput>> {
         match self.role_mut(key) {
             Some(Role::Owned(owned)) => Some(owned),
             _ => None,
@@ -198,7 +206,7 @@ impl<H> RecordTable<H> {
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (CallId, &RecordEntry<H>)> + '_ {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (CallId, &RecordEntry<HeldOutput>)> + '_ {
         self.entries.iter().map(|(key, entry)| (*key, entry))
     }
 
@@ -207,7 +215,7 @@ impl<H> RecordTable<H> {
         &self,
         segment: u8,
         count: u8,
-    ) -> impl Iterator<Item = (CallId, &RecordEntry<H>)> {
+    ) -> impl Iterator<Item = (CallId, &RecordEntry<HeldOutput>)> {
         self.entries
             .stretch(segment, count)
             .map(|(key, entry)| (*key, entry))
@@ -216,7 +224,7 @@ impl<H> RecordTable<H> {
     /// Returns the keys of the matching entries, sorted so that runs are deterministic.
     pub(super) fn keys_where(
         &self,
-        matching: impl Fn(CallId, &RecordEntry<H>) -> bool,
+        matching: impl Fn(CallId, &RecordEntry<HeldOutput>) -> bool,
     ) -> Vec<CallId> {
         let mut keys: Vec<CallId> = self
             .iter()
@@ -228,12 +236,12 @@ impl<H> RecordTable<H> {
     }
 
     /// Records that a replica was released up to `mark`.
-    pub(super) fn set_mark(&mut self, key: CallId, mark: ReleaseMark) {
+    pub(super) fn set_release_mark(&mut self, key: CallId, mark: ReleaseMark) {
         self.released.insert(key, mark);
     }
 
-    /// Returns the ballot and version up to which the record's replicas were released.
-    pub(super) fn mark(&self, key: CallId) -> Option<ReleaseMark> {
+    /// Returns the release mark that was kept when the local record was dropped.
+    pub(super) fn release_mark(&self, key: CallId) -> Option<ReleaseMark> {
         self.released.marks.get(&key).copied()
     }
 

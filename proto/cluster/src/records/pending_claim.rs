@@ -1,5 +1,6 @@
-//! The state of a claim in progress: which members it asks, their promises and the resulting
-//! decision (PROTOCOL.md rules 10, 12, 13 and 14).
+//! The state of a *claim*, this member's attempt to become the owner of a call at a new *ballot*
+//! (an epoch and its own ID): which members it asks, their promises and the resulting decision
+//! (PROTOCOL.md rules 10, 12, 13 and 14).
 //!
 //! No quorum decides a claim. It succeeds only when every member that was asked has promised or is
 //! unreachable, because any one of them may have the only copy of the latest version. A promise
@@ -37,7 +38,8 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// An undecided claim is aborted after this long. The next message for the call starts a new one.
 /// A slow link extends both timeouts.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(4);
-/// A promise that arrives within this time of the claim cannot have aged noticeably.
+/// If a promise arrives within this time of the claim, its time in transit is negligible for the
+/// age of its record.
 const PROMISE_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// The transmission of a claim to one member.
@@ -72,7 +74,7 @@ pub(crate) struct PendingClaim {
     promised_by: Members,
     /// Members that promised with a release mark in place of a record (rule 13).
     released: SmallVec<[ReleasedReplica; 2]>,
-    /// Members that promised with a record.
+    /// Members that promised with a record, and so have a replica.
     holders: Members,
     /// Ask all members, because a newer record than the local replica may be anywhere.
     ask_all: bool,
@@ -178,9 +180,9 @@ impl PendingClaim {
     }
 
     /// Sends the claim, and schedules its retransmission.
-    pub(crate) fn send_claims<H>(
+    pub(crate) fn send_claims<HeldOutput>(
         &mut self,
-        cx: &mut ClusterContext<H>,
+        cx: &mut ClusterContext<HeldOutput>,
         recipients: Recipients,
         now: Instant,
     ) {
@@ -199,7 +201,7 @@ impl PendingClaim {
         });
 
         for member in targets {
-            let stamp = cx.probe(member, key, now);
+            let stamp = cx.ping_and_watch(member, key, now);
             self.in_flight.push(Transmission { to: member, stamp });
             cx.send(member, key, Frame::Claim(Claim { key, ballot }));
             if !self.asked.contains(&member) {
@@ -214,7 +216,7 @@ impl PendingClaim {
     }
 
     /// Returns the other members that may have a record of the call, in ID order.
-    fn required_members<H>(&self, cx: &ClusterContext<H>) -> Members {
+    fn required_members<HeldOutput>(&self, cx: &ClusterContext<HeldOutput>) -> Members {
         let key = self.replica.record.key;
         let mut members: Members = self.best.record.listed().collect();
         // Twice the replication factor, because the replacements of silent replicas follow them on
@@ -227,7 +229,7 @@ impl PendingClaim {
 
         members.extend(self.owner());
         members.extend(cx.topology.recent_holders(key.position, ring_holders));
-        members.extend(cx.topology.unplaced(key));
+        members.extend(cx.topology.members_without_metadata(key));
         if self.ask_all {
             members.extend(cx.view().live().map(|info| info.id));
         }
@@ -249,11 +251,12 @@ impl PendingClaim {
         (!best.is_placeholder()).then_some(best.ballot.owner)
     }
 
-    /// Returns whether a promise has a later state whose age is unknown (rule 24). A promise has no
-    /// stamp, and may have waited for as long as this member was stalled or isolated.
-    pub(crate) fn has_unknown_age<H>(
+    /// Returns whether a promise has a later state whose age is unknown. The call's timers are
+    /// derived from that age (rule 24). A promise has no timestamp, and may have waited in a buffer
+    /// for as long as this member was stalled or received nothing.
+    pub(crate) fn has_unknown_age<HeldOutput>(
         &self,
-        cx: &ClusterContext<H>,
+        cx: &ClusterContext<HeldOutput>,
         promised: &PromiseRecord,
         now: Instant,
     ) -> bool {
@@ -272,9 +275,9 @@ impl PendingClaim {
     }
 
     /// Records a promise.
-    pub(crate) fn add_promise<H>(
+    pub(crate) fn add_promise<HeldOutput>(
         &mut self,
-        cx: &mut ClusterContext<H>,
+        cx: &mut ClusterContext<HeldOutput>,
         from: MemberId,
         record: PromiseRecord,
         now: Instant,
@@ -297,9 +300,9 @@ impl PendingClaim {
 
     /// Compares the record in a promise with the best one so far. A newer record may list further
     /// members, which are then asked too.
-    fn add_promised_record<H>(
+    fn add_promised_record<HeldOutput>(
         &mut self,
-        cx: &mut ClusterContext<H>,
+        cx: &mut ClusterContext<HeldOutput>,
         from: MemberId,
         mut record: Record,
         now: Instant,
@@ -310,8 +313,8 @@ impl PendingClaim {
         let latency_ms = millis(cx.streams.clocks.latency(shard));
         record.age_ms = record.age_ms.saturating_add(latency_ms);
 
-        // Rule 31: a record from a store has a placeholder as its owner, so within one epoch its
-        // version decides.
+        // A record from a store names no real owner, so its ballot cannot be compared with another
+        // of the same epoch. The versions decide then (rule 31).
         let best = &self.best.record;
         let is_stored = [record.ballot.owner, best.ballot.owner].contains(&PLACEHOLDER_OWNER);
         let is_newer = if is_stored && record.ballot.epoch == best.ballot.epoch {
@@ -352,7 +355,11 @@ impl PendingClaim {
 
     /// Checks whether all required members have promised (rule 12), and retransmits the claim when
     /// due.
-    pub(crate) fn evaluate<H>(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> ClaimStatus {
+    pub(crate) fn evaluate<HeldOutput>(
+        &mut self,
+        cx: &mut ClusterContext<HeldOutput>,
+        now: Instant,
+    ) -> ClaimStatus {
         let key = self.replica.record.key;
         let best = self.best.record.ballot;
 
@@ -384,7 +391,8 @@ impl PendingClaim {
             return ClaimStatus::Lost(self.replica.record.ballot);
         }
 
-        // Contact with endpoints wakes the calls that wait for silent members.
+        // A complete claim that was postponed watches all the members that it has asked. The calls
+        // that watch unresponsive members are woken once endpoints prove to reach this member.
         let awaited = if is_complete { &self.asked } else { &missing };
         for member in awaited {
             cx.watch(*member, key);
@@ -397,7 +405,7 @@ impl PendingClaim {
     }
 
     /// Returns how long the claim may stay undecided while the promises of `missing` are awaited.
-    fn timeout<H>(&self, cx: &ClusterContext<H>, missing: &Members) -> Duration {
+    fn timeout<HeldOutput>(&self, cx: &ClusterContext<HeldOutput>, missing: &Members) -> Duration {
         // A handover times out sooner. The owner has then either kept the call or is silent, in
         // which case an ordinary claim will do.
         let min_timeout = if self.awaits_owner_promise() {
@@ -415,7 +423,11 @@ impl PendingClaim {
 
     /// Returns whether a claim that has the promises of the reachable members must still wait. The
     /// unreachable ones may be the majority, or may be the ones that reach endpoints (rule 36).
-    fn must_postpone_win<H>(&self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
+    fn must_postpone_win<HeldOutput>(
+        &self,
+        cx: &mut ClusterContext<HeldOutput>,
+        now: Instant,
+    ) -> bool {
         let key = self.best.record.key;
         if key.is_name() {
             return false;
@@ -429,10 +441,12 @@ impl PendingClaim {
         is_outnumbered || cx.seems_disconnected(now) || self.awaits_retransmission(cx)
     }
 
-    /// Returns whether the owner may still be running, and the queued messages are datagrams that
-    /// may have arrived before this member lost its network. A retransmission would show that it
-    /// has not.
-    fn awaits_retransmission<H>(&self, cx: &mut ClusterContext<H>) -> bool {
+    /// Returns whether the claim must wait for a sign that endpoints still reach this member.
+    ///
+    /// This member may have lost its whole network just after the queued datagrams arrived. The
+    /// owner may then still be running, and serve their retransmissions. A retransmission that
+    /// arrives here would rule that out.
+    fn awaits_retransmission<HeldOutput>(&self, cx: &mut ClusterContext<HeldOutput>) -> bool {
         let best = &self.best.record;
         let Some(last_arrival) = self.last_arrival else {
             return false;
@@ -447,8 +461,10 @@ impl PendingClaim {
         cx.initiative.may_be_disconnected_since(last_arrival)
     }
 
-    /// Decides a claim for an originated call that no responsive member has (rule 30).
-    fn evaluate_new_call<H>(&self, cx: &ClusterContext<H>) -> ClaimStatus {
+    /// Decides a claim that would create an originated call, because no member that has replied has
+    /// its record. It needs the majority, and an epoch above that of any earlier call with this key
+    /// (rule 30).
+    fn evaluate_new_call<HeldOutput>(&self, cx: &ClusterContext<HeldOutput>) -> ClaimStatus {
         let used_epoch = self
             .released
             .iter()
@@ -492,7 +508,7 @@ impl PendingClaim {
     /// Returns the members whose promise is missing. These include all that were asked, not only
     /// those listed: a stale replica lists the wrong members, and only the ring leads to the right
     /// ones.
-    fn missing<H>(&self, cx: &ClusterContext<H>) -> Members {
+    fn missing<HeldOutput>(&self, cx: &ClusterContext<HeldOutput>) -> Members {
         let best = &self.best.record;
         let listed = best.listed().filter(|_| !cx.breaks(Break::AskTheRing));
 
@@ -504,28 +520,29 @@ impl PendingClaim {
             .collect()
     }
 
-    /// Builds the first record of the new ballot, which lists the previous replicas as `old` (rule
-    /// 14).
-    pub(crate) fn win<H>(self, cx: &ClusterContext<H>, now: Instant) -> WonClaim {
+    /// Builds the first record of the new ballot. It lists the previous replicas as `old`, so that
+    /// they must acknowledge it too (rule 14). Its `lease` of CSeq numbers is one block above that
+    /// of the best record (rule 23).
+    pub(crate) fn win<HeldOutput>(self, cx: &ClusterContext<HeldOutput>, now: Instant) -> WonClaim {
         let me = cx.me();
         let owner = self.owner();
         let owner_has_promised = owner.is_none_or(|owner| self.promised_by.contains(&owner));
 
-        let mut best = self.best.aged(now);
+        let mut best = self.best.record_with_age(now);
         if best.is_placeholder() && best.key.is_name() {
             // The record may have existed here before and expired. Starting from the clock avoids
             // its earlier versions (NAMES.md N2).
             best.version = now.as_nanos();
         } else if best.key.is_name() && !owner_has_promised {
             // NAMES.md N10: the previous owner may have granted refreshes without replicating them.
-            best.state = cx.kinds.inherit(best.key, self.best.as_aged(now));
+            best.state = cx.kinds.inherit(best.key, self.best.state_with_age(now));
             best.age_ms = 0;
         }
         let is_existing_call = !best.is_placeholder() && !best.key.is_name();
         let lineage = is_existing_call.then(|| successor_lineage(cx, &best));
 
         let listed: Members = best.listed().filter(|member| *member != me).collect();
-        let members = cx.propose(best.key, &listed);
+        let members = cx.propose_replicas(best.key, &listed);
 
         // Collect the other members that may have a replica, to be released later. A later
         // incarnation of a member that is gone may have kept its replica.
@@ -563,12 +580,14 @@ impl PendingClaim {
     }
 }
 
-/// Returns the lineage with which a new ballot continues the call of the `best` record.
-fn successor_lineage<H>(cx: &ClusterContext<H>, best: &Record) -> Lineage {
+/// Returns the lineage with which a new ballot continues the call of the `best` record. A lineage
+/// lists the versions that a record descends from, and the absent members that may have the call.
+fn successor_lineage<HeldOutput>(cx: &ClusterContext<HeldOutput>, best: &Record) -> Lineage {
     let mut lineage = Lineage::of(best);
     lineage.add(Step::new(best.rank()));
 
-    // The owner of a tombstone knows of the end.
+    // Note the former owner and replicas that may be running the call across a partition. If the
+    // call has ended, its owner has the tombstone and will not continue it.
     let owner = (!best.has_ended()).then_some(best.ballot.owner);
     for holder in best.listed().chain(owner) {
         if cx.may_run_unseen(holder, best.key) {

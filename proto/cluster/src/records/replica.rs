@@ -3,6 +3,9 @@
 //! A record carries the age of its state instead of a time, because members share no clock
 //! (PROTOCOL.md rule 24). The replica remembers when the record arrived, and adds the time since
 //! whenever it passes the record on.
+//!
+//! The methods that merge or compare states apply to *named records* (NAMES.md), such as a user's
+//! registrations. Two replicas of one named record can each have state that the other lacks.
 
 use bytes::Bytes;
 
@@ -19,14 +22,15 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Returns the empty replica from which a new record is claimed (NAMES.md N2).
+    /// Returns a placeholder: the empty replica from which a member claims a record that may not
+    /// exist yet (NAMES.md N2).
     pub(crate) fn empty(key: CallId, now: Instant) -> Self {
         let record = Record::empty(key);
         Self { record, at: now }
     }
 
-    /// Returns the record with its current age (rule 24).
-    pub(crate) fn aged(&self, now: Instant) -> Record {
+    /// Returns a copy of the record with its current age.
+    pub(crate) fn record_with_age(&self, now: Instant) -> Record {
         Record {
             age_ms: self.age_ms(now),
             ..self.record.clone()
@@ -53,7 +57,7 @@ impl Replica {
         self.record.is_placeholder()
     }
 
-    pub(crate) fn as_aged(&self, now: Instant) -> AgedState<'_> {
+    pub(crate) fn state_with_age(&self, now: Instant) -> AgedState<'_> {
         AgedState {
             state: &self.record.state,
             age_ms: self.age_ms(now),
@@ -62,17 +66,25 @@ impl Replica {
 
     /// Returns whether this replica of a named record contains all of `other`.
     pub(crate) fn has_all(&self, other: &Self, kinds: RecordKinds, now: Instant) -> bool {
-        kinds.has_all(self.record.key, self.as_aged(now), other.as_aged(now))
+        kinds.has_all(
+            self.record.key,
+            self.state_with_age(now),
+            other.state_with_age(now),
+        )
     }
 
     /// Returns the merged state of two replicas of a named record.
     pub(crate) fn merge(&self, other: &Self, kinds: RecordKinds, now: Instant) -> Bytes {
-        kinds.merge(self.record.key, self.as_aged(now), other.as_aged(now))
+        kinds.merge(
+            self.record.key,
+            self.state_with_age(now),
+            other.state_with_age(now),
+        )
     }
 
     /// Returns whether all of a named record's state has expired.
     pub(crate) fn is_expired(&self, kinds: RecordKinds, now: Instant) -> bool {
-        kinds.has_expired_on_replica(self.record.key, self.as_aged(now))
+        kinds.has_expired_on_replica(self.record.key, self.state_with_age(now))
     }
 
     /// Replaces the state, and resets its age.

@@ -1,4 +1,5 @@
-//! Tracks which records a store lacks (PROTOCOL.md rule 31).
+//! Tracks which records have yet to be written to this member's persistent store (PROTOCOL.md rule
+//! 31).
 //!
 //! Every mutable access to a record marks its key as *touched*, although most change nothing that
 //! is stored. When the shard asks for changes, each touched record is compared with a fingerprint
@@ -27,10 +28,11 @@ pub(crate) struct StoreTracker {
 }
 
 impl StoreTracker {
-    /// Creates the tracker of a store that holds entries of unknown content under `stored`.
-    pub(crate) fn new(known: impl Iterator<Item = CallId>, stored: &[CallId]) -> Self {
+    /// Creates the tracker of a store that holds entries of unknown content under the keys
+    /// `stored`. Those keys and the keys `in_memory` start as touched.
+    pub(crate) fn new(in_memory: impl Iterator<Item = CallId>, stored: &[CallId]) -> Self {
         Self {
-            touched: known.chain(stored.iter().copied()).collect(),
+            touched: in_memory.chain(stored.iter().copied()).collect(),
             written: stored.iter().map(|key| (*key, UNKNOWN_CONTENT)).collect(),
             ..Self::default()
         }
@@ -71,7 +73,8 @@ impl StoreTracker {
 /// Returns a hash that changes whenever the record must be written again. Its lowest bit is set, so
 /// it is never [`UNKNOWN_CONTENT`].
 fn fingerprint(record: &Record) -> u64 {
-    // Replicas of a named record are merged, and can differ at the same version.
+    // Replicas of a named record (`is_name`), such as a user's registrations, are merged, and can
+    // differ at the same version.
     let state = record.key.is_name().then_some(&record.state);
     KeyedState::new(0, 0).hash_one((record.rank(), state)) | 1
 }

@@ -2,9 +2,10 @@
 //!
 //! A stored call may have continued or ended on other members while this node was down. Each member
 //! therefore tracks when it last saw each node *serve* ([`Activity`]), and reports that to a
-//! restarted node ([`Evidence`]). A record is *outdated* if a node that it lists has served well
-//! after the store was written. It is then restored only if an endpoint confirms the call
-//! (PROTOCOL.md rule 31b).
+//! restarted node ([`Evidence`]). A node serves if it is alive, is no edge node, and has no store
+//! that it has yet to load. A record is *outdated* if a node that it lists has served well after
+//! the store was written. It is then restored only if an endpoint confirms the call (PROTOCOL.md
+//! rule 31b).
 //!
 //! All times here are wall-clock times since 1970. A clock may be wrong after a power cut, so a
 //! long downtime counts only if two clocks agree on it.
@@ -23,9 +24,10 @@ use callring_base::time::{Duration, Instant, millis};
 
 /// A member counts as serving after this long.
 const SERVING_AFTER: Duration = Duration::from_secs(10);
-/// A record is outdated if a node that it lists has served this much later. A head is up to 5 s
-/// old. Together with [`SERVING_AFTER`] that stays below the 32 s for which a tombstone is kept, so
-/// a call that ended within the margin still has its tombstone.
+/// A record is outdated if a node that it lists has served this much later. The store's *head*, the
+/// entry from which that time is taken, is up to 5 s old. These times and [`SERVING_AFTER`]
+/// together stay below the 32 s for which the record of an ended call is kept. A call that ended
+/// within the margin is therefore still known to have ended.
 const MARGIN: Duration = Duration::from_secs(15);
 /// Two clocks agree if they differ by at most this.
 const CLOCK_TOLERANCE: Duration = Duration::from_mins(1);
@@ -277,7 +279,8 @@ impl Evidence {
                 .is_some_and(|after| after > MARGIN)
         };
         for holder in holders(&stored.record) {
-            // While a record was unresolved here, this node did not run its call.
+            // A pinned record was loaded at an earlier start and never restored. This node may have
+            // served since, but did not run this call.
             if stored.pinned && holder.node == me {
                 continue;
             }

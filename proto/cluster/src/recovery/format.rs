@@ -1,8 +1,9 @@
 //! Store format 1: the bytes under each key of a store.
 //!
-//! A value is the format number, a wall-clock time, and a head or a record, all in postcard.
-//! One section follows it, which release 3bb3eee neither writes nor reads. Extension fields follow
-//! that section, and release 46a28dd8 ignores them.
+//! A value is the format number, a wall-clock time, and a head or a record, all in postcard. A
+//! section may follow: for a record whether it is pinned, and for the head when each node last
+//! served. Release 3bb3eee neither writes nor reads it. Extension fields follow that section, and
+//! release 46a28dd8 ignores them.
 //!
 //! The *head* is the one entry that describes the store. It is rewritten periodically, and its time
 //! shows that all records were still current then, so unchanged records need not be rewritten. A
@@ -50,13 +51,14 @@ enum Pin {
     Current,
     /// Pinned, and known to be outdated.
     Outdated,
-    /// Written only before extension fields.
+    /// Not pinned. This is written only if extension fields follow.
     Unpinned,
 }
 
 /// Encodes the bare record, which earlier releases can read, and then its extension fields.
 fn encode_record(time: Duration, record: &Record, pin: Pin) -> Vec<u8> {
-    // A damaged envelope stays in the state, where its reader reports it.
+    // In memory, the extension fields are a prefix of the state. If that prefix is damaged it stays
+    // there, and the reader of the state reports it.
     let fields = record.extensions().unwrap_or_default();
     if pin == Pin::Unpinned && fields.is_empty() {
         return encode(time, record);

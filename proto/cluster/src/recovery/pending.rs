@@ -1,7 +1,7 @@
 //! Records that were loaded from a store and are neither restored nor dropped yet.
 //!
-//! A pending record is not a replica: it fences no owner and is never claimed from. All members are
-//! queried about it first, so that a restart does not disturb running calls.
+//! A pending record is not a replica: it displaces no owner, and no takeover starts from it. All
+//! members are queried about it first, so that a restart does not disturb running calls.
 //!
 //! The record is dropped if the call has an owner or has ended, and stays pending while a running
 //! member has a replica. Otherwise it is restored as a replica of a placeholder owner
@@ -9,6 +9,11 @@
 //! is *outdated* if its call may have changed since it was written. It is then restored only if an
 //! endpoint confirms the call in a probe. Messages for the call are *parked* here until the
 //! decision (PROTOCOL.md rule 31, c to f).
+//!
+//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
+//! owner, and the owner's ID. A *tombstone* is the record of an ended call, and a *release mark* is
+//! what a member remembers of a replica that it has dropped. A *named record* (`is_name`,
+//! NAMES.md), such as a user's registrations, has a key that any member can compute.
 //!
 //! The table in `context/mod.rs` defines `is_absent` and `may_act`.
 
@@ -42,7 +47,8 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(20);
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
 /// The delay before a record that cannot be decided yet is queried again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The CSeq blocks that later owners may have leased since an outdated record was written.
+/// An owner reserves its local CSeq numbers in blocks, and the record's `lease` is the highest
+/// reserved. Later owners may have reserved this many blocks since an outdated record was written.
 const LEASES_SKIPPED: u32 = 256;
 
 /// How far the decision about a pending record has come.
@@ -185,7 +191,7 @@ impl PendingRecords {
     }
 
     /// Whether messages for `key` wait here.
-    pub(crate) fn parks(&self, key: CallId) -> bool {
+    pub(crate) fn holds_messages_for(&self, key: CallId) -> bool {
         self.records
             .get(&key)
             .is_some_and(|pending| pending.stage != Stage::HeldElsewhere)
@@ -214,7 +220,7 @@ impl PendingRecords {
 
     /// Returns the reply to a `Locate`, if messages for `key` wait here.
     pub(crate) fn locate_result(&self, key: CallId, me: MemberId) -> Option<LocateResult> {
-        if !self.parks(key) {
+        if !self.holds_messages_for(key) {
             return None;
         }
 
@@ -222,15 +228,19 @@ impl PendingRecords {
         Some(pending_locate_result(me, pending.outdated))
     }
 
-    /// The record for a promise, because it may be newer than the claimant's.
-    pub(crate) fn promised<H>(
+    /// Returns the record to send to a member that wants to take the call over, because it may be
+    /// newer than that member's.
+    pub(crate) fn promised<HeldOutput>(
         &self,
         key: CallId,
-        cx: &ClusterContext<H>,
+        cx: &ClusterContext<HeldOutput>,
         now: Instant,
     ) -> Option<Record> {
         let pending = self.records.get(&key)?;
-        Some(with_placeholder_owner(pending.replica.aged(now), cx))
+        Some(with_placeholder_owner(
+            pending.replica.record_with_age(now),
+            cx,
+        ))
     }
 
     /// The epoch of the record, or 0.
@@ -273,13 +283,13 @@ enum Outcome {
 
 /// Decides pending records, with access to the context and the record table.
 #[derive(Debug)]
-pub(crate) struct RecoveryHandler<'a, H> {
-    pub(crate) cx: &'a mut ClusterContext<H>,
-    pub(crate) records: &'a mut RecordTable<H>,
-    pub(crate) pending: &'a mut PendingRecords,
+pub(crate) struct RecoveryHandler<'a, HeldOutput> {
+    pub(crate) cx: &'a mut ClusterContext<HeldOutput>,
+    pub(crate) records: &'a mut RecordTable<HeldOutput>,
+    pub(crate) recovering: &'a mut PendingRecords,
 }
 
-impl<H> RecoveryHandler<'_, H> {
+impl<HeldOutput> RecoveryHandler<'_, HeldOutput> {
     /// Adds a record from the store, and schedules the first query about it.
     pub(crate) fn load(&mut self, assessed: AssessedRecord, max_wait: Duration, now: Instant) {
         let AssessedRecord {
@@ -310,22 +320,26 @@ impl<H> RecoveryHandler<'_, H> {
             lacking: Members::new(),
             parked: MessageQueue::default(),
         };
-        self.pending.records.insert(key, pending);
-        self.pending.schedule(key, now);
-        self.cx.timers.arm(now, ClusterTimer::Recovery);
+        self.recovering.records.insert(key, pending);
+        self.recovering.schedule(key, now);
+        self.cx
+            .timers
+            .set_unless_pending(now, ClusterTimer::Recovery);
     }
 
     /// Handles the result of a probe. Returns whether the record was dropped.
     pub(crate) fn end_probe(&mut self, key: CallId, confirmed: bool, now: Instant) -> bool {
-        let pending = self.pending.records.get_mut(&key);
+        let pending = self.recovering.records.get_mut(&key);
         let Some(pending) = pending.filter(|pending| pending.stage == Stage::Probing) else {
             return false;
         };
 
         if confirmed {
             pending.outdated = false;
-            self.pending.restart(key, Stage::Querying, now);
-            self.cx.timers.arm(now, ClusterTimer::Recovery);
+            self.recovering.restart(key, Stage::Querying, now);
+            self.cx
+                .timers
+                .set_unless_pending(now, ClusterTimer::Recovery);
         } else {
             self.resolve(key, Outcome::Unconfirmed, now);
         }
@@ -336,11 +350,11 @@ impl<H> RecoveryHandler<'_, H> {
     pub(crate) fn recover_some(&mut self, now: Instant) {
         let mut queries: BTreeMap<MemberShard, Vec<CallId>> = BTreeMap::new();
         for _ in 0..RECORDS_PER_ROUND {
-            let due = self.pending.due.first();
+            let due = self.recovering.due.first();
             let Some(&(_, key)) = due.filter(|(at, _)| *at <= now) else {
                 break;
             };
-            self.pending.schedule(key, now + RETRANSMIT_INTERVAL);
+            self.recovering.schedule(key, now + RETRANSMIT_INTERVAL);
             if self.offer_to_local_record(key, now) {
                 self.resolve(key, Outcome::Superseded, now);
                 continue;
@@ -364,15 +378,16 @@ impl<H> RecoveryHandler<'_, H> {
             self.cx.send_shard(shard, Frame::LocateAll(Keys { keys }));
         }
 
-        if !self.pending.due.is_empty() {
+        if !self.recovering.due.is_empty() {
             self.cx
                 .timers
-                .arm(now + ROUND_INTERVAL, ClusterTimer::Recovery);
+                .set_unless_pending(now + ROUND_INTERVAL, ClusterTimer::Recovery);
         }
     }
 
-    /// Decides a pending call whose owner has sent its record. The stored one may have steps that
-    /// the owner lacks, and their report must precede the messages that are relayed from now on.
+    /// Decides a pending call whose owner has sent its record. The stored record may have versions
+    /// that the owner lacks. It is then reported to the owner, and that report must precede the
+    /// messages that are relayed from now on.
     pub(crate) fn on_replicated(&mut self, key: CallId, now: Instant) {
         if self.offer_to_local_record(key, now) {
             self.resolve(key, Outcome::Superseded, now);
@@ -386,12 +401,12 @@ impl<H> RecoveryHandler<'_, H> {
     /// until it expires or the table has all of its state. If this member owns it, the state is
     /// merged in.
     fn offer_to_local_record(&mut self, key: CallId, now: Instant) -> bool {
-        let Some(pending) = self.pending.records.get(&key) else {
+        let Some(pending) = self.recovering.records.get(&key) else {
             return true;
         };
 
         if !key.is_name() {
-            return self.records.record(key).is_some() || self.records.mark(key).is_some();
+            return self.records.record(key).is_some() || self.records.release_mark(key).is_some();
         }
         if pending.replica.is_expired(self.cx.kinds, now) {
             return true;
@@ -410,7 +425,7 @@ impl<H> RecoveryHandler<'_, H> {
 
     /// Returns the members whose answer about a record is still needed.
     fn awaited_members(&self, key: CallId, now: Instant) -> Members {
-        let Some(pending) = self.pending.records.get(&key) else {
+        let Some(pending) = self.recovering.records.get(&key) else {
             return Members::new();
         };
 
@@ -427,7 +442,7 @@ impl<H> RecoveryHandler<'_, H> {
 
     /// Takes the next step for a record, once all awaited members have answered and none owns it.
     fn decide(&mut self, key: CallId, now: Instant) {
-        let Some(pending) = self.pending.records.get(&key) else {
+        let Some(pending) = self.recovering.records.get(&key) else {
             return;
         };
 
@@ -444,7 +459,7 @@ impl<H> RecoveryHandler<'_, H> {
             self.defer(key, now);
         } else if awaits_absent && !key.is_name() && holders(record).any(is_down) {
             // A node that is still down may have a later version in its store.
-            self.pending
+            self.recovering
                 .restart(key, Stage::Querying, now + RETRY_DELAY);
         } else if !pending.outdated {
             self.resolve(key, Outcome::Restored, now);
@@ -455,30 +470,30 @@ impl<H> RecoveryHandler<'_, H> {
             self.start_probe(key);
         } else {
             // The probe uses a CSeq number of a call that may be running on the other side of a
-            // partition, so it waits until this member may act on its own initiative (rule 36).
-            self.pending
+            // partition, so it waits until `may_act` holds (rule 36).
+            self.recovering
                 .restart(key, Stage::Querying, now + RETRY_DELAY);
         }
     }
 
     /// Asks the shard to probe the endpoints of an outdated record.
     fn start_probe(&mut self, key: CallId) {
-        let Some(pending) = self.pending.records.get_mut(&key) else {
+        let Some(pending) = self.recovering.records.get_mut(&key) else {
             return;
         };
         pending.stage = Stage::Probing;
-        self.pending.due.remove(&(pending.due, key));
+        self.recovering.due.remove(&(pending.due, key));
 
         let record = Box::new(pending.replica.record.clone());
-        self.pending.probes.push_back(ProbeEvent::Start(record));
+        self.recovering.probes.push_back(ProbeEvent::Start(record));
         self.cx.work.route_all(key, pending.parked.take());
     }
 
     /// Handles a record that a running member holds. It stays pending until it has an owner.
     fn defer(&mut self, key: CallId, now: Instant) {
-        self.pending
+        self.recovering
             .restart(key, Stage::HeldElsewhere, now + RETRY_DELAY);
-        if let Some(pending) = self.pending.records.get_mut(&key) {
+        if let Some(pending) = self.recovering.records.get_mut(&key) {
             self.cx.work.route_all(key, pending.parked.take());
         }
     }
@@ -491,7 +506,7 @@ impl<H> RecoveryHandler<'_, H> {
         reply: RecoveryReply,
         now: Instant,
     ) {
-        let pending = self.pending.records.get_mut(&key);
+        let pending = self.recovering.records.get_mut(&key);
         let Some(pending) = pending.filter(|pending| pending.stage != Stage::Probing) else {
             return;
         };
@@ -538,7 +553,7 @@ impl<H> RecoveryHandler<'_, H> {
 
     /// Handles the ack that the owner of a named record has merged the pending state.
     pub(crate) fn on_merge_ack(&mut self, ack: &MergeAck, now: Instant) {
-        let pending = self.pending.records.get(&ack.key);
+        let pending = self.recovering.records.get(&ack.key);
         if pending.is_some_and(|pending| fingerprint(&pending.replica.record.state) == ack.print) {
             self.resolve(ack.key, Outcome::Superseded, now);
         }
@@ -546,20 +561,20 @@ impl<H> RecoveryHandler<'_, H> {
 
     /// Restores or drops a pending record, and routes the messages that have waited for it.
     fn resolve(&mut self, key: CallId, outcome: Outcome, now: Instant) {
-        let Some(mut pending) = self.pending.records.remove(&key) else {
+        let Some(mut pending) = self.recovering.records.remove(&key) else {
             return;
         };
-        self.pending.due.remove(&(pending.due, key));
+        self.recovering.due.remove(&(pending.due, key));
 
         tracing::debug!(?key, ?outcome, "stored record resolved");
-        let counts = &mut self.pending.counts;
+        let counts = &mut self.recovering.counts;
         match outcome {
             Outcome::Restored => counts.restored += 1,
             Outcome::Superseded => counts.superseded += 1,
             Outcome::Unconfirmed => counts.unconfirmed += 1,
         }
 
-        if self.pending.records.is_empty() {
+        if self.recovering.records.is_empty() {
             tracing::info!(
                 restored = counts.restored,
                 superseded = counts.superseded,
@@ -569,7 +584,7 @@ impl<H> RecoveryHandler<'_, H> {
         }
 
         // The owner may be a member that was cut off when the record was written. It then lacks the
-        // steps that were taken here, and must be sent the record (rule 22).
+        // changes that were made here, and must be sent the record (rule 22).
         let must_report = outcome == Outcome::Superseded
             && self.cx.reports_discarded
             && !pending.outdated
@@ -577,7 +592,7 @@ impl<H> RecoveryHandler<'_, H> {
             && !Lineage::of(&pending.replica.record).absent.is_empty();
 
         if outcome == Outcome::Restored {
-            self.insert_orphan(pending.replica.aged(now), &pending.lacking, now);
+            self.insert_orphan(pending.replica.record_with_age(now), &pending.lacking, now);
         }
         self.records.touch(key);
 
@@ -587,7 +602,8 @@ impl<H> RecoveryHandler<'_, H> {
             // The owner's ballot is unknown. The messages are delayed, so that the report precedes
             // them.
             let ballot = Ballot::default();
-            self.cx.report_discarded(pending.replica.aged(now), ballot);
+            self.cx
+                .report_discarded(pending.replica.record_with_age(now), ballot);
             self.cx.work.add(Work::RouteLater {
                 key,
                 queue: parked,
@@ -615,7 +631,10 @@ impl<H> RecoveryHandler<'_, H> {
 
 /// Rewrites a stored record for the present members. Its former owner is listed first, so that the
 /// endpoints find the call at the address that they know.
-fn with_placeholder_owner<H>(mut record: Record, cx: &ClusterContext<H>) -> Record {
+fn with_placeholder_owner<HeldOutput>(
+    mut record: Record,
+    cx: &ClusterContext<HeldOutput>,
+) -> Record {
     let view = cx.view();
     let former_holders = || std::iter::once(record.ballot.owner).chain(record.listed());
 
@@ -642,7 +661,8 @@ fn with_placeholder_owner<H>(mut record: Record, cx: &ClusterContext<H>) -> Reco
     record.members = members;
     record.old = Members::new();
     record.ballot.owner = PLACEHOLDER_OWNER;
-    // Rule 23: the next block may have been in use before it reached any store.
+    // The next block of CSeq numbers may have been in use before its lease reached any store (rule
+    // 23).
     record.lease = record.lease.saturating_add(CSEQ_LEASE);
     record
 }

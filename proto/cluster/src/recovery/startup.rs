@@ -1,8 +1,9 @@
 //! Which nodes and stores are still expected back after an outage.
 //!
-//! A restarted node waits for the nodes that its store's head lists. A running member also needs to
-//! know whether a store is missing: a call that no member has may then still come back, and must
-//! not be denied with 481 (PROTOCOL.md rule 31).
+//! A *store* is a node's persistent copy of its records, and also lists the members that had one. A
+//! restarted node waits for those nodes. A running member also needs to know whether a store is
+//! missing: a call that no member has may then still come back, and must not be denied with 481
+//! (PROTOCOL.md rule 31).
 //!
 //! Each member gossips its [`ColdStartState`]: `Waits` before it loads its store, `Woke` for a
 //! while afterwards, and then `Over`. The first two carry the members that its store listed.
@@ -29,7 +30,8 @@ pub fn missing_nodes(last: &LastMembership, view: &View) -> Vec<NodeId> {
         .collect()
 }
 
-/// Whether another member has survived, or has already stopped waiting for the same nodes.
+/// Returns whether another member is serving already, so that this node need not wait: that member
+/// has survived the outage, or has stopped waiting itself.
 #[must_use]
 pub fn others_serve(last: &LastMembership, view: &View) -> bool {
     view.live()
@@ -82,7 +84,7 @@ impl AbsentStores {
 
     /// Whether a call that no member has may be in an absent store.
     pub(crate) fn may_hold_calls(&self, view: &View, copies: usize, now: Instant) -> bool {
-        // All copies of a call can be missing only if as many members are.
+        // A call can have lost all its copies only if at least `copies` members are missing.
         let recently_lost = self
             .lost
             .iter()

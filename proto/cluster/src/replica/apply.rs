@@ -3,14 +3,15 @@
 //! An owner sends its records in batches. Each has the owner's *ballot*, which rises with every
 //! change of owner, and a version. Records are ordered by *rank*: ballot first, and then version.
 //! This member keeps the record with the highest rank. If it has promised a higher ballot to
-//! another member, it rejects the record instead, and its ack fences the sender. In turn, a record
-//! of a higher ballot ends this member's own ownership or claim.
+//! another member, it rejects the record instead, and its ack *fences* the sender, which stops
+//! being the owner. In turn, a record of a higher ballot ends this member's own ownership or claim.
 //!
 //! An owner that no longer needs a replica sends a *release*, which names a rank. A replica at or
 //! below that rank is dropped. The rank is kept as the *release mark*, so that a delayed record
 //! cannot recreate the replica.
 //!
-//! A key for which `is_name` holds belongs to a named record, which `named_merge` handles.
+//! A key for which `is_name` holds belongs to a *named record* (NAMES.md), such as a user's
+//! registrations, which `named_merge` handles.
 
 use super::ReplicaHandler;
 use crate::context::{ENDED, MemberShard};
@@ -25,7 +26,7 @@ use callring_base::ids::{Ballot, CallId};
 use callring_base::limits::T1_X64;
 use callring_base::time::{Instant, millis};
 
-impl<H> ReplicaHandler<'_, H> {
+impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
     // ---- storing ----
 
     /// Applies the next batch of a replication stream, and acknowledges it.
@@ -85,7 +86,7 @@ impl<H> ReplicaHandler<'_, H> {
 
         // Rule 18: a late record must not recreate a replica that was released.
         let is_released = entry
-            .released
+            .release_mark
             .as_deref()
             .is_some_and(|mark| record.rank() <= *mark)
             && !self.cx.breaks(Break::LateRecordRecreates);
@@ -93,7 +94,7 @@ impl<H> ReplicaHandler<'_, H> {
             return Ok(());
         }
 
-        let known_rank = entry.record().map(Record::rank);
+        let local_rank = entry.record().map(Record::rank);
         match &entry.role {
             // The call has two owners, and this one has the lower ballot. It yields, and becomes a
             // replica (rules 8 and 22).
@@ -116,7 +117,7 @@ impl<H> ReplicaHandler<'_, H> {
 
         if key.is_name() {
             self.merge_replica(record, now);
-        } else if known_rank.is_none_or(|known| self.cx.is_newer(record.rank(), known)) {
+        } else if local_rank.is_none_or(|local| self.cx.is_newer(record.rank(), local)) {
             self.replace_replica(record, now);
         }
         Ok(())
@@ -146,7 +147,7 @@ impl<H> ReplicaHandler<'_, H> {
 
         let replica = Box::new(Replica { record, at: now });
         let former_role = std::mem::replace(&mut entry.role, Role::Replica(replica));
-        entry.since = now;
+        entry.changed_at = now;
         self.cx.scan_if_orphaned(ballot.owner, now);
 
         if let Role::Replica(former) = former_role
@@ -158,7 +159,7 @@ impl<H> ReplicaHandler<'_, H> {
             self.notify_superseded(&former.record, ballot);
         }
 
-        self.cx.work.add(Work::RecordStored(key));
+        self.cx.work.add(Work::AdvanceIfAwaited(key));
     }
 
     /// Notifies the owner of `former` that `ballot` has superseded it (rule 8). It may not know,
@@ -219,8 +220,8 @@ impl<H> ReplicaHandler<'_, H> {
                 self.cx.stats.fenced += 1;
                 self.owner().yield_to(key, release.ballot, now);
             }
-            // The sender may still own the call under a lower ballot. The reply shows it this one,
-            // and so fences it (rule 20).
+            // The sender may still own the call under a lower ballot. The reply carries this
+            // member's higher ballot, and so fences the sender (rule 20).
             Some(Role::Owned(owned)) if owned.is_active() && from == owner && !key.is_name() => {
                 self.on_locate(shard, key, now);
             }
@@ -249,9 +250,9 @@ impl<H> ReplicaHandler<'_, H> {
         };
 
         // A released replica keeps only its mark and promise, for a limited time.
-        entry.since = now;
+        entry.changed_at = now;
         let is_handover = entry.is_handed_to(release.ballot);
-        self.records.set_mark(key, mark);
+        self.records.set_release_mark(key, mark);
         self.cx.timers.revisit(now + T1_X64, key);
 
         if !is_handover && replica.record.ballot < release.ballot {
@@ -266,7 +267,7 @@ impl<H> ReplicaHandler<'_, H> {
     pub(crate) fn on_locate(&mut self, shard: MemberShard, key: CallId, now: Instant) {
         let standing = match self.records.get(key) {
             Some(entry) if !matches!(entry.role, Role::None) => {
-                let ballot = entry.ballot();
+                let ballot = entry.highest_ballot();
                 let is_owner = entry
                     .owned()
                     .is_some_and(|owned| owned.record().ballot == ballot);
@@ -285,12 +286,13 @@ impl<H> ReplicaHandler<'_, H> {
     }
 
     /// Returns the reply of a member that has a replica, and knows no ballot above `ballot`. Pings
-    /// the owner, because the sender of the query may soon need to know whether that is silent.
+    /// the owner, because the sender of the query may soon need to know whether the owner still
+    /// responds.
     fn locate_as_replica(&mut self, key: CallId, ballot: Ballot, now: Instant) -> LocateResult {
         let members = self.records.members_of(key, self.cx);
         let owner_silent = self.cx.is_unreachable(ballot.owner, key);
         if !owner_silent {
-            self.cx.probe(ballot.owner, key, now);
+            self.cx.ping_and_watch(ballot.owner, key, now);
         }
 
         LocateResult::Copy {
@@ -302,26 +304,26 @@ impl<H> ReplicaHandler<'_, H> {
 
     /// Returns the reply of a member that has at most a record from its store, or a release mark.
     fn locate_without_record(&self, key: CallId) -> LocateResult {
-        if let Some(from_store) = self.pending.locate_result(key, self.cx.me()) {
+        if let Some(from_store) = self.recovering.locate_result(key, self.cx.me()) {
             return from_store;
         }
 
-        let released = self.records.mark(key).map(|(ballot, _)| ballot);
+        let released = self.records.release_mark(key).map(|(ballot, _)| ballot);
         LocateResult::Unknown { let_go: released }
     }
 
     /// Replies to a lookup of many calls, most of which are unknown.
     pub(crate) fn on_locate_all(&mut self, shard: MemberShard, query: Keys, now: Instant) {
-        // A recovering member also needs to know which calls have ended.
+        // A member that is recovering its store also needs to know which calls have ended.
         let is_recovery = query.keys.first() == Some(&QUERY_MARKER);
         let has_ended = |key| {
             self.records
-                .mark(key)
+                .release_mark(key)
                 .is_some_and(|(_, version)| version == ENDED)
         };
         let is_known = |key: &CallId| {
             self.records.has_role(*key)
-                || self.pending.parks(*key)
+                || self.recovering.holds_messages_for(*key)
                 || (is_recovery && has_ended(*key))
         };
 

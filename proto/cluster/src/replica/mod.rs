@@ -1,4 +1,5 @@
-//! The replica's side of the protocol: stores other owners' records and decides on claims for them.
+//! The replica's side of the protocol: stores other owners' records and decides on *claims*, which
+//! are other members' attempts to become the owner.
 //!
 //! `apply` stores, acknowledges and drops the replicas of calls. `named_merge` does that for named
 //! records, such as a user's registrations, whose states are merged. `promise` replies to members
@@ -21,7 +22,7 @@ use callring_base::ids::{Ballot, CallId};
 /// Another member's claim that waits until the owner replies to this member, or is unreachable.
 #[derive(Clone, Copy, Debug)]
 struct DeferredClaim {
-    /// The ballot that is claimed. Its owner is the claimant.
+    /// The epoch that is claimed, and the claimant as its owner.
     ballot: Ballot,
     /// The owner's reply to the query whether it still owns the call.
     owner_reply: OwnerReply,
@@ -55,17 +56,18 @@ impl DeferredClaims {
 /// Handles replicas, with access to the context, the record table, deferred claims, pending merges
 /// and the records loaded from the store.
 #[derive(Debug)]
-pub(super) struct ReplicaHandler<'a, H> {
-    pub(super) cx: &'a mut ClusterContext<H>,
-    pub(super) records: &'a mut RecordTable<H>,
+pub(super) struct ReplicaHandler<'a, HeldOutput> {
+    pub(super) cx: &'a mut ClusterContext<HeldOutput>,
+    pub(super) records: &'a mut RecordTable<HeldOutput>,
     pub(super) deferred_claims: &'a mut DeferredClaims,
     pub(super) merges: &'a mut PendingMerges,
-    pub(super) pending: &'a PendingRecords,
+    /// The records that were loaded from the store, and are not restored or dropped yet.
+    pub(super) recovering: &'a PendingRecords,
 }
 
-impl<H> ReplicaHandler<'_, H> {
+impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
     /// Returns the owner's handler, because an incoming record can make this member yield.
-    fn owner(&mut self) -> OwnerHandler<'_, H> {
+    fn owner(&mut self) -> OwnerHandler<'_, HeldOutput> {
         OwnerHandler {
             cx: self.cx,
             records: self.records,
@@ -73,7 +75,7 @@ impl<H> ReplicaHandler<'_, H> {
     }
 
     /// Returns the claimant's handler, because an incoming record can abort a claim.
-    fn claimant(&mut self) -> ClaimHandler<'_, H> {
+    fn claimant(&mut self) -> ClaimHandler<'_, HeldOutput> {
         ClaimHandler {
             cx: self.cx,
             records: self.records,

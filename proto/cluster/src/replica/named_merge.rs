@@ -8,6 +8,10 @@
 //! it), it sends that state in a merge request (`Frame::Offer`) until the owner acknowledges it
 //! (`Frame::Taken`). A released replica is dropped only then, or once its state has expired. A lost
 //! or late release therefore loses no data.
+//!
+//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
+//! owner, and the owner's ID. Records *rank* by ballot and then version, and a *release mark* is
+//! the rank up to which a replica is released.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +42,8 @@ struct PendingMerge {
     due: Instant,
     /// The interval until the transmission after that.
     interval: Duration,
-    /// The record has no known owner, so this member must claim it.
+    /// The receiver does not own the record and has named no other owner, so this member must claim
+    /// it.
     ownerless: bool,
 }
 
@@ -52,7 +57,7 @@ impl PendingMerges {
     }
 }
 
-impl<H> ReplicaHandler<'_, H> {
+impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
     // ---- records from the owner ----
 
     /// Merges a record from the owner into the replica, so that the ack means that the replica
@@ -64,7 +69,7 @@ impl<H> ReplicaHandler<'_, H> {
             return;
         };
         entry.promise(ballot);
-        entry.since = now;
+        entry.changed_at = now;
         let is_handover = entry.is_handed_to(ballot);
 
         let incoming = Replica { record, at: now };
@@ -112,7 +117,7 @@ impl<H> ReplicaHandler<'_, H> {
             }
             self.notify_superseded(&superseded, ballot);
         }
-        self.cx.work.add(Work::RecordStored(key));
+        self.cx.work.add(Work::AdvanceIfAwaited(key));
     }
 
     /// Handles a release (N5). The replica stays until the owner has its state, unless all of that
@@ -152,9 +157,9 @@ impl<H> ReplicaHandler<'_, H> {
             return;
         };
 
-        entry.since = now;
+        entry.changed_at = now;
         entry.release_up_to(mark);
-        self.records.set_mark(key, mark);
+        self.records.set_release_mark(key, mark);
         self.cx.timers.revisit(now + T1_X64, key);
 
         if !is_handover && replica.record.ballot < released_ballot {
@@ -180,7 +185,7 @@ impl<H> ReplicaHandler<'_, H> {
         pending.to = to;
         self.cx
             .timers
-            .arm(now + ROUND_INTERVAL, ClusterTimer::Merges);
+            .set_unless_pending(now + ROUND_INTERVAL, ClusterTimer::Merges);
     }
 
     /// Sends a bounded number of the merge requests that are due.
@@ -205,7 +210,9 @@ impl<H> ReplicaHandler<'_, H> {
             } else {
                 RETRY_MIN / 4
             };
-            self.cx.timers.arm(now + pause, ClusterTimer::Merges);
+            self.cx
+                .timers
+                .set_unless_pending(now + pause, ClusterTimer::Merges);
         }
     }
 
@@ -232,7 +239,7 @@ impl<H> ReplicaHandler<'_, H> {
         };
 
         if self.cx.view().is_gone(pending.to) || std::mem::take(&mut pending.ownerless) {
-            self.cx.work.claim(key, None);
+            self.cx.work.claim_without_messages(key, None);
             return;
         }
 
@@ -277,7 +284,7 @@ impl<H> ReplicaHandler<'_, H> {
             }
             Some(Role::Claiming(_)) => None, // The sender retransmits.
             Some(Role::Replica(_) | Role::None) | None => {
-                let ballot = self.records.get(key).map(RecordEntry::ballot);
+                let ballot = self.records.get(key).map(RecordEntry::highest_ballot);
                 Some(Frame::NotOwner(NotOwner { key, ballot }))
             }
         };

@@ -39,7 +39,7 @@ enum Decision {
     WaitFor(MemberId),
 }
 
-impl<H> ReplicaHandler<'_, H> {
+impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
     /// Promises, rejects or defers another member's claim.
     pub(crate) fn on_claim(&mut self, from: MemberId, claim: &Claim, now: Instant) {
         let Claim { key, ballot } = *claim;
@@ -87,7 +87,7 @@ impl<H> ReplicaHandler<'_, H> {
     ) -> Option<RejectionReason> {
         // A record that was loaded from the store, and is not restored yet, has used its epoch too
         // (rule 31).
-        let stored_epoch = self.pending.epoch(key);
+        let stored_epoch = self.recovering.epoch(key);
         if ballot.epoch <= stored_epoch && self.records.record(key).is_none() {
             let stored = Ballot {
                 epoch: stored_epoch,
@@ -124,7 +124,7 @@ impl<H> ReplicaHandler<'_, H> {
         }
 
         Some(RejectionReason::Promised {
-            ballot: entry.ballot(),
+            ballot: entry.highest_ballot(),
         })
     }
 
@@ -142,11 +142,11 @@ impl<H> ReplicaHandler<'_, H> {
     /// Asks `owner` whether it still owns the call, and keeps the claim of `ballot` meanwhile.
     fn defer_claim(&mut self, key: CallId, ballot: Ballot, owner: MemberId, now: Instant) {
         // The ping starts the timeout after which an owner that does not reply is silent.
-        self.cx.probe(owner, key, now);
+        self.cx.ping_and_watch(owner, key, now);
         self.cx.send(owner, key, Frame::Locate(Locate { key }));
 
         let deferred = self.deferred_claims.0.entry(key).or_default();
-        if !deferred.iter().any(|known| known.ballot == ballot) {
+        if !deferred.iter().any(|existing| existing.ballot == ballot) {
             deferred.push(DeferredClaim {
                 ballot,
                 owner_reply: OwnerReply::Pending,
@@ -242,7 +242,7 @@ impl<H> ReplicaHandler<'_, H> {
 
     /// Promises `ballot`, and sends the claimant all that this member knows of the call.
     fn promise(&mut self, key: CallId, ballot: Ballot, now: Instant) {
-        // The promise would fence this member's own claim, so that cannot succeed any more.
+        // This member's own claim has a lower ballot, and cannot succeed after this promise.
         if matches!(self.records.role(key), Some(Role::Claiming(_))) {
             self.claimant().abort_claim(key, ballot, now);
         }
@@ -251,14 +251,14 @@ impl<H> ReplicaHandler<'_, H> {
         // This member may want to claim the call too. It then backs off from this time, so that two
         // claimants do not keep superseding each other (rule 15).
         if ballot > entry.promised && entry.replica().is_some() {
-            entry.since = now;
+            entry.changed_at = now;
             entry.seen_epoch = entry.seen_epoch.max(ballot.epoch);
         }
         entry.promise(ballot);
 
         // An entry that holds only the promise expires after 64*T1.
         if matches!(entry.role, Role::None) {
-            entry.since = now;
+            entry.changed_at = now;
             self.cx.timers.revisit(now + T1_X64, key);
         }
 
@@ -275,20 +275,23 @@ impl<H> ReplicaHandler<'_, H> {
         }
     }
 
-    /// Returns what a promise reports about this member's record of the call.
+    /// Returns what a promise reports about the call: this member's record, the ballot and version
+    /// up to which it has dropped one, or neither.
     fn record_to_promise(&self, key: CallId, now: Instant) -> PromiseRecord {
         match self.records.role(key) {
-            Some(Role::Replica(replica)) => PromiseRecord::Known(replica.aged(now)),
-            Some(Role::Owned(owned)) => PromiseRecord::Known(owned.aged(now)),
-            Some(Role::Claiming(claiming)) => PromiseRecord::Known(claiming.replica().aged(now)),
+            Some(Role::Replica(replica)) => PromiseRecord::Known(replica.record_with_age(now)),
+            Some(Role::Owned(owned)) => PromiseRecord::Known(owned.record_with_age(now)),
+            Some(Role::Claiming(claiming)) => {
+                PromiseRecord::Known(claiming.replica().record_with_age(now))
+            }
             Some(Role::None) | None => {
                 // This member has dropped its replica. The ballot and version up to which that was
-                // released can show the claimant that its own is obsolete (rule 13).
-                if let Some((ballot, version)) = self.records.mark(key) {
+                // released can show the claimant that its own replica is obsolete (rule 13).
+                if let Some((ballot, version)) = self.records.release_mark(key) {
                     return PromiseRecord::Released { ballot, version };
                 }
 
-                let from_store = self.pending.promised(key, self.cx, now);
+                let from_store = self.recovering.promised(key, self.cx, now);
                 from_store.map_or(PromiseRecord::Unknown, PromiseRecord::Known)
             }
         }

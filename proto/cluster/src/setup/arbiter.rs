@@ -1,8 +1,9 @@
 //! Arbitrates an initial INVITE that reached several members.
 //!
-//! The first responsive member at the call's ring position grants the first reservation for the
-//! transaction and rejects later ones (SIP.md S3.1, S3.2). It uses only its reservations and the
-//! failure detector, never call state.
+//! The owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
+//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. The
+//! first responsive arbiter grants the first reservation for the transaction and rejects later ones
+//! (SIP.md S3.1, S3.2). It uses only its reservations and the failure detector, never call state.
 //!
 //! Two members can each be granted the INVITE if they have asked different arbiters. An arbiter
 //! therefore also sends *objections* to owners that expect no verdict from it. After a stall it
@@ -24,7 +25,7 @@ use crate::wire::{
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::Instant;
 
-impl<H> SetupHandler<'_, H> {
+impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Adds the first `count` members at the call's position to its arbiters, and sends the
     /// reservation to the new ones.
     pub(super) fn add_arbiters(&mut self, key: CallId, count: usize, now: Instant) {
@@ -45,17 +46,17 @@ impl<H> SetupHandler<'_, H> {
     /// Resends this member's reservations to an arbiter that is responding again. Otherwise that
     /// arbiter could grant the same INVITE to a member that had stalled.
     ///
-    /// `is_ours` returns whether this member owns a call. The next owner may have answered any
-    /// other.
+    /// A granted reservation is resent only if its call still `belongs_to_this_node`. Any other
+    /// call has moved, and is skipped because its next owner may have answered it.
     pub(crate) fn resend_reservations(
         &mut self,
         to: MemberShard,
-        is_ours: impl Fn(CallId) -> bool,
+        belongs_to_this_node: impl Fn(CallId) -> bool,
         now: Instant,
     ) {
         let member = to.member;
         let must_resend = |key: CallId, own: &OwnReservation| {
-            (!own.is_granted || is_ours(key))
+            (!own.is_granted || belongs_to_this_node(key))
                 && own.arbiters.contains(&member)
                 && self.cx.topology.shard_of(member, key) == to
         };
@@ -72,9 +73,9 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    /// Adds an arbiter for each one that is absent or abstains. A returning member asks the
-    /// replacements, and a single one might be unavailable then.
-    pub(super) fn replace_absent(&mut self, key: CallId, now: Instant) {
+    /// Adds an arbiter for each one that is absent or abstains. When that member returns, it asks
+    /// the arbiters that have replaced it, so several of them must hold the reservation.
+    pub(super) fn replace_absent_arbiters(&mut self, key: CallId, now: Instant) {
         let Some(own) = self.setup.own.get(&key) else {
             return;
         };
@@ -93,8 +94,8 @@ impl<H> SetupHandler<'_, H> {
     }
 
     /// Adopts the reservation of a call that was taken over while its INVITE may still be
-    /// retransmitted. The owner must send it to joining members: the previous owner may restart
-    /// with an empty table and become the first arbiter.
+    /// retransmitted. This member must send it to members that join, because the previous owner may
+    /// restart with an empty table and become the first arbiter.
     pub(crate) fn inherit_reservation(&mut self, key: CallId, now: Instant) {
         if self.setup.own.contains_key(&key) {
             return;
@@ -108,13 +109,18 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    /// Sends open reservations to their new arbiters after the ring has changed. `is_ours` returns
-    /// whether this member owns a call.
-    pub(crate) fn on_ring_change(&mut self, is_ours: impl Fn(CallId) -> bool, now: Instant) {
+    /// Sends open reservations to their new arbiters after the ring has changed.
+    /// `belongs_to_this_node` returns whether this node owns a call, or has yet to claim it from
+    /// its previous incarnation.
+    pub(crate) fn on_ring_change(
+        &mut self,
+        belongs_to_this_node: impl Fn(CallId) -> bool,
+        now: Instant,
+    ) {
         // The new owners are responsible for calls that have moved.
         self.setup
             .own
-            .retain(|key, own| !own.is_granted || is_ours(*key));
+            .retain(|key, own| !own.is_granted || belongs_to_this_node(*key));
 
         let keys: Vec<CallId> = self.setup.own.keys().copied().collect();
         for key in keys {
@@ -140,14 +146,14 @@ impl<H> SetupHandler<'_, H> {
         let mut abstained = Vec::new();
         for reservation in batch.notices {
             let key = reservation.key;
-            let known = self.setup.table.get(reservation.transaction);
+            let existing = self.setup.table.get(reservation.transaction);
             let has_undecided_own_call =
-                known.is_some_and(|known| self.setup.is_undecided(known.key));
+                existing.is_some_and(|existing| self.setup.is_undecided(existing.key));
 
             // A sender that has skipped this member would not see a rejection. An undecided call of
             // this member must therefore not win against it here.
             let result = if must_abstain || (is_late && has_undecided_own_call) {
-                let Some(objection) = self.certain_objection(&reservation) else {
+                let Some(objection) = self.objection_while_abstaining(&reservation) else {
                     abstained.push(key);
                     continue;
                 };
@@ -187,9 +193,9 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    /// Grants or rejects a reservation (SIP.md S3.1, S3.2). The first one for a transaction wins.
-    /// Of two merged requests the first wins, unless it was rejected or its owner is absent (RFC
-    /// 3263 failover).
+    /// Grants or rejects a reservation, and stores it if it is granted (SIP.md S3.1, S3.2). The
+    /// first one for a transaction wins. Of two merged requests (RFC 3261 8.2.2.2) the first wins,
+    /// unless it was rejected or its owner is unreachable (RFC 3263 failover).
     pub(super) fn arbitrate(
         &mut self,
         owner: MemberId,
@@ -209,14 +215,14 @@ impl<H> SetupHandler<'_, H> {
     /// Notifies the owner of the reservation that `winner` replaces. That reservation may have been
     /// granted here because its owner could not reach the arbiters that precede this member.
     fn notify_loser(&mut self, winner: &Reservation, owner: MemberId) {
-        let known = self.setup.table.get(winner.transaction);
-        let Some(known) = known.filter(|known| known.key != winner.key) else {
+        let existing = self.setup.table.get(winner.transaction);
+        let Some(existing) = existing.filter(|existing| existing.key != winner.key) else {
             return;
         };
 
-        let loser = known.owner;
+        let loser = existing.owner;
         let verdict = Verdict {
-            key: known.key,
+            key: existing.key,
             judgement: ReservationResult::Taken {
                 key: winner.key,
                 owner,
@@ -236,7 +242,7 @@ impl<H> SetupHandler<'_, H> {
         reservation: Reservation,
         now: Instant,
     ) {
-        let arbiters = self.cx.holders(winner.position);
+        let arbiters = self.cx.arbiters_at(winner.position);
         if arbiters.contains(&self.cx.me())
             && self.setup.table.get(reservation.transaction).is_none()
         {
@@ -253,9 +259,12 @@ impl<H> SetupHandler<'_, H> {
 
     /// Returns the objection to another member's reservation while this member abstains. An
     /// undecided reservation of its own does not count.
-    fn certain_objection(&mut self, reservation: &Reservation) -> Option<ReservationResult> {
-        let known = self.setup.table.get(reservation.transaction)?;
-        if self.setup.is_undecided(known.key) {
+    fn objection_while_abstaining(
+        &mut self,
+        reservation: &Reservation,
+    ) -> Option<ReservationResult> {
+        let existing = self.setup.table.get(reservation.transaction)?;
+        if self.setup.is_undecided(existing.key) {
             return None;
         }
 
@@ -265,7 +274,7 @@ impl<H> SetupHandler<'_, H> {
     /// Returns the reason to reject a reservation, if the local table has one.
     pub(super) fn objection(&mut self, reservation: &Reservation) -> Option<ReservationResult> {
         self.transaction_objection(reservation).or_else(|| {
-            self.is_merged(reservation)
+            self.is_replayed_or_merged(reservation)
                 .then_some(ReservationResult::Merged)
         })
     }
@@ -273,37 +282,37 @@ impl<H> SetupHandler<'_, H> {
     /// Returns the objection that follows from the entry for the same transaction. Sends that
     /// entry's fallback response again if another call tries to reserve it.
     fn transaction_objection(&mut self, reservation: &Reservation) -> Option<ReservationResult> {
-        let known = self.setup.table.get(reservation.transaction)?;
+        let existing = self.setup.table.get(reservation.transaction)?;
 
-        if known.key == reservation.key {
+        if existing.key == reservation.key {
             // The owner is asking again, although the caller may have received a failure response.
-            // An answered call is not ended here: a successor would have it, and the old owner
-            // would end a live call.
-            let has_failed =
-                known.fallback_sent().is_some() || known.outcome == Some(InviteOutcome::Refused);
+            // That ends the call only if it is still ringing. An answered call may have been taken
+            // over, and its former owner would then end a live call.
+            let has_failed = existing.fallback_sent().is_some()
+                || existing.outcome == Some(InviteOutcome::Refused);
             let is_ringing_at_owner = reservation.has_fallback_response();
             return (has_failed && is_ringing_at_owner).then_some(ReservationResult::Ended);
         }
 
-        if known.fallback_sent().is_some() {
-            self.send_fallback(known.key);
+        if existing.fallback_sent().is_some() {
+            self.send_fallback(existing.key);
             Some(ReservationResult::Ended)
-        } else if known.terminated {
+        } else if existing.terminated {
             // The caller expects no further response.
             Some(ReservationResult::Ended)
-        } else if reservation.instead == Some(known.key) {
+        } else if reservation.instead == Some(existing.key) {
             // The owner requests that this entry be replaced.
             None
         } else {
             Some(ReservationResult::Taken {
-                key: known.key,
-                owner: known.owner.member,
+                key: existing.key,
+                owner: existing.owner.member,
             })
         }
     }
 
     /// Returns whether the request must be rejected as a replay or a merged request.
-    fn is_merged(&self, reservation: &Reservation) -> bool {
+    fn is_replayed_or_merged(&self, reservation: &Reservation) -> bool {
         let table = &self.setup.table;
         if table.is_replayed(reservation) {
             return true;
@@ -319,7 +328,8 @@ impl<H> SetupHandler<'_, H> {
         };
 
         // If the earlier attempt has failed, this one is the caller's failover (RFC 3263). An owner
-        // that responds through a witness still serves that attempt, so its silence is not enough.
+        // that responds only through a third member still serves that attempt, so a failed direct
+        // link is not enough.
         let was_rejected =
             rival.outcome == Some(InviteOutcome::Refused) || rival.fallback_sent().is_some();
         !was_rejected && !self.cx.is_unreachable(rival.owner.member, rival.key)

@@ -1,9 +1,11 @@
 //! Confirms with other members that an owner is silent, like SWIM's indirect probe (SIP.md S3.3).
 //!
-//! One bad link makes an owner silent to a single member, which must not end the owner's ringing
-//! calls. Before it sends their callers a failure response (the *fallback response*), it therefore
-//! asks other members, the *witnesses*. They reply from their own failure detectors, and one that
-//! still receives from the owner prevents the fallback response.
+//! This member is an *arbiter* for some calls of other owners: it holds the *reservations* of their
+//! INVITEs, and responds to the callers if an owner fails. An owner is *silent* if its reply is
+//! overdue. One bad link can cause that, and must not end the owner's ringing calls. Before the
+//! arbiter sends their callers a failure response (the *fallback response*), it therefore asks
+//! other members, the *witnesses*. They reply from their own failure detectors, and one that still
+//! receives from the owner prevents the fallback response.
 //!
 //! The table in `context/mod.rs` defines `may_act_for`, `is_cut_off` and `is_present`.
 
@@ -72,7 +74,7 @@ impl Absence {
     }
 }
 
-impl<H> SetupHandler<'_, H> {
+impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Returns whether membership, or this member and all witnesses, consider the owner absent.
     /// Queries the witnesses when due. `key` is any call of the owner.
     pub(super) fn confirm_absence(
@@ -86,8 +88,8 @@ impl<H> SetupHandler<'_, H> {
         };
         let absent_for = now.since(absence.since);
 
-        // In a minority partition all witnesses find the owner silent, while it may be answering
-        // the call.
+        // On the minority side of a partition, all witnesses find the owner silent although it may
+        // be answering the call on the other side.
         if !self.cx.may_act_for(owner.member, key) {
             return false;
         }
@@ -182,7 +184,7 @@ impl<H> SetupHandler<'_, H> {
         let SilenceReply { member, shard, .. } = reply;
         let subject = MemberShard { member, shard };
         if let Some(absence) = self.setup.absent.get_mut(&subject) {
-            absence.replies.retain(|known| known.witness != from);
+            absence.replies.retain(|existing| existing.witness != from);
             absence.replies.push(WitnessReply {
                 witness: from,
                 owner_responds: reply.heard,

@@ -1,19 +1,20 @@
 //! Remembers when an arbiter may have missed the outcomes of its reservations (SIP.md S3.3).
 //!
-//! An *arbiter* holds the reservations of other members' INVITEs. If their owner fails, it sends a
-//! failure response to the callers that are still waiting, which it must not do for a call that has
-//! been answered. A *gap* is a time in which it was out of contact, and so may not have learnt of
-//! an answer.
+//! An *arbiter* holds *reservations*, which record the member that serves an INVITE, and learns
+//! their outcomes. If that member, the owner, fails, it sends a failure response to the callers
+//! that are still waiting, which it must not do for a call that has been answered. A *gap* is a
+//! time in which it was out of contact, and so may not have learnt of an answer.
 //!
-//! A call that was answered during such a gap has a record or a tombstone for 64*T1. Until then a
-//! lookup finds it. Afterwards, the absence of a record no longer shows that the caller is waiting.
+//! A call that was answered during such a gap has a record for at least 64*T1, even if it ends at
+//! once. Until then, a query of the members finds it. Afterwards, the absence of a record no longer
+//! shows that the caller is waiting.
 
 use std::collections::VecDeque;
 
 use callring_base::time::{Duration, Instant};
 
-/// How long after the start of a gap a lookup is conclusive: 64*T1, less the time that it may take
-/// to notice the gap.
+/// For how long after the start of a gap such a query is conclusive: 64*T1, less the time that it
+/// may take to notice the gap.
 const CONCLUSIVE_FOR: Duration = Duration::from_secs(30);
 /// Gaps that begin within this time of each other are merged, which bounds their number.
 const RESOLUTION: Duration = Duration::from_secs(1);

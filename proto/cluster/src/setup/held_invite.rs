@@ -5,8 +5,9 @@
 //! the caller is still waiting, and starts a new call.
 //!
 //! Here a call is *held* while the *arbiters*, which ensure that only one member serves an INVITE,
-//! have given no verdict on its reservation. After T1 the caller has retransmitted, and after
-//! `HOLD_MAX` it may have failed over. This member gives the INVITE up in five cases:
+//! have neither granted nor rejected this member's *reservation* of it. After T1 the caller has
+//! retransmitted, and after `HOLD_MAX` it may have failed over. This member gives the INVITE up in
+//! five cases:
 //!
 //! 1. It has held the INVITE for `HOLD_MAX`, and may have been cut off meanwhile
 //!    (`is_held_too_long`).
@@ -23,6 +24,9 @@
 //! The *fallback response* is the failure response that the owner puts in its reservation, for the
 //! arbiters to send if the owner is lost. A reservation is *tentative* if its call's first record
 //! is overdue, so that another call of the same INVITE may have replaced it (S3.9).
+//!
+//! This member is *isolated* if it receives from no other. In the *grace period* after that or
+//! after a stall, it *abstains*: it grants no reservation as an arbiter.
 //!
 //! The table in `context/mod.rs` defines the predicates about members and the majority.
 
@@ -47,7 +51,7 @@ use callring_base::time::{Duration, Instant};
 /// with another branch (RFC 3263 4.3), and that call may even have ended.
 const HOLD_MAX: Duration = Duration::from_secs(4);
 
-impl<H> SetupHandler<'_, H> {
+impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Returns whether a test has reverted the rule that this module implements.
     fn is_rule_reverted(&self) -> bool {
         self.cx.sabotage.reverts(Revert::HeldInviteServed)
@@ -64,14 +68,15 @@ impl<H> SetupHandler<'_, H> {
         is_held && now.since(own.open_since) >= HOLD_MAX && !self.is_rule_reverted()
     }
 
-    /// Returns whether the arbiters must be asked after a heal, because another call may have
-    /// replaced this one. Its caller must then get no fallback response (SIP.md S3.9).
-    pub(super) fn needs_verdict(&self, key: CallId, own: &OwnReservation) -> bool {
+    /// Returns whether a tentative call must wait for a verdict after a partition, however long it
+    /// has been held. Another call may have replaced it on the other side, and giving it up would
+    /// then send that call's caller the fallback response (SIP.md S3.9).
+    pub(super) fn needs_verdict_after_partition(&self, key: CallId, own: &OwnReservation) -> bool {
         let cx = &*self.cx;
 
-        // The minority of `Initiative` is used, because it also covers one of two members.
-        let was_cut_off =
-            cx.initiative.is_in_minority() || cx.initiative.has_regained_since(own.open_since);
+        // Unlike `ClusterContext::is_in_minority`, these tests also cover one of two members.
+        let was_cut_off = cx.initiative.lacks_strict_majority()
+            || cx.initiative.has_regained_since(own.open_since);
         let is_healed = cx.topology.others().any(|other| cx.is_present(other, key));
         own.is_tentative && was_cut_off && is_healed
     }
@@ -119,8 +124,8 @@ impl<H> SetupHandler<'_, H> {
         let is_alone = !others()
             .any(|arbiter| cx.is_present(arbiter, key) && !own.abstained.contains(&arbiter));
 
-        // In a grace period, unconfirmed members do not count towards the majority, so its lack is
-        // no evidence of a partition yet.
+        // In a grace period, members count towards the majority only once they have responded.
+        // Lacking the majority is therefore no evidence of a partition yet.
         let in_minority = !cx.detector.is_in_grace_period() && !cx.holds_majority(key);
 
         others().any(is_skipped) && (is_alone || in_minority) && !self.is_rule_reverted()
@@ -160,13 +165,14 @@ impl<H> SetupHandler<'_, H> {
     }
 
     /// Arbitrates ringing calls again once the majority is back, because the other side may have
-    /// ended or replaced them. It has forgotten that after 64*T1, so those calls are ended.
+    /// ended or replaced them. After 64*T1 the other side no longer remembers that, so calls that
+    /// have been cut off for so long are ended.
     pub(super) fn reopen_after_partition(
         &mut self,
         is_early: impl Fn(CallId) -> bool,
         now: Instant,
     ) {
-        if self.cx.initiative.is_in_minority() {
+        if self.cx.initiative.lacks_strict_majority() {
             self.setup.minority_since.get_or_insert(now);
             return;
         }
@@ -210,7 +216,7 @@ impl<H> SetupHandler<'_, H> {
             .own
             .get(&key)
             .is_some_and(OwnReservation::is_ringing);
-        if self.cx.initiative.is_in_minority() && is_ringing {
+        if self.cx.initiative.lacks_strict_majority() && is_ringing {
             self.setup
                 .table
                 .set_outcome(key, InviteOutcome::Refused, now);
@@ -225,7 +231,7 @@ impl<H> SetupHandler<'_, H> {
         let own = self.setup.own.get_mut(&key);
         let Some(own) = own.filter(|own| own.awaits_final_response()) else {
             // The call has no other arbiter, or its caller has a final response.
-            return self.cx.work.add(Work::Granted(key));
+            return self.cx.work.add(Work::ResumeFirstCommit(key));
         };
 
         own.reopen(since);
@@ -245,8 +251,12 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    /// Leaves the INVITE to the caller's next retransmission. A call that has a record is kept for
-    /// it: the other side may take the record over, and a heal merges only calls with one key.
+    /// Handles a reservation whose grant would be unsafe, normally by giving it up, so that the
+    /// caller's next retransmission starts a new call.
+    ///
+    /// A tentative call is kept for that retransmission instead, for up to `HOLD_MAX`. The other
+    /// side may have taken its record over, and the two sides can be reconciled only if their calls
+    /// have the same key.
     pub(super) fn await_retransmission(&mut self, key: CallId, now: Instant) {
         let Some(own) = self.setup.own.get(&key) else {
             return;
@@ -256,13 +266,14 @@ impl<H> SetupHandler<'_, H> {
             return self.ask_all_again(key, now);
         }
 
-        // Among three or more members, the others can be a majority without this one. They may have
-        // started a ringing call again, and its caller must then get no fallback response from
-        // here. If they have not, the arbiters send one. This member therefore responds itself only
-        // if it is connected, and cannot have lost its endpoints by stepping aside. Otherwise it
-        // keeps asking for 64*T1, and then ends the call without a response (SIP.md S3.3). In a
-        // cluster of two, the other member is not more than half, and this one gives the call up at
-        // once.
+        // This concerns a call that was ringing, among three or more members, where the others can
+        // be a majority without this one. If they have started the call again, its caller must get
+        // no fallback response from here. If they have not, their arbiters send one (SIP.md S3.3).
+        //
+        // This member therefore responds itself only if endpoints still reach it, and it has not
+        // made them move by ceasing to serve SIP. Otherwise it keeps asking for 64*T1, and then
+        // ends the call without a response. One of two members gives the call up at once, because
+        // the other is not more than half.
         let is_left_to_arbiters = own.was_granted
             && self.cx.majority.total() > 2
             && (!self.cx.is_connected(key, now) || self.cx.readiness.may_have_lost_endpoints());
@@ -285,7 +296,8 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    /// Withdraws an undecided reservation, and ends its call.
+    /// Withdraws an undecided reservation from the arbiters, and then ends its call with
+    /// `end_held_call`.
     pub(super) fn give_up(&mut self, key: CallId, now: Instant) {
         let Some(own) = self.setup.own.get(&key) else {
             return;

@@ -1,11 +1,14 @@
 //! Call setup: decides which member serves an initial INVITE that may have reached several members
 //! (SIP.md S3.1, S3.2).
 //!
-//! The owner sends a reservation of the INVITE transaction to the arbiters, the members at the
-//! call's ring position, and starts to serve the call. The first arbiter that is not silent grants
-//! only the first reservation of a transaction, so two members that reach the same arbiter agree on
-//! one owner. A reservation is not a promise: a call without a record exists only on its owner.
-//! Hashes and payloads are opaque here.
+//! The owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
+//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. The
+//! owner starts to serve the call at once. The first arbiter that responds grants only the first
+//! reservation of a transaction, so two members that reach the same arbiter agree on one owner.
+//! That decision is its *verdict*, and the other arbiters reply only to *object*. A reservation
+//! carries no call state: a call without a record exists only on its owner. The *fallback response*
+//! is the failure response that an arbiter sends to the caller if the owner fails before the call
+//! has a record.
 //!
 //! The frames keep their released names:
 //!
@@ -15,7 +18,7 @@
 //! | `Verdicts`, `Defer` | The arbiter's decision, or its abstention. |
 //! | `Settled` | The outcome of the INVITE transaction, for the arbiters. |
 //! | `Seek`, `Sought` | The query for the owner of a transaction, and its reply. |
-//! | `Vouch`, `Vouched` | The query whether a member is silent, and its reply. |
+//! | `Vouch`, `Vouched` | The query whether a member has stopped responding, and its reply. |
 //! | `Submit` | A request for the member that was chosen to serve it. |
 //!
 //! The table in `context/mod.rs` defines the predicates about members and the majority.
@@ -45,7 +48,7 @@ use self::reservations::ReservationTable;
 pub(super) use self::resubmission::Destination;
 use self::resubmission::KeptRequests;
 use self::transaction_lookup::TransactionLookups;
-pub(super) use self::transaction_lookup::key_at;
+pub(super) use self::transaction_lookup::placeholder_key;
 pub use self::used_nonces::AUTHENTICATED;
 use crate::context::{ClusterContext, ClusterTimer, MemberShard};
 use crate::effect::Effect;
@@ -99,7 +102,7 @@ pub(super) struct SetupState {
     pub(super) queries: TransactionLookups,
     /// The requests that this member has forwarded, and may have to submit again.
     pub(super) kept: KeptRequests,
-    /// Owners of reservations that are silent or gone.
+    /// The owners of reservations in `table` that have stopped responding or are gone.
     absent: BTreeMap<MemberShard, Absence>,
     /// When this member was out of contact with the cluster, and with each owner that has returned.
     gaps: ContactGaps,
@@ -108,9 +111,10 @@ pub(super) struct SetupState {
     ticked_at: Option<Instant>,
     /// Since which tick at most half of the members respond.
     minority_since: Option<Instant>,
-    /// The latest tick at which this member was isolated.
+    /// The latest tick at which this member was receiving from no other.
     isolated_at: Option<Instant>,
-    /// After a long stall, the INVITEs that are read before this time may be as old.
+    /// After a long stall, the INVITEs that are read before this time may have waited in a buffer
+    /// throughout the stall.
     backlog_until: Option<Instant>,
     /// When the reservations of this member's ringing calls are next sent again.
     refreshes: Refreshes,
@@ -143,8 +147,8 @@ impl SetupState {
         }
     }
 
-    /// Notes that `arbiter` abstained. Returns whether it was the one asked about an undecided
-    /// reservation of this member.
+    /// Notes that `arbiter` has declined to decide, as it does after a stall. Returns whether it
+    /// was the one asked about an undecided reservation of this member.
     fn note_abstention(&mut self, key: CallId, arbiter: MemberId) -> bool {
         let Some(own) = self.own.get_mut(&key).filter(|own| !own.is_granted) else {
             return false;
@@ -194,7 +198,8 @@ impl SetupState {
         true
     }
 
-    /// Stops a call whose first record is overdue from displacing another at the arbiters.
+    /// Marks the reservation of a call whose first record is overdue, so that it gives way to any
+    /// other call of the same INVITE (S3.9).
     pub(super) fn mark_tentative(&mut self, key: CallId) {
         if let Some(own) = self.own.get_mut(&key) {
             own.is_tentative = true;
@@ -225,12 +230,12 @@ impl SetupState {
 
 /// Handles call setup, with access to the context and the setup state only.
 #[derive(Debug)]
-pub(super) struct SetupHandler<'a, H> {
-    pub(super) cx: &'a mut ClusterContext<H>,
+pub(super) struct SetupHandler<'a, HeldOutput> {
+    pub(super) cx: &'a mut ClusterContext<HeldOutput>,
     pub(super) setup: &'a mut SetupState,
 }
 
-impl<H> SetupHandler<'_, H> {
+impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Dispatches a call setup frame.
     pub(crate) fn on_frame(&mut self, from: MemberShard, frame: Frame, now: Instant) {
         match frame {

@@ -1,14 +1,18 @@
 //! Handles an owner that fails during call setup (SIP.md S3.3).
 //!
-//! The owner of a new call reserves its INVITE with the *arbiters*, the members at the call's ring
-//! position. Each reservation carries a *fallback response*, a complete 500. If no member has a
-//! record of the call, an arbiter sends that response, so that the caller does not wait for ever.
-//! Otherwise the lookup for the record makes the successor take over. The arbiters act one after
-//! another, in the order of their *rank* at the ring position.
+//! The owner of a new call reserves its INVITE with the *arbiters*, the members that follow the
+//! hash of the Call-ID on the ring. Each reservation carries a *fallback response*, a complete 500.
+//! If no member has a record of the call, an arbiter sends that response, so that the caller does
+//! not wait for ever. If there is a record, the *lookup* that finds it makes one of its replicas
+//! take over. The arbiters act one after another, in ring order.
 //!
 //! A caller without any response retransmits, and a retransmission starts the call again on another
-//! member. The fallback response waits for that unless the owner has refreshed the reservation,
-//! which it does only after a provisional response.
+//! member. The fallback response waits for that unless the owner has *refreshed* the reservation by
+//! sending it again, which it does only after a provisional response.
+//!
+//! An owner is *silent* if its reply is overdue, and *gone* if membership reports it as down, left
+//! or replaced. The *outcome* of a reservation is the final response, which the owner reports to
+//! the arbiters.
 //!
 //! The table in `context/mod.rs` defines `is_cut_off`, `is_reachable` and `is_in_minority`.
 
@@ -31,7 +35,7 @@ use callring_base::limits::T1_X64;
 use callring_base::time::{Duration, Instant};
 
 /// How much longer each arbiter waits than the one before it.
-const RANK_DELAY: Duration = Duration::from_secs(1);
+const DELAY_PER_ARBITER: Duration = Duration::from_secs(1);
 /// The interval between lookups of a call's record.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(4);
 /// The maximum number of lookups started per owner and tick.
@@ -100,10 +104,12 @@ impl Refreshes {
     }
 }
 
-impl<H> SetupHandler<'_, H> {
-    /// Sends the reservations of ringing calls to their arbiters again. An arbiter knows only from
-    /// this that the caller has had a response, and that it has not missed the outcome. Only a call
-    /// that `is_early` needs that, and another member may have answered any other.
+impl<HeldOutput> SetupHandler<'_, HeldOutput> {
+    /// Sends the reservations of ringing calls to their arbiters again. Only this shows an arbiter
+    /// that the caller has had a provisional response, and that no outcome has been missed.
+    ///
+    /// `is_early` returns whether this member owns a call that has no record. Other calls are not
+    /// refreshed, because another member may have taken them over and answered them.
     pub(super) fn refresh_reservations(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) {
         while let Some(key) = self.setup.refreshes.pop_due(now) {
             let Some(own) = self
@@ -198,7 +204,7 @@ impl<H> SetupHandler<'_, H> {
                 .add(since, now);
         }
 
-        let Some(key) = self.setup.table.key_of(owner) else {
+        let Some(key) = self.setup.table.any_call_of(owner) else {
             return;
         };
         if !self.confirm_absence(owner, key, now) {
@@ -308,36 +314,38 @@ impl<H> SetupHandler<'_, H> {
         }
 
         // Each arbiter waits for those before it, so that normally only one responds.
-        self.rank(entry.key)
-            .is_some_and(|rank| failed_for >= RANK_DELAY * rank)
+        self.arbiters_ahead(entry.key)
+            .is_some_and(|arbiters_ahead| failed_for >= DELAY_PER_ARBITER * arbiters_ahead)
     }
 
     /// Returns from when the fallback response may be sent. Until then the caller may still be
     /// retransmitting.
     fn fallback_due(&self, entry: &ReservationEntry) -> Instant {
-        let has_responded = entry.has_responded || !self.owner_sends_refreshes(entry);
-        if has_responded || self.cx.sabotage.reverts(Revert::FallbackAtOnce) {
+        let has_sent_provisional = entry.has_sent_provisional || !self.owner_sends_refreshes(entry);
+        if has_sent_provisional || self.cx.sabotage.reverts(Revert::FallbackAtOnce) {
             return entry.since;
         }
 
-        let rank = self.rank(entry.key).unwrap_or(0);
-        entry.since + RETRANSMISSION_WAIT + RANK_DELAY * rank
+        let arbiters_ahead = self.arbiters_ahead(entry.key).unwrap_or(0);
+        entry.since + RETRANSMISSION_WAIT + DELAY_PER_ARBITER * arbiters_ahead
     }
 
     /// Returns how many reachable arbiters precede this member, or `None` if it is an arbiter in
     /// neither the current nor the previous view.
-    fn rank(&self, key: CallId) -> Option<u32> {
+    fn arbiters_ahead(&self, key: CallId) -> Option<u32> {
         let copies = self.cx.policy.copies;
-        let holders: Arbiters = self
+        let arbiters: Arbiters = self
             .cx
             .topology
             .recent_holders(key.position, copies)
             .collect();
 
-        let own_index = holders.iter().position(|holder| *holder == self.cx.me())?;
-        let preceding = holders[..own_index]
+        let own_index = arbiters
             .iter()
-            .filter(|holder| self.cx.is_reachable(**holder, key))
+            .position(|arbiter| *arbiter == self.cx.me())?;
+        let preceding = arbiters[..own_index]
+            .iter()
+            .filter(|arbiter| self.cx.is_reachable(**arbiter, key))
             .count();
         u32::try_from(preceding).ok()
     }
@@ -375,7 +383,8 @@ impl<H> SetupHandler<'_, H> {
 
         if self.is_relayed_too_long_ago(&routed, now) {
             self.cx.stats.dropped += 1;
-            // The ingress can reject a request on a connection. A datagram is retransmitted.
+            // The node that received a request on a connection can reject it. A datagram is
+            // retransmitted.
             if !routed.is_datagram() {
                 let message = routed.message;
                 self.cx.effects.push(Effect::Nowhere { message });
@@ -398,9 +407,9 @@ impl<H> SetupHandler<'_, H> {
         let me = self.cx.me();
         let other_arbiters: Arbiters = self
             .cx
-            .holders(key.position)
+            .arbiters_at(key.position)
             .into_iter()
-            .filter(|holder| *holder != me && self.cx.is_reachable(*holder, key))
+            .filter(|arbiter| *arbiter != me && self.cx.is_reachable(*arbiter, key))
             .collect();
         let Some(entry) = self.setup.table.by_key(key) else {
             return;
@@ -443,7 +452,7 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    /// Emits the fallback response of a call that has no record.
+    /// Emits the fallback response of a call that has no record, if it has become due.
     pub(super) fn send_fallback(&mut self, key: CallId) {
         let Some(entry) = self.setup.table.by_key_mut(key) else {
             return;

@@ -1,33 +1,34 @@
 //! The owner's state for one of its reservations, from the INVITE until the transaction ends.
 //!
-//! The owner of a new call *reserves* the INVITE transaction with the *arbiters*, the members at
-//! the call's ring position, so that no other member answers the same INVITE. The reservation is
-//! *undecided* until an arbiter's *verdict* grants it, and the call sends nothing with its To tag
-//! meanwhile. After a stall or a partition, a granted reservation is *reopened* and arbitrated
-//! again (SIP.md S3.1, PROTOCOL.md rule 27).
+//! The owner of a new call *reserves* the INVITE transaction with the *arbiters*, the members that
+//! follow the hash of the Call-ID on the ring, so that no other member answers the same INVITE. The
+//! reservation is *undecided* until an arbiter's *verdict* grants it, and the call sends nothing
+//! with its To tag meanwhile. After a stall or a partition, a granted reservation is *reopened* and
+//! arbitrated again (SIP.md S3.1, PROTOCOL.md rule 27).
 //!
 //! Another arbiter must hold the reservation before it is granted, so that it survives the failure
 //! of its owner. That is waived only if no other arbiter is available. `reserve.rs` takes these
 //! steps:
 //!
 //! 1. The owner sends the reservation to the arbiters, and asks the first that may reply for a
-//!    verdict (`asked`). The others reply only to object. If that arbiter abstains, the owner asks
-//!    the next (`abstained`).
+//!    verdict (`asked`). The others reply only to object. If that arbiter *abstains*, because it
+//!    has just stalled, the owner asks the next (`abstained`).
 //! 2. If the owner is itself the first arbiter, it consults its own table (`granted_locally`) and
 //!    then asks the second. It does not overrule a competing call that the second arbiter holds,
 //!    because that call's owner may have skipped this member.
 //! 3. A grant sets `is_granted`. Any other final result ends the call.
 //!
 //! Two flags each limit a delay in those steps to one occurrence. `has_asked_again` is set when a
-//! grant is discarded because it may have waited in the link. `postponed` is set when a grant in a
-//! grace period waits for objections, or an apparent merged request waits for the rejection of the
-//! earlier attempt.
+//! grant is discarded because it may have waited in the link. `postponed` is set when a grant just
+//! after a stall of this member waits for objections, or an apparent merged request waits for the
+//! rejection of the earlier attempt.
 //!
 //! Three flags determine how an undecided reservation is treated after a fault:
 //!
 //! - With `in_doubt`, a new INVITE is given up once it has been held for 4 s (`held_invite.rs`).
 //! - With `was_granted`, the call is not new, and that limit does not apply. If the call is given
-//!   up, the local table records a rejection, because the caller gets the fallback response.
+//!   up, the local table records a rejection, because the caller gets the *fallback response*, a
+//!   failure response that the reservation carries.
 //! - With `is_tentative`, the call gives way to a competing one. When it is arbitrated again
 //!   because of its overdue first record, `was_granted` is cleared, so that it counts as new.
 
@@ -71,12 +72,12 @@ pub(super) struct OwnReservation {
     pub(super) was_granted: bool,
     /// When the reservation was made or reopened.
     pub(super) open_since: Instant,
-    /// It was made or has been undecided while this member may have been cut off, so another member
-    /// may have served the INVITE.
+    /// The reservation was made or has been undecided while this member may have been cut off, so
+    /// another member may have served the INVITE.
     pub(super) in_doubt: bool,
     /// The call's first record is overdue, so another call of the INVITE takes precedence.
     pub(super) is_tentative: bool,
-    /// Arbiters that abstained (rule 27).
+    /// Arbiters that have declined to decide, because they may have missed reservations (rule 27).
     pub(super) abstained: Vec<MemberId>,
     /// The latest request for a verdict, unless that must be requested again.
     pub(super) asked: Option<VerdictRequest>,
@@ -179,8 +180,8 @@ impl OwnReservation {
         }
 
         // This member has granted the reservation as the first arbiter, and the verdict is the
-        // second one's. An objection still counts, because that arbiter may hold reservations that
-        // are older than this incarnation.
+        // second one's. An objection still counts, because that arbiter may hold reservations from
+        // before this member started.
         match verdict {
             // This member has rejected the competing call, whose owner should withdraw it soon. If
             // it does not, it may have skipped this member, and the objection stands.

@@ -1,10 +1,11 @@
 //! Placement: chooses the member that serves a new call.
 //!
-//! A call is placed if it arrives at a node that accepts none (an edge, or a draining or standby
-//! member) or if it has a placement constraint. Placement is weighted rendezvous hashing with
-//! bounded load. It depends only on the position and the view, so two edges agree without
-//! coordination, and a retransmission or CANCEL reaches the same member through either.
-//! Reservations resolve temporary disagreement.
+//! A call is placed if it arrives at a node that accepts none (an edge node, which only relays SIP,
+//! or a draining or standby member) or if it has a placement constraint. Placement is weighted
+//! rendezvous hashing with bounded load. It depends only on the *position*, a hash of the Call-ID,
+//! and the membership view, so two edges agree without coordination, and a retransmission or CANCEL
+//! reaches the same member through either. If their views differ for a while, the arbitration in
+//! `reserve.rs` lets only one member answer.
 //!
 //! Three numbers in a member's metadata count. Its `weight` is its configured share. Its `load` is
 //! the number of calls that it owns. Its *admission weight* is the percentage of its share that it
@@ -14,7 +15,7 @@ use std::hash::Hasher as _;
 
 use siphasher::sip::SipHasher13;
 
-use super::transaction_lookup::key_at;
+use super::transaction_lookup::placeholder_key;
 use crate::context::ClusterContext;
 use crate::view::MemberInfo;
 use callring_base::ids::{MemberId, NodeId};
@@ -43,17 +44,18 @@ impl PlacementConstraint<'_> {
 }
 
 /// Chooses the member that serves a new call at `position`. Returns `None` if no member accepts it.
-pub(crate) fn place<H>(
-    cx: &ClusterContext<H>,
+pub(crate) fn place<HeldOutput>(
+    cx: &ClusterContext<HeldOutput>,
     position: u64,
     constraint: PlacementConstraint<'_>,
 ) -> Option<MemberId> {
-    let is_available = |member| member == cx.me() || cx.is_present(member, key_at(position));
+    let is_available =
+        |member| member == cx.me() || cx.is_present(member, placeholder_key(position));
     let candidates = cx
         .view()
         .live()
-        // A member that waits for stores does not know the calls and bindings in them yet (rule
-        // 31).
+        // A member that has yet to load its stored records does not know the calls and bindings in
+        // them (rule 31).
         .filter(|info| !info.meta.cold_start().waits())
         .filter(|info| info.meta.weight > 0 && info.takes_calls())
         .filter(|info| constraint.fits(info) && is_available(info.id))
@@ -97,24 +99,24 @@ fn choose(
         .all(|info| admission_weight(info) == admission_weight(candidates[0]));
     let score = |info: &MemberInfo| match affinity {
         // Ignore the admission weight, so that related calls do not move while it ramps up.
-        Some(group) => rank(group, info.id.node, info.meta.weight),
+        Some(group) => rendezvous_score(group, info.id.node, info.meta.weight),
         None if bounds_load && !has_room(info) => 0.0,
         None => {
             let admitted = f64::from(admission_weight(info).max(1));
-            rank(position, info.id.node, info.meta.weight) * admitted
+            rendezvous_score(position, info.id.node, info.meta.weight) * admitted
         }
     };
 
     candidates
         .iter()
         .map(|info| (score(info), info.id))
-        .max_by(|(one, _), (other, _)| one.total_cmp(other))
+        .max_by(|(left, _), (right, _)| left.total_cmp(right))
         .map(|(_, member)| member)
 }
 
 /// Returns the weighted rendezvous hash. The highest wins, and each node wins in proportion to its
 /// weight.
-fn rank(position: u64, node: NodeId, weight: u16) -> f64 {
+fn rendezvous_score(position: u64, node: NodeId, weight: u16) -> f64 {
     let mut hash = SipHasher13::new_with_keys(0x706c_6163_6520_6120, 0x6e65_7720_6361_6c6c);
     hash.write_u64(position);
     hash.write_u64(node.0);
@@ -171,10 +173,11 @@ mod tests {
     #[test]
     fn calls_are_placed_in_proportion_to_weight() {
         let winner = |position: u64, among: &[(u64, u16)]| {
-            let rank = |(node, weight): &(u64, u16)| rank(position, NodeId(*node), *weight);
+            let rendezvous_score =
+                |(node, weight): &(u64, u16)| rendezvous_score(position, NodeId(*node), *weight);
             let best = among
                 .iter()
-                .max_by(|one, other| rank(one).total_cmp(&rank(other)));
+                .max_by(|one, other| rendezvous_score(one).total_cmp(&rendezvous_score(other)));
             best.map(|(node, _)| *node).unwrap()
         };
         let (all, two) = ([(1, 100), (2, 100), (3, 200)], [(1, 100), (3, 200)]);

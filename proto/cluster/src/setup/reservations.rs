@@ -1,9 +1,9 @@
 //! The reservations held by this member, which map an INVITE transaction to its call before a To
 //! tag is known (SIP.md S3.1).
 //!
-//! This member holds them as an *arbiter*, one of the members at the Call-ID's ring position. An
-//! entry rejects a second call for the same transaction, identifies merged requests, and has the
-//! response to send if the call's owner fails.
+//! This member holds them as an *arbiter*, one of the members that follow the hash of the Call-ID
+//! on the ring. An entry rejects a second call for the same transaction, identifies merged
+//! requests, and has the *fallback response*, a failure response to send if the call's owner fails.
 //!
 //! The cost of an operation does not depend on the number of reservations for a Call-ID, so a
 //! sender that repeats one Call-ID cannot starve others.
@@ -53,16 +53,17 @@ pub(crate) struct ReservationEntry {
     pub(crate) owner: MemberShard,
     request: RequestId,
     /// What is needed if the owner fails before its final response. It is boxed, because most
-    /// entries outlive it by 32 s.
+    /// entries stay for 32 s after it is no longer needed.
     pub(super) fallback: Option<Box<Fallback>>,
     /// The final response that the owner has reported, if any.
     pub(crate) outcome: Option<InviteOutcome>,
     /// When the reservation arrived.
     pub(super) since: Instant,
-    /// When its owner last sent it.
+    /// When the owner last sent the reservation.
     pub(super) confirmed_at: Instant,
-    /// The owner has refreshed it, so the caller has had a provisional response.
-    pub(super) has_responded: bool,
+    /// The owner has sent it again as a *refresh*, which shows that the caller has had a
+    /// provisional response.
+    pub(super) has_sent_provisional: bool,
     /// The transaction has ended. The entry stops a duplicate of the request, in flight or queued
     /// at another member, from starting a new call.
     pub(super) terminated: bool,
@@ -206,13 +207,13 @@ impl ReservationTable {
         let fallback_response = reservation.end;
 
         // The owner has sent the same reservation again.
-        if let Some(known) = self.entries.get_mut(&transaction)
-            && known.key == reservation.key
+        if let Some(existing) = self.entries.get_mut(&transaction)
+            && existing.key == reservation.key
         {
-            if known.outcome.is_none() {
-                known.set_fallback(fallback_response);
-                known.confirmed_at = now;
-                known.has_responded |= is_refresh;
+            if existing.outcome.is_none() {
+                existing.set_fallback(fallback_response);
+                existing.confirmed_at = now;
+                existing.has_sent_provisional |= is_refresh;
             }
             return;
         }
@@ -239,7 +240,7 @@ impl ReservationTable {
             outcome: None,
             since: now,
             confirmed_at: now,
-            has_responded: is_refresh,
+            has_sent_provisional: is_refresh,
             terminated: false,
             sequence,
         };
@@ -329,7 +330,7 @@ impl ReservationTable {
     }
 
     /// Returns any one of the calls of `owner`.
-    pub(super) fn key_of(&self, owner: MemberShard) -> Option<CallId> {
+    pub(super) fn any_call_of(&self, owner: MemberShard) -> Option<CallId> {
         let transaction = self.transactions_of(owner).next()?;
         Some(self.entries.get(&transaction)?.key)
     }

@@ -1,16 +1,17 @@
 //! The owner's side of a reservation, which keeps a retransmission of an initial INVITE to another
 //! member from starting a second call (SIP.md S3).
 //!
-//! The owner sends the reservation to all *arbiters*, the members at the call's ring position. It
-//! asks the first that is not silent for a *verdict*, and the others reply only to object. If the
-//! owner is itself the first, it asks the second too, so that another member holds the reservation
-//! before the caller sees a To tag. An arbiter that objects to a granted reservation is overruled
-//! by a *dispute*, which replaces the competing reservation there.
+//! The owner sends the reservation to all *arbiters*, the members that follow the hash of the
+//! Call-ID on the ring. It asks the first that responds for a *verdict*, and the others reply only
+//! to object. If the owner is itself the first, it asks the second too, so that another member
+//! holds the reservation before the caller sees a To tag. An arbiter that objects to a granted
+//! reservation is overruled by a *dispute*, which replaces the competing reservation there.
 //!
 //! On the wire, `ReservationResult::First` is the grant, and `Taken` names the competing call.
 //!
-//! A member that has just stalled may have missed reservations. It *abstains* as an arbiter: it may
-//! object, but leaves a grant to the next one (PROTOCOL.md rule 27).
+//! A member that has just stalled or been cut off may have missed reservations. During the *grace
+//! period* that follows, it *abstains* as an arbiter: it may object, but leaves a grant to the next
+//! one (PROTOCOL.md rule 27).
 //!
 //! The table in `context/mod.rs` defines `may_reply`, `is_reachable` and `is_unreachable`.
 
@@ -32,7 +33,7 @@ const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// abstained, after a stall, while a rejected call has yet to be withdrawn, and while a link flaps.
 const RETRY_DELAY: Duration = Duration::from_millis(60);
 
-impl<H> SetupHandler<'_, H> {
+impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Reserves the INVITE transaction of a new local call.
     pub(crate) fn reserve(&mut self, reservation: Reservation, now: Instant) {
         let key = reservation.key;
@@ -55,14 +56,16 @@ impl<H> SetupHandler<'_, H> {
         self.setup.own.insert(key, own);
         self.setup.undecided.insert(key);
 
-        // This call replaces a forwarded copy, which its own final response would not remove.
+        // This member may have forwarded an earlier copy of the INVITE, and kept it for
+        // resubmission. The local call replaces that copy, and its final response would not remove
+        // it.
         self.setup.kept.remove(reservation.transaction);
 
         // A late copy of an answered INVITE must not start another call. The local table is checked
         // for that, because the first arbiter may have joined since.
-        let known = self.setup.table.get(reservation.transaction);
-        let is_answered_and_over = known.is_some_and(|known| {
-            known.terminated && known.outcome == Some(InviteOutcome::Answered)
+        let existing = self.setup.table.get(reservation.transaction);
+        let is_answered_and_over = existing.is_some_and(|existing| {
+            existing.terminated && existing.outcome == Some(InviteOutcome::Answered)
         });
         if is_answered_and_over {
             return self.conclude(key, ReservationResult::Ended, now);
@@ -123,11 +126,11 @@ impl<H> SetupHandler<'_, H> {
             return;
         }
 
-        if self.is_held_too_long(key, now) && !self.needs_verdict(key, own) {
+        if self.is_held_too_long(key, now) && !self.needs_verdict_after_partition(key, own) {
             return self.give_up(key, now);
         }
 
-        self.replace_absent(key, now);
+        self.replace_absent_arbiters(key, now);
         let Some(own) = self.setup.own.get(&key) else {
             return;
         };
@@ -272,7 +275,7 @@ impl<H> SetupHandler<'_, H> {
             own.is_granted = true;
             self.setup.refreshes.on_granted(key, now);
             if std::mem::take(&mut own.is_tentative) {
-                self.cx.work.add(Work::Granted(key));
+                self.cx.work.add(Work::ResumeFirstCommit(key));
             }
             for dispute in std::mem::take(&mut own.disputes) {
                 self.send_dispute(key, dispute);
@@ -318,8 +321,8 @@ impl<H> SetupHandler<'_, H> {
             judgement: result,
         } = *verdict;
         let in_grace = self.cx.detector.is_in_grace_period();
-        // Rule 26: the verdict may have been buffered during a stall, and predate a competing
-        // reservation.
+        // Until the arbiter has replied to a ping sent after this member's stall, its verdict may
+        // have been buffered during that stall, and predate a competing reservation (rule 26).
         let shard = self.cx.topology.shard_of(from, key);
         let is_stale = self.cx.detector.is_unconfirmed(shard);
         let is_direct = self.cx.witness(from, key).is_none();
@@ -331,10 +334,11 @@ impl<H> SetupHandler<'_, H> {
         // Normally only the arbiter that was asked decides. Some objections count from any arbiter,
         // because the one that was asked may lack the competing reservation.
         let is_binding = match result {
-            // Rule 27: after a stall this member may ask the wrong arbiters.
+            // After a stall this member may ask the wrong arbiters (rule 27). A call whose first
+            // record is overdue gives way to any other (S3.9).
             ReservationResult::Taken { .. } if in_grace || own.is_tentative => true,
             // An unreachable owner cannot resend its reservation to an arbiter that has restarted.
-            // A call that is meant to replace it ignores the objection (S3.2).
+            // A call that is meant to replace that owner's call ignores the objection (S3.2).
             ReservationResult::Taken { owner, .. } => {
                 own.reservation.instead.is_none() && self.cx.is_unreachable(owner, key)
             }
@@ -370,8 +374,8 @@ impl<H> SetupHandler<'_, H> {
         self.on_unrequested_verdict(from, key, result, now);
     }
 
-    /// Handles a verdict that was not awaited. It matters only if it names a competing call, to
-    /// which this one then either gives way or is preferred by a dispute.
+    /// Handles a verdict that was not awaited. It matters only if it names a competing call, in
+    /// which case this call either gives way, or disputes the other's reservation.
     fn on_unrequested_verdict(
         &mut self,
         from: MemberId,
@@ -397,9 +401,11 @@ impl<H> SetupHandler<'_, H> {
         // After a partition, a ringing call must not displace one that the other side answered.
         let may_be_stale = self.setup.minority_since.is_some() || own.is_tentative;
         let may_dispute = !may_be_stale || !own.awaits_final_response();
-        // The arbiter has missed that this member gave an earlier copy up (S3.8).
-        let known = self.setup.table.get(own.reservation.transaction);
-        let is_withdrawn = owner == self.cx.me() && known.is_some_and(|known| known.key == key);
+        // The competing call may be this member's own, from an earlier copy of the INVITE that it
+        // has given up. The arbiter has then missed that withdrawal (S3.8).
+        let existing = self.setup.table.get(own.reservation.transaction);
+        let is_withdrawn =
+            owner == self.cx.me() && existing.is_some_and(|existing| existing.key == key);
 
         if !is_withdrawn && self.setup.revoke_grant(key, from) {
             self.cx.effects.push(Effect::Unsure { key });
@@ -418,12 +424,12 @@ impl<H> SetupHandler<'_, H> {
             Some(own) => {
                 is_urgent |=
                     outcome == InviteOutcome::Answered && own.reservation.target == AUTHENTICATED;
-                // No fallback response is needed any more.
+                // The arbiters no longer need a response to send if this member fails.
                 own.reservation.end = Bytes::new();
                 own.arbiters.clone()
             }
             // The call was taken over. The ring gives its arbiters.
-            None => self.cx.holders(key.position),
+            None => self.cx.arbiters_at(key.position),
         };
 
         if outcome == InviteOutcome::Over {

@@ -3,8 +3,8 @@
 //!
 //! Until a call has a record, it exists only on its owner. The node that received the INVITE
 //! therefore keeps a copy until the final response has passed through it. If the member that got
-//! the request becomes silent or is gone, the copy is routed to the call's next owner, or placed
-//! again as a new call.
+//! the request stops responding (is *silent*) or is gone, the copy is routed to the call's next
+//! owner, or a member is chosen again to serve it as a new call.
 //!
 //! The table in `context/mod.rs` defines `is_present` and `is_unreachable`.
 
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::placement::{PlacementConstraint, place};
-use super::transaction_lookup::key_at;
+use super::transaction_lookup::placeholder_key;
 use super::{SetupHandler, TransactionKey};
 use crate::context::{ClusterContext, MemberShard};
 use crate::effect::Effect;
@@ -28,8 +28,9 @@ use callring_base::time::{Duration, Instant};
 /// How long a request is kept: longer than an INVITE may ring (Timer C, RFC 3261 16.6).
 const RETENTION: Duration = Duration::from_mins(4);
 /// How long an unanswered request may be resubmitted. It may have been answered through another
-/// ingress, and its reservation shows that only for 64*T1 from its first arrival anywhere. A caller
-/// that rings for longer gets the fallback response from the arbiters (SIP.md S3.3).
+/// node, and the members remember that only for 64*T1 from its first arrival anywhere. A caller
+/// that rings for longer gets a failure response from the members that arbitrate its INVITE (SIP.md
+/// S3.3).
 const RESUBMIT_WITHIN: Duration = Duration::from_secs(24);
 /// The maximum number of requests resubmitted per tick.
 const RESUBMITS_PER_TICK: usize = 256;
@@ -38,7 +39,7 @@ const RESUBMITS_PER_TICK: usize = 256;
 #[derive(Debug)]
 pub(crate) struct Destination {
     pub(crate) member: MemberId,
-    /// The ring position of the call.
+    /// The hash of the Call-ID, which is the call's position on the ring.
     pub(crate) position: u64,
     /// The label that the serving member must have.
     pub(crate) label: Option<Box<str>>,
@@ -145,23 +146,23 @@ impl KeptRequests {
     }
 
     /// Returns the member that this transaction was submitted to, if it is still present.
-    pub(crate) fn submitted_to<H>(
+    pub(crate) fn submitted_to<HeldOutput>(
         &self,
         transaction: TransactionKey,
         position: u64,
-        cx: &ClusterContext<H>,
+        cx: &ClusterContext<HeldOutput>,
     ) -> Option<MemberId> {
         let kept = self.get(transaction)?;
         let member = kept.to.member;
-        (kept.key.is_none() && cx.is_present(member, key_at(position))).then_some(member)
+        (kept.key.is_none() && cx.is_present(member, placeholder_key(position))).then_some(member)
     }
 
     /// Returns whether a new call was submitted to a member that is not gone, and no other member
     /// accepts it. A 503 is unsafe then: the member may recover and send a second final response.
-    pub(crate) fn may_still_answer<H>(
+    pub(crate) fn may_still_answer<HeldOutput>(
         &self,
         transaction: TransactionKey,
-        cx: &ClusterContext<H>,
+        cx: &ClusterContext<HeldOutput>,
     ) -> bool {
         self.get(transaction).is_some_and(|kept| {
             let is_live = !cx.view().is_gone(kept.to.member);
@@ -191,7 +192,7 @@ impl KeptRequests {
     }
 }
 
-impl<H> SetupHandler<'_, H> {
+impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Submits a request to the member that is to serve it, and keeps it for resubmission.
     pub(crate) fn submit(
         &mut self,
@@ -205,7 +206,7 @@ impl<H> SetupHandler<'_, H> {
             position,
             label,
         } = destination;
-        let placeholder = key_at(position);
+        let placeholder = placeholder_key(position);
         let kept = KeptRequest {
             to: self.cx.topology.shard_of(member, placeholder),
             key: None,

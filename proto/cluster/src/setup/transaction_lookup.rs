@@ -1,8 +1,10 @@
 //! Finds the owner of a CANCEL or ACK that has no local tag and whose INVITE this member has not
 //! seen (SIP.md S3.2).
 //!
-//! The arbiters at the position are queried. Such requests cost an attacker nothing, so queries are
-//! rate-limited and their queues are bounded.
+//! The owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
+//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. This
+//! module queries those arbiters. That hash is the call's *position*. Such requests cost an
+//! attacker nothing, so queries are rate-limited and their queues are bounded.
 //!
 //! The table in `context/mod.rs` defines `may_reply`.
 
@@ -64,7 +66,7 @@ impl TransactionLookups {
     }
 }
 
-impl<H> SetupHandler<'_, H> {
+impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Routes a request to the owner of its INVITE transaction.
     pub(crate) fn route_by_transaction(
         &mut self,
@@ -84,7 +86,7 @@ impl<H> SetupHandler<'_, H> {
             return;
         }
 
-        let key = key_at(position);
+        let key = placeholder_key(position);
         let copies = self.cx.policy.copies;
         let mut waiting = Arbiters::new();
         for member in self.cx.topology.recent_holders(position, copies) {
@@ -125,7 +127,8 @@ impl<H> SetupHandler<'_, H> {
                 position,
                 transaction,
             };
-            self.cx.send(*member, key_at(position), Frame::Seek(query));
+            self.cx
+                .send(*member, placeholder_key(position), Frame::Seek(query));
         }
     }
 
@@ -189,7 +192,7 @@ impl<H> SetupHandler<'_, H> {
                 continue;
             }
 
-            let key = key_at(pending.position);
+            let key = placeholder_key(pending.position);
             pending
                 .waiting
                 .retain(|arbiter| self.cx.may_reply(*arbiter, key));
@@ -224,6 +227,6 @@ impl<H> SetupHandler<'_, H> {
 }
 
 /// Returns a placeholder key for a call at `position` that has no key yet.
-pub(crate) fn key_at(position: u64) -> CallId {
+pub(crate) fn placeholder_key(position: u64) -> CallId {
     CallId { position, nonce: 0 }
 }

@@ -273,7 +273,7 @@ impl World {
     pub(super) fn claim(&mut self, nth: usize, key: callring_base::ids::CallId) {
         let now = self.node_now(nth);
         let cluster = self.cluster(nth);
-        cluster.cx.work.claim(key, None);
+        cluster.cx.work.claim_without_messages(key, None);
         cluster.run_pending(now);
         self.drain(nth);
     }

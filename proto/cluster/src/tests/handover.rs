@@ -176,13 +176,13 @@ fn forgetting_dead_members_releases_timer_outputs() {
     world.cluster(0).hold(KEY, output, true, now);
     world.drain(0);
     world.run_for(MS * 5_000);
-    assert_eq!(world.cluster(0).cx.held, 1);
+    assert_eq!(world.cluster(0).cx.held_outputs, 1);
     for replica in replicas {
         let forgotten = Event::Learn(world.nodes[replica].member, MemberState::Left);
         world.event(0, Duration::ZERO, forgotten);
     }
     world.run_for(MS * 1_000);
-    assert_eq!(world.cluster(0).cx.held, 0);
+    assert_eq!(world.cluster(0).cx.held_outputs, 0);
 }
 
 /// Half of the cluster is lost, including the owner. No member adopts the call until a replacement

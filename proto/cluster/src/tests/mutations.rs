@@ -98,7 +98,7 @@ fn ack_of_another_ballot_is_ignored(world: &mut World, replicas: &[usize]) -> bo
     let (member, earlier) = (world.nodes[replicas[0]].member, ballot_of(world, 0, 0));
     let (now, cluster) = (world.node_now(0), world.cluster(0));
     let owned = cluster.records.owned_mut(KEY).expect("the owner");
-    !owned.ack(&cluster.cx, member, earlier, 2, now)
+    !owned.note_ack(&cluster.cx, member, earlier, 2, now)
 }
 
 /// The acks arrive after more than half of `silence`, and no later ping reaches the replicas.

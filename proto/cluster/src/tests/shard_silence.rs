@@ -61,7 +61,7 @@ fn member_is_unreachable_if_the_calls_shard_is_silent() {
     let now = now + Duration::from_millis(300);
     cluster
         .cx
-        .probe(member, key.expect("a key of the second shard"), now);
+        .ping_and_watch(member, key.expect("a key of the second shard"), now);
     for step in 1..50 {
         let now = now + Duration::from_millis(10) * step;
         cluster

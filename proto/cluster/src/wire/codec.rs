@@ -34,7 +34,7 @@ pub struct Address {
     pub to_shard: u16,
 }
 
-/// The frame header, which is all that the fabric needs to carry a frame.
+/// The frame header, which is all that the transport between nodes needs to carry a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// Protocol version of the body.
@@ -256,8 +256,8 @@ impl Header {
     /// streams.
     #[must_use]
     pub fn is_lane(&self) -> bool {
-        // Kinds up to 15 belong to replication and liveness. Kinds 48 to 50 are reservations,
-        // verdicts and outcomes, which share packets with the records of their calls.
+        // Kinds up to 15 belong to replication and liveness. Kinds 48 to 50 decide and report which
+        // member answers an INVITE, and share packets with the records of their calls.
         matches!(self.kind, 0..=15 | 48..=50)
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! The layout of [`Record`] is frozen, so the fields are in an envelope at the start of its state:
 //! [`PREFIX`], the encoded [`Extensions`], and then the bare state. A record without fields has no
-//! envelope, and neither has a named record, whose state may begin with any bytes.
+//! envelope, and neither has a named record (`is_name`, NAMES.md), whose state may begin with any
+//! bytes.
 
 use bytes::Bytes;
 

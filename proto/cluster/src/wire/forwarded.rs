@@ -1,8 +1,9 @@
-//! A frame that travels through a witness, because the direct link has failed (PROTOCOL.md rule
-//! 35).
+//! A frame that travels through a third member, the *witness*, because the direct link has failed
+//! (PROTOCOL.md rule 35).
 //!
-//! It is a signal in a `Relay` with a reserved key. A member that does not implement the rule knows
-//! no such call, and replies with a `NotOwner` that has no effect.
+//! It is encoded as a message for a call: a `RelayPayload::Signal` in a `Relay` with a reserved
+//! key. A member that does not implement forwarding knows no such call, and replies with a
+//! `NotOwner` that has no effect.
 
 use bytes::Bytes;
 
@@ -14,7 +15,8 @@ use callring_base::ids::{CallId, MemberId};
 pub(crate) struct Forwarded {
     pub(crate) from: MemberId,
     pub(crate) to: MemberId,
-    /// The destination is silent to the sender, and must therefore reply through a witness too.
+    /// The sender gets no reply from the destination on the direct link, so the destination must
+    /// reply through a witness too.
     pub(crate) is_silent: bool,
     /// The encoded frame, whose header names the two shards.
     pub(crate) bytes: Bytes,

@@ -3,6 +3,15 @@
 //! *Ordered* frames travel on the replication stream, and keep their order within a session. All
 //! others may be reordered, duplicated or lost with a connection.
 //!
+//! A *session* lasts from the establishment of a link to its loss. An *echo* is a timestamp that a
+//! reply returns. A member is *silent* if its reply to this member is overdue.
+//!
+//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
+//! owner, and the owner's ID. A member *claims* a higher ballot to become the owner, and the others
+//! grant it with a *promise*. The *successor* is the replica that should claim next. The owner of a
+//! new call *reserves* its INVITE transaction with the *arbiters*, the members that follow the hash
+//! of the Call-ID on the ring, so that only one member answers the INVITE.
+//!
 //! The names of variants and fields are part of the released API. Where a variant's name is not the
 //! usual term, the type of its payload has that term, as in `Births(ReservationBatch)`.
 
@@ -35,7 +44,7 @@ pub enum Frame {
     Digest(AntiEntropySummary),
     /// Ordered: the sender's replicas in a segment whose summary did not match.
     Gaps(Gaps),
-    /// Ordered: the sender is isolated. This is no sign of life, but requests a ping.
+    /// Ordered: the sender receives from no member. This is no sign of life, but requests a ping.
     Deaf(Isolated),
     /// Ordered: the sender's earlier acks may have become invalid.
     Missed(Missed),
@@ -61,7 +70,8 @@ pub enum Frame {
     Refuse(ClaimRejection),
     /// Requests a handover. This is unrelated to SIP INVITE.
     Invite(HandoverRequest),
-    /// Asks the owner to merge the sender's state of a named record.
+    /// Asks the owner to merge the sender's state of a named record, such as a user's
+    /// registrations.
     Offer(MergeRequest),
     /// Acknowledges that merge.
     Taken(MergeAck),
@@ -178,16 +188,17 @@ pub struct Missed {
     pub session: u64,
 }
 
-/// Reports that a member appears to have failed: its port is closed, it is silent to a majority, or
-/// its clients have left it. Successors that also find it silent need not wait for membership (rule
-/// 34, FLOWS.md F4.6).
+/// Reports that a member appears to have failed: its host refuses connections, it is silent to a
+/// majority, or its clients have left it. Successors that also find it silent need not wait for
+/// membership (rule 34, FLOWS.md F4.6).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Abandoned {
     /// That member.
     pub member: MemberId,
 }
 
-/// Releases replicas at or below a ballot and version. Newer ones stay (rule 18).
+/// Allows the receiver to drop a replica at or below a ballot and version, the *release mark*.
+/// Newer ones stay (rule 18).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
     /// The call.
@@ -252,7 +263,8 @@ pub enum LocateResult {
     },
 }
 
-/// Asks the successor to take over, because the owner is silent to an ingress (rule 9).
+/// Asks the successor to take over, because the owner is silent to the member that has a message
+/// for the call (rule 9).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeOver {
     /// The call.

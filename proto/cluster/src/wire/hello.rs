@@ -1,8 +1,11 @@
 //! The handshake between two nodes, on the first stream of a connection.
 //!
 //! It negotiates the protocol version, so its own layout cannot depend on that. It has a fixed head
-//! with its own format number, and a postcard body that is frozen per format. The fabric, not this
-//! module, checks the name against the certificate.
+//! with its own format number, and a postcard body that is frozen per format. The transport, not
+//! this module, checks the name against the certificate.
+//!
+//! An *incarnation* identifies one run of a node, and a *session* is the number of one link between
+//! two nodes.
 
 use std::net::SocketAddr;
 
@@ -50,7 +53,7 @@ pub struct Hello {
     pub name: String,
     /// Its incarnation.
     pub incarnation: Incarnation,
-    /// Its fabric address.
+    /// The address at which other nodes connect to it.
     pub address: SocketAddr,
     /// How many shards it runs.
     pub shards: u16,

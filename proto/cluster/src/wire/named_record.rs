@@ -1,5 +1,5 @@
-//! The frames specific to named records (NAMES.md), since protocol version 3. States are opaque
-//! here.
+//! The frames that merge the states of a *named record*, such as a user's registrations (NAMES.md).
+//! They need protocol version 3. States are opaque here.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -22,13 +22,13 @@ pub struct MergeRequest {
 pub struct MergeAck {
     /// The named record.
     pub key: CallId,
-    /// The owner's ballot.
+    /// The owner's epoch and ID.
     pub ballot: Ballot,
     /// The owner's version.
     pub version: Version,
     /// Whether the receiver remains a replica. If not, it may drop its state.
     pub stays: bool,
-    /// The fingerprint of the merged state. A replica that has changed since must send another
-    /// request.
+    /// The fingerprint of the state in the request. A replica that has changed since must send
+    /// another request.
     pub print: u64,
 }

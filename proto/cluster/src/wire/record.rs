@@ -40,13 +40,14 @@ pub struct Record {
     pub ballot: Ballot,
     /// Increases with each change.
     pub version: Version,
-    /// The replica set (rule 3). It decides who must acknowledge, and who is asked in a claim.
+    /// The replica set (rule 3). It decides who must acknowledge, and who is asked in a takeover.
     pub members: Members,
     /// The previous replica set, during a reconfiguration (rule 17).
     pub old: Members,
     /// The CSeq [`Lease`].
     pub lease: Lease,
-    /// Whether this is a tombstone, which is a version like any other (rule 20).
+    /// Whether the call has ended. The record is then a *tombstone*, which is replicated like any
+    /// other version (rule 20).
     pub end: Ending,
     /// Whether it was written with fewer live replicas than the policy requires (rule 25).
     pub degraded: bool,
@@ -79,7 +80,7 @@ impl Record {
         (self.ballot, self.version)
     }
 
-    /// Returns whether this is the placeholder from which a new record is claimed (NAMES.md N2).
+    /// Returns whether this is a placeholder for a record that does not exist yet (NAMES.md N2).
     #[must_use]
     pub fn is_nothing(&self) -> bool {
         self.is_placeholder()

@@ -1,4 +1,7 @@
 //! Frames that relay SIP messages and signals to a call's owner, and SIP messages from it.
+//!
+//! A *signal* is an input other than SIP, for example from an operator. The prefix of its body
+//! gives its kind.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -46,7 +49,8 @@ impl RelayPayload {
     pub const ORDER: &'static [u8] = b"\0order";
     /// The prefix of a signal that reports the state of a superseded owner (rule 29).
     pub const OUTBID: &'static [u8] = b"\0outbid";
-    /// The prefix of a signal for a shared record (NAMES.md N23).
+    /// The prefix of a signal for a shared record, which applications read and change (NAMES.md
+    /// N23).
     pub const SHARED: &'static [u8] = b"\0shared";
     /// The prefix of a signal that changes a shared record, and creates it if necessary.
     pub const SHARED_CHANGE: &'static [u8] = b"\0shared!";
@@ -69,12 +73,12 @@ impl RelayPayload {
     }
 }
 
-/// Reports that the receiver of a [`Relay`] does not own the call.
+/// The reply to a [`Relay`] from a member that does not own the call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotOwner {
     /// The call.
     pub key: CallId,
-    /// The highest ballot that it knows, whose owner should be tried next.
+    /// The latest epoch and owner that the sender knows. That owner should be tried next.
     pub ballot: Option<Ballot>,
 }
 

@@ -1,6 +1,11 @@
 //! Frames for call setup, before any local tag is known (SIP.md S3): reservations, transaction
 //! queries, placement and silence queries. They need protocol version 2 or later. Hashes and
 //! payloads are opaque here.
+//!
+//! The owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
+//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. An
+//! arbiter's decision is its *verdict*, and an *objection* is a rejection that it sends unasked. A
+//! member is *silent* if its reply to this member is overdue.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -32,7 +37,8 @@ pub struct Reservation {
     /// The call whose reservation of this transaction is to be replaced. It is the call itself in
     /// a refresh (S3.3).
     pub instead: Option<CallId>,
-    /// The fallback response, sent if the owner dies before the call has a record (S3.3).
+    /// The *fallback response*: a failure response that an arbiter sends if the owner dies before
+    /// the call has a record (S3.3).
     pub end: Bytes,
 }
 
