@@ -3,6 +3,9 @@
 //! The same function adds the shards of a node, and then the nodes of a cluster. Counters and
 //! gauges are added, lists of names are united, and histograms are added bucket by bucket. The
 //! fields that are merged in another way have a comment or a function of their own.
+//!
+//! In each function, `sum` is the running total, and `part` is the value of one shard or member
+//! that is added to it. The fields are documented on [`Summary`].
 
 use std::collections::HashMap;
 
@@ -126,9 +129,10 @@ fn add(sum: &mut Summary, part: &Summary) {
         gate_released_total out_of_memory shared_records shared_uncovered subscriptions ownerless
     }
 
-    // The time since a record last changed its owner is that of the most recent change.
+    // `yielded_ms` is the time since a call or other record last moved to another owner, so the
+    // smallest value is that of the most recent move.
     sum.yielded_ms = sum.yielded_ms.into_iter().chain(*yielded_ms).min();
-    // Whether any part has a successor that could take over its records.
+    // `has_heirs` is true if another member could take over the owned records.
     sum.has_heirs |= has_heirs;
 
     add_with! { add_labelled, sum; sip_in sip_out sip_rejected auth registers duty_runs }
@@ -153,14 +157,15 @@ fn add_to_set<T: Clone + Ord>(sum: &mut Vec<T>, part: &[T]) {
 /// Keeps the largest round-trip time for each member, since all shards measure the same link.
 fn add_round_trips(sum: &mut Vec<(MemberId, u64)>, part: &[(MemberId, u64)]) {
     for (member, rtt) in part {
-        match sum.iter_mut().find(|(known, _)| known == member) {
-            Some((_, known)) => *known = (*known).max(*rtt),
+        match sum.iter_mut().find(|(listed, _)| listed == member) {
+            Some((_, largest)) => *largest = (*largest).max(*rtt),
             None => sum.push((*member, *rtt)),
         }
     }
 }
 
-/// Adds the peers that `sum` already has by name, and appends the others in their order.
+/// Adds each peer of `part` to the peer with the same name in `sum`. The peers that `sum` lacks are
+/// appended in their order.
 fn add_peers(sum: &mut Vec<PeerSummary>, part: &[PeerSummary]) {
     let mut part_by_name = HashMap::<_, _>::from_iter(part.iter().map(|peer| (&*peer.name, peer)));
     for total in &mut *sum {
@@ -193,7 +198,7 @@ fn add_peer(sum: &mut PeerSummary, part: &PeerSummary) {
 /// Adds counters by label. `sum` stays sorted by label.
 fn add_labelled(sum: &mut Vec<(String, u64)>, part: &[(String, u64)]) {
     for (label, count) in part {
-        match sum.binary_search_by(|(known, _)| known.cmp(label)) {
+        match sum.binary_search_by(|(listed, _)| listed.cmp(label)) {
             Ok(index) => sum[index].1 += count,
             Err(index) => sum.insert(index, (label.clone(), *count)),
         }

@@ -4,6 +4,10 @@
 //! Most responses cover the whole cluster. The *responding member* is the one that received the
 //! request. It queries the others, and lists those whose data is missing as `unreachable`. A call's
 //! *record* is its replicated state. One member owns it, and others hold replicas.
+//!
+//! A *peer* is a trunk or another SIP endpoint that a `[[peer]]` table names, and never a node. A
+//! *shard* is a worker thread of a node. An *edge* node receives SIP for the members, and owns no
+//! calls.
 
 use std::collections::BTreeMap;
 
@@ -72,11 +76,11 @@ pub struct Status {
     pub uncovered: u64,
     /// SIP messages sent while no other live member had a replica.
     pub degraded: u64,
-    /// Calls taken over from silent owners.
+    /// Calls taken over from owners that had stopped responding.
     pub takeovers: u64,
     /// Attempts to take ownership.
     pub claimed: u64,
-    /// Calls taken over because their owner had failed, without a message.
+    /// Calls taken over after their owner was declared down, without waiting for a SIP request.
     pub adopted: u64,
     /// Calls offered to a successor for handover.
     pub invited: u64,
@@ -86,11 +90,12 @@ pub struct Status {
     pub repaired: u64,
     /// Messages forwarded to the owner of their call.
     pub relayed: u64,
-    /// The number of times that a member found a newer owner and stepped down.
+    /// The number of times that a member gave up a call because the call had a newer owner.
     pub fenced: u64,
-    /// Microseconds that outputs waited for replicas.
+    /// Microseconds that outgoing messages and tasks waited for replication.
     pub gate_hold_us: Histogram,
-    /// Microseconds from the first message for an orphaned call to its first output.
+    /// Microseconds from the first message for a failed owner's call to the first message sent for
+    /// that call.
     pub takeover_us: Histogram,
     /// Records per batch sent to a replica.
     pub batch_records: Histogram,
@@ -160,9 +165,9 @@ pub struct Member {
     /// to the member. 0 means standby.
     #[serde(default)]
     pub intake: Option<u8>,
-    /// The member's weight on the ring, which sets its share of replicas.
+    /// The member's weight on the consistent hash ring, which sets its share of replicas.
     pub weight: u16,
-    /// The incarnation number.
+    /// The number of the node's current run. A restarted node has a new one.
     pub incarnation: u32,
     /// The address of its cluster listener; null for a standalone node.
     pub cluster_addr: Option<String>,
@@ -278,7 +283,7 @@ pub struct PeerServer {
     pub calls: u32,
     /// Whether the operator has drained it, so that it gets no new calls.
     pub draining: bool,
-    /// Whether its calls are also redialled elsewhere.
+    /// Whether the drain also redials the calls of this address at other addresses.
     pub moving: bool,
 }
 
@@ -370,7 +375,7 @@ pub struct CallResponse {
     /// Durable tasks that have not completed, oldest first.
     #[serde(default)]
     pub tasks: Vec<Task>,
-    /// Outputs that wait for replicas.
+    /// The number of outgoing messages and tasks that wait for replication.
     pub held: usize,
     /// The size of the record in bytes.
     pub record_bytes: usize,
@@ -431,7 +436,7 @@ pub struct Share {
     pub zone: String,
     /// Its weight.
     pub weight: u16,
-    /// The fraction of positions for which the member is first, from 0 to 1.
+    /// The fraction of the ring for which the member is the first choice, from 0 to 1.
     pub share: f64,
 }
 
@@ -494,8 +499,8 @@ pub struct Flow {
     pub local: String,
     /// The DNS names that the remote end authenticated with a certificate.
     pub names: Vec<String>,
-    /// Whether the connection has carried a call or is outbound. Other connections are evicted
-    /// first.
+    /// Whether the connection is outbound, or a call or a REGISTER was accepted on it. Other
+    /// connections are evicted first.
     pub known: bool,
     /// Whether the connection is outbound.
     pub ours: bool,
@@ -660,7 +665,8 @@ pub struct Source {
     pub rate: u64,
     /// The part of `rate` that was rejected or dropped through the source's fault.
     pub refused_rate: u64,
-    /// Messages since tracking began. Light sources are evicted when there are many.
+    /// Messages since tracking began. When there are many sources, those with little traffic are no
+    /// longer tracked.
     pub messages: u64,
     /// The part of `messages` that was rejected or dropped through the source's fault.
     pub refused: u64,

@@ -3,7 +3,7 @@
 //! Browsers are not trusted, even on loopback. The `Host` must be one of the node's names (DNS
 //! rebinding), and cross-origin requests are rejected. A mutating request needs a JSON content type
 //! or an `X-Callring` header, neither of which a foreign page can send without a CORS preflight. If
-//! tokens are configured, everything except the probes and the web UI's files requires one,
+//! tokens are configured, everything except the health probes and the web UI's files requires one,
 //! unless it comes from a trusted local user.
 
 use std::net::SocketAddr;
@@ -99,6 +99,7 @@ fn authorize<'a>(access: &'a Access, request: &Request) -> Result<&'a str, HttpE
     let is_json = |content_type: String| {
         content_type.split(';').next().map(str::trim) == Some("application/json")
     };
+    // A page of another site can send neither of these without a CORS preflight.
     let needs_preflight = headers.contains_key("x-callring")
         || single_header(headers, &CONTENT_TYPE).is_some_and(is_json);
     if !is_read_only(request.method()) && !needs_preflight {
@@ -115,7 +116,7 @@ pub(super) fn authenticate<'a>(
     access: &'a Access,
     request: &Request,
 ) -> Result<&'a str, HttpError> {
-    // Probes carry no credentials, and reveal only one bit.
+    // Health probes carry no credentials, and reveal only whether the node is healthy or ready.
     let is_probe =
         matches!(request.uri().path(), "/healthz" | "/readyz") && is_read_only(request.method());
     let local = request.extensions().get::<LocalClient>();
@@ -138,7 +139,8 @@ pub(super) fn authenticate<'a>(
     Ok(&token.name)
 }
 
-/// Returns the 401 for a client without a valid token, with the reason why a local one needs it.
+/// Returns the 401 for a client without a valid token. For a local client, the text also explains
+/// why its user is not trusted.
 fn token_required(local: Option<&LocalClient>) -> HttpError {
     let reason = match local {
         None | Some(LocalClient::Trusted) => return no_token(),

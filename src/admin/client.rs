@@ -217,14 +217,14 @@ impl Client {
     }
 
     async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, ClientError> {
-        match timeout(TIMEOUT, self.exchange(method, path, body)).await {
+        match timeout(TIMEOUT, self.send_and_check_status(method, path, body)).await {
             Ok(result) => result,
             Err(_) => Err(self.no_response(format!("timed out after {} s", TIMEOUT.as_secs()))),
         }
     }
 
     /// Sends a request, and turns any status other than 2xx into an error.
-    async fn exchange(
+    async fn send_and_check_status(
         &self,
         method: Method,
         path: &str,

@@ -1,4 +1,4 @@
-//! Converts the shards' and the view's summaries of calls, peers and members to `api` types.
+//! Converts the internal summaries of calls, peers and members to the JSON types in `api`.
 //!
 //! A *duty* is a job that one member runs for the whole cluster, such as registering with a trunk.
 
@@ -9,6 +9,7 @@ use callring_proto::io::{CallSummary, DutyKind, DutyState, DutySummary, PeerSumm
 
 use super::api::{Call, DetailedPeer, Peer, PeerState, State, StreamRow};
 
+/// Converts a peer's summary, and derives the peer's state from the addresses that are up.
 pub(super) fn peer_row(peer: PeerSummary) -> Peer {
     let (up, down): (Vec<_>, Vec<_>) = peer.addresses.into_iter().partition(|(_, up)| *up);
 
@@ -49,7 +50,8 @@ pub(super) fn with_registrations(peers: Vec<Peer>, duties: &[DutySummary]) -> Ve
             _ => "registering",
         };
 
-        // Two members run the duty while it moves, and a valid registration on either one counts.
+        // While the duty moves to another member, both members report it. The peer counts as
+        // registered if either of them has a valid registration.
         let reported = states.entry(&duty.name).or_insert(state);
         if is_registered(duty) {
             *reported = state;
@@ -63,6 +65,7 @@ pub(super) fn with_registrations(peers: Vec<Peer>, duties: &[DutySummary]) -> Ve
     peers.into_iter().map(with_registration).collect()
 }
 
+/// Converts a call's summary. `view`, the membership list, provides the names of the members.
 pub(super) fn call_row(view: &View, call: &CallSummary, streams: Option<Vec<StreamRow>>) -> Call {
     Call {
         key: call.key.to_string(),

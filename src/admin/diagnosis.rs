@@ -3,6 +3,11 @@
 //! The admin handler gathers the members' replies into [`Observations`]. Each check reads them and
 //! adds a [`Finding`] for every problem, with a verdict and advice for the operator. The worst
 //! verdict is that of the cluster. The checks do no I/O.
+//!
+//! A *shard* is a worker thread of a node. A *store* is the disk or Redis storage from which a
+//! member restores its calls. The *issuer* is the node that has the CA's private key and
+//! distributes new keys. A member's `role` is `member` if it can own calls, and `edge` if it only
+//! forwards SIP.
 
 mod nodes;
 mod report;
@@ -42,10 +47,11 @@ pub(super) struct Observations<'a> {
     pub(crate) silent: &'a [String],
     /// Links with heavy packet loss, each with the name of its sending member.
     pub(crate) lossy_links: &'a [(String, LinkLoss)],
-    /// Members whose settings equal this node's, although their build gives another hash.
+    /// Members whose settings equal this node's. Their configuration hash differs only because
+    /// their release computes it differently.
     pub(crate) equal_settings: &'a [String],
     /// Members whose users file differs from this node's.
-    pub(crate) other_users: &'a [String],
+    pub(crate) different_users: &'a [String],
     /// Members whose store fails, and why.
     pub(crate) store_problems: &'a [(String, String)],
     /// Stored records that are neither restored nor dropped yet, over all members.
@@ -74,14 +80,14 @@ pub(super) struct Observations<'a> {
     pub(crate) under_replicated: u64,
     /// Answered calls that only one live member has, over all members.
     pub(crate) uncovered: u64,
-    /// Whether this member can reach too few members to act for the cluster.
+    /// Whether this member can reach only half of the cluster or less.
     pub(crate) in_minority: bool,
-    /// Whether it has stopped serving SIP for that reason.
+    /// Whether this member has stopped serving SIP, because it cannot reach a majority.
     pub(crate) is_cut_off: bool,
     /// Whether this member has no memory left for new calls.
     pub(crate) out_of_memory: bool,
     /// Messages sent without a replica, over all members.
-    pub(crate) degraded: u64,
+    pub(crate) sent_unreplicated: u64,
     /// The status of the media engines, as seen from this member.
     pub(crate) engines: &'a [EngineReport],
     /// The status of the remote applications, as seen from this member.
@@ -316,6 +322,8 @@ fn check_minority(observed: &Observations<'_>, report: &mut Report) {
     }
 }
 
+/// Reports the members that did not reply to the admin query (`unreachable`), and those whose
+/// replies to this node's shards are overdue (`silent`).
 fn check_responsiveness(observed: &Observations<'_>, report: &mut Report) {
     if !observed.unreachable.is_empty() {
         let names = observed.unreachable.join(", ");
@@ -373,11 +381,12 @@ fn check_packet_loss(observed: &Observations<'_>, report: &mut Report) {
 }
 
 fn check_stores(observed: &Observations<'_>, report: &mut Report) {
-    let is_holder = |member: &&Member| is_live(member) && member.role == "member";
-    let holders = observed.members.iter().filter(is_holder).count();
+    let can_hold_calls = |member: &&Member| is_live(member) && member.role == "member";
+    let member_count = observed.members.iter().filter(can_hold_calls).count();
 
-    // With that many failing stores, all copies of a call may be on members whose store fails.
-    let may_affect_all_copies = observed.store_problems.len() >= observed.copies.min(holders);
+    // If as many stores fail as a call has copies, all copies of some call may be on members whose
+    // store fails.
+    let may_affect_all_copies = observed.store_problems.len() >= observed.copies.min(member_count);
     let (verdict, effect) = match may_affect_all_copies {
         true => (Verdict::Critical, "a power cut would lose calls"),
         false => (
@@ -414,12 +423,13 @@ fn check_keys(observed: &Observations<'_>, report: &mut Report) {
     }
 }
 
-/// Reports revoked nodes that are not alive. A live one has a new certificate; one that is down may
-/// have one too, but is reported anyway.
+/// Reports the nodes whose certificate is revoked, unless they are alive. A node that is alive has
+/// rejoined with a new certificate. A node that is down may have a new certificate too, but is
+/// reported anyway.
 fn check_revoked(observed: &Observations<'_>, report: &mut Report) {
     for name in observed.revoked {
-        let is_back = |member: &Member| member.name == *name && member.state == State::Alive;
-        if !observed.members.iter().any(is_back) {
+        let has_rejoined = |member: &Member| member.name == *name && member.state == State::Alive;
+        if !observed.members.iter().any(has_rejoined) {
             let text = "certificate revoked; to rejoin, it needs a new one from `callring pki \
                         issue`";
             report.ok("certificate_revoked", name, format!("{name}: {text}"));
@@ -427,9 +437,10 @@ fn check_revoked(observed: &Observations<'_>, report: &mut Report) {
     }
 }
 
+/// Reports each draining member, and that no new call is accepted if all members are draining.
 fn check_draining(observed: &Observations<'_>, report: &mut Report) {
-    let is_owner = |member: &&Member| is_live(member) && member.role == "member";
-    let mut owners = observed.members.iter().filter(is_owner).peekable();
+    let can_own_calls = |member: &&Member| is_live(member) && member.role == "member";
+    let mut owners = observed.members.iter().filter(can_own_calls).peekable();
     if owners.peek().is_some() && owners.all(|member| member.draining) {
         let text = "every member is draining, so no new call is accepted; run `callring undrain` \
                     on one of them";
@@ -489,7 +500,8 @@ fn check_admission_weights(observed: &Observations<'_>, report: &mut Report) {
     }
 }
 
-/// Reports too few members for `copies`, and the calls and messages that lack replicas.
+/// Reports that there are fewer members than the replication factor (`copies`), and reports the
+/// calls and messages that lack replicas.
 fn check_replication(observed: &Observations<'_>, report: &mut Report) {
     // Draining members count too: they hold replicas if the others are too few.
     let may_hold =
@@ -540,8 +552,8 @@ fn check_replication(observed: &Observations<'_>, report: &mut Report) {
         );
     }
 
-    if observed.degraded > 0 {
-        let messages = pluralize(observed.degraded, "message", "messages");
+    if observed.sent_unreplicated > 0 {
+        let messages = pluralize(observed.sent_unreplicated, "message", "messages");
         report.ok(
             "sent_unreplicated",
             "",
@@ -582,8 +594,8 @@ fn check_consistency(observed: &Observations<'_>, report: &mut Report) {
         );
     }
 
-    if !observed.other_users.is_empty() {
-        let others = observed.other_users.join(", ");
+    if !observed.different_users.is_empty() {
+        let others = observed.different_users.join(", ");
         let me = observed.me;
         report.degraded(
             "users_differ",
@@ -733,9 +745,9 @@ mod tests {
         check(advise(&all, |seen| seen.copies = 4), Degraded, text);
         let found = advise(&all, |seen| seen.under_replicated = 1);
         check(found, Degraded, "1 call has fewer replicas");
-        let found = advise(&all, |seen| seen.degraded = 2);
+        let found = advise(&all, |seen| seen.sent_unreplicated = 2);
         check(found, Verdict::Ok, "2 messages sent without a replica");
-        // A minority adopts no calls, so the operator needs instructions.
+        // A minority takes over no calls by itself, so the operator needs instructions.
         let found = advise(&all, |seen| seen.in_minority = true);
         check(found, Critical, "a can reach only half of the cluster");
     }
@@ -783,7 +795,9 @@ mod tests {
     #[test]
     fn worst_finding_decides_and_comes_first() {
         let members = [member("a", Alive), member("b", Down)];
-        let (verdict, advice) = advise(&members, |seen| (seen.copies, seen.degraded) = (3, 1));
+        let (verdict, advice) = advise(&members, |seen| {
+            (seen.copies, seen.sent_unreplicated) = (3, 1)
+        });
         assert_eq!(verdict, Critical);
         let prefix: Vec<&str> = advice.iter().map(|text| &text[..6]).collect();
         assert_eq!(prefix, ["no oth", "b: dow", "1 mess"]);

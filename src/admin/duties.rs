@@ -1,5 +1,5 @@
-//! `GET /v1/duties`: lists the cluster singletons (periodic tasks, trunk registrations and OPTIONS
-//! pings).
+//! `GET /v1/duties`: lists the *duties*, which are the jobs that one member runs for the whole
+//! cluster: periodic tasks, trunk registrations and OPTIONS pings.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,5 +1,5 @@
-//! Sends an admin query to this node's shards and to all live members concurrently, and serves the
-//! queries of other members.
+//! Sends an admin query to this node's shards (worker threads) and to all live members
+//! concurrently, and serves the queries of other members.
 //!
 //! [`FanOut::query_all`] sends a [`MemberQuery`] over the cluster links. Each member, including
 //! this one, executes it in [`FanOut::query_local`] and returns a [`MemberReply`]. Another member
@@ -7,6 +7,10 @@
 //!
 //! Queries and replies between members are JSON, so that mixed versions interoperate: an unknown
 //! query gets an error reply and does not break the link.
+//!
+//! A *record* is the replicated state of a call, a registration or the like, which one member owns.
+//! A call's *ring position* is the part of its key that is a hash of its first Call-ID. The
+//! *issuer* is the node that has the CA's private key and distributes new keys.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -72,7 +76,8 @@ pub(super) enum MemberQuery {
     Users(UserFilter),
     /// The sources of SIP traffic, up to this many.
     Sources(usize),
-    /// Exchanges the reports on the media servers, which spreads their drain flags.
+    /// Carries the sender's reports on the media servers, and requests the receiver's. The reports
+    /// state which servers are drained, so the exchange spreads that setting.
     Media(Vec<EngineReport>),
     /// The ring positions of the traced calls that match.
     #[serde(rename = "find")]
@@ -82,7 +87,7 @@ pub(super) enum MemberQuery {
     TraceEntries(EntryQuery),
     /// The latest failed calls and rejected requests, up to this many of each.
     Failures(usize),
-    /// Traces the selected calls for the duration of one lease.
+    /// Traces the selected calls for a limited time, which a repeated query extends.
     #[serde(rename = "follow")]
     FollowTrace(TraceFilter, TraceRules),
     /// Stores copies of the sender's trace entries.
@@ -93,7 +98,7 @@ pub(super) enum MemberQuery {
     InstallKeys(Box<CredentialBundle>),
     /// The next batch of captured events.
     Capture(Poll),
-    /// Removes the dead member with this name from the majority.
+    /// Stops counting the dead member with this name when the majority is determined.
     Forget(String),
     /// The member's file `cluster.key`, which the issuer requests.
     ClusterKey,
@@ -181,7 +186,7 @@ pub(super) use content_of;
 
 /// Sends admin queries to all members, and serves the queries that they send.
 ///
-/// The features in a `OnceLock` start after the handler has been cloned, and all clones see them.
+/// The fields in a `OnceLock` are set after the handler has been cloned, and all clones share them.
 #[derive(Clone)]
 pub(super) struct FanOut {
     pub(super) node_api: Arc<dyn NodeApi>,
@@ -198,13 +203,13 @@ pub(super) struct FanOut {
     pub(super) settings: Arc<Mutex<Vec<Setting>>>,
     /// The reload callback, and the results of the last reloads.
     pub(super) reloads: SharedReloadState,
-    /// The addresses of the SIP listeners that have the cluster's scope.
+    /// The addresses of the SIP listeners with `scope = "cluster"`, which outlive this node.
     virtual_ips: Arc<[IpAddr]>,
 }
 
-/// Returns the addresses of the SIP listeners that have the cluster's scope.
+/// Returns the IP addresses of the SIP listeners with `scope = "cluster"`, except for wildcards.
 fn virtual_ips(settings: &[Setting]) -> impl Iterator<Item = IpAddr> {
-    // Each chunk has the keys of one table. Only that of a listener has `scope`.
+    // Each chunk has the keys of one table. Only the table of a listener has the key `scope`.
     let listeners =
         settings.chunk_by(|setting, next| setting.table == next.table && setting.item == next.item);
     listeners.filter_map(|listener| {
@@ -252,7 +257,7 @@ impl FanOut {
     }
 
     /// Serves a serialised query from another member.
-    pub(super) async fn reply(&self, query: &[u8]) -> Bytes {
+    pub(super) async fn serve_query(&self, query: &[u8]) -> Bytes {
         let reply = match serde_json::from_slice(query) {
             Ok(query) => self.query_local(query).await,
             Err(error) => {
@@ -347,12 +352,12 @@ impl FanOut {
             MemberQuery::Calls(filter) => {
                 let request = ControlRequest::Calls(Box::new(filter));
                 let pick = content_of!(ControlResponse::Calls);
-                self.list(request, pick, MemberReply::Calls).await
+                self.shard_lists(request, pick, MemberReply::Calls).await
             }
             MemberQuery::Users(filter) => {
                 let request = ControlRequest::Users(Box::new(filter));
                 let pick = content_of!(ControlResponse::Users);
-                self.list(request, pick, MemberReply::Users).await
+                self.shard_lists(request, pick, MemberReply::Users).await
             }
             MemberQuery::Call(key) => self.local_call(key).await,
             MemberQuery::LastOwnerChange => self.last_owner_change().await,
@@ -409,8 +414,9 @@ impl FanOut {
         }
     }
 
-    /// Joins the lists of this node's shards. The reply is an error unless all have responded.
-    async fn list<T>(
+    /// Concatenates the lists of this node's shards. The reply is an error unless all have
+    /// responded.
+    async fn shard_lists<T>(
         &self,
         request: ControlRequest,
         pick: fn(ControlResponse) -> Option<Vec<T>>,
@@ -503,6 +509,7 @@ impl FanOut {
         }
     }
 
+    /// Registers with `peer` now, if this member is the one that registers with it.
     async fn register(&self, peer: &str) -> MemberReply {
         MemberReply::Registering(match self.node_api.node() {
             Some(node) => node.register_now(peer).await,
@@ -510,6 +517,7 @@ impl FanOut {
         })
     }
 
+    /// Stops counting the member `name` towards the majority. Fails if it is not down.
     async fn forget(&self, name: &str) -> MemberReply {
         match self.node_api.node() {
             Some(node) if node.forget_member(name).await => MemberReply::Done,
@@ -525,7 +533,8 @@ impl FanOut {
         let replies = self.query_all(MemberQuery::Summary).await;
         let mut summaries = replies.select(content_of!(MemberReply::Summary));
 
-        // A record that has moved during the query may be counted twice, or not at all.
+        // A record that has moved to another owner during the query may be counted twice, or not at
+        // all. `yielded_ms` is the time since the last such move.
         for node in summaries.by_node.values_mut() {
             let is_recent = |ago_ms| u128::from(ago_ms) <= began.elapsed().as_millis();
             node.has_moved_record = node.summary.yielded_ms.is_some_and(is_recent);
@@ -535,8 +544,9 @@ impl FanOut {
         Summaries(summaries)
     }
 
-    /// Sets `has_equal_settings`. Another build may hash the same settings differently, so the
-    /// settings themselves are compared for the members that differ in both version and hash.
+    /// Sets `has_equal_settings` in the summaries. Another release may hash the same settings
+    /// differently. For the members that differ from this node in both version and hash, the
+    /// settings themselves are therefore fetched and compared.
     async fn compare_settings(&self, summaries: &mut Replies<Box<NodeSummary>>) {
         let view = summaries.view.clone();
         let Some(own) = view.node(view.me.node).map(|me| &me.meta) else {
@@ -581,7 +591,8 @@ impl FanOut {
         self.query_except(query, &[]).await
     }
 
-    /// Like [`Self::query_all`], but does not wait again for the members that have just `failed`.
+    /// Like [`Self::query_all`], but skips the `failed` members and lists them as unreachable. They
+    /// have just missed an earlier query, and would delay this one too.
     pub(super) async fn query_except(
         &self,
         query: MemberQuery,
@@ -614,7 +625,7 @@ impl FanOut {
         }
 
         let own = self.query_local(query).await;
-        // A list is also incomplete if this node cannot provide its own part.
+        // A list is also incomplete if this node cannot provide its own entries.
         if is_listing && matches!(own, MemberReply::Error(_)) {
             unreachable.push(view.name(me).to_string());
         }
@@ -636,7 +647,8 @@ impl FanOut {
             }
         }
 
-        // A partition also hides records: those of members that are down only in this node's view.
+        // During a partition, the members that this node considers down may be running on the other
+        // side. Their records are missing from the list, so they are reported as unreachable too.
         if is_listing && let Some(node) = self.node_api.node() {
             coverage::add_separated(node, &view, &mut unreachable).await;
         }

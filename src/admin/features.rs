@@ -30,7 +30,8 @@ use crate::service_errors::CallError;
 use crate::trace::admin::{MemberEntries, TraceCluster};
 use crate::trace::{Entry, EntryQuery, Failure, TraceFilter};
 
-/// The time limit for a member's reply to the issuer.
+/// The time limit for a member's reply to the issuer, which is the node that has the CA's private
+/// key and distributes new keys.
 const ISSUER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[async_trait]
@@ -151,7 +152,7 @@ impl TraceCluster for AdminHandler {
         replies.select(|reply| Some(matches!(reply, MemberReply::Done)))
     }
 
-    async fn keep(&self, member: NodeId, entries: Vec<Entry>, time_limit: Duration) {
+    async fn send_copies(&self, member: NodeId, entries: Vec<Entry>, time_limit: Duration) {
         let query = MemberQuery::StoreTraceEntries(entries);
         let _ = self.fan_out.query_one(member, &query, time_limit).await;
     }

@@ -1,4 +1,5 @@
-//! Selects a member's connections from UAs and to peers, for `GET /v1/flows`.
+//! Selects a member's *flows* for `GET /v1/flows`. These are its TCP, TLS and WebSocket
+//! connections, both inbound and outbound.
 
 use callring_proto::base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};

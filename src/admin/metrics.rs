@@ -28,7 +28,7 @@ pub(crate) struct MetricsSnapshot {
     pub(crate) version: String,
     /// Seconds since the start.
     pub(crate) uptime_s: u64,
-    /// Sum over the shards.
+    /// The sum over the shards, which are the node's worker threads.
     pub(crate) summary: Summary,
     /// Shards that did not respond.
     pub(crate) unresponsive_shards: usize,
@@ -39,7 +39,7 @@ pub(crate) struct MetricsSnapshot {
     pub(crate) log_lines_dropped: u64,
     /// Members by state, this node included.
     pub(crate) members: Vec<(State, u64)>,
-    /// The names of the members that are currently silent.
+    /// The names of the members whose replies to this node are overdue.
     pub(crate) silent: Vec<String>,
     /// The round-trip time to each member, in microseconds.
     pub(crate) rtt_us: Vec<(String, u64)>,
@@ -107,7 +107,7 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
 
     render_health(&mut text, metrics);
     render_calls(&mut text, &metrics.summary);
-    render_summary(&mut text, &metrics.summary);
+    render_traffic(&mut text, &metrics.summary);
     render_setup(&mut text, &metrics.summary);
     render_peers(&mut text, &metrics.summary);
     render_members(&mut text, metrics);
@@ -219,7 +219,7 @@ fn render_calls(text: &mut MetricsWriter, summary: &Summary) {
 }
 
 /// Renders the histograms, and the counters of SIP messages, CDRs, registrations and duties.
-fn render_summary(text: &mut MetricsWriter, summary: &Summary) {
+fn render_traffic(text: &mut MetricsWriter, summary: &Summary) {
     let help = "Time that outgoing messages and tasks waited for replication.";
     text.histogram("gate_hold_seconds", help, &summary.gate_hold, micros);
 
@@ -293,7 +293,11 @@ fn render_peers(text: &mut MetricsWriter, summary: &Summary) {
     }
 }
 
-/// Renders the metrics of call setup, before a call has a record (SIP.md S3).
+/// Renders the metrics of call setup, before a call is replicated.
+///
+/// A retransmitted INVITE may arrive at another node. A call's owner therefore announces each new
+/// INVITE to a few members, which keep that *reservation* to detect the duplicate (SIP.md S3.1).
+/// The counters' fields call a reservation a "birth".
 fn render_setup(text: &mut MetricsWriter, summary: &Summary) {
     let help = "INVITE reservations held to detect duplicates during call setup.";
     text.single("invite_reservations", help, summary.births);
@@ -399,7 +403,7 @@ fn render_runtime(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
     }
 }
 
-/// Renders the metrics of cluster singletons.
+/// Renders the metrics of duties.
 fn render_duties(text: &mut MetricsWriter, summary: &Summary) {
     text.metric("duties_owned", "Cluster-wide tasks that this node runs.");
     let owned = summary.duties.iter().filter(|duty| duty.is_owned());

@@ -1,7 +1,9 @@
 //! Collects a list of calls or users from all members, also while its records change owners.
 //!
-//! Normally each member lists only the records that it owns. That misses a record whose owner does
-//! not reply, and one that moves from a member that is asked late to one that was asked early.
+//! A *record* is the replicated state of a call or a user. One member owns it, and others hold
+//! replicas. Normally each member lists only the records that it owns. That misses a record whose
+//! owner does not reply. It also misses a record that moves during the query, if its new owner has
+//! already replied and its old owner has not.
 //!
 //! A query therefore names its `listing_owners`: the members that are relied on to list their own
 //! records. Each member also lists the replicas that it holds for any other owner. The first round
@@ -54,7 +56,7 @@ pub(super) async fn collect<T>(
 }
 
 /// Returns the `members` that have kept all of their records since `began`: they still reply, have
-/// the same incarnation, and have lost no record to another owner.
+/// not restarted, and have lost no record to another owner.
 async fn stable_owners(
     fan_out: &FanOut,
     members: &[MemberId],

@@ -42,7 +42,8 @@ impl ReloadScope {
 pub(crate) struct ReloadState {
     /// `None` if the node does not support reloading.
     pub(super) reload: Option<Reload>,
-    /// The scope of the reload that has failed, until one of at least that scope succeeds.
+    /// The scope of the last failed reload. It is cleared when a reload succeeds that reads at
+    /// least the same files.
     pub(super) failed: Option<ReloadScope>,
     /// The changed settings that take effect only after a restart.
     pub(super) restart_pending: Vec<String>,
@@ -53,7 +54,8 @@ pub(crate) struct ReloadState {
 pub(crate) type SharedReloadState = Arc<Mutex<ReloadState>>;
 
 impl FanOut {
-    /// See [`AdminHandler::reload`].
+    /// Reloads the configuration, certificates and users, and blocks meanwhile. Records the result
+    /// for `callring status`.
     pub(super) fn reload(&self) -> Result<Reloaded, String> {
         let Some(reload) = locked(&self.reloads).reload.clone() else {
             return Err("this node does not support reloading".to_owned());
@@ -88,6 +90,7 @@ impl FanOut {
         })
     }
 
+    /// Runs [`Self::reload`] on a blocking thread, and waits for its result.
     pub(super) async fn reload_in_background(&self) -> Result<Reloaded, String> {
         let fan_out = self.clone();
         blocking(move || fan_out.reload()).await
@@ -125,6 +128,6 @@ pub(super) async fn all_members(handler: State<AdminHandler>) -> Json<ClusterRel
 
     response
         .reloaded
-        .dyn_sort_by(|one, other| one.name.cmp(&other.name));
+        .dyn_sort_by(|left, right| left.name.cmp(&right.name));
     Json(response)
 }

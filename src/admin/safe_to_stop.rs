@@ -1,9 +1,11 @@
 //! Decides whether stopping a node, even by SIGKILL, would lose an answered call, or registrations
 //! that another member could hold.
 //!
-//! A record is *uncovered* if no other live member has its latest state. An uncovered answered call
-//! always makes stopping unsafe. Uncovered registrations and shared records do so only if they can
-//! still get a replica. Other losses, such as calls in setup, are only listed as notes.
+//! A *record* is the replicated state of a call, of a user's registrations, or of a value that
+//! calls share (a *shared record*). It is *uncovered* if no other live member has its latest state.
+//! An uncovered answered call always makes stopping unsafe. Uncovered registrations and shared
+//! records do so only if they can still get a replica. Other losses, such as calls in setup, are
+//! only listed as notes.
 
 use super::diagnosis::pluralize;
 
@@ -28,10 +30,11 @@ pub(crate) struct StateAtRisk {
     pub(crate) users_uncovered: u64,
     /// Shared records whose latest state no other live member has.
     pub(crate) shared_uncovered: u64,
-    /// Whether those records can get a replica. If not, waiting is pointless, because UAs never
-    /// stop registering.
+    /// Whether uncovered registrations and shared records can get a replica. If not, they do not
+    /// make stopping unsafe: UAs never stop registering, so waiting for them would be pointless.
     pub(crate) can_replicate: bool,
-    /// Whether the node has a store.
+    /// Whether the node has a store (disk or Redis), from which it restores its records at a
+    /// restart.
     pub(crate) has_store: bool,
     /// Whether the store is failing.
     pub(crate) store_failing: bool,
@@ -52,7 +55,7 @@ pub(crate) fn assess(state: &StateAtRisk) -> Assessment {
     let answered = state.owned.saturating_sub(state.in_setup);
     Assessment {
         safe: risk.is_none(),
-        reason: risk.unwrap_or_else(|| covered(answered)),
+        reason: risk.unwrap_or_else(|| safe_reason(answered)),
         notes: state.notes(),
     }
 }
@@ -142,7 +145,7 @@ impl StateAtRisk {
 }
 
 /// Returns the reason why a node with this many answered calls is safe to stop.
-fn covered(answered: u64) -> String {
+fn safe_reason(answered: u64) -> String {
     match answered {
         0 => "it owns no answered call".into(),
         1 => "its answered call has an up-to-date replica on another live member".into(),

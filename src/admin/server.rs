@@ -64,7 +64,7 @@ pub async fn serve(
     serve_on(listener.into(), handler, access, stop).await
 }
 
-/// Like [`serve`], and also for the local clients that `listener` admits.
+/// Like [`serve`], but `listener` may include a second socket on loopback, for local clients.
 pub(crate) async fn serve_on(
     listener: Listeners,
     handler: AdminHandler,
@@ -145,6 +145,7 @@ pub(super) fn router(handler: AdminHandler, access: Arc<Access>) -> Router {
         .with_state(handler)
 }
 
+/// The liveness probe, which fails if a shard (worker thread) does not respond.
 async fn healthz(handler: Handler) -> Response {
     match handler.unresponsive_shards().await {
         0 => "ok\n".into_response(),
@@ -155,6 +156,7 @@ async fn healthz(handler: Handler) -> Response {
     }
 }
 
+/// The readiness probe, which also fails while the node is draining or cut off from the majority.
 async fn readyz(handler: Handler) -> Response {
     if handler.is_draining() {
         return (StatusCode::SERVICE_UNAVAILABLE, "draining\n").into_response();
@@ -284,8 +286,8 @@ async fn leave(handler: Handler, mut params: Params) -> JsonResult<Draining> {
     Ok(Json(handler.leave().await))
 }
 
-/// Removes a dead member from every member's majority. Responds with the members, and names as
-/// `unreachable` those that have not forgotten it.
+/// Makes every member stop counting a dead member towards the majority. Responds with the members.
+/// `unreachable` names those that have not confirmed the request.
 async fn forget(handler: Handler, mut params: Params) -> JsonResult<MembersResponse> {
     let name = params.require("name", "the name of a member")?;
     params.finish()?;
@@ -293,7 +295,8 @@ async fn forget(handler: Handler, mut params: Params) -> JsonResult<MembersRespo
     let view = handler.fan_out.node_api.view();
     let shown = Escaped(&name);
     let member = view.node(NodeId::of(&name));
-    // A node that has started since the failure knows of the member only from the others.
+    // If this node has started after the member failed, its own view lacks the member. Other
+    // members may still have reported it as down (`is_absentee`), or list it as down now.
     let is_known = member.is_some()
         || view.is_absentee(NodeId::of(&name))
         || handler
@@ -385,7 +388,8 @@ async fn call(handler: Handler, key: PathParam) -> JsonResult<CallResponse> {
     match handler.find_call(key, &[]).await {
         Ok(call) => Ok(Json(call)),
         Err(unreachable) => {
-            // The response is 404 only if no unreachable member can be the only one with the call.
+            // If an unreachable member may have the only copy of the call, the response is 503
+            // instead of 404.
             handler.check_coverage(&unreachable).await?;
             Err(not_found(no_such_call(key, &unreachable)))
         }

@@ -24,7 +24,7 @@ const INVALID_MOVE: &str = "move must be true or false, and applies only to drai
 pub(super) async fn list(State(handler): State<AdminHandler>) -> Json<PeerServersResponse> {
     let summaries = handler.fan_out.summaries().await;
     let total = summaries.total();
-    // The members' gossip has the number of calls at each server, and the drain settings.
+    // The members gossip the number of calls at each server, and the drain settings.
     let reports = handler
         .fan_out
         .node_api

@@ -2,10 +2,15 @@
 //! responses of `api`.
 //!
 //! No member has the state of the whole cluster, so each response is assembled on demand through
-//! [`FanOut`]. A member that does not reply in time fails no list: the response names it as
-//! `unreachable`. Several members may report the same call, as its owner or as replicas, and the
-//! copy with the highest epoch and version is used. Drains and `safe_to_stop` concern only this
-//! node, and query only its own shards.
+//! [`FanOut`]. A list does not fail if a member misses the time limit: the response names that
+//! member as `unreachable`. Several members may report the same call, as its owner or as replicas,
+//! and the copy with the highest epoch and version is used. Drains and `safe_to_stop` concern only
+//! this node, and query only its own shards.
+//!
+//! A *shard* is a worker thread of a node. A *record* is the replicated state of a call or a
+//! registration. Its *epoch* rises with each change of owner, and its *version* with each change of
+//! state. The *view* is the list of members as this node sees it. The *ring* is the consistent hash
+//! ring that selects the members for a call's replicas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,11 +57,11 @@ use crate::util::{JoinSetExt as _, locked};
 /// The maximum number of calls in one list, which keeps the JSON below the size limit for replies
 /// between members.
 pub(crate) const CALLS_MAX: usize = 10_000;
-/// The number of positions sampled to estimate ring shares. 1 in 4096 is precise enough for
-/// display.
+/// The number of evenly spaced points at which the ring is sampled, to estimate each member's
+/// share. 1 in 4096 is precise enough for display.
 const RING_SAMPLES: u64 = 4_096;
-/// How long a health check is cached. The probes need no token, so this limits the load that they
-/// can put on the shards.
+/// How long a health check is cached. `/healthz` and `/readyz` need no token, so this limits the
+/// load that they can put on the shards.
 const HEALTH_TTL: Duration = Duration::from_secs(1);
 
 /// Static information about the local node, which the admin handler reports.
@@ -148,8 +153,9 @@ impl AdminHandler {
         }
     }
 
-    /// Adds the node's audio streams and remote applications. The service for other members holds a
-    /// clone of the fan-out, so it is installed again.
+    /// Adds the node's audio streams and remote applications. The service that handles the requests
+    /// of other members has its own clone of `fan_out`, without the streams, so that service is
+    /// replaced.
     pub(crate) fn with_streams(mut self, node: &Node, streams: Arc<Streams>) -> Self {
         self.fan_out.streams = Some(streams);
         self.serve_members(node);
@@ -169,7 +175,7 @@ impl AdminHandler {
             }
 
             let fan_out = fan_out.clone();
-            Box::pin(async move { fan_out.reply(&request).await })
+            Box::pin(async move { fan_out.serve_query(&request).await })
         }));
     }
 
@@ -208,7 +214,8 @@ impl AdminHandler {
         self.fan_out.reloads.clone()
     }
 
-    /// Records the result of an automatic reload, which does not read the configuration file.
+    /// Records the result of an automatic reload of certificates, secrets and users. Such a reload
+    /// does not read the configuration file.
     pub(crate) fn on_files_reloaded(&self, has_failed: bool) {
         let failed = &mut locked(&self.fan_out.reloads).failed;
         // A failed reload of the configuration file stays reported.
@@ -231,8 +238,9 @@ impl AdminHandler {
         trace::admin::spawn(self.clone(), node.clone(), tracer)
     }
 
-    /// Accepts key bundles from the issuer. If the directory holds the CA's key, also acts as the
-    /// issuer until the returned set is dropped.
+    /// Accepts new certificates and keys from the *issuer*, the node that has the CA's private key.
+    /// If this node's PKI directory has that key, it also acts as the issuer until the returned set
+    /// is dropped.
     pub(crate) fn spawn_key_tasks(&self, node: &Node, keyring: Keyring) -> JoinSet<()> {
         let keyring = self.fan_out.keyring.get_or_init(|| Arc::new(keyring));
         let addresses = node.cluster_bound().zip(node.cluster_addr());
@@ -245,7 +253,7 @@ impl AdminHandler {
     }
 
     /// Returns the cluster's problems, worst first. `sum` is the total of `replies`.
-    fn problems(&self, replies: &Summaries, members: &[Member], sum: &Summary) -> Vec<Finding> {
+    fn findings(&self, replies: &Summaries, members: &[Member], sum: &Summary) -> Vec<Finding> {
         let view = &*replies.view;
         let node = self.fan_out.node_api.node();
         let own = replies.own().cloned().unwrap_or_default();
@@ -264,7 +272,7 @@ impl AdminHandler {
             equal_settings: &names(view, replies.with_equal_settings()),
             silent: &silent,
             lossy_links: &replies.lossy_links(),
-            other_users: &names(view, replies.with_other_users(own.summary.users_hash)),
+            different_users: &names(view, replies.with_different_users(own.summary.users_hash)),
             store_problems: &replies.problems(|node| node.store_problem.as_ref()),
             store_pending: replies
                 .by_node
@@ -286,7 +294,7 @@ impl AdminHandler {
             uncovered: sum.uncovered,
             in_minority: own.summary.in_minority > 0,
             out_of_memory: own.summary.out_of_memory > 0,
-            degraded: sum.degraded_total,
+            sent_unreplicated: sum.degraded_total,
         })
     }
 
@@ -294,7 +302,7 @@ impl AdminHandler {
         let view = &*replies.view;
         let members = self.members_of(replies);
         let sum = replies.total();
-        let (verdict, advice) = summarize(self.problems(replies, &members, &sum));
+        let (verdict, advice) = summarize(self.findings(replies, &members, &sum));
         let name = view.name(view.me.node).to_string();
         let in_state = |states: &[State]| {
             members
@@ -376,8 +384,8 @@ impl AdminHandler {
 
     /// Like [`Self::calls`], but lists only the calls for which `is_wanted` returns true.
     ///
-    /// The shards know only `filter`, so each of them still stops at its limit before `is_wanted`
-    /// is applied.
+    /// The shards receive only `filter`. Each of them therefore stops at the limit before
+    /// `is_wanted` is applied, and the result may lack wanted calls.
     pub(crate) async fn calls_where(
         &self,
         filter: CallFilter,
@@ -510,7 +518,7 @@ impl AdminHandler {
         let view = self.fan_out.node_api.view();
         let copies = self.info.copies;
 
-        // Counts the sampled positions at which each member comes first.
+        // Counts the sampled points for which each member is the ring's first choice.
         let mut hits_by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
         for sample in 0..RING_SAMPLES {
             let position = sample * (u64::MAX / RING_SAMPLES);
@@ -536,7 +544,7 @@ impl AdminHandler {
                 }
             })
             .collect();
-        shares.dyn_sort_by(|one, other| one.name.cmp(&other.name));
+        shares.dyn_sort_by(|left, right| left.name.cmp(&right.name));
 
         RingResponse {
             view_epoch: view.epoch,
@@ -560,6 +568,7 @@ impl AdminHandler {
         let request = ControlRequest::Signal { key, body };
         let pick = content_of!(ControlResponse::Signal);
         let result = self.fan_out.query_shards(request, pick).await.next();
+        // `Mute` means that no shard has responded in time.
         result.unwrap_or(Err(SignalError::Mute))
     }
 
@@ -578,7 +587,8 @@ impl AdminHandler {
             draining: self.is_draining(),
             calls_owned: own.summary.calls_owned,
             in_setup: own.summary.in_setup,
-            // If UAs have no other node to connect to, their connections stay open until shutdown.
+            // `leads_elsewhere` is true if another live member is not draining. Otherwise UAs have
+            // no node to reconnect to, and their connections stay open until shutdown.
             connections_left: if view.leads_elsewhere() {
                 own.summary.connections_left
             } else {
@@ -641,7 +651,7 @@ impl AdminHandler {
     /// Collects this node's values for `/metrics`.
     pub(crate) async fn metrics(&self) -> MetricsSnapshot {
         let replies = self.fan_out.summaries().await;
-        let problems = self.problems(&replies, &self.members_of(&replies), &replies.total());
+        let problems = self.findings(&replies, &self.members_of(&replies), &replies.total());
         let view = &replies.view;
         let own = *replies.own().cloned().unwrap_or_default();
 
@@ -728,7 +738,8 @@ impl AdminHandler {
                     .by_node
                     .get(&member.id.node)
                     .map(|node| &node.summary);
-                // A link outlives its member by some seconds.
+                // The link to a member stays listed for some seconds after the member is down or
+                // has left.
                 let link = match member.state {
                     MemberState::Down | MemberState::Left => None,
                     MemberState::Alive | MemberState::Suspect => {
@@ -765,7 +776,7 @@ impl AdminHandler {
             })
             .collect();
 
-        members.dyn_sort_by(|one, other| one.name.cmp(&other.name));
+        members.dyn_sort_by(|left, right| left.name.cmp(&right.name));
         members
     }
 }

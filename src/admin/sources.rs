@@ -36,12 +36,13 @@ fn source_rows(shards: impl Iterator<Item = SourcesSummary>) -> Vec<Source> {
         bans.extend(shard.bans);
     }
 
-    // Shards differ while an update spreads. As between them, the highest version of a ban wins.
+    // While a change of a ban spreads, shards report different versions of it. The highest version
+    // wins, as it does in the shards. `word` is the ban's status, which breaks a tie.
     bans.dyn_sort_by_key(|ban| (ban.net, Reverse((ban.version, ban.word))));
     bans.dedup_by_key(|ban| ban.net);
 
-    // A ban has a row even without traffic, and also marks every source within its network. The
-    // ban that ends last is applied last, so that both fields of a row describe that one.
+    // A ban has a row even without traffic, and also marks every source within its network. The ban
+    // that ends last is applied last, so that `banned_s` and `banned_by` both describe that ban.
     bans.dyn_sort_by_key(|ban| (ban.left_ms, ban.word));
     for ban in &bans {
         by_network.entry(ban.net).or_default();
@@ -79,7 +80,7 @@ pub(super) async fn list(
     let limit = params.limit(SOURCES_MAX)?;
     params.finish()?;
 
-    // One more than the limit shows whether the list is truncated.
+    // One extra row is requested, to detect whether the list is truncated.
     let query = MemberQuery::Sources(limit + 1);
     let replies = handler.fan_out.query_all(query).await;
     let replies = replies.select(content_of!(MemberReply::Sources));

@@ -1,4 +1,5 @@
-//! The admin interface of a node that is still starting, which can take minutes with a store.
+//! The admin interface of a node that is still starting. A start can take minutes if the node
+//! restores its calls from a store (disk or Redis).
 //!
 //! The real router needs a running node, but probes and operators need a response before that. A
 //! temporary server therefore accepts connections on the same socket. It holds each request for a

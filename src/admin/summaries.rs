@@ -19,7 +19,7 @@ use crate::node::replies::Replies;
 use crate::runtime::LinkLoss;
 use crate::service_errors::FailingService;
 
-/// The sum over a node's shards.
+/// One node's counters, summed over its shards (worker threads), and its problems.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct NodeSummary {
     pub(super) summary: Summary,
@@ -36,14 +36,14 @@ pub(super) struct NodeSummary {
     /// The querying member sets this.
     #[serde(skip)]
     pub(super) has_equal_settings: bool,
-    /// Whether one of its records has moved to another owner while the members were counting. The
-    /// querying member sets this.
+    /// Whether one of its calls or other replicated records has moved to another owner while the
+    /// members were counting. The querying member sets this.
     #[serde(skip)]
     pub(super) has_moved_record: bool,
     /// The names of the members that are down in its view.
     #[serde(default)]
     pub(super) down: Vec<String>,
-    /// The reason why its store is failing, if it is.
+    /// The reason why its store (disk or Redis) is failing, if it is.
     #[serde(default)]
     pub(super) store_problem: Option<String>,
     /// Whether it has a store.
@@ -55,7 +55,8 @@ pub(super) struct NodeSummary {
     /// The audio streams that it hosts.
     #[serde(default)]
     pub(super) streams: usize,
-    /// The reason why it rejected the issuer's keys, if it did.
+    /// The reason why it rejected new keys, if it did. They come from the *issuer*, the node that
+    /// has the CA's private key.
     #[serde(default)]
     pub(super) keys_problem: Option<String>,
     /// What the key rotation waits for, if it is the issuer and one is in progress.
@@ -70,7 +71,7 @@ pub(super) struct NodeSummary {
     /// The address of each SIP listener, and whether its host has it. Earlier releases omit this.
     #[serde(default)]
     pub(super) sip_addresses: Option<Vec<(IpAddr, bool)>>,
-    /// The addresses of the SIP listeners that have the cluster's scope.
+    /// The addresses of the SIP listeners with `scope = "cluster"`, which outlive the node.
     #[serde(default)]
     pub(super) virtual_ips: Vec<IpAddr>,
     /// The changed settings that take effect only after its restart.
@@ -149,7 +150,7 @@ impl Summaries {
     /// Returns the peers, summed over all members and sorted by name.
     pub(super) fn peers(&self) -> Vec<Peer> {
         let mut peers: Vec<Peer> = self.total().peers.into_iter().map(peer_row).collect();
-        peers.dyn_sort_by(|one, other| one.name.cmp(&other.name));
+        peers.dyn_sort_by(|left, right| left.name.cmp(&right.name));
         peers
     }
 
@@ -174,8 +175,9 @@ impl Summaries {
         links
     }
 
-    /// Returns the members that are down in another member's view and missing from this node's.
-    /// A node that starts learns only of the live ones.
+    /// Returns the members that another member lists as down, and that this node does not list at
+    /// all. That happens after this node's start, because a starting node learns only of live
+    /// members.
     pub(super) fn down_elsewhere(&self) -> Vec<String> {
         let down = self.by_node.values().flat_map(|node| &node.down);
         let unknown = down.filter(|name| self.view.node(NodeId::of(name)).is_none());
@@ -205,7 +207,7 @@ impl Summaries {
             .iter()
             .map(|(id, node)| (self.view.name(*id).to_string(), &**node))
             .collect();
-        nodes.dyn_sort_by(|(one, _), (other, _)| one.cmp(other));
+        nodes.dyn_sort_by(|(left, _), (right, _)| left.cmp(right));
         nodes
     }
 
@@ -243,8 +245,8 @@ impl Summaries {
             .collect()
     }
 
-    /// Returns the members whose users or passwords differ from those with the hash `own`.
-    pub(super) fn with_other_users(&self, own: Option<u64>) -> impl Iterator<Item = NodeId> {
+    /// Returns the members whose users file has another hash than `own`, which is this node's.
+    pub(super) fn with_different_users(&self, own: Option<u64>) -> impl Iterator<Item = NodeId> {
         self.by_node
             .iter()
             .filter(move |(_, node)| match (own, node.summary.users_hash) {

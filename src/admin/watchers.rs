@@ -9,7 +9,8 @@ use tokio::time::Instant;
 
 use crate::util::locked;
 
-/// A stream ends before its connection's lifetime does, and the web UI then opens a new one.
+/// A stream is ended before the HTTP server's limit on the lifetime of a connection is reached. The
+/// web UI then opens a new stream.
 const STREAM_LIFETIME: Duration = Duration::from_secs(50);
 const WATCHERS_MAX: usize = 32;
 

@@ -34,13 +34,13 @@ pub(super) struct ApiClient {
     token: Option<Token>,
     /// The `app` query parameter.
     app: Option<String>,
-    /// The current tokens, from which a long-lived request detects the revocation of its own.
+    /// The current tokens. A long-lived request watches them, to notice when its token is revoked.
     access: watch::Receiver<Access>,
 }
 
 #[derive(Default, Deserialize)]
 struct Parameters {
-    /// Browsers cannot set headers on WebSockets and event sources.
+    /// The token, for browsers, which cannot set headers on WebSockets and event sources.
     token: Option<String>,
     app: Option<String>,
 }
@@ -99,15 +99,16 @@ impl ApiClient {
         self.token.as_ref().map_or(ANONYMOUS, |token| &token.name)
     }
 
-    pub(super) fn has(&self, right: Right) -> bool {
+    pub(super) fn has_right(&self, right: Right) -> bool {
         self.token
             .as_ref()
             .is_none_or(|token| token.rights.contains(&right))
     }
 
     /// Returns the applications that the request may address: the one that it names, or else its
-    /// token's, or else all.
-    pub(super) fn apps(
+    /// token's, or else all. Fails with 403 if the token lacks `right` or belongs to another
+    /// application.
+    pub(super) fn allowed_apps(
         &self,
         apps: &RemoteApps,
         named: Option<&str>,
@@ -117,7 +118,7 @@ impl ApiClient {
         let named = named.or(self.app.as_deref()).or(token_app);
 
         let is_other_app = token_app.is_some() && named != token_app;
-        if is_other_app || !self.has(right) {
+        if is_other_app || !self.has_right(right) {
             let reason = format!(
                 "this token lacks the right `{}` for that application",
                 right.as_str()
@@ -135,14 +136,14 @@ impl ApiClient {
         })
     }
 
-    /// Like `apps`, but requires exactly one application.
-    pub(super) fn app(
+    /// Like `allowed_apps`, but requires exactly one application.
+    pub(super) fn allowed_app(
         &self,
         apps: &RemoteApps,
         named: Option<&str>,
         right: Right,
     ) -> Result<Arc<RemoteApp>, HttpError> {
-        match &*self.apps(apps, named, right)? {
+        match &*self.allowed_apps(apps, named, right)? {
             [app] => Ok(app.clone()),
             [] => Err(not_found("no such application")),
             _ => Err(bad_request("`app` is required to select an application")),
@@ -150,7 +151,7 @@ impl ApiClient {
     }
 
     /// Completes when a reload of the tokens removes `right` from this client's token.
-    pub(super) async fn revoked(mut self, right: Right) {
+    pub(super) async fn until_revoked(mut self, right: Right) {
         let token = self.token.as_ref();
         let is_revoked =
             |access: &Access| token.is_some_and(|token| !access.tokens.still_grants(token, right));

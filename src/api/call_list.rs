@@ -16,7 +16,8 @@ use crate::http::server::HttpError;
 use crate::http::server::tokens::Right;
 use crate::node::coverage;
 
-/// Returns the calls of an application, newest first. Fails if unreachable members may have others.
+/// Returns the calls of an application, newest first. Fails if the list may be incomplete, because
+/// unreachable members may have the only copies of some calls.
 pub(super) async fn calls_of(api: &Api, app: &str) -> Result<CallsResponse, String> {
     let filter = CallFilter {
         limit: usize::MAX,
@@ -34,7 +35,7 @@ pub(super) async fn get(
     State(api): State<Api>,
     Extension(client): Extension<ApiClient>,
 ) -> Result<Response, HttpError> {
-    let app = client.app(&api.apps, None, Right::Read)?;
+    let app = client.allowed_app(&api.apps, None, Right::Read)?;
     let found = match calls_of(&api, app.config.settings.name).await {
         Ok(found) => found,
         Err(reason) => return Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, reason)),

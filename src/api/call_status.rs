@@ -47,7 +47,8 @@ impl CallStatus {
     }
 }
 
-/// Returns a handler that only looks up calls, for which it needs only the number of shards.
+/// Returns an admin handler that is used only to look up calls. A lookup needs only the number of
+/// shards (worker threads), so the other fields of its `NodeInfo` are empty.
 pub(super) fn call_finder(node: &Node) -> AdminHandler {
     let info = NodeInfo {
         cluster: String::new(),
@@ -65,7 +66,7 @@ pub(super) async fn get(
     Extension(client): Extension<ApiClient>,
     key: PathParam,
 ) -> Result<Response, HttpError> {
-    let apps = client.apps(&api.apps, None, Right::Read)?;
+    let apps = client.allowed_apps(&api.apps, None, Right::Read)?;
     let key = parse_path_key(key)?;
 
     let is_allowed = |name: &str| apps.iter().any(|app| app.config.settings.name == name);
@@ -80,9 +81,10 @@ pub(super) async fn get(
     };
 
     let mut snapshot = serde_json::from_str::<CallSnapshot>(&found.app_state).ok();
-    // A dashboard's token does not see the state in the event stream either.
+    // Only a token with the right `work` may read the application's state. The event stream does
+    // not show the state to a dashboard's token either.
     if let Some(snapshot) = &mut snapshot
-        && !client.has(Right::Work)
+        && !client.has_right(Right::Work)
     {
         snapshot.state = None;
     }

@@ -33,7 +33,8 @@ pub(super) const SIGNAL_BYTES_MAX: usize = 4 * 1024;
 
 pub(super) type Body = Result<Bytes, BytesRejection>;
 
-/// Rejects outgoing calls through an exposed API, unless the application restricts their targets.
+/// Rejects outgoing calls if the API is reachable from other machines, unless the application
+/// restricts their targets with `dial_to`.
 pub(super) fn check_dial_to(api: &Api, app: &RemoteApp) -> Result<(), HttpError> {
     let settings = &app.config.settings;
     if api.is_exposed && settings.dial_to.is_empty() {
@@ -58,7 +59,7 @@ pub(super) async fn originate(
 
     // Only `app` is read here. The application itself interprets the whole body.
     let (OriginateBody { app }, payload) = parse_body(body)?;
-    let app = client.app(&api.apps, app.as_deref(), Right::Call)?;
+    let app = client.allowed_app(&api.apps, app.as_deref(), Right::Call)?;
     check_dial_to(&api, &app)?;
 
     let app = app.config.settings.name;
@@ -72,6 +73,7 @@ pub(super) async fn originate(
             );
             Ok(accepted(key))
         }
+        // The application has rejected the request's body.
         Err(OriginateError::Order(reason)) => Err(bad_request(reason)),
         Err(error) => Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, error)),
     }
@@ -86,7 +88,7 @@ pub(super) async fn signal(
 ) -> Result<Response, HttpError> {
     const FORBIDDEN: SignalError = SignalError::Refused(SignalRejection::Forbidden);
 
-    let apps = client.apps(&api.apps, None, Right::Signal)?;
+    let apps = client.allowed_apps(&api.apps, None, Right::Signal)?;
     let key = parse_path_key(key)?;
     let (body, _) = parse_body::<Value>(body)?;
     if body.to_string().len() > SIGNAL_BYTES_MAX {
@@ -94,10 +96,11 @@ pub(super) async fn signal(
         return Err(HttpError(StatusCode::PAYLOAD_TOO_LARGE, reason));
     }
 
-    // A signal that changes a TwiML call can make it dial, so it needs that right too.
+    // A signal that changes a TwiML call can make it dial, so it also needs the right to originate
+    // calls.
     let is_twiml = apps.iter().any(|app| app.twiml.is_some());
     if is_twiml && Update::of_signal(&body).is_some_and(|update| update.changes_call()) {
-        client.apps(&api.apps, None, Right::Call)?;
+        client.allowed_apps(&api.apps, None, Right::Call)?;
     }
 
     let mut envelope = RemoteSignal {

@@ -1,4 +1,7 @@
 //! The API routes that list and control an application's conference rooms.
+//!
+//! Each member reports the *part* of a room that it hosts. A room that is moving to another member
+//! has two parts, which are merged for the response.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -17,7 +20,7 @@ type Client = Extension<ApiClient>;
 
 /// Returns the name of the application whose rooms the client addresses, as a room query takes it.
 fn app_of(api: &Api, client: &ApiClient, right: Right) -> Result<Option<String>, HttpError> {
-    let app = client.app(&api.apps, None, right)?;
+    let app = client.allowed_app(&api.apps, None, right)?;
     Ok(Some(app.config.settings.name.to_owned()))
 }
 
@@ -27,7 +30,7 @@ fn name_of(name: PathParam) -> Result<String, HttpError> {
 }
 
 /// Adds Retry-After to a 503.
-fn with_retry(result: Result<Response, HttpError>) -> Result<Response, HttpError> {
+fn with_retry_after(result: Result<Response, HttpError>) -> Result<Response, HttpError> {
     match result {
         Err(HttpError(status @ StatusCode::SERVICE_UNAVAILABLE, reason)) => {
             Ok(retry_later(status, reason))
@@ -54,7 +57,7 @@ pub(super) async fn get(
     let name = name_of(name)?;
 
     let found = control::find(&api.streams, app, &name).await;
-    with_retry(found.map(|parts| Json(control::merge(parts)).into_response()))
+    with_retry_after(found.map(|parts| Json(control::merge(parts)).into_response()))
 }
 
 pub(super) async fn control(
@@ -69,5 +72,5 @@ pub(super) async fn control(
 
     let accepted = (StatusCode::ACCEPTED, Json(json!({"conference": name})));
     let result = control.apply(&api.streams, app, name).await;
-    with_retry(result.map(|()| accepted.into_response()))
+    with_retry_after(result.map(|()| accepted.into_response()))
 }

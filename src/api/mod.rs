@@ -1,5 +1,6 @@
-//! The `[api]` listener for remote applications, specified in `docs/api/openapi.json`. It shares
-//! the admin interface's connection handling, but none of its routes or tokens.
+//! The `[api]` listener for remote applications, whose logic runs in another program. It is
+//! specified in `docs/api/openapi.json`. It shares the admin interface's connection handling, but
+//! none of its routes or tokens.
 
 mod auth;
 mod call_list;
@@ -28,7 +29,8 @@ use crate::media::stream::Streams;
 use crate::node::Node;
 use crate::remote::RemoteApps;
 
-/// The largest request body: twice an application state, for a request that originates a call.
+/// The largest request body. It leaves room for the application's initial state in a request that
+/// originates a call.
 const BODY_BYTES_MAX: usize = 32 * 1024;
 
 #[derive(Clone)]

@@ -1,5 +1,8 @@
 //! Sets up support for remote applications: event delivery, the `[api]` listener, and their secret
 //! files.
+//!
+//! A *remote application* runs in another program. It receives the events of its calls at a URL, or
+//! through *workers*, which are WebSocket clients of the `[api]` listener.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,8 +27,8 @@ pub(crate) struct Remotes {
     listener: Option<TcpListener>,
 }
 
-/// Allows TLS 1.2 if there is a TwiML application. Twilio's API accepts that version, and the
-/// runtimes of some of its applications have nothing later.
+/// Allows TLS 1.2 if there is a TwiML application. Twilio's API accepts that version, and some
+/// applications written for it run on platforms that support no later version.
 fn with_tls12_for_twiml(access: Access, apps: &RemoteApps) -> Access {
     match apps.apps().any(|app| app.twiml.is_some()) {
         true => access.with_tls12(),

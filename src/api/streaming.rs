@@ -1,5 +1,8 @@
 //! The long-lived API requests: worker WebSockets and event streams. Each ends when its token is
 //! revoked.
+//!
+//! A *worker* is a process of a remote application that receives events and returns commands over a
+//! WebSocket. An event stream is read-only, and uses server-sent events (SSE).
 
 use std::time::Duration;
 
@@ -32,7 +35,7 @@ pub(super) async fn worker(
     request: Request,
 ) -> Result<Response, HttpError> {
     let Path(name) = name.map_err(|error| bad_request(error.body_text()))?;
-    let app = client.app(&api.apps, Some(&name), Right::Work)?;
+    let app = client.allowed_app(&api.apps, Some(&name), Right::Work)?;
     if !app.config.urls.is_empty() || app.twiml.is_some() {
         let reason = format!("[app.{name}] has a `url`, so it does not use workers");
         return Err(conflict(reason));
@@ -63,7 +66,7 @@ pub(super) async fn worker(
         let remote = client.remote;
         tracing::info!(app = name, %remote, by = client.name(), "worker connected");
         let reason = worker
-            .serve(TokioIo::new(stream), client.revoked(Right::Work))
+            .serve(TokioIo::new(stream), client.until_revoked(Right::Work))
             .await;
         tracing::info!(app = name, %remote, why = reason, "worker disconnected");
     });
@@ -75,7 +78,7 @@ pub(super) async fn events(
     State(api): State<Api>,
     Extension(client): Extension<ApiClient>,
 ) -> Result<Response, HttpError> {
-    let app = client.app(&api.apps, None, Right::Read)?;
+    let app = client.allowed_app(&api.apps, None, Right::Read)?;
     let (sender, events) = api.apps.watch(&app).ok_or_else(|| too_many("watchers"))?;
 
     spawn(async move {
@@ -86,7 +89,7 @@ pub(super) async fn events(
         };
         tokio::select! {
             () = keepalives => {}
-            () = client.revoked(Right::Read) => {}
+            () = client.until_revoked(Right::Read) => {}
         }
     });
 

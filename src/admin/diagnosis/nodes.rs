@@ -15,10 +15,11 @@ const DAY_S: i64 = 24 * 60 * 60;
 const SIP_NOTICE_S: i64 = 14 * DAY_S;
 /// A node's or the CA's certificate is reported once it expires within this time.
 const CLUSTER_NOTICE_S: i64 = 30 * DAY_S;
-/// Within this time, it also degrades the verdict.
+/// A node's or the CA's certificate degrades the verdict once it expires within this time.
 const CLUSTER_DEGRADED_S: i64 = 14 * DAY_S;
 
 pub(super) fn check_nodes(observed: &Observations<'_>, report: &mut Report) {
+    // The host of a member that did not reply may have the address that seems to be unassigned.
     if observed.unreachable.is_empty() {
         check_addresses(observed.nodes, report);
     }
@@ -43,7 +44,8 @@ pub(super) fn check_nodes(observed: &Observations<'_>, report: &mut Report) {
     check_passwords(observed.nodes, report);
 }
 
-/// Reports the addresses that members listen on and that no member's host has.
+/// Reports each SIP address that a member listens on, but that is assigned to no member's host. An
+/// example is a virtual IP that keepalived has not assigned.
 fn check_addresses(nodes: &[(String, &NodeSummary)], report: &mut Report) {
     let mut assigned_by_address = BTreeMap::<IpAddr, bool>::new();
     for (_, node) in nodes {

@@ -65,7 +65,7 @@ fn check_registrations(observed: &Observations<'_>, report: &mut Report) {
 }
 
 /// Describes why a monitored peer cannot be called at some or all of its addresses. Returns the
-/// kind of problem and its text. `error` is that of the peer's failed OPTIONS duty.
+/// kind of problem and its text. `error` is set if the duty that pings the peer has failed.
 fn reachability(peer: &Peer, error: Option<&String>) -> Option<(&'static str, String)> {
     let down = peer.down.join(", ");
     match peer.state {

@@ -207,7 +207,7 @@ impl NodeApi for FakeNode {
                     is_b: true,
                     ..Self::default()
                 };
-                Ok(FanOut::new(Arc::new(b), 1, &[]).reply(&request).await)
+                Ok(FanOut::new(Arc::new(b), 1, &[]).serve_query(&request).await)
             }
             "c" => std::future::pending().await,
             other => panic!("queried {other}, which is down"),
@@ -230,7 +230,7 @@ impl NodeApi for FakeNode {
     }
 }
 
-/// The handler of `node`, which claims to have this many shards. Only one responds.
+/// Returns a handler for `node` that expects this many shards. Only one shard responds.
 pub(in crate::admin) fn handler_of(node: Arc<FakeNode>, shards: usize) -> AdminHandler {
     let info = NodeInfo {
         cluster: "lab".into(),

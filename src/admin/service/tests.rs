@@ -189,7 +189,7 @@ fn ring_shares_add_up() {
 async fn malformed_queries_get_an_error_reply() {
     let handler = handler_of(Arc::default(), 1);
     for query in [&b""[..], b"{\"future\":1}", b"\xff"] {
-        let reply = handler.fan_out.reply(query).await;
+        let reply = handler.fan_out.serve_query(query).await;
         assert!(
             reply.starts_with(b"{\"error\":\"this member cannot parse"),
             "{reply:?}"

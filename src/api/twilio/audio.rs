@@ -81,12 +81,12 @@ pub(super) async fn serve(
     let archive = twiml.storage.as_ref().ok_or_else(missing)?;
     let audio = archive.audio(sid, format).await?.ok_or_else(missing)?;
 
-    // A stored file never changes, but another member may have served the other format for the
-    // same URL. The length distinguishes the two, and so suffices as the ETag.
+    // A stored file never changes. However, another member may have served the other audio format
+    // for the same URL. The length distinguishes the two formats, and so suffices as the ETag.
     let length = audio.length;
     let etag = format!("\"{length:x}\"");
     let header = |name| request.headers.get(name)?.to_str().ok();
-    let is_same_file = header(IF_RANGE).is_none_or(|known| known == etag);
+    let is_same_file = header(IF_RANGE).is_none_or(|client_etag| client_etag == etag);
     let requested = match header(RANGE) {
         Some(range) if is_same_file && request.method == Method::GET => parse_range(range, length),
         _ => None,

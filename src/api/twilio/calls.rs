@@ -5,9 +5,9 @@
 //! that has a `CallSid`. A "resource" is the JSON object that the API returns for a leg.
 //!
 //! While a call exists, its resources are derived from its TwiML session ([`CallState`]), which is
-//! queried from the members. Afterwards they are only in the application's storage, if it has one.
-//! A leg may end during a request, so fetches and lists consult both sources. An update is sent to
-//! the call as a signal, which the call queues and applies later.
+//! queried from the members. Afterwards they are only in the application's storage (the *archive*),
+//! if it has one. A leg may end during a request, so fetches and lists consult both sources. An
+//! update is sent to the call as a signal, which the call queues and applies later.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ pub(super) const DURATION_MAX_S: u64 = 2 * 86_400;
 /// The number of calls that one request queries from the cluster at a time.
 const CONCURRENT_QUERIES: usize = 16;
 /// For how long the response to an update waits until the call has applied it.
-const SETTLE_TIME: Duration = Duration::from_millis(500);
+const UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause between two queries, while a request waits for a call to change.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -64,7 +64,7 @@ pub(super) struct LiveCall {
     /// Its TwiML session, with all of its legs.
     pub(super) state: CallState,
     /// Whether it has applied every update that it has accepted.
-    is_settled: bool,
+    is_up_to_date: bool,
     /// Whether it has a recording that has ended and is not stored yet.
     pub(super) is_uploading: bool,
 }
@@ -75,7 +75,8 @@ impl LiveCall {
     fn from_snapshot(account_sid: &str, key: &str, snapshot: &str) -> Option<Self> {
         let snapshot: Value = serde_json::from_str(snapshot).unwrap_or_default();
 
-        // A call that has ended stays for a while without its legs and its state.
+        // A member still reports a call for a while after its end, but without legs and without
+        // state.
         let has_ended = snapshot["legs"] == json!({}) && snapshot["state"] == json!({});
         if has_ended {
             return None;
@@ -86,7 +87,7 @@ impl LiveCall {
         let is_handling_signal = snapshot["pending"]["event"] == "signal";
         Some(Self {
             state: CallState::new(account_sid, key, snapshot.get("state")?),
-            is_settled: is_queue_empty && !is_handling_signal,
+            is_up_to_date: is_queue_empty && !is_handling_signal,
             is_uploading: snapshot["uploading"] == true,
         })
     }
@@ -219,7 +220,8 @@ impl AccountRequest<'_> {
             return Ok(None);
         };
 
-        // Release 0.1.1 gives a call its leg only when the first document has arrived.
+        // A member of release 0.1.1 reports a call's first leg only once the first TwiML document
+        // has arrived. Until then, a placeholder is returned for that leg.
         let resources = state.calls();
         let needs_placeholder = resources.is_empty() && number == 0;
         let resource = match needs_placeholder {
@@ -322,7 +324,7 @@ impl AccountRequest<'_> {
 
         let sid = call_sid(state.key(), 0);
         let resource = state.calls().into_iter().find(|leg| leg["sid"] == sid);
-        Ok(self.created(resource.unwrap_or_default()))
+        Ok(self.respond_created(resource.unwrap_or_default()))
     }
 
     pub(super) async fn list_calls(&self) -> RestResult {
@@ -332,7 +334,7 @@ impl AccountRequest<'_> {
 
         let selects = |leg: &Value| {
             let started = Some(&leg["start_time"]).filter(|date| !date.is_null());
-            self.selects(leg, &FILTERS)
+            self.matches_filters(leg, &FILTERS)
                 && start.allows(started.unwrap_or(&leg["date_created"]))
                 && end.allows(&leg["end_time"])
         };
@@ -350,7 +352,7 @@ impl AccountRequest<'_> {
                     return self.respond_page("calls", Vec::new());
                 };
                 narrow_to_lifetime(&mut selection, &parent.resource);
-                self.calls_with_children(parent).await?
+                self.calls_dialled_by(parent).await?
             }
         };
 
@@ -367,14 +369,14 @@ impl AccountRequest<'_> {
         self.respond_merged("calls", running, stored)
     }
 
-    /// Returns the live calls that can have legs which `parent` has dialled.
-    async fn calls_with_children(&self, parent: FoundLeg) -> Result<Vec<CallState>, TwilioError> {
+    /// Returns the live calls that may contain a leg which `parent` has dialled.
+    async fn calls_dialled_by(&self, parent: FoundLeg) -> Result<Vec<CallState>, TwilioError> {
         if let Some(leg) = parent.active {
             return Ok(vec![leg.call]);
         }
 
-        // A leg that the REST API has redirected outlives its parent. The digits of a first leg's
-        // SID are the key of its call.
+        // The parent has ended, but a leg that it has dialled outlives it if the REST API has
+        // redirected that leg. The digits of a first leg's SID are the key of its call.
         let sid = parent.resource["sid"].as_str().unwrap_or_default();
         self.query_calls(vec![sid_digits(sid).to_owned()]).await
     }
@@ -409,14 +411,14 @@ impl AccountRequest<'_> {
         }
     }
 
-    /// Returns a call once it has applied its updates, so that the next request finds their effect.
-    /// Returns `None` if it has ended, if the query fails, or if that takes longer than
-    /// [`SETTLE_TIME`], for example because the call waits for a webhook.
-    pub(super) async fn await_settled(&self, key: &str) -> Option<CallState> {
-        let deadline = Instant::now() + SETTLE_TIME;
+    /// Waits until a call has applied its queued updates, so that the client's next request finds
+    /// their effect, and returns its state. Returns `None` if the call has ended, if the query
+    /// fails, or after [`UPDATE_TIMEOUT`], for example because the call waits for a webhook.
+    pub(super) async fn await_updates(&self, key: &str) -> Option<CallState> {
+        let deadline = Instant::now() + UPDATE_TIMEOUT;
         while Instant::now() < deadline {
             let call = self.query_call(key).await.ok()??;
-            if call.is_settled {
+            if call.is_up_to_date {
                 return Some(call.state);
             }
             sleep(POLL_INTERVAL).await;
@@ -438,6 +440,8 @@ impl AccountRequest<'_> {
             form: self.form.clone(),
             ..Update::default()
         };
+        // If the update ends the leg's current TwiML verb, it also aborts the pending webhook
+        // requests of this leg and of the legs that its `Dial` has called.
         if self.form.interrupts(is_answered) {
             update.interrupts = state.callees(leg);
             update.interrupts.push(leg.to_owned());
@@ -492,7 +496,8 @@ impl AccountRequest<'_> {
     }
 }
 
-/// Limits a selection to the legs created during the life of `parent`, which cannot dial otherwise.
+/// Limits a selection to the legs that were created between the creation and the end of `parent`,
+/// because it can dial only during that time.
 fn narrow_to_lifetime(selection: &mut Selection<'_>, parent: &Value) {
     let time = |field| parent[field].as_str().and_then(parse_date);
     selection.earliest = selection.earliest.max(time("date_created").unwrap_or(0));

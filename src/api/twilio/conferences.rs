@@ -23,18 +23,23 @@ use crate::remote::twiml::announcements;
 use crate::remote::twiml::archive::{Kind, Listing};
 use crate::util::spawn;
 
-/// For how long a request waits for the document of an announcement. Its server may be unable to
-/// respond before this request has ended.
+/// For how long a request waits for the TwiML document of an announcement. The wait is short,
+/// because the server of that document may be unable to respond until this request has ended.
 const ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(1);
-/// The pauses before the reads of a conference that has ended. Its last call stores it within 1 s.
+/// The pauses before each attempt to read an ended conference from the storage. The conference's
+/// last call stores it within 1 s.
 const STORING_PAUSES_MS: [u64; 4] = [0, 200, 500, 800];
 
 /// The offset at which a `ConferenceSid` continues with the hash of the room's name. `CF` and the
 /// 16 digits of the room's ID come before it.
 const NAME_HASH_OFFSET: usize = 18;
 
-/// Returns whether a SID names this room. A room whose parts have merged has the lowest of their
-/// IDs, so the SID of any part matches. An earlier conference with its name has an even lower ID.
+/// Returns whether a `ConferenceSid` names this room.
+///
+/// The SID contains an ID and a hash of the room's name. When the parts of a room merge, the room
+/// gets the lowest of their IDs, and the SIDs of the other parts must still match. Any ID that is
+/// not lower than the room's is therefore accepted. An earlier conference with the same name has a
+/// lower ID, and does not match.
 fn has_sid(room: &Conference, sid: &str) -> bool {
     let room_sid = conference_sid(&room.name, &room.id);
     let (room_id, room_name_hash) = room_sid.split_at(NAME_HASH_OFFSET);
@@ -52,7 +57,10 @@ impl AccountRequest<'_> {
     }
 
     /// Returns the parts of all rooms or, given a name, that room's parts with their participants.
-    pub(super) async fn rooms(&self, name: Option<&str>) -> Result<Vec<Conference>, TwilioError> {
+    pub(super) async fn room_parts(
+        &self,
+        name: Option<&str>,
+    ) -> Result<Vec<Conference>, TwilioError> {
         let mut rooms = control::list_complete(&self.api.streams, &self.room_query(name)).await?;
         rooms.dyn_sort_by(|left, right| (&left.name, &left.id).cmp(&(&right.name, &right.id)));
         Ok(rooms)
@@ -65,7 +73,7 @@ impl AccountRequest<'_> {
             return Ok(room.name.clone());
         }
 
-        let parts = self.rooms(Some(&room.name)).await?;
+        let parts = self.room_parts(Some(&room.name)).await?;
         for participant in parts.into_iter().flat_map(|part| part.participants) {
             if let Some(call) = self.query_call(&participant.call).await?
                 && let Some(name) = call.state.friendly_name(&participant.leg, &room.name)
@@ -77,7 +85,7 @@ impl AccountRequest<'_> {
     }
 
     /// Returns the resource of a running conference.
-    async fn describe(&self, room: &Conference) -> Result<Value, TwilioError> {
+    async fn room_resource(&self, room: &Conference) -> Result<Value, TwilioError> {
         let fields = json!({
             "sid": conference_sid(&room.name, &room.id),
             "friendly_name": self.friendly_name(room).await?,
@@ -94,7 +102,7 @@ impl AccountRequest<'_> {
         let find = |rooms: Vec<Conference>| rooms.into_iter().find(|room| has_sid(room, sid));
         let listed = control::list(&self.api.streams, &self.room_query(None)).await;
         let found = match find(listed.conferences) {
-            None => find(self.rooms(None).await?),
+            None => find(self.room_parts(None).await?),
             found => found,
         };
         Ok(found.ok_or_else(|| self.not_found())?.name)
@@ -108,7 +116,7 @@ impl AccountRequest<'_> {
             false => room_name(sid_or_name),
         };
 
-        let room = control::merge(self.rooms(Some(&name)).await?);
+        let room = control::merge(self.room_parts(Some(&name)).await?);
         let room = room.filter(|room| !is_by_sid || has_sid(room, sid_or_name));
         room.ok_or_else(|| self.not_found())
     }
@@ -146,12 +154,12 @@ impl AccountRequest<'_> {
         let selects = |room: &Value| {
             let name = self.form.get("FriendlyName");
             name.is_none_or(|name| room["friendly_name"] == name)
-                && self.selects(room, &[("Status", "status")])
+                && self.matches_filters(room, &[("Status", "status")])
                 && created.allows(&room["date_created"])
                 && updated.allows(&room["date_updated"])
         };
 
-        let mut rooms = self.rooms(None).await?;
+        let mut rooms = self.room_parts(None).await?;
         // A room with several parts is listed once, with their total size.
         rooms.dedup_by(|later, first| {
             let is_same = later.name == first.name;
@@ -166,7 +174,7 @@ impl AccountRequest<'_> {
 
         let mut running = Vec::new();
         for room in &rooms {
-            let resource = self.describe(room).await?;
+            let resource = self.room_resource(room).await?;
             if selects(&resource) {
                 running.push(resource);
             }
@@ -195,7 +203,7 @@ impl AccountRequest<'_> {
     }
 
     /// Fetches a conference, ends it, or plays an announcement in it.
-    pub(super) async fn conference(&self, method: &str, sid_or_name: &str) -> RestResult {
+    pub(super) async fn serve_conference(&self, method: &str, sid_or_name: &str) -> RestResult {
         let requests_end = self.form.choice("Status", &["completed"])?.is_some();
         let announcement = self.form.target("AnnounceUrl", "AnnounceMethod")?;
         let Some(room) = none_if_not_found(self.find_room(sid_or_name).await)? else {
@@ -206,7 +214,7 @@ impl AccountRequest<'_> {
             };
         };
 
-        let mut resource = self.describe(&room).await?;
+        let mut resource = self.room_resource(&room).await?;
         if method == "GET" {
             return Ok(self.respond(resource));
         }

@@ -17,7 +17,9 @@ use crate::http::server::forbidden;
 /// Returns the request's origin, if it is among the `allowed`.
 pub(super) fn allowed_origin(allowed: &[String], headers: &HeaderMap) -> Option<HeaderValue> {
     let origin = headers.get(ORIGIN)?;
-    let is_allowed = allowed.iter().any(|known| known == "*" || origin == known);
+    let is_allowed = allowed
+        .iter()
+        .any(|listed| listed == "*" || origin == listed);
     is_allowed.then(|| origin.clone())
 }
 

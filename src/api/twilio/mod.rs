@@ -160,6 +160,7 @@ impl AccountRequest<'_> {
         &self.twiml.config.settings
     }
 
+    /// Returns the storage of ended calls, conferences and recordings, if the application has one.
     fn archive(&self) -> Option<&Archive> {
         self.twiml.storage.as_deref()
     }
@@ -206,7 +207,7 @@ impl AccountRequest<'_> {
         Json(self.with_configured_fields(resource)).into_response()
     }
 
-    fn created(&self, resource: Value) -> Response {
+    fn respond_created(&self, resource: Value) -> Response {
         (StatusCode::CREATED, self.respond(resource)).into_response()
     }
 
@@ -222,7 +223,9 @@ impl AccountRequest<'_> {
                 let owner = self.form.get("CallSid").or(self.form.get("ConferenceSid"));
                 self.list_recordings(owner).await
             }
-            ("GET" | "DELETE", ["Recordings", sid]) => self.recording(method, None, sid).await,
+            ("GET" | "DELETE", ["Recordings", sid]) => {
+                self.serve_recording(method, None, sid).await
+            }
             ("POST", ["Calls", call, "Recordings"]) => self.start_recording(call).await,
             ("GET", ["Calls" | "Conferences", owner, "Recordings"]) => {
                 self.list_recordings(Some(owner)).await
@@ -231,7 +234,7 @@ impl AccountRequest<'_> {
                 self.update_recording(owner, sid).await
             }
             ("GET" | "DELETE", ["Calls" | "Conferences", owner, "Recordings", sid]) => {
-                self.recording(method, Some(owner), sid).await
+                self.serve_recording(method, Some(owner), sid).await
             }
 
             ("GET", ["Transcriptions"]) => self.list_transcriptions(None).await,
@@ -239,24 +242,25 @@ impl AccountRequest<'_> {
                 self.list_transcriptions(Some(recording)).await
             }
             ("GET" | "DELETE", ["Transcriptions", name]) => {
-                self.transcription(method, None, name).await
+                self.serve_transcription(method, None, name).await
             }
             ("GET" | "DELETE", ["Recordings", recording, "Transcriptions", name]) => {
-                self.transcription(method, Some(recording), name).await
+                self.serve_transcription(method, Some(recording), name)
+                    .await
             }
 
             ("GET", ["Conferences"]) => self.list_conferences().await,
-            ("GET" | "POST", ["Conferences", room]) => self.conference(method, room).await,
+            ("GET" | "POST", ["Conferences", room]) => self.serve_conference(method, room).await,
             ("GET", ["Conferences", room, "Participants"]) => self.list_participants(room).await,
             ("POST", ["Conferences", room, "Participants"]) => self.add_participant(room).await,
             ("GET" | "POST" | "DELETE", ["Conferences", room, "Participants", sid]) => {
-                self.participant(method, room, sid).await
+                self.serve_participant(method, room, sid).await
             }
 
             ("GET", ["IncomingPhoneNumbers"] | ["IncomingPhoneNumbers", "Local"]) => {
                 self.list_numbers()
             }
-            ("GET" | "POST", ["IncomingPhoneNumbers", sid]) => self.number(method, sid),
+            ("GET" | "POST", ["IncomingPhoneNumbers", sid]) => self.serve_number(method, sid),
             _ => {
                 let mut message =
                     format!("callring does not implement {method} {}", self.uri.path());
@@ -283,8 +287,8 @@ fn password(headers: &HeaderMap) -> Vec<u8> {
         .to_vec()
 }
 
-/// Logs a request that lacks this right, and returns its response.
-fn refuse(remote: SocketAddr, headers: &HeaderMap, right: &str) -> TwilioError {
+/// Returns the 401 for a request that lacks this right. Logs the request if it had credentials.
+fn unauthorised(remote: SocketAddr, headers: &HeaderMap, right: &str) -> TwilioError {
     // Some clients send their password only after a challenge.
     if headers.contains_key(AUTHORIZATION) {
         tracing::warn!(
@@ -300,7 +304,8 @@ fn refuse(remote: SocketAddr, headers: &HeaderMap, right: &str) -> TwilioError {
     }
 }
 
-/// Returns the right that a request needs, unless its form needs more.
+/// Returns the right that a request needs for its method and path. An update of a participant may
+/// need a further right, depending on its parameters.
 fn right_for(method: &Method, path: &[&str]) -> Right {
     match (method.as_str(), path) {
         ("GET", _) => Right::Read,
@@ -343,6 +348,7 @@ impl UnauthenticatedRequest<'_> {
             token.app == self.app.config.settings.name && token.rights.contains(&right)
         });
 
+        // `has_secret` is `None` if the application has no secret.
         let is_allowed = match self.app.outlet.has_secret(&password) {
             Some(is_app_secret) => is_app_secret || has_right,
             // With neither a secret nor tokens, there is no password to check.
@@ -351,7 +357,7 @@ impl UnauthenticatedRequest<'_> {
         };
         match is_allowed {
             true => Ok(()),
-            false => Err(refuse(self.remote, headers, right.as_str())),
+            false => Err(unauthorised(self.remote, headers, right.as_str())),
         }
     }
 
@@ -385,7 +391,7 @@ impl UnauthenticatedRequest<'_> {
             && upstream::is_unimplemented(self.twiml, &segments)
         {
             if self.app.outlet.has_secret(&password(&head.headers)) != Some(true) {
-                return Err(refuse(self.remote, &head.headers, "the auth token"));
+                return Err(unauthorised(self.remote, &head.headers, "the auth token"));
             }
             self.permit.set_authenticated();
             self.audit(&head.method, &head.uri);
@@ -446,7 +452,7 @@ async fn handle(
     // An unknown account gets the same response as a wrong password.
     let (app, twiml) = found.ok_or_else(|| {
         let right = right_for(request.method(), &[]);
-        refuse(remote, request.headers(), right.as_str())
+        unauthorised(remote, request.headers(), right.as_str())
     })?;
 
     let origin = cors::allowed_origin(&twiml.config.cors_origins, request.headers());

@@ -70,7 +70,7 @@ impl AccountRequest<'_> {
             number["phone_number"]
                 .as_str()
                 .is_some_and(|digits| digits.contains(&part))
-                && self.selects(number, &[("FriendlyName", "friendly_name")])
+                && self.matches_filters(number, &[("FriendlyName", "friendly_name")])
         };
 
         self.respond_page(
@@ -80,7 +80,7 @@ impl AccountRequest<'_> {
     }
 
     /// Returns a number. An update succeeds only if the settings already have its values.
-    pub(super) fn number(&self, method: &str, sid: &str) -> RestResult {
+    pub(super) fn serve_number(&self, method: &str, sid: &str) -> RestResult {
         let number = self.numbers().find(|number| number["sid"] == sid);
         let number = number.ok_or_else(|| self.not_found())?;
 

@@ -35,6 +35,7 @@ pub(super) struct Selection<'a> {
     pub(super) earliest: u64,
     /// The latest creation time, in Unix seconds.
     pub(super) latest: u64,
+    /// Returns whether a resource belongs in the list.
     pub(super) selects: &'a (dyn Fn(&Value) -> bool + Sync),
 }
 
@@ -51,7 +52,7 @@ impl Page {
 impl AccountRequest<'_> {
     /// Returns whether a resource matches the request. Each filter is a parameter and the field
     /// that must have its value, either literally or as a normalised phone number.
-    pub(super) fn selects(&self, resource: &Value, filters: &[(&str, &str)]) -> bool {
+    pub(super) fn matches_filters(&self, resource: &Value, filters: &[(&str, &str)]) -> bool {
         filters.iter().all(|(name, field)| {
             self.form.get(name).is_none_or(|wanted| {
                 let number = self.settings().number(wanted);
@@ -107,7 +108,7 @@ impl AccountRequest<'_> {
         let start = Position::before(selection.latest);
         let query = Query {
             kind,
-            // One more shows whether there is a next page.
+            // One extra resource is read, to detect whether there is a next page.
             count: page.skipped() + page.size + 1,
             after: page.after.map_or(start.clone(), |after| after.max(start)),
             oldest: selection.earliest,
@@ -137,8 +138,9 @@ impl AccountRequest<'_> {
             .map(|resource| (Position::of(&resource), resource))
             .collect();
 
-        // If the storage was read only up to `until`, a running resource beyond that must wait for
-        // a later page. Otherwise the next token would skip the stored resources in between.
+        // The storage may have been read only up to the position `until`. A running resource beyond
+        // that position is left for a later page. Otherwise the next page's token would skip the
+        // stored resources between the two positions.
         all.retain(|(position, _)| {
             page.after.as_ref().is_none_or(|after| position > after)
                 && stored.until.as_ref().is_none_or(|until| position <= until)

@@ -90,8 +90,8 @@ impl AccountRequest<'_> {
         self.respond_page("participants", all.filter(selects).collect())
     }
 
-    /// Returns the ID of the room with this name once the new call with this key has joined it, or
-    /// has ended.
+    /// Waits until the new call with this key has joined the room with this name, or has ended, for
+    /// up to [`JOIN_TIMEOUT`]. Returns the room's ID, or `None` if the room was never found.
     async fn await_join(&self, name: &str, key: &str) -> Option<String> {
         let deadline = Instant::now() + JOIN_TIMEOUT;
         let mut id = None;
@@ -162,11 +162,11 @@ impl AccountRequest<'_> {
         }
 
         let resource = state.participant(&leg_name(0), &name, &id);
-        Ok(self.created(resource.ok_or_else(|| self.not_found())?))
+        Ok(self.respond_created(resource.ok_or_else(|| self.not_found())?))
     }
 
     /// Handles a request for the participant with this `CallSid` or label.
-    pub(super) async fn participant(
+    pub(super) async fn serve_participant(
         &self,
         method: &str,
         sid_or_name: &str,
@@ -203,7 +203,7 @@ impl AccountRequest<'_> {
             .apply(&self.api.streams, Some(room.app.clone()), room.name.clone())
             .await?;
 
-        self.await_settled(key).await;
+        self.await_updates(key).await;
         Ok(StatusCode::NO_CONTENT.into_response())
     }
 
@@ -233,8 +233,8 @@ impl AccountRequest<'_> {
                 .map_or(resource[field].take(), Value::from);
         }
 
-        let settled = self.await_settled(state.key()).await;
-        let applied = settled.and_then(|state| state.participant(leg, &room.name, &room.id));
+        let updated = self.await_updates(state.key()).await;
+        let applied = updated.and_then(|state| state.participant(leg, &room.name, &room.id));
         resource = applied.unwrap_or(resource);
         Ok(self.respond(resource))
     }

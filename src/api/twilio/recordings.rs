@@ -29,9 +29,10 @@ use crate::remote::twiml::room_recording_sid;
 
 /// Stands for the SID of the recording that was started last.
 const CURRENT: &str = "Twilio.CURRENT";
-/// The pauses before the attempts to list recordings of which one is being uploaded.
+/// The pauses before each attempt to list an owner's recordings. The attempts end as soon as no
+/// upload is expected any more.
 const UPLOAD_PAUSES_MS: [u64; 6] = [0, 100, 300, 600, 1_000, 2_000];
-/// The seconds after a conference's end in which its recording is expected.
+/// For this many seconds after a conference has ended, the upload of a recording is expected.
 const ROOM_UPLOAD_S: u64 = 4;
 
 /// The recordings of a leg or a conference.
@@ -109,7 +110,7 @@ impl AccountRequest<'_> {
             }
         }
 
-        let rooms = self.rooms(None).await?;
+        let rooms = self.room_parts(None).await?;
         Ok(rooms
             .into_iter()
             .map(|room| conference_sid(&room.name, &room.id))
@@ -192,7 +193,7 @@ impl AccountRequest<'_> {
     }
 
     /// Fetches or deletes a recording. `owner` is the leg or the conference in its path.
-    pub(super) async fn recording(
+    pub(super) async fn serve_recording(
         &self,
         method: &str,
         owner: Option<&str>,
@@ -284,11 +285,11 @@ impl AccountRequest<'_> {
             return Err(not_eligible());
         }
 
-        let Some(settled) = self.await_settled(state.key()).await else {
-            return Ok(self.created(resource));
+        let Some(updated) = self.await_updates(state.key()).await else {
+            return Ok(self.respond_created(resource));
         };
-        match find_recording(settled.recordings(&leg), &sid) {
-            Some(started) => Ok(self.created(started)),
+        match find_recording(updated.recordings(&leg), &sid) {
+            Some(started) => Ok(self.respond_created(started)),
             None => {
                 let reason = "the recording has not started; `callring why` has the reason";
                 Err(TwilioError::invalid(INVALID_PARAMETER, reason))
@@ -325,7 +326,7 @@ impl AccountRequest<'_> {
         if !self.send_update(state.key(), &update).await? {
             return Err(not_eligible());
         }
-        self.await_settled(state.key()).await;
+        self.await_updates(state.key()).await;
         Ok(resource)
     }
 

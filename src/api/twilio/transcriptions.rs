@@ -37,7 +37,7 @@ impl AccountRequest<'_> {
     }
 
     /// Fetches or deletes a transcription. A `name` with `.txt` after the SID selects its text.
-    pub(super) async fn transcription(
+    pub(super) async fn serve_transcription(
         &self,
         method: &str,
         recording: Option<&str>,
@@ -45,8 +45,10 @@ impl AccountRequest<'_> {
     ) -> RestResult {
         let sid = name.trim_end_matches(".txt");
         let found = self.find_transcription(sid).await?;
-        let is_own = |found: &Value| recording.is_none_or(|sid| found["recording_sid"] == sid);
-        let (Some(resource), Some(archive)) = (found.filter(is_own), self.archive()) else {
+        let is_of_recording =
+            |found: &Value| recording.is_none_or(|sid| found["recording_sid"] == sid);
+        let (Some(resource), Some(archive)) = (found.filter(is_of_recording), self.archive())
+        else {
             return Err(self.not_found());
         };
 

@@ -24,7 +24,7 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Marks a request that has been passed on (RFC 9110 7.6.3).
 const OWN_VIA: &str = "1.1 callring";
-/// The header fields of one connection (RFC 9110 7.6.1), and those that the client sets itself.
+/// The hop-by-hop header fields (RFC 9110 7.6.1), and those that the HTTP client sets itself.
 const UNFORWARDED_HEADERS: &str = "connection content-length expect host keep-alive \
     proxy-authenticate proxy-authorization te trailer transfer-encoding upgrade user-agent";
 
@@ -122,6 +122,7 @@ pub(super) async fn forward(app: &RemoteApp, origin: &str, head: &Parts, body: B
     Err(HttpError(status, format!("`upstream_url`: {reason}")).into())
 }
 
+/// Copies the upstream's response, without the header fields that are not forwarded.
 fn relay(response: Response) -> Response {
     let (head, body) = response.into_parts();
     let mut relayed = Response::new(body);
