@@ -1,5 +1,6 @@
 //! `POST /v1/capture`: polls all members for the events recorded since the previous poll. The
-//! client tracks the position and masks the data.
+//! client acknowledges the batches that it has received, and replaces personal data with
+//! pseudonyms.
 
 use async_trait::async_trait;
 use axum::body::Bytes;

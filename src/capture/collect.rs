@@ -1,5 +1,6 @@
 //! Merges the members' batches into one capture: corrects clock offsets, applies the size limit,
-//! and masks the result. Does no I/O and reads no clock.
+//! and *masks* the result, which replaces personal data with pseudonyms. Does no I/O and reads no
+//! clock.
 //!
 //! The members' clocks differ, but a member reads its clock between the sending of a poll and the
 //! arrival of the response. Whenever its time lies outside that interval, its offset is corrected
@@ -25,7 +26,8 @@ struct MemberProgress {
     at_us: u64,
     /// Whether the last poll got no batch from it.
     is_silent: bool,
-    /// How far its clock is estimated to be behind the collector's. It is negative if it is ahead.
+    /// How far the member's clock is estimated to be behind the collector's. The value is negative
+    /// if the member's clock is ahead.
     behind_us: i64,
 }
 
@@ -44,9 +46,11 @@ pub struct Collector {
     id: u64,
     /// The remaining size budget in bytes.
     bytes_left: usize,
-    /// If not empty, only calls with one of these in a message are kept.
+    /// If not empty, a call is kept only if one of these numbers or users occurs in one of its
+    /// messages.
     numbers: Vec<String>,
-    /// The ring positions of the calls in which one of `numbers` has occurred.
+    /// The calls in which one of `numbers` has occurred. A call is identified by its ring position,
+    /// the part of its key that all messages of all its legs share.
     selected_calls: HashSet<u64>,
     members: BTreeMap<String, MemberProgress>,
     /// The events so far, not masked yet, with times by the collector's clock.
@@ -135,12 +139,12 @@ impl Collector {
 
         events.dyn_sort_by_key(|event| event.at_us);
         for event in events {
-            self.keep(event);
+            self.add_event(event);
         }
     }
 
     /// Adds an event to the capture, unless the filter or the size limit excludes it.
-    fn keep(&mut self, event: CaptureEvent) {
+    fn add_event(&mut self, event: CaptureEvent) {
         if self.apply_filter(&event.what) == Selection::Excluded || self.is_full() {
             return;
         }
@@ -188,8 +192,8 @@ impl Collector {
         });
         let mut mask = Mask::new(key, mask_config::patterns(members.flatten()));
         if mask.has_patterns() {
-            // A user is masked identically everywhere, so all URIs with that user must be known
-            // first.
+            // A user's pseudonym must be the same in all events, and depends on all URIs with that
+            // user. This first pass over copies of the events only collects those URIs.
             for event in &self.events {
                 mask_event(&mut mask, &mut event.what.clone());
             }

@@ -74,11 +74,12 @@ pub enum CaptureEventKind {
     Member(Box<Member>),
     /// The member advertises changed metadata, for example that it is draining.
     Says(Box<Metadata>),
-    /// The process stalls from this time on, for this many microseconds.
+    /// The member's process has stalled, from the event's time on and for this many microseconds.
     Stood(u64),
     /// The member is about to leave, on request or because it cannot continue.
     Ends,
-    /// The member's last response to the collector before it became unresponsive.
+    /// The member has stopped responding to the collector. The event has the time of its last
+    /// response.
     Silent,
     /// The member responds again.
     Back,
@@ -117,8 +118,8 @@ pub enum CaptureEventKind {
 
 /// Returns the ring position of the call that a message belongs to, on any leg.
 ///
-/// callring encodes the call key in its own tags and branches, from which `sealer` recovers it. A
-/// message without any of them is placed by the hash of its Call-ID.
+/// callring encodes the call key in its own tags and branches, from which `sealer` recovers it. For
+/// a message without such a tag or branch, the position is the keyed hash of its Call-ID.
 #[must_use]
 pub fn position_of(sealer: &Sealer, message: &Message) -> u64 {
     let id = message.call_id().as_bytes();
@@ -133,7 +134,8 @@ pub fn position_of(sealer: &Sealer, message: &Message) -> u64 {
 }
 
 impl CaptureEventKind {
-    /// Converts a shard's recording. Returns `None` if a replay does not need it.
+    /// Converts an event that a shard (worker thread) has recorded. Returns `None` if the event is
+    /// not needed to replay the capture in the simulator.
     pub(super) fn from_recorded(recorded: RecordedEvent, sealer: &Sealer) -> Option<Self> {
         let sip = |sent, flow, bytes: Bytes| Self::Sip {
             sent,
@@ -170,7 +172,7 @@ impl CaptureEventKind {
                 outcome: outcome.map(|bytes| Text::of(&bytes)),
             },
             Input::Ask { request, .. } => match request {
-                // Signals to named records, such as registrations, are left out.
+                // Signals to records other than calls, such as registrations, are left out.
                 ControlRequest::Signal { key, body } if !key.is_name() => Self::Signal {
                     call: key.to_string(),
                     body: Text::of(&body),

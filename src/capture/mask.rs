@@ -4,10 +4,11 @@
 //! Hosts and known SIP keywords are kept. Anything not known to be harmless is masked, by replacing
 //! each letter and digit through a keyed permutation, so equal values stay equal.
 //!
-//! A replay must route each call as the original did, so a masked user must match the same route
-//! patterns as the real one. That takes two passes over the capture. The learning pass collects the
-//! URIs in which each user occurs. The second pass masks the user, and leaves those bytes unmasked
-//! without which a pattern would give another result for one of these URIs.
+//! A *replay*, which runs the capture in the simulator, must route each call as the original did,
+//! so a masked user must match the same route patterns as the real one. That takes two passes over
+//! the capture. The learning pass collects the URIs in which each user occurs. The second pass
+//! masks the user, but leaves a byte unmasked if masking it would change the result of a pattern
+//! for one of these URIs.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hasher as _;
@@ -44,7 +45,7 @@ pub(super) fn is_among(list: &str, word: &[u8]) -> bool {
 }
 
 /// Returns the length of the prefix whose bytes satisfy `fits`.
-pub(super) fn span(text: &[u8], fits: impl Fn(u8) -> bool) -> usize {
+pub(super) fn prefix_len(text: &[u8], fits: impl Fn(u8) -> bool) -> usize {
     text.iter().take_while(|byte| fits(**byte)).count()
 }
 
@@ -58,7 +59,7 @@ pub(super) fn blank(text: &mut [u8]) {
 /// The configuration's regular expressions: on URIs, and on header fields by name.
 #[derive(Debug, Default)]
 pub(super) struct Patterns {
-    pub(super) addresses: Vec<Regex>,
+    pub(super) uris: Vec<Regex>,
     /// The name of each header field, and the text of its pattern.
     pub(super) fields: Vec<(String, String)>,
 }
@@ -93,7 +94,7 @@ pub(super) struct Mask {
     /// The secret that selects the permutations.
     key: [u8; 16],
     /// The patterns on URIs, whose results masking must preserve.
-    addresses: Vec<Regex>,
+    uris: Vec<Regex>,
     /// The patterns on header fields, whose results masking must preserve.
     fields: Vec<FieldPattern>,
     /// For each user, the URIs in which the learning pass has seen it.
@@ -107,7 +108,7 @@ impl Mask {
     pub(super) fn new(key: [u8; 16], patterns: Patterns) -> Self {
         let mut mask = Self {
             key,
-            addresses: patterns.addresses,
+            uris: patterns.uris,
             fields: Vec::new(),
             contexts: HashMap::new(),
             pass: Pass::Learning,
@@ -115,7 +116,7 @@ impl Mask {
 
         for (name, plain) in patterns.fields {
             let mut masked = plain.clone().into_bytes();
-            mask.pattern(&mut masked);
+            mask.mask_pattern(&mut masked);
             if let Ok(original) = Regex::new(&plain)
                 && let Ok(masked) = Regex::new(&String::from_utf8_lossy(&masked))
             {
@@ -132,15 +133,15 @@ impl Mask {
 
     /// Masks a header pattern, which may contain a token. Long words are masked as they are in
     /// messages, and so are all words if the pattern is a plain literal.
-    pub(super) fn pattern(&self, pattern: &mut [u8]) {
+    pub(super) fn mask_pattern(&self, pattern: &mut [u8]) {
         let is_literal =
             pattern.ends_with(b"$") && !pattern.iter().any(|byte| b"[{(".contains(byte));
 
         let mut at = 0;
         while let Some(&byte) = pattern.get(at) {
-            let word_length = span(&pattern[at..], |byte| byte.is_ascii_alphanumeric());
+            let word_length = prefix_len(&pattern[at..], |byte| byte.is_ascii_alphanumeric());
             if is_literal || word_length >= TOKEN_BYTES_MIN {
-                self.word(&mut pattern[at..at + word_length]);
+                self.mask_word(&mut pattern[at..at + word_length]);
             }
             // A backslash and the character after it are regex syntax, such as `\d`.
             at += if byte == b'\\' { 2 } else { word_length.max(1) };
@@ -149,16 +150,20 @@ impl Mask {
 
     /// Returns whether there are patterns on URIs. Otherwise the learning pass can be skipped.
     pub(super) fn has_patterns(&self) -> bool {
-        !self.addresses.is_empty()
+        !self.uris.is_empty()
     }
 
     pub(super) fn stop_learning(&mut self) {
         self.pass = Pass::Masking(HashMap::new());
     }
 
-    /// Permutes each letter and digit, keyed on all the bytes after it, so that a number stripped
-    /// of its prefix by a route remains a suffix of the whole number. Each `domain` has its own
-    /// permutations; otherwise counters in UAs' tags would reveal the endings of numbers.
+    /// Replaces each letter and digit through a permutation that depends on the key and on all
+    /// bytes after it. If a route strips a prefix from a number, the masked remainder is therefore
+    /// still a suffix of the masked number.
+    ///
+    /// `domain` selects an independent set of permutations. Users have the domain 0, and any other
+    /// word has its length. Otherwise the predictable counters in UAs' tags would reveal how the
+    /// endings of numbers are masked.
     fn shuffle(&self, domain: usize, word: &mut [u8]) {
         let mut suffix_hash = SipHasher13::new_with_key(&self.key);
         suffix_hash.write_usize(domain);
@@ -211,7 +216,7 @@ impl Mask {
     }
 
     /// Masks a user name or telephone number.
-    pub(super) fn user(&mut self, user: &mut [u8]) {
+    pub(super) fn mask_user(&mut self, user: &mut [u8]) {
         let Pass::Masking(users) = &self.pass else {
             return;
         };
@@ -228,7 +233,7 @@ impl Mask {
             let mut results = Vec::new();
             for UriContext { before, after } in contexts.into_iter().flatten() {
                 let uri = format!("{before}{user}{after}");
-                results.extend(self.addresses.iter().map(|pattern| pattern.is_match(&uri)));
+                results.extend(self.uris.iter().map(|pattern| pattern.is_match(&uri)));
             }
             results
         };
@@ -241,9 +246,9 @@ impl Mask {
     }
 
     /// Masks the value of a header field that a route may match on.
-    pub(super) fn field(&mut self, name: &[u8], value: &mut [u8]) {
+    pub(super) fn mask_header(&mut self, name: &[u8], value: &mut [u8]) {
         let plain = value.to_vec();
-        self.words(value);
+        self.mask_sip(value);
 
         let patterns = self
             .fields
@@ -265,7 +270,7 @@ impl Mask {
     }
 
     /// Masks arbitrary SIP text: URIs, parameters and identifiers.
-    pub(super) fn words(&mut self, text: &mut [u8]) {
+    pub(super) fn mask_sip(&mut self, text: &mut [u8]) {
         let mut at = 0;
         let mut quoted = false;
         // Whether the last token, apart from white space, can be followed by a parameter.
@@ -273,7 +278,7 @@ impl Mask {
 
         while let Some(&byte) = text.get(at) {
             let rest = &mut text[at..];
-            let word_length = span(rest, |byte| byte.is_ascii_alphanumeric() || byte >= 0x80);
+            let word_length = prefix_len(rest, |byte| byte.is_ascii_alphanumeric() || byte >= 0x80);
             let may_be_parameter = after_separator && !quoted;
             after_separator =
                 matches!(byte, b';' | b',' | b'?' | b'&') || (after_separator && byte <= b' ');
@@ -284,7 +289,7 @@ impl Mask {
                 // An escaped semicolon separates parameters too.
                 after_separator = escape.eq_ignore_ascii_case(b"%3B");
                 ESCAPE_BYTES
-            } else if may_be_parameter && let Some(length) = self.parameter(rest) {
+            } else if may_be_parameter && let Some(length) = self.mask_parameter(rest) {
                 length
             } else if word_length == 0 {
                 quoted ^= byte == b'"';
@@ -292,18 +297,18 @@ impl Mask {
             } else if rest.get(word_length) == Some(&b':')
                 && is_among(SCHEMES, &rest[..word_length])
             {
-                self.address(rest, word_length + 1)
+                self.mask_uri(rest, word_length + 1)
             } else {
                 // The parameters of an Authorization header follow its scheme.
                 after_separator = rest[..word_length].eq_ignore_ascii_case(b"digest");
-                self.word(&mut rest[..word_length]);
+                self.mask_word(&mut rest[..word_length]);
                 word_length
             };
         }
     }
 
     /// Masks a word unless it is a safe keyword. A branch keeps its magic cookie.
-    fn word(&self, word: &mut [u8]) {
+    fn mask_word(&self, word: &mut [u8]) {
         if !is_among(SAFE_WORDS, word) {
             let kept = if word.starts_with(BRANCH_COOKIE) {
                 BRANCH_COOKIE.len()
@@ -315,8 +320,8 @@ impl Mask {
     }
 
     /// Masks a parameter if one starts here, and returns the number of bytes consumed.
-    fn parameter(&mut self, text: &mut [u8]) -> Option<usize> {
-        let name_length = span(text, |byte| {
+    fn mask_parameter(&mut self, text: &mut [u8]) -> Option<usize> {
+        let name_length = prefix_len(text, |byte| {
             byte.is_ascii_alphabetic() || b"+-._".contains(&byte)
         });
         let (name, rest) = text.split_at_mut(name_length);
@@ -337,19 +342,20 @@ impl Mask {
         // any.
         let (value, consumed) = match rest.get(1) {
             Some(b'"') => {
-                let length = span(&rest[2..], |byte| byte != b'"');
+                let length = prefix_len(&rest[2..], |byte| byte != b'"');
                 let consumed = rest.len().min(length + 3);
                 (&mut rest[2..2 + length], consumed)
             }
             _ => {
-                let length = span(&rest[1..], |byte| byte > b' ' && !b";,?&>".contains(&byte));
+                let length =
+                    prefix_len(&rest[1..], |byte| byte > b' ' && !b";,?&>".contains(&byte));
                 (&mut rest[1..=length], length + 1)
             }
         };
 
         if name.eq_ignore_ascii_case(b"username") {
-            let user = span(value, |byte| byte != b'@');
-            self.user(&mut value[..user]);
+            let user = prefix_len(value, |byte| byte != b'@');
+            self.mask_user(&mut value[..user]);
         } else if is_among("response rspauth", name) {
             value.fill(b'0'); // It would allow offline password guessing.
         } else if !is_among(SAFE_PARAMETERS, name) {
@@ -361,8 +367,8 @@ impl Mask {
 
     /// Masks the URI at the start of `text`, whose scheme and colon are `scheme` bytes long.
     /// Returns the number of bytes consumed, which excludes the parameters.
-    fn address(&mut self, text: &mut [u8], scheme: usize) -> usize {
-        let length = span(text, |byte| byte > b' ' && !b"<>\"".contains(&byte));
+    fn mask_uri(&mut self, text: &mut [u8], scheme: usize) -> usize {
+        let length = prefix_len(text, |byte| byte > b' ' && !b"<>\"".contains(&byte));
         let uri = &mut text[..length];
         let UriLayout {
             userinfo_length,
@@ -374,7 +380,8 @@ impl Mask {
 
         // A colon in the user information starts the password.
         let (before, rest) = uri.split_at_mut(scheme);
-        let (user, after) = rest.split_at_mut(span(&rest[..userinfo_length], |byte| byte != b':'));
+        let (user, after) =
+            rest.split_at_mut(prefix_len(&rest[..userinfo_length], |byte| byte != b':'));
         if let Some(password) = after.get_mut(1..userinfo_length - user.len()) {
             blank(password);
         }
@@ -390,7 +397,7 @@ impl Mask {
             }
         }
 
-        self.user(user);
+        self.mask_user(user);
         consumed
     }
 }
@@ -406,11 +413,11 @@ struct UriLayout {
 impl UriLayout {
     /// Splits a URI whose scheme and colon are `scheme` bytes long.
     fn of(uri: &[u8], scheme: usize) -> Self {
-        let before_at = span(&uri[scheme..], |byte| byte != b'@' && byte != b'?');
+        let before_at = prefix_len(&uri[scheme..], |byte| byte != b'@' && byte != b'?');
         let has_at_sign = uri.get(scheme + before_at) == Some(&b'@');
 
         let host_start = scheme + if has_at_sign { before_at + 1 } else { 0 };
-        let host_length = span(&uri[host_start..], |byte| !b";?,".contains(&byte));
+        let host_length = prefix_len(&uri[host_start..], |byte| !b";?,".contains(&byte));
         let host_end = host_start + host_length;
         let looks_like_host = is_host(&uri[host_start..host_end]);
 
@@ -438,7 +445,7 @@ impl UriLayout {
 /// Whether this is an IP address or host name, with an optional port, rather than a telephone
 /// number.
 fn is_host(host: &[u8]) -> bool {
-    let name = String::from_utf8_lossy(&host[..span(host, |byte| byte != b':')]);
+    let name = String::from_utf8_lossy(&host[..prefix_len(host, |byte| byte != b':')]);
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b".-_:[]".contains(byte);
     let is_name =
         name.starts_with('[') || name.contains(|letter: char| letter.is_ascii_alphabetic());

@@ -9,7 +9,7 @@ use callring_proto::base::sort::DynSort as _;
 use regex_lite::Regex;
 use serde_json::{Value, json};
 
-use super::mask::{Mask, Patterns, is_among, span};
+use super::mask::{Mask, Patterns, is_among, prefix_len};
 use super::mask_json::{self, edit};
 use crate::config_reader::Setting;
 
@@ -34,20 +34,20 @@ const REPEATED_TABLES: &str = "media peer route sip.listener";
 
 /// Collects the patterns that routes and applications apply to masked values.
 pub(super) fn patterns<'a>(settings: impl Iterator<Item = &'a Setting>) -> Patterns {
-    let mut addresses = Vec::new();
+    let mut uris = Vec::new();
     let mut fields = Vec::new();
     for Setting { key, value, .. } in settings {
         if key == "match" {
-            addresses.extend(["uri", "to", "from"].map(|key| value[key].as_str()));
+            uris.extend(["uri", "to", "from"].map(|key| value[key].as_str()));
             fields.push(value["header"].as_str());
         } else if key == "dial_to"
             && let Some(patterns) = value.as_array()
         {
-            addresses.extend(patterns.iter().map(Value::as_str));
+            uris.extend(patterns.iter().map(Value::as_str));
         }
     }
 
-    for patterns in [&mut addresses, &mut fields] {
+    for patterns in [&mut uris, &mut fields] {
         patterns.dyn_sort();
         patterns.dedup();
     }
@@ -58,7 +58,7 @@ pub(super) fn patterns<'a>(settings: impl Iterator<Item = &'a Setting>) -> Patte
         Some((name.trim().to_owned(), pattern.trim().to_owned()))
     };
     Patterns {
-        addresses: addresses.into_iter().filter_map(address).collect(),
+        uris: uris.into_iter().filter_map(address).collect(),
         fields: fields.into_iter().filter_map(field).collect(),
     }
 }
@@ -68,7 +68,9 @@ pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
     let has_users = settings
         .iter()
         .any(|setting| setting.table == "registrar" && setting.key == "users");
-    // An application with `url` is no agent, and so gets no default fallback below.
+    // An *agent* is an application with `stream` and without `url`, whose events the node handles
+    // itself. An agent has a default `fallback`, which the loop below writes out unless the table
+    // has its own.
     let tables_with_fallback_or_url: Vec<String> = settings
         .iter()
         .filter(|setting| is_among("fallback url", setting.key.as_bytes()))
@@ -87,7 +89,8 @@ pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
             setting.key = "users".to_owned();
         }
         if setting.key == "stream" && !tables_with_fallback_or_url.contains(&setting.table) {
-            // A replay runs an agent as a webhook application, which has no default fallback.
+            // A replay runs an agent as a webhook application, which has no default fallback. The
+            // agent's `stream` is therefore replaced with the fallback that hangs up.
             setting.key = "fallback".to_owned();
             setting.value = json!([{"hangup": {}}]);
         }
@@ -138,12 +141,13 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
     let key_is = |list: &str| is_among(list, key.as_bytes());
     match value {
         _ if key_is("fallback") => mask_json::mask_value(mask, key, value),
-        // The patterns on URIs are kept. That of a header may contain a token.
+        // The patterns on URIs are kept. The pattern on a header is masked, because it may contain
+        // a secret token.
         _ if key_is("match") => {
             if let Some(Value::String(text)) = value.get_mut("header") {
                 edit(text, |text| {
-                    let name = span(text, |byte| byte != b':');
-                    mask.pattern(&mut text[name..]);
+                    let name = prefix_len(text, |byte| byte != b':');
+                    mask.mask_pattern(&mut text[name..]);
                 });
             }
         }
@@ -162,8 +166,8 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
         Value::String(_) if key_is("users") => *value = json!(USERS_FILE),
         Value::String(_) if key_is("password_file") => *value = json!(PASSWORD_FILE),
         Value::String(text) if key_is("user login") => edit(text, |text| {
-            let user = span(text, |byte| byte != b'@');
-            mask.user(&mut text[..user]);
+            let user = prefix_len(text, |byte| byte != b'@');
+            mask.mask_user(&mut text[..user]);
         }),
         Value::String(text)
             if key_is("to register address add from to_header") && text.contains(':') =>
@@ -183,21 +187,21 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
 /// `${source}`.
 fn mask_template(mask: &mut Mask, text: &mut [u8], key: &str) {
     let plain = text.to_vec();
-    let name = span(text, |byte| byte != b':');
+    let name = prefix_len(text, |byte| byte != b':');
     if key == "add" {
         // An added header keeps its name.
-        mask.words(&mut text[name..]);
+        mask.mask_sip(&mut text[name..]);
     } else if matches!(key, "from" | "to_header")
         || is_among("sip sips tel registered", &text[..name])
     {
-        mask.words(text);
+        mask.mask_sip(text);
     }
 
     // Restore the placeholders.
     for at in (0..plain.len()).filter(|at| plain[*at] == b'$') {
         let length = match plain.get(at + 1) {
-            Some(b'{') => span(&plain[at..], |byte| byte != b'}'),
-            _ => 1 + span(&plain[at + 1..], |byte| byte.is_ascii_alphanumeric()),
+            Some(b'{') => prefix_len(&plain[at..], |byte| byte != b'}'),
+            _ => 1 + prefix_len(&plain[at + 1..], |byte| byte.is_ascii_alphanumeric()),
         };
         text[at..at + length].copy_from_slice(&plain[at..at + length]);
     }

@@ -1,6 +1,6 @@
 //! Masks signals and the responses of webhooks, applications and media servers. Verbs, times and
-//! statuses are kept, because the core acts on them. Application state is removed, because a replay
-//! contacts no application.
+//! statuses are kept, because callring's call handling (the *core*) acts on them. Application state
+//! is removed, because a replay of the capture in the simulator contacts no application.
 //!
 //! A value is masked according to its JSON key. The lists of keys are strings in which spaces
 //! separate the names. The results of the built-in tasks are postcard values, which are decoded,
@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::event::Text;
-use super::mask::{Mask, blank, is_among, span};
+use super::mask::{Mask, blank, is_among, prefix_len};
 use super::sip::mask_sdp_line;
 
 /// The JSON keys that the core knows. All other keys are masked.
@@ -57,6 +57,7 @@ fn recode<T: Serialize + DeserializeOwned>(payload: &mut Text, change: impl FnOn
     *payload = Text::of(&encoded.unwrap_or_default());
 }
 
+/// Masks the result of delivering an event to a remote application.
 fn mask_delivery(mask: &mut Mask, delivery: &mut DeliveryResult) {
     match &mut delivery.verdict {
         DeliveryOutcome::Answered(body) => {
@@ -68,7 +69,8 @@ fn mask_delivery(mask: &mut Mask, delivery: &mut DeliveryResult) {
     }
 }
 
-/// Masks the result of a media step. Of a stream's report, only the progress of speech is kept.
+/// Masks the result of a command to a media server. Of the report on an audio stream, only the
+/// progress of speech recognition is kept, without the transcript.
 fn mask_media_result(payload: &mut Text) {
     let masked = MediaResponse::decode(&payload.bytes()).map(|(mut response, report)| {
         mask_media_response(&mut response);
@@ -135,9 +137,9 @@ pub(super) fn edit(text: &mut String, change: impl FnOnce(&mut [u8])) {
 
 /// Masks a name that an application chose. The core's default leg names are kept.
 fn mask_name(mask: &mut Mask, name: &mut [u8]) {
-    let (word, number) = name.split_at(span(name, |byte| !byte.is_ascii_digit()));
+    let (word, number) = name.split_at(prefix_len(name, |byte| !byte.is_ascii_digit()));
     if !is_among("caller callee", word) || number.len() > 2 {
-        mask.user(name);
+        mask.mask_user(name);
     }
 }
 
@@ -167,9 +169,9 @@ pub(super) fn mask_value(mask: &mut Mask, key: &str, json: &mut Value) {
         }
         // Without a colon, the text is a user or a number instead of a URI.
         Value::String(text) if key_is("to from") && !text.contains(':') => {
-            edit(text, |text| mask.user(text));
+            edit(text, |text| mask.mask_user(text));
         }
-        Value::String(text) => edit(text, |text| mask.words(text)),
+        Value::String(text) => edit(text, |text| mask.mask_sip(text)),
         Value::Array(items) => items
             .iter_mut()
             .for_each(|item| mask_value(mask, key, item)),
@@ -197,7 +199,7 @@ fn mask_object(mask: &mut Mask, key: &str, fields: &mut Map<String, Value>) {
 
         let is_protocol_key = !has_timer_names && is_among(PROTOCOL_KEYS, field_key.as_bytes());
         if !has_header_names && !is_protocol_key {
-            edit(&mut field_key, |bytes| mask.user(bytes));
+            edit(&mut field_key, |bytes| mask.mask_user(bytes));
         }
         fields.insert(field_key, field);
     }

@@ -1,7 +1,7 @@
 //! Captures a cluster's external inputs, outgoing SIP and settings in one file for a bug report.
 //!
-//! The simulator replays the file with its own keys, so it contains no cluster frames and no
-//! secrets. Capturing never delays a call.
+//! The simulator replays the file with its own keys, so the file contains no messages between nodes
+//! and no secrets. Capturing never delays a call.
 //!
 //! 1. `callring capture` polls one member, which passes each poll on to all others (`admin`).
 //! 2. Each member records its events, and returns them in batches (`session`, `event`).

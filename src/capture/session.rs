@@ -1,9 +1,9 @@
 //! The member's side of a capture.
 //!
 //! The collector (`callring capture`) polls all members repeatedly. The first poll starts a
-//! session, in which the shards record their inputs and outgoing SIP. A response may be lost, so
-//! the member resends its batch until a poll acknowledges that batch's number, and only then builds
-//! the next.
+//! session, in which the shards (worker threads) record their inputs and outgoing SIP. A response
+//! may be lost, so the member resends its batch until a poll acknowledges that batch's number, and
+//! only then builds the next.
 //!
 //! A member records for one capture at a time. The collector may vanish without a final poll, so a
 //! session that is not polled can be replaced after 3 s, and ends after 60 s.
@@ -26,7 +26,8 @@ use crate::util::spawn;
 
 /// The target size of a batch.
 const BATCH_BYTES: usize = 512 << 10;
-/// Time is counted in ticks, so that a process stall does not count as idle time.
+/// Idle time is counted in ticks of this length instead of by the clock, so that a stall of the
+/// process does not count as idle time.
 const TICK: Duration = Duration::from_millis(50);
 /// A tick that takes this long indicates a stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(250);
@@ -164,9 +165,11 @@ impl CaptureSlot {
 }
 
 impl CaptureSession {
-    /// Returns whether an event is recorded. New metadata is not, unless the drain flag or the
-    /// admission weight (`intake`) has changed. Every shard receives every view, and most views
-    /// concern other members.
+    /// Returns whether an event is recorded.
+    ///
+    /// Every shard reports this node's metadata (`Says`) at each membership change, although most
+    /// changes concern other members. The metadata is therefore recorded only if the drain flag or
+    /// the node's share of new calls (`intake`) has changed.
     fn should_record(&self, kind: &CaptureEventKind) -> bool {
         match kind {
             CaptureEventKind::Says(meta) => {
@@ -178,6 +181,8 @@ impl CaptureSession {
 
     /// Builds the next batch.
     fn next_batch(&mut self, name: &str) {
+        // A stopping node waits briefly until its recording is closed, so that the collector gets
+        // its last events. The batch that is examined here has been acknowledged.
         let ends = |line: &CaptureEvent| matches!(line.what, CaptureEventKind::Ends);
         if self.batch.lines.iter().any(ends) {
             self.recording.close(); // The collector has received the `Ends` event.

@@ -5,7 +5,7 @@
 //! with its final CR. `blank` overwrites text, whereas [`Mask`] replaces it with a pseudonym.
 
 use super::event::Text;
-use super::mask::{Mask, blank, is_among, span};
+use super::mask::{Mask, blank, is_among, prefix_len};
 
 /// Header fields without personal data, except in their parameters and comments.
 const SAFE_HEADERS: &str = "accept accept-encoding allow allow-events c content-disposition \
@@ -54,10 +54,10 @@ pub(super) fn mask_message(mask: &mut Mask, text: &mut Text) {
 
 /// Returns the offset of the colon, if the line starts with a header name.
 fn colon_offset(line: &[u8]) -> Option<usize> {
-    let name = span(line, |byte| {
+    let name = prefix_len(line, |byte| {
         byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)
     });
-    let colon = name + span(&line[name..], |byte| byte == b' ' || byte == b'\t');
+    let colon = name + prefix_len(&line[name..], |byte| byte == b' ' || byte == b'\t');
     let is_name = line.first()?.is_ascii_alphabetic() && line.get(colon) == Some(&b':');
     is_name.then_some(colon)
 }
@@ -76,7 +76,7 @@ fn mask_start_line(mask: &mut Mask, line: &mut [u8]) {
     }
 
     // Mask the Request-URI, which lies between the method and the version. Either may be missing.
-    let method = span(line, |byte| byte.is_ascii_uppercase());
+    let method = prefix_len(line, |byte| byte.is_ascii_uppercase());
     let method = if line.get(method) == Some(&b' ') {
         method
     } else {
@@ -90,7 +90,7 @@ fn mask_start_line(mask: &mut Mask, line: &mut [u8]) {
     } else {
         line.len()
     };
-    mask.words(&mut line[method..end]);
+    mask.mask_sip(&mut line[method..end]);
 }
 
 /// Masks the value of the header field `name`.
@@ -102,26 +102,26 @@ fn mask_field(mask: &mut Mask, name: &[u8], value: &mut [u8]) {
             if via.trim_ascii_start().starts_with(b"SIP") {
                 mask_parameters(mask, via);
             } else {
-                mask.words(via);
+                mask.mask_sip(via);
             }
         }
     } else if is_among(SAFE_HEADERS, name) {
         mask_parameters(mask, value);
     } else if !is_among(VERBATIM_HEADERS, name) {
-        mask.field(name, value);
+        mask.mask_header(name, value);
     }
 }
 
 /// Masks parameters and comments.
 fn mask_parameters(mask: &mut Mask, value: &mut [u8]) {
-    let head = span(value, |byte| !b";(\"".contains(&byte));
-    mask.words(&mut value[head..]);
+    let head = prefix_len(value, |byte| !b";(\"".contains(&byte));
+    mask.mask_sip(&mut value[head..]);
 }
 
 /// Keeps the make, model and version. Many phones follow them with a MAC address or the owner's
 /// name.
 fn mask_user_agent(value: &mut [u8]) {
-    let head = span(value, |byte| byte != b'(');
+    let head = prefix_len(value, |byte| byte != b'(');
     blank(&mut value[head..]);
 
     let words = value[..head].split_mut(u8::is_ascii_whitespace);
@@ -155,7 +155,7 @@ fn mask_body_line(line: &mut [u8], content_type: &mut Vec<u8>) {
         } else if lower.starts_with("content-type:") && part.is_empty() {
             // This header gives the part's type. Only its parameters are overwritten.
             content_type.extend(lower.bytes());
-            let head = span(line, |byte| !b";(".contains(&byte));
+            let head = prefix_len(line, |byte| !b";(".contains(&byte));
             blank(line.get_mut(head + 1..).unwrap_or_default());
             return;
         }
@@ -199,11 +199,11 @@ pub(super) fn mask_sdp_line(line: &mut [u8]) {
 
     let end = line.len();
     // The name of an attribute ends at the colon.
-    let colon = span(line, |byte| byte != b':');
+    let colon = prefix_len(line, |byte| byte != b':');
     let overwritten = match &*line {
         [b'v' | b'c' | b'b' | b't' | b'm', b'=', ..] => return,
         // The origin's first word is a user name.
-        [b'o', b'=', ..] => VALUE_START..span(line, |byte| byte != b' '),
+        [b'o', b'=', ..] => VALUE_START..prefix_len(line, |byte| byte != b' '),
         [b'a', b'=', ..] if is_among(SAFE_SDP_ATTRIBUTES, &line[VALUE_START..colon]) => return,
         // Keep the crypto suite, and mask the key.
         [b'a', b'=', ..] if line.starts_with(b"a=crypto:") => {

@@ -240,7 +240,7 @@ fn distinct_users_stay_distinct() {
     let mut all: Vec<Vec<u8>> = (100..1_000)
         .map(|user: u32| user.to_string().into())
         .collect();
-    all.iter_mut().for_each(|user| mask.user(user));
+    all.iter_mut().for_each(|user| mask.mask_user(user));
     all.sort();
     all.dedup();
     assert_eq!(all.len(), 900);

@@ -23,7 +23,7 @@ impl CdrConfig {
         self.file.as_deref().map_or(Ok(()), super::file::check)
     }
 
-    /// Returns the sinks that are set.
+    /// Returns the destinations that are configured.
     pub(crate) fn sinks(&self) -> impl Iterator<Item = CdrSink> {
         let file = self.file.as_ref().map(|_| CdrSink::File);
         let url = self.url.as_ref().map(|_| CdrSink::Url);

@@ -78,8 +78,9 @@ fn try_append(path: &Path, lines: &[u8]) -> io::Result<()> {
     file.write_all(lines)
         .and_then(|()| file.sync_data())
         .inspect_err(|_| {
-            // The whole batch is retried, so a part of it must not stay. A rotation may have
-            // shortened the file meanwhile.
+            // The whole batch is retried, so the lines that have been written are removed again. If
+            // a rotation has shortened the file meanwhile, `set_len` would extend it instead, and
+            // is skipped.
             if file
                 .metadata()
                 .is_ok_and(|metadata| metadata.len() > length)
@@ -89,7 +90,8 @@ fn try_append(path: &Path, lines: &[u8]) -> io::Result<()> {
         })
 }
 
-/// Returns true also if the file cannot be read.
+/// Returns whether the last of the file's `length` bytes is a newline. Also returns true if the
+/// file cannot be read.
 fn ends_with_newline(path: &Path, length: u64) -> bool {
     let mut last = [0];
     let read = File::open(path).and_then(|file| file.read_exact_at(&mut last, length - 1));

@@ -1,4 +1,5 @@
-//! Renders the metrics of reason codes and CDR delivery.
+//! Renders the metrics of why calls ended, and of the delivery of CDRs to each *sink* (the file or
+//! the URL).
 
 use callring_proto::io::{CdrSinkSummary, OutcomeSummary};
 

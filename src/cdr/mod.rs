@@ -1,7 +1,8 @@
 //! Call detail records: the `[cdr]` settings, and the task functions that write CDRs to a file and
 //! post them to a URL.
 //!
-//! The core queues and retries the CDRs (PROTOCOL.md rule 33). It passes a batch to the task
+//! A *sink* is a destination for CDRs: the file or the URL. The sans-IO core queues the CDRs and
+//! retries them until the sink confirms them (PROTOCOL.md rule 33). It passes a batch to the task
 //! function of each sink, which returns a [`CdrReceipt`] that lists the CDRs that have failed. The
 //! file takes a batch as a whole, whereas the URL gets one request for each CDR. The core reports
 //! only the age of a CDR, from which the timestamps are computed here.
@@ -82,7 +83,7 @@ impl CdrWriter {
             // `post` reports the errors itself, so that each is attributed to the call of its CDR.
             .with_service(CdrSink::Url.function(), |_| None)
             .with(CdrSink::File.function(), move |run| {
-                file_writer.clone().write(run, SystemTime::now())
+                file_writer.clone().append(run, SystemTime::now())
             })
             .with(CdrSink::Url.function(), move |run| {
                 url_writer
@@ -92,7 +93,7 @@ impl CdrWriter {
     }
 
     /// Appends the task's CDRs to the file, and returns the serialised receipt.
-    async fn write(self, run: TaskRun, now: SystemTime) -> Result<Vec<u8>, String> {
+    async fn append(self, run: TaskRun, now: SystemTime) -> Result<Vec<u8>, String> {
         let path = locked(&self.config).file.clone();
         let path = path.ok_or("[cdr] `file` is not set")?;
 

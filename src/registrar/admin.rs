@@ -48,7 +48,7 @@ pub struct Contact {
 pub struct Registration {
     /// The address of record: `sip:alice@example.com`.
     pub aor: String,
-    /// The member that owns the record.
+    /// The member that owns the user's bindings, which are replicated together as one *record*.
     pub owner: String,
     /// Members that hold replicas.
     pub replicas: Vec<String>,
@@ -155,8 +155,9 @@ async fn unregister<C: RegistrarCluster>(
 
     let mut result = cluster.unregister(&user, uri.as_deref()).await;
     if result == Err(SignalError::NoCall) {
-        // The user may be registered through callring at a PBX. The name of such a record also
-        // contains the PBX's peer, which the request omits, so it has to be searched for.
+        // `NoCall` means that no record has this name. The user may still be registered through
+        // callring at a PBX. The name of that record also contains the name of the PBX's
+        // `[[peer]]`, which the request omits, so the record has to be searched for.
         let filter = UserFilter {
             limit: USERS_MAX,
             user: Some(user.clone()),

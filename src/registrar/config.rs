@@ -217,7 +217,9 @@ impl RawRegistrar {
         }
     }
 
-    /// Returns the webhooks of a table without users. Only the phones of a PBX can use them.
+    /// Returns the webhooks of a `[registrar]` that has neither `users` nor `url`. They apply only
+    /// to phones that register at a PBX through callring, so they are an error unless `has_pbx` is
+    /// true.
     pub(crate) fn urls_without_users(&self, check: &mut Validator, has_pbx: bool) -> RegistrarUrls {
         if self.users.is_some() || self.url.is_some() {
             return RegistrarUrls::default();
@@ -292,7 +294,7 @@ fn check_user_domain(
 
     if !domains
         .iter()
-        .any(|known| known.value.eq_ignore_ascii_case(domain))
+        .any(|configured| configured.value.eq_ignore_ascii_case(domain))
     {
         let shown = domain.escape_debug();
         let text = format!("\"{shown}\" is not one of the `domains` in [registrar]");

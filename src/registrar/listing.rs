@@ -30,15 +30,15 @@ pub(super) struct MergedUsers {
     pub(super) more: bool,
 }
 
-/// Merges the members' lists, and keeps the first `limit` users. Of a user that several members
-/// list, the newest version is kept.
+/// Merges the members' lists, and keeps the first `limit` users. Both the owner and the replicas of
+/// a user may list it, and the newest version is kept.
 pub(super) fn merge(lists: impl Iterator<Item = Vec<UserSummary>>, limit: usize) -> MergedUsers {
     let lists: Vec<_> = lists.collect();
     let is_truncated = lists.iter().any(|users| users.len() >= limit);
 
     let recency = |user: &UserSummary| (user.key, (user.epoch, user.version));
     let mut users = newest(lists.into_iter().flatten(), recency);
-    users.dyn_sort_by(|one, other| one.user.cmp(&other.user));
+    users.dyn_sort_by(|left, right| left.user.cmp(&right.user));
 
     let more = (is_truncated && users.len() >= limit) || users.len() > limit;
     users.truncate(limit);

@@ -4,7 +4,8 @@ use callring_proto::io::Summary;
 
 use crate::util::metrics::MetricsWriter;
 
-/// Renders the metrics of registrations and shared records.
+/// Renders the metrics of registrations, subscriptions and *shared records*, which are the values
+/// that applications share between calls.
 pub(crate) fn render(text: &mut MetricsWriter, summary: &Summary) {
     let help = "Users whose registrations this node owns.";
     text.single("registrations_owned", help, summary.registrations);

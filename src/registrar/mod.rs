@@ -1,4 +1,5 @@
-//! The registrar's settings, admin routes and metrics. The registrar itself runs in the shards.
+//! The registrar's settings, admin routes and metrics. The registrar itself runs in the shards
+//! (worker threads).
 
 pub(crate) mod admin;
 pub(crate) mod config;

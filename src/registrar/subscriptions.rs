@@ -22,7 +22,7 @@ pub struct Subscription {
     pub server: String,
     /// Seconds until it expires.
     pub expires_s: u32,
-    /// The member that owns the record.
+    /// The member that owns the subscription's replicated state.
     pub owner: String,
 }
 
@@ -54,7 +54,8 @@ pub(super) async fn list<C: RegistrarCluster>(
     let limit = filter.limit;
     let replies = cluster.users(filter).await;
     let lists = replies.by_node.into_values().map(|mut list| {
-        // A member of an earlier version responds with its registered users.
+        // A member of an earlier release ignores `subscriptions` in the filter, and responds with
+        // its registered users instead.
         list.retain(|user| user.subscription.is_some());
         list
     });

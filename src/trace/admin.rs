@@ -2,7 +2,9 @@
 //!
 //! A call's messages may pass through several members, and each buffers only its own entries. A
 //! request first finds the ring positions of the matching calls, and then fetches the entries at
-//! those positions from every member. Their times are converted to this member's clock.
+//! those positions from every member. A *ring position* is the part of a call key that all messages
+//! of all legs share. The other part is a random *nonce*. The entries' times are converted to this
+//! member's clock.
 //!
 //! Each member also copies the entries of traced calls to one other member, so that they survive
 //! its failure. The merge removes the resulting duplicates.
@@ -40,7 +42,7 @@ use crate::util::JoinSetExt as _;
 pub(crate) const MESSAGES: &str = "/v1/trace";
 /// The maximum number of calls in one response.
 const CALLS_MAX: usize = 100;
-/// The maximum number of entries queued for replication.
+/// The maximum number of entries that wait to be copied to another member.
 const COPIES_MAX: usize = 2_048;
 /// The size at which no more entries are added to one replication request.
 const COPY_BYTES: usize = 96 << 10;
@@ -84,16 +86,19 @@ pub(crate) struct MemberEntries {
 #[async_trait]
 pub(crate) trait TraceCluster: Clone + Send + Sync + 'static {
     fn view(&self) -> Arc<View>;
-    /// Returns the newest matching calls that still have a record, with their ages in seconds.
+    /// Returns the newest matching calls that still exist in the cluster, with their ages in
+    /// seconds.
     async fn active_calls(&self, filter: CallFilter) -> BTreeMap<CallId, u64>;
     async fn find(&self, filter: TraceFilter) -> Replies<Vec<CallStart>>;
     async fn entries(&self, query: EntryQuery) -> Replies<MemberEntries>;
     /// Returns the service errors of the calls at these ring positions, each with its position.
     async fn call_errors(&self, positions: Vec<u64>) -> Replies<Vec<(u64, CallError)>>;
     async fn failures(&self, limit: usize) -> Replies<Vec<Failure>>;
+    /// Makes every member trace the calls that `rules` selects for a limited time, which is called
+    /// a *lease*. A member's reply is true if it has accepted the lease.
     async fn lease(&self, filter: TraceFilter, rules: TraceRules) -> Replies<bool>;
-    /// Sends entries to one other member.
-    async fn keep(&self, member: NodeId, entries: Vec<Entry>, time_limit: Duration);
+    /// Sends copies of entries to one other member, which stores them.
+    async fn send_copies(&self, member: NodeId, entries: Vec<Entry>, time_limit: Duration);
 }
 
 pub(crate) fn routes<C: TraceCluster>() -> Router<C> {
@@ -126,7 +131,7 @@ struct Selection {
 enum Search {
     /// In the members' trace buffers and leases.
     TracesOnly,
-    /// Also among the calls that have a record, which is much more expensive.
+    /// Also among the calls in progress, which is much more expensive.
     TracesAndActiveCalls,
 }
 
@@ -320,8 +325,9 @@ async fn fetch_calls(
     let mut clock_offsets = HashMap::new();
     let mut truncated = false;
     for (node, reply) in replies.by_node {
-        // The member read its clock during the request, which gives a lower bound on its offset. A
-        // negative offset wraps around, and is therefore added with wrapping too.
+        // The member read its clock between `sent_us` and `received_us`. If its time lies outside
+        // that interval, its offset is the smallest correction that moves it inside. A negative
+        // offset wraps around, and is therefore added with wrapping too.
         let local_us = reply.now_us.clamp(sent_us, received_us);
         clock_offsets.insert(view.name(node), local_us.wrapping_sub(reply.now_us));
         by_identity.extend(
@@ -432,7 +438,8 @@ async fn replicate_entries(cluster: impl TraceCluster, mut waiting: mpsc::Receiv
             .live()
             .map(|member| member.id)
             .filter(|id| *id != view.me);
-        // Choose the next member in id order, wrapping around, and prefer another site.
+        // Choose the next member in id order, wrapping around. A member in another site (data
+        // centre) is preferred, so that the entries survive the loss of this site.
         let next = others.min_by_key(|id| {
             let is_in_own_site = !view.is_abroad(*id);
             let wraps_around = *id < view.me;
@@ -440,7 +447,7 @@ async fn replicate_entries(cluster: impl TraceCluster, mut waiting: mpsc::Receiv
         });
         if let Some(next) = next {
             // A failure is harmless: this member still has the entries.
-            cluster.keep(next.node, entries, COPY_TIMEOUT).await;
+            cluster.send_copies(next.node, entries, COPY_TIMEOUT).await;
         }
     }
 }

@@ -1,5 +1,5 @@
 //! A size-limited buffer of the latest trace entries, and searches in it. A call is identified by
-//! its ring position, which all messages of all its legs share.
+//! its *ring position*, the part of its key that all messages of all its legs share.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +19,7 @@ pub(crate) type CallStart = (u64, u64);
 #[derive(Debug)]
 pub(super) struct TraceBuffer {
     entries: VecDeque<Entry>,
-    /// The sum of the entries' weights.
+    /// The approximate memory use of the entries, as [`Entry::weight`] estimates it.
     bytes: usize,
     /// The limit for `bytes`.
     budget: usize,
@@ -72,18 +72,18 @@ pub struct TraceFilter {
 }
 
 impl TraceFilter {
-    fn texts(&self) -> [&Option<String>; 3] {
+    fn criteria(&self) -> [&Option<String>; 3] {
         [&self.from, &self.to, &self.call_id]
     }
 
     /// Whether any of `from`, `to` and `call_id` is set.
     #[must_use]
     pub fn names_any(&self) -> bool {
-        self.texts().into_iter().any(Option::is_some)
+        self.criteria().into_iter().any(Option::is_some)
     }
 
     pub(super) fn selects_same_calls(&self, other: &Self) -> bool {
-        self.texts() == other.texts()
+        self.criteria() == other.criteria()
     }
 
     fn matches(&self, entry: &Entry) -> bool {

@@ -12,7 +12,7 @@ use crate::pki;
 
 /// The default size of the buffer for traced calls, in MiB.
 const MESSAGES_MB: u64 = 16;
-/// The default size of the buffer for the end entries of all other calls, in MiB.
+/// The default size of the buffer that records how all other calls ended, in MiB.
 const ENDS_MB: u64 = 2;
 /// The default capture agent id in HEP packets.
 const HEP_AGENT_ID: u64 = 2_001;

@@ -1,8 +1,9 @@
 //! Chooses the HEP correlation ID of a message. Homer looks it up among Call-IDs, in both
 //! directions, so it must be the Call-ID of another leg of the same call.
 //!
-//! Memory is bounded by two generations of calls. A call moves to the newer one with each message.
-//! When that is full it becomes the older one, and the calls still in the older one are forgotten.
+//! Memory is bounded by two generations of calls. Each message moves its call to the newer
+//! generation. When the newer generation is full, it replaces the older one, whose calls are
+//! forgotten.
 
 use std::collections::HashMap;
 
@@ -12,7 +13,8 @@ const CALLS_MAX: usize = 8_192;
 /// A longer Call-ID is not remembered.
 const CALL_ID_BYTES_MAX: usize = 256;
 
-/// The Call-IDs of the latest traced calls, by ring position.
+/// The Call-IDs of the latest traced calls. A call is identified by its ring position, the part of
+/// its key that all its legs share.
 #[derive(Debug, Default)]
 pub(super) struct Correlations {
     /// The current generation.
@@ -29,8 +31,9 @@ struct Legs {
 }
 
 impl Correlations {
-    /// Records a leg of the call at `position`. Returns the Call-ID of the first leg or, for that
-    /// leg, of the latest other one. While only one leg is known, returns its own.
+    /// Records a leg of the call at `position`, and returns the correlation ID for that leg. For
+    /// the first leg, that is the Call-ID of the latest other leg, or its own if there is none yet.
+    /// For any other leg, it is the Call-ID of the first leg.
     pub(super) fn add<'a>(&'a mut self, position: u64, call_id: &'a str) -> &'a str {
         if call_id.is_empty() || call_id.len() > CALL_ID_BYTES_MAX {
             return call_id;

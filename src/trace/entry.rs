@@ -86,7 +86,7 @@ pub struct End {
     pub duration_ms: u64,
     /// The number of ownership changes.
     pub takeovers: u32,
-    /// The first leg, and the one that was answered or tried last.
+    /// The first leg, and then the outgoing leg that was answered or tried last, if there is one.
     pub legs: Vec<LegEnd>,
     /// The reason code. Members of earlier versions report none.
     #[serde(default)]
@@ -135,8 +135,8 @@ impl Entry {
     pub(super) fn from_event(event: TraceEvent, id: EntryId) -> Self {
         let kind = match event.seen {
             TraceEventKind::Step(step) => match *step {
-                // A rejection is stored as an end, because earlier releases cannot read it as a
-                // step.
+                // A rejected request is stored as an `End`, because members of earlier releases
+                // cannot read `Step::Rejected`.
                 Step::Rejected(request) => EntryKind::End(Box::new(End::from_rejection(*request))),
                 _ => EntryKind::Step(step),
             },

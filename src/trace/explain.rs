@@ -14,7 +14,8 @@ use super::entry::{End, Entry, EntryKind, LegEnd};
 pub fn sentence(entry: &Entry) -> Option<String> {
     match &entry.what {
         EntryKind::Message(_) => None,
-        // The owner that had stopped responding is the same node that has taken the call over.
+        // `silent` names the previous owner, which had stopped responding. Here it has the same
+        // name as the node that has taken the call over.
         EntryKind::Step(step)
             if let Step::TookOver {
                 silent: Some(owner),
@@ -47,6 +48,7 @@ pub fn span(micros: u64) -> String {
 fn describe_step(step: &Step) -> String {
     match step {
         Step::Born { app } => format!("began the call (application {app})."),
+        // Other members have confirmed that no other node has started a call for this INVITE.
         Step::Stood { after_us } => {
             format!("waited {} for the duplicate INVITE check.", span(*after_us))
         }
@@ -60,6 +62,7 @@ fn describe_step(step: &Step) -> String {
             span(*held_us),
             copies.join(" and ")
         ),
+        // `copies` is empty, so no other member had the call's state when the output was sent.
         Step::Released { what, held_us, .. } => format!(
             "released {what} after {}, without a replica.",
             span(*held_us)
@@ -131,7 +134,8 @@ fn describe_end(end: &End) -> String {
         _ => &["the caller", "the callee"],
     };
 
-    // The status of a callee that rejects our credentials is replaced with 500.
+    // If a callee rejects callring's credentials, its status is replaced with 500. That leg is not
+    // described, because the 500 would misstate the callee's response.
     let is_replaced = |leg: &LegEnd| {
         end.reason == Some(Reason::PeerAuthFailed) && leg.why == "rejected" && leg.status == 500
     };

@@ -78,7 +78,7 @@ impl Failure {
 /// Keeps the latest `limit` calls and the latest `limit` requests, latest first. The limits are
 /// separate, so that a scanner's requests do not hide the calls.
 pub(super) fn latest(mut failures: Vec<Failure>, limit: usize) -> Vec<Failure> {
-    failures.dyn_sort_by(|one, other| (other.at_us, &other.key).cmp(&(one.at_us, &one.key)));
+    failures.dyn_sort_by(|left, right| (right.at_us, &right.key).cmp(&(left.at_us, &left.key)));
     failures.dedup(); // A traced call's entries are also on a second member.
 
     let mut calls = 0;

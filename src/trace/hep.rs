@@ -118,7 +118,8 @@ impl HepExporter {
         }
     }
 
-    /// Records legs of the call at `position`, whose messages may pass through other members.
+    /// Records the Call-IDs of legs for correlation, because their messages may pass only through
+    /// other members. `position` is the part of the call's key that all its legs share.
     pub(super) fn add_legs(&mut self, position: u64, call_ids: &[String]) {
         if self.collector.is_none() {
             return;
@@ -156,7 +157,8 @@ impl HepExporter {
 
         if let Err(error) = socket.send(&bytes) {
             self.errors.report(service, None, &error);
-            // The error may belong to an earlier packet, and this one has not been sent.
+            // The error may have been caused by an earlier packet. This packet has then not been
+            // sent, so it is sent again.
             let _ = socket.send(&bytes);
         } else if let Some(since) = Instant::now().checked_sub(RECOVERY_TIME) {
             self.errors.succeeded(service, since);

@@ -1,10 +1,10 @@
 //! Call tracing: buffers the events of recent calls on a node, and exports them by HEP and OTLP.
 //!
-//! The shards send their events to the node's [`Tracer`] through a bounded queue, and drop them if
-//! it is full, so tracing never delays or affects a call. Rules select the *traced* calls, of which
-//! the SIP messages and processing steps are recorded. Of other calls, only the end and rare steps
-//! such as a takeover are. The rules come from `[trace]`, and from *leases*: temporary rules that a
-//! client renews for as long as it follows a trace.
+//! The shards (worker threads) send their events to the node's [`Tracer`] through a bounded queue,
+//! and drop them if it is full, so tracing never delays or affects a call. Rules select the
+//! *traced* calls, of which the SIP messages and processing steps are recorded. Of other calls,
+//! only the end and rare steps such as a takeover are. The rules come from `[trace]`, and from
+//! *leases*: temporary rules that a client renews for as long as it follows a trace.
 //!
 //! Each member buffers only what it has observed. The `admin` module merges the members' entries.
 
@@ -61,7 +61,8 @@ struct Lease {
     expiry: Instant,
 }
 
-/// The separate buffers for each kind of entry, so that no kind evicts another.
+/// The separate buffers for each kind of entry, so that a flood of one kind does not evict the
+/// others.
 #[derive(Debug)]
 struct Buffers {
     traced: TraceBuffer,
@@ -192,13 +193,15 @@ impl Tracer {
         }
     }
 
-    /// Returns the positions of the latest matching calls, each with its start time.
+    /// Returns the latest matching calls, each as its ring position and its start time in
+    /// microseconds. The *ring position* is the part of a call's key that all its legs share.
     #[must_use]
     pub fn find(&self, filter: &TraceFilter) -> Vec<(u64, u64)> {
         let state = locked(&self.state);
         let mut found = buffer::find(&state.buffers.all(), filter);
 
-        // In-dialog entries do not name the caller and callee, so add the followed calls by key.
+        // A call that was already in progress when its lease began has only in-dialog entries,
+        // which do not name the caller and the callee. Such calls are added from the lease's keys.
         let followed = state
             .leases
             .iter()

@@ -52,6 +52,7 @@ pub(super) fn span(entry: &Entry) -> Option<Value> {
             (json!("call"), end.duration_ms.saturating_mul(1_000))
         }
         EntryKind::Step(step) => match **step {
+            // These steps report a wait: for replication, or for the check for a duplicate INVITE.
             Step::Released { held_us: us, .. } | Step::Stood { after_us: us } => {
                 (json!("held"), us)
             }
