@@ -32,15 +32,16 @@ impl Admin {
     /// # Errors
     /// If a file is missing, accessible to other users, or invalid.
     pub fn access(&self, name: &str) -> Result<Access, PkiError> {
-        self.access_by(name, Tokens::parse)
+        self.access_with(name, Tokens::parse)
     }
 
     /// Like [`Admin::access`], for `[api]`.
     pub(crate) fn api_access(&self, name: &str) -> Result<Access, PkiError> {
-        self.access_by(name, Tokens::parse_api)
+        self.access_with(name, Tokens::parse_api)
     }
 
-    fn access_by(
+    /// Builds the access rules, with `parse` as the parser of the token file.
+    fn access_with(
         &self,
         name: &str,
         parse: fn(&str) -> Result<Tokens, String>,
@@ -103,7 +104,8 @@ impl RawAdmin {
         };
         let address = LISTEN_DEFAULT;
 
-        // No local client relies on a node whose port the system chooses.
+        // With port 0, the system chooses the port, so no local client expects this node at the
+        // default address.
         let is_needed = !admin.listen.ip().is_loopback() && admin.listen.port() != 0;
         is_needed.then_some(Loopback { address, trusted })
     }

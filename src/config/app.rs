@@ -52,9 +52,10 @@ pub struct AppConfig {
     pub routes: Routes,
     /// The `name` of each route.
     pub(super) route_names: Vec<Option<String>>,
-    /// The routes that set `balance` or `on_lost`.
+    /// The options of the routes that treat their targets as a *farm* of equivalent servers, with
+    /// `balance`, `on_lost` or `hold`.
     pub(super) farms: Vec<FarmOptions>,
-    /// The failover and transfer options of the routes that have any, by position.
+    /// The failover and transfer options of the routes that have any, by the route's index.
     pub(super) route_options: BTreeMap<usize, RouteOptions>,
     /// The peers with `transfers = "execute"`.
     pub(super) transferring_peers: BTreeSet<String>,
@@ -67,15 +68,16 @@ pub struct AppConfig {
     /// The session interval in seconds (RFC 4028); `None` uses session timers only if the UA
     /// requests them.
     pub session_expires: Option<u32>,
-    /// See [`Apps::flow_wait`].
+    /// The minimum time that a call waits for a UA to reconnect after its connection is lost. See
+    /// [`Apps::flow_wait`].
     pub flow_wait: Duration,
-    /// See [`Apps::wait_for_majority`].
+    /// True for `minority = "wait"`. See [`Apps::wait_for_majority`].
     pub(crate) needs_majority: bool,
     /// The per-source and per-node quotas.
     pub shares: Quotas,
     /// The credentials that callring presents to peers.
     pub logins: Vec<PeerLogin>,
-    /// The peers to which Allow does not list REFER.
+    /// The peers with `advertise_refer = false`, to which callring sends Allow without REFER.
     pub(super) refer_hidden: Vec<String>,
     /// The users who can authenticate; `None` disables digest authentication.
     pub users: Option<UsersFile>,
@@ -86,7 +88,8 @@ pub struct AppConfig {
 }
 
 impl AppKind {
-    /// Whether `name` in a route refers to this application.
+    /// Whether `name` in a route refers to this application. The variant of `b2bua` that relays
+    /// media has a name of its own.
     pub(super) fn is_named(self, name: &str) -> bool {
         name == self.name() || (self == Self::B2bua && name == Relay::NAME)
     }
@@ -116,9 +119,10 @@ impl AppConfig {
 
     /// Returns the settings that all members should share, as text for hashing.
     ///
-    /// Nodes of release 46a28dd8 compare that hash, so the text of the settings that they know must
-    /// not change. That is why later settings are appended only if they are set.
-    pub(super) fn canonical(&self) -> String {
+    /// During an upgrade, nodes of release 46a28dd8 compare this node's hash with their own. The
+    /// text for the settings which that release has must therefore not change, and later settings
+    /// are appended only if they are set.
+    pub(super) fn text_to_hash(&self) -> String {
         let mut text = format!("{} {:?}", self.kind.name(), self.session_expires);
         if self.serves(AppKind::Answer) {
             let AnswerOptions {
@@ -238,7 +242,7 @@ impl AppConfig {
     pub(super) fn apps(&self, media_address: Option<IpAddr>) -> Result<Apps, PkiError> {
         let dial_plan = self.dial_plan();
         let mut apps = self
-            .applications(media_address, &dial_plan)
+            .bare_apps(media_address, &dial_plan)
             .session_expires(self.session_expires)
             .flow_wait(self.flow_wait)
             .wait_for_majority(self.needs_majority)
@@ -257,8 +261,9 @@ impl AppConfig {
         self.with_logins(apps, dial_plan)
     }
 
-    /// Builds all applications, the default one first, and the periodic tasks.
-    fn applications(&self, media_address: Option<IpAddr>, dial_plan: &DialPlan) -> Apps {
+    /// Builds all applications, the default one first, and the periodic tasks. [`Self::apps`] adds
+    /// the settings that apply to all of them.
+    fn bare_apps(&self, media_address: Option<IpAddr>, dial_plan: &DialPlan) -> Apps {
         let mut options = self.answer.clone();
         options.media_address = media_address.unwrap_or(options.media_address);
 
@@ -337,7 +342,8 @@ impl AppConfig {
         }
 
         Ok(apps.logins(move |source| {
-            // If two trunks share an address, the REGISTER or the leg identifies its own peer.
+            // Two trunks may share an address. The peer that the REGISTER or the leg names
+            // therefore takes precedence over a lookup by address.
             let peer = source.peer.or_else(|| dial_plan.peer_at(source.address));
             logins.get(peer?).cloned()
         }))

@@ -29,7 +29,8 @@ const HANGUP_AFTER_S_MAX: u64 = 86_400;
 /// The default session interval, as RFC 4028 4 recommends.
 const SESSION_EXPIRES_S: u64 = 1_800;
 const SESSION_EXPIRES_S_MAX: u64 = 86_400;
-/// The largest `flow_wait_s`. Soon after this time, a call stops trying to reach its UA.
+/// The largest `flow_wait_s`, the time that a call waits for a UA to reconnect. A call stops trying
+/// to reach its UA after three minutes in any case.
 const FLOW_WAIT_S_MAX: u64 = 150;
 
 pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListener]) -> AppConfig {
@@ -97,12 +98,13 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         .problems
         .extend(routing::invalid_registered_targets(&raw.routes, &app));
 
-    admit_callers(check, raw, sip, &mut app);
+    apply_open(check, raw, sip, &mut app);
     app
 }
 
-/// Warns of rooms that cannot be recorded. A room's host writes the audio itself, so the engine's
-/// own directory, which is the default for other recordings, does not apply.
+/// Warns of conference rooms that cannot be recorded, because no `[[media]]` sets `recording_dir`.
+/// Other recordings default to the media engine's own directory. That default does not apply to a
+/// room, whose audio is written by the member that hosts it.
 fn check_recording_dir(check: &mut Validator, raw: &RawConfig, app: &AppConfig) {
     if app
         .media
@@ -113,6 +115,7 @@ fn check_recording_dir(check: &mut Validator, raw: &RawConfig, app: &AppConfig) 
     }
 
     // An application with `url` or `twiml_url` ignores `conference`, and has a warning for that.
+    // `is_agent` is false for such an application.
     let uses_room = |name: &str| {
         app.remotes
             .iter()
@@ -160,9 +163,9 @@ fn validate_peer_listeners(check: &mut Validator, raw: &RawConfig, sip: &[SipLis
     peer_credentials::validate_tls_names(&raw.peers, requests_certs, &mut check.problems);
 }
 
-/// Decides whether unknown callers are served, and checks that `b2bua` is usable and not an open
-/// relay.
-fn admit_callers(check: &mut Validator, raw: &RawConfig, sip: &[SipListener], app: &mut AppConfig) {
+/// Applies `open`, which decides whether callers that are neither peers nor users are served, and
+/// checks that `b2bua` is usable and not an open relay.
+fn apply_open(check: &mut Validator, raw: &RawConfig, sip: &[SipListener], app: &mut AppConfig) {
     // A listener beyond loopback can be reached by any host.
     let exposed = sip
         .iter()
@@ -170,15 +173,15 @@ fn admit_callers(check: &mut Validator, raw: &RawConfig, sip: &[SipListener], ap
         .map(|listener| listener.listen.to_string());
 
     if app.serves(AppKind::B2bua) {
-        admit_b2bua_callers(check, raw, exposed.as_deref(), app);
+        apply_open_with_b2bua(check, raw, exposed.as_deref(), app);
     } else {
-        admit_other_callers(check, raw, exposed.as_deref(), app);
+        apply_open_without_b2bua(check, raw, exposed.as_deref(), app);
     }
 }
 
 /// Applies `open` on a node that routes no call to `b2bua`. `exposed` is the address of the first
 /// listener beyond loopback.
-fn admit_other_callers(
+fn apply_open_without_b2bua(
     check: &mut Validator,
     raw: &RawConfig,
     exposed: Option<&str>,
@@ -210,7 +213,7 @@ fn admit_other_callers(
 
 /// Applies `open` on a node that routes calls to `b2bua`, and checks its routes. `exposed` is the
 /// address of the first listener beyond loopback.
-fn admit_b2bua_callers(
+fn apply_open_with_b2bua(
     check: &mut Validator,
     raw: &RawConfig,
     exposed: Option<&str>,

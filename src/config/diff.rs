@@ -88,7 +88,8 @@ fn differences<'a>(running: &'a [Setting], written: &'a [Setting]) -> Vec<&'a Se
 
 impl ConfigDiff {
     /// Compares the `current` configuration with the `reloaded` one. `has_rules` is false if the
-    /// program embeds its own application.
+    /// program embeds its own application, in which case a reload changes neither the rules nor
+    /// `[cdr]`.
     pub(crate) fn between(current: &ListedConfig, reloaded: ListedConfig, has_rules: bool) -> Self {
         let ListedConfig {
             config: reloaded,
@@ -97,7 +98,8 @@ impl ConfigDiff {
         let differing = differences(&current.settings, &written);
 
         let applies_rules = has_rules && !differing.iter().any(|setting| rules_depend_on(setting));
-        // The running listeners may need certificates that those in the new file do not.
+        // If the listeners have changed, the running ones stay until the restart. They may need
+        // certificates that the new file no longer lists, so the certificates stay too.
         let applies_certs = differing
             .iter()
             .all(|setting| setting.table != "sip.listener");

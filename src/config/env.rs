@@ -7,8 +7,8 @@ use std::fmt;
 use crate::config_reader::nearest;
 use crate::http_client_config::is_proxy_variable;
 
-/// Every variable of callring's own.
-pub(super) const KNOWN: [&str; 23] = [
+/// The names of all variables that callring defines.
+pub(super) const VARIABLES: [&str; 23] = [
     "CALLRING_ADMIN",
     "CALLRING_ADMIN_CA",
     "CALLRING_ADMIN_LISTEN",
@@ -75,7 +75,7 @@ impl Env {
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
         debug_assert!(
-            KNOWN.contains(&name),
+            VARIABLES.contains(&name),
             "{name} is not in the list of variables"
         );
 
@@ -106,7 +106,7 @@ impl Env {
             "CALLRING_STATE",
         ];
 
-        KNOWN
+        VARIABLES
             .into_iter()
             .filter(|name| !client_vars.contains(name) && !name.starts_with("CALLRING_LOG"))
             .any(|name| self.get(name).is_some())
@@ -120,13 +120,13 @@ impl Env {
     pub fn warnings(&self) -> Vec<String> {
         let unknown = self.0.keys().filter(|name| {
             name.starts_with("CALLRING_")
-                && !KNOWN.contains(&name.as_str())
+                && !VARIABLES.contains(&name.as_str())
                 && !name.starts_with("CALLRING_SERVICE_")
                 && !name.starts_with("CALLRING_PORT")
         });
 
         unknown
-            .map(|name| match nearest(name, &KNOWN) {
+            .map(|name| match nearest(name, &VARIABLES) {
                 Some(near) => {
                     format!("{name} is set, but is not a callring variable; did you mean {near}?")
                 }

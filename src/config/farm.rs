@@ -12,11 +12,11 @@ use callring_proto::sip::dialog::next_hop_of;
 
 use super::app::AppKind;
 use super::raw_route::RawRoute;
-use super::routing::{is_bridged, is_registered};
+use super::routing::{is_b2bua, is_registered};
 use crate::config_reader::{Sourced, Validator};
 
-/// The value of `balance` that has no `Balance` variant, because that public enum is exhaustive. It
-/// maps to `Order`, and `RouteOptions::hash_on` selects the hashing.
+/// `balance = "hash"` has no variant in `Balance`, because adding one to that exhaustive public
+/// enum would break its users. It maps to `Order`, and `RouteOptions::hash_on` selects the hashing.
 pub(super) const HASH: &str = "hash";
 const BALANCE: [(&str, Balance); 4] = [
     ("order", Balance::Order),
@@ -35,21 +35,21 @@ pub(super) fn validate(
     kind: AppKind,
 ) -> Vec<FarmOptions> {
     let mut farms = Vec::new();
-    for (position, (raw, route)) in raw_routes.iter().zip(&routes.routes).enumerate() {
+    for (route_index, (raw, route)) in raw_routes.iter().zip(&routes.routes).enumerate() {
         let balance = raw.balance.as_ref();
         let on_lost = raw.on_lost.as_ref();
         let hold = raw.hold.as_ref();
         let Some(first_key) = balance.or(on_lost).or(hold) else {
             continue;
         };
-        if !is_bridged(route, kind) {
+        if !is_b2bua(route, kind) {
             let text = "only b2bua routes have this key; a webhook application sets `on_lost` in \
                         its `dial` command";
             check.error(first_key, text);
         }
 
         let mut farm = FarmOptions::default();
-        farm.route = position;
+        farm.route = route_index;
         farm.balance = check.choice(balance, &BALANCE, Balance::Order);
         farm.redial = check.choice(on_lost, &ON_LOST, false);
         farm.hold = hold.map(|hold| hold.value.clone());

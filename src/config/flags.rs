@@ -14,7 +14,8 @@ pub struct Flags {
     pub cluster_advertise: Option<String>,
     /// `--seed`, which replaces all other seeds
     pub seed: Vec<String>,
-    /// The issuer's address in `--token`, which is added to the seeds
+    /// The address in `--token`, which is added to the seeds. It belongs to the *issuer*, the node
+    /// that admits new nodes.
     pub issuer: Option<String>,
     /// `--pki`
     pub pki: Option<String>,

@@ -12,7 +12,7 @@ pub(super) const APPS: [(&str, AppKind); 2] = [
     (AppKind::Answer.name(), AppKind::Answer),
     (AppKind::B2bua.name(), AppKind::B2bua),
 ];
-/// `when`.
+/// `when`: whether a call is replicated only once it is confirmed, or already while it rings.
 pub(super) const WHEN: [(&str, ReplicateFrom); 2] = [
     ("confirmed", ReplicateFrom::Confirmed),
     ("early", ReplicateFrom::Early),
@@ -24,6 +24,8 @@ pub(super) const TRANSFERS: [(&str, bool); 2] = [("pass", false), ("execute", tr
 pub(super) const REDIRECTS: [(&str, Redirects); 2] =
     [("pass", Redirects::Pass), ("follow", Redirects::Follow)];
 
+/// Returns the keyword of `ack`: which replicas must acknowledge a change before the messages that
+/// depend on it are sent.
 pub(super) const fn ack(ack: AckPolicy) -> &'static str {
     match ack {
         AckPolicy::None => "none",
@@ -40,6 +42,7 @@ pub(super) const fn minority(needs_majority: bool) -> &'static str {
     if needs_majority { "wait" } else { "serve" }
 }
 
+/// Returns the keyword of `alone`: what a node does with new calls while no other member is alive.
 pub(super) const fn alone(alone: AlonePolicy) -> &'static str {
     match alone {
         AlonePolicy::Serve => "serve",
@@ -62,6 +65,7 @@ pub(super) const fn when(when: ReplicateFrom) -> &'static str {
     }
 }
 
+/// Returns the keyword of `merged`: how merged requests (RFC 3261 8.2.2.2) are handled.
 pub(super) const fn merged(merged: MergedPolicy) -> &'static str {
     match merged {
         MergedPolicy::Reject => "reject",
@@ -76,6 +80,7 @@ pub(super) const fn role(role: Role) -> &'static str {
     }
 }
 
+/// Returns the keyword of a listener's `scope`: whether its advertised address outlives the node.
 pub(super) const fn scope(scope: Scope) -> &'static str {
     match scope {
         Scope::Cluster => "cluster",

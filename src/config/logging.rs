@@ -56,8 +56,8 @@ fn with_new_paths(filter: &Targets, paths: &[(&str, &str)]) -> Targets {
                 // The filter names the old module, or something within it.
                 extended = extended.with_target(format!("{new}{rest}"), *level);
             } else if old.starts_with(target) && !new.starts_with(target) {
-                // The filter names a parent of the old module, which the new one is no longer
-                // below.
+                // The filter names a parent of the old module, and the new path is not below that
+                // parent.
                 extended = extended.with_target(new, *level);
             }
         }

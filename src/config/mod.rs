@@ -98,11 +98,12 @@ pub struct Config {
     pub cdr: CdrConfig,
     /// The settings of outgoing HTTP requests.
     pub(crate) http: Arc<HttpConfig>,
-    /// The node's weight on the ring, which sets its share of replicas; the default is 100.
+    /// The node's weight on the consistent hash ring, which sets its share of replicas; the default
+    /// is 100.
     pub weight: u16,
-    /// Whether the node is a member or an edge node.
+    /// Whether the node is a member, which owns calls, or an edge node, which only forwards SIP.
     pub role: Role,
-    /// The number of shards; `None` means one per core.
+    /// The number of shards (worker threads); `None` means one per core.
     pub shards: Option<u16>,
     /// The time limit for a graceful stop.
     pub stop_timeout: Duration,
@@ -154,11 +155,12 @@ pub struct Cluster {
     pub pki: PathBuf,
     /// The timing preset of the membership protocol.
     pub membership: MembershipPreset,
-    /// The highest wire version to use.
+    /// The highest version of the protocol between nodes that this node uses.
     pub wire_max: u8,
 }
 
-/// A configuration, and the same as a list of settings with their origins and secrets.
+/// A validated configuration, together with a list of its settings that includes their origins and
+/// secrets.
 #[derive(Clone, Debug)]
 pub(crate) struct ListedConfig {
     pub(crate) config: Config,
@@ -240,7 +242,8 @@ impl Config {
         let alone = keywords::alone(*alone);
         let when = keywords::when(*when);
         let merged = keywords::merged(*merged);
-        // A standalone node has no other member to compare with, so the default serves.
+        // A standalone node has no `membership`. No other member compares its hash, so the default
+        // is used.
         let membership = self.cluster.as_ref().map(|cluster| cluster.membership);
         let membership = keywords::membership(membership.unwrap_or_default());
 
@@ -253,7 +256,7 @@ impl Config {
                 peer.rules.identity = Some(index.to_string());
             }
         }
-        let app = app.canonical();
+        let app = app.text_to_hash();
 
         let canonical = format!(
             "copies {copies} ack {ack} silence {} alone {alone} when {when} merged {merged} \
@@ -266,7 +269,8 @@ impl Config {
         hash.finish()
     }
 
-    /// Returns the index of the node-scoped listener that advertises the IP address `host`.
+    /// Returns the index of the listener that advertises the IP address `host` as this node's own
+    /// (`scope = "node"`).
     fn own_listener_at(&self, host: &str) -> Option<usize> {
         let ip: IpAddr = host.trim_matches(['[', ']']).parse().ok()?;
         self.sip.iter().position(|listener| {
@@ -326,7 +330,8 @@ impl Config {
         Ok(listeners)
     }
 
-    /// Whether the node holds call records, and so uses its store.
+    /// Whether the node owns calls and holds replicas, and so uses its store. An edge node does
+    /// not.
     pub(crate) fn has_records(&self) -> bool {
         self.role == Role::Member
     }

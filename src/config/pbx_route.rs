@@ -70,7 +70,8 @@ pub(super) fn validate(
     }
 }
 
-/// Returns the template of the key for `balance = "hash"`, which is empty for the default.
+/// Returns the template of the key for `balance = "hash"`. An empty template selects the default
+/// key, and `None` means that the route does not hash.
 fn hash_key(check: &mut Validator, raw: &RawRoute, route: &Route) -> Option<String> {
     let is_hashed = raw
         .balance
@@ -92,7 +93,8 @@ fn hash_key(check: &mut Validator, raw: &RawRoute, route: &Route) -> Option<Stri
     Some(given.value.clone())
 }
 
-/// Checks that the targets are the servers of one peer, which alone may then call the phones.
+/// Checks that all targets are servers of the same peer. Only that peer may later call the phones
+/// that register through this route.
 fn check_servers(check: &mut Validator, raw: &RawRoute, routes: &Routes) {
     let mut names = BTreeSet::new();
     for target in &raw.to {

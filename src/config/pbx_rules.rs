@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn unused_permit_leaves_the_settings_hash_of_earlier_releases() {
-        let canonical = |route| load_file(&file("", route)).unwrap().app.canonical();
+        let canonical = |route| load_file(&file("", route)).unwrap().app.text_to_hash();
         assert!(!canonical("").contains("permit"));
         assert!(canonical("permit = ['2*: fd00::/8']").contains("permit"));
     }

@@ -28,7 +28,8 @@ use super::raw_route::RawRoute;
 use crate::config_reader::address::is_host;
 use crate::config_reader::{Problem, Sourced, Validator, in_range, networks};
 
-/// The longest peer name in characters. The name is replicated with every change.
+/// The longest peer name in characters. The name is part of a call's state, and so is replicated
+/// with every change of the call.
 const NAME_CHARS_MAX: usize = 64;
 /// The largest `max_calls`. A higher limit would protect nothing.
 const MAX_CALLS_MAX: u64 = 1_000_000;
@@ -221,7 +222,7 @@ fn validate_peer(raw: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
         options_interval: interval.map(|seconds| Duration::from_secs(seconds.into())),
         identity: value_of(raw.identity.as_ref()),
         udp_max: in_range(raw.udp_max.as_ref(), UDP_MAX_MAX, problems),
-        single: raw.is_single(problems),
+        single: raw.has_one_connector(problems),
         register: registration(raw, problems),
     };
 
@@ -393,9 +394,10 @@ impl TargetIndex {
         index
     }
 
-    /// Adds to a peer those of the indexed `targets` that are in its `sources`, unless it has them.
+    /// Adds the `targets` that are within a peer's `sources` to its addresses and names, without
+    /// duplicates.
     fn add_to_peer(&self, peer: &mut Peer, targets: &[PeerTarget]) {
-        for position in self.of_sources(peer) {
+        for position in self.within_sources(peer) {
             let PeerRules {
                 addresses, names, ..
             } = &mut peer.rules;
@@ -409,8 +411,9 @@ impl TargetIndex {
         }
     }
 
-    /// Returns the targets that are in the peer's networks or have one of its host names.
-    fn of_sources(&self, peer: &Peer) -> BTreeSet<usize> {
+    /// Returns the positions of the targets that are in the peer's networks or have one of its host
+    /// names.
+    fn within_sources(&self, peer: &Peer) -> BTreeSet<usize> {
         let within = |net: &IpNet| {
             let first = (net.network(), 0);
             let last = (net.broadcast(), usize::MAX);

@@ -2,7 +2,8 @@
 //!
 //! A *site* is a group of members that can fail as a whole, such as a data centre. Routes select
 //! members by their *labels*. `standby`, `ramp_up_s` and `back_off` reduce a member's share of the
-//! new calls that edge nodes distribute.
+//! new calls that edge nodes distribute. An edge node receives SIP for the members, and owns no
+//! calls.
 
 use std::time::Duration;
 

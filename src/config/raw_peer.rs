@@ -40,7 +40,7 @@ impl RawPeer {
     }
 
     /// Whether only one member connects to the peer (`connect = "one"`).
-    pub(super) fn is_single(&self, problems: &mut Vec<Problem>) -> bool {
+    pub(super) fn has_one_connector(&self, problems: &mut Vec<Problem>) -> bool {
         let Some(connect) = &self.connect else {
             return false;
         };

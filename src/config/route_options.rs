@@ -11,10 +11,10 @@ use callring_apps::b2bua::routes::{Route, Routes};
 use super::app::AppKind;
 use super::keywords;
 use super::raw_route::RawRoute;
-use super::routing::is_bridged;
+use super::routing::is_b2bua;
 use crate::config_reader::{Validator, in_range};
 
-/// The largest `progress_timeout_s`, which is that of `ring_timeout_s`.
+/// The largest `progress_timeout_s`, which equals the largest `ring_timeout_s`.
 const PROGRESS_TIMEOUT_S_MAX: u64 = 3_600;
 
 /// Parses a status code such as `503`, or a class such as `5xx`.
@@ -29,16 +29,16 @@ fn parse_statuses(text: &str) -> Option<RangeInclusive<u16>> {
     (300..700).contains(range.start()).then_some(range)
 }
 
-/// Returns the options of the routes that have any, by position. `kind` is the node's default
-/// application.
+/// Returns the options of the routes that have any, by the route's index. `kind` is the node's
+/// default application.
 pub(super) fn validate(
     check: &mut Validator,
     raw_routes: &[RawRoute],
     routes: &Routes,
     kind: AppKind,
 ) -> BTreeMap<usize, RouteOptions> {
-    let mut by_position = BTreeMap::new();
-    for (position, (raw, route)) in raw_routes.iter().zip(&routes.routes).enumerate() {
+    let mut by_index = BTreeMap::new();
+    for (index, (raw, route)) in raw_routes.iter().zip(&routes.routes).enumerate() {
         let keys = &raw.options;
         let mut options = RouteOptions::default();
         validate_failover(check, raw, route, &mut options);
@@ -46,7 +46,7 @@ pub(super) fn validate(
             check.choice(keys.transfers.as_ref(), &keywords::TRANSFERS, false);
         options.permit = super::pbx_rules::permits(check, &keys.permit);
 
-        if is_bridged(route, kind) {
+        if is_b2bua(route, kind) {
             super::pbx_route::validate(check, raw, route, routes, &mut options);
         } else if options != RouteOptions::default()
             || keys.auth.is_some()
@@ -58,11 +58,11 @@ pub(super) fn validate(
         }
 
         if options != RouteOptions::default() {
-            by_position.insert(position, options);
+            by_index.insert(index, options);
         }
     }
 
-    by_position
+    by_index
 }
 
 /// Validates `retry_on`, `retry_after_ringing` and `progress_timeout_s` into `options`.

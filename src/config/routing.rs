@@ -3,7 +3,7 @@
 //!
 //! A route has a `match`, with regular expressions on the request, and an application. For `b2bua`
 //! it also has targets in `to`. These are *templates*: URIs with placeholders, such as `$1` for a
-//! group of a pattern. A route is *bridged* if `b2bua` handles it.
+//! group of a pattern.
 //!
 //! [`validate`] checks each route on its own. The other public functions check the routes against
 //! the users and listeners, and `app_validation` calls them once those are known.
@@ -116,8 +116,9 @@ fn validate_route(
     let overrides_app = kind != defaults.app;
     let replicates_early = match choice(raw.when.as_ref(), &keywords::WHEN, problems) {
         Some(when) => Some(when == ReplicateFrom::Early),
-        // The route's own application selects the default. Only `answer` waits with replication
-        // until a call is confirmed, because it has no second leg to lose during ringing.
+        // If the route names another application than the node's default, that application decides
+        // when its calls are replicated. Only `answer` waits until a call is confirmed, because it
+        // has no second leg to lose during ringing.
         None if overrides_app && !defaults.has_when => Some(kind != AppKind::Answer),
         None => None,
     };
@@ -391,8 +392,8 @@ fn check_target(target: &str) -> Result<(), String> {
     check_reachable(&uri).map_err(|reason| format!("\"{shown}\" cannot be reached: {reason}"))
 }
 
-/// Whether `b2bua` handles this route.
-pub(super) fn is_bridged(route: &Route, kind: AppKind) -> bool {
+/// Whether `b2bua` handles this route. `kind` is the node's default application.
+pub(super) fn is_b2bua(route: &Route, kind: AppKind) -> bool {
     AppKind::B2bua.is_named(route.app.unwrap_or(kind.name()))
 }
 
@@ -401,7 +402,7 @@ pub(super) fn missing_targets(raw_routes: &[RawRoute], app: &AppConfig) -> Vec<P
     raw_routes
         .iter()
         .zip(&app.routes.routes)
-        .filter(|(_, route)| is_bridged(route, app.kind))
+        .filter(|(_, route)| is_b2bua(route, app.kind))
         .filter(|(raw, _)| raw.to.is_empty() && raw.url.is_none())
         .map(|(raw, _)| raw.problem("`to` is missing, e.g. to = [\"sip:ivr@192.0.2.10\"]"))
         .collect()
@@ -419,7 +420,8 @@ pub(super) fn invalid_registered_targets(raw_routes: &[RawRoute], app: &AppConfi
     let mut problems = Vec::new();
 
     for target in raw_routes.iter().flat_map(|raw| &raw.to) {
-        // The plain target also stands for the phones that have registered at a PBX.
+        // The target `registered`, without a user, also stands for the phones that have registered
+        // at a PBX through callring. It needs no users then.
         let is_at_pbx = has_pbx && target.value == REGISTERED;
         if !is_registered(&target.value) || is_at_pbx {
             continue;
@@ -438,11 +440,11 @@ pub(super) fn invalid_registered_targets(raw_routes: &[RawRoute], app: &AppConfi
             continue;
         };
 
-        let is_known = users
+        let is_configured = users
             .domains
             .iter()
-            .any(|known| known.eq_ignore_ascii_case(domain));
-        if !is_known && !domain.contains('$') {
+            .any(|configured| configured.eq_ignore_ascii_case(domain));
+        if !is_configured && !domain.contains('$') {
             problems.push(target.problem(format!(
                 "\"{}\" is not one of the `domains` in [registrar]: {}",
                 domain.escape_debug(),
@@ -462,7 +464,7 @@ pub(super) fn warnings(
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     for (raw, route) in raw_routes.iter().zip(&app.routes.routes) {
-        if !is_bridged(route, app.kind) {
+        if !is_b2bua(route, app.kind) {
             let app_name = route.app.unwrap_or(app.kind.name());
             warn_of_ignored_keys(raw, app_name, &mut warnings);
         }
@@ -532,14 +534,11 @@ fn warn_of_missing_listeners(
     }
 }
 
-/// Returns an error if `b2bua` has no route, or would be an open relay.
+/// Returns an error if `b2bua` has no route, or would be an open relay. `exposed` is the address of
+/// the first listener beyond loopback.
 pub(super) fn check_b2bua(app: &AppConfig, exposed: Option<&str>) -> Option<String> {
     let routes = &app.routes;
-    if !routes
-        .routes
-        .iter()
-        .any(|route| is_bridged(route, app.kind))
-    {
+    if !routes.routes.iter().any(|route| is_b2bua(route, app.kind)) {
         return Some(
             "b2bua has no route; add a [[route]] with a target, e.g. to = \
              [\"sip:ivr@192.0.2.10\"]"

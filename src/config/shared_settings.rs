@@ -1,8 +1,8 @@
 //! Compares the settings that all members should share, also between releases.
 //!
 //! Members first compare a hash of those settings. Another release may compute that hash
-//! differently, and it does not show what differs, so this module compares the listed settings key
-//! by key.
+//! differently, and a hash does not show what differs. This module therefore compares the listed
+//! settings key by key.
 
 use std::collections::BTreeMap;
 
@@ -48,8 +48,8 @@ fn is_shared(setting: &Setting) -> bool {
     }
 }
 
-/// Returns the shared settings that differ between the named members. A setting that no member has
-/// been given does not count, because each release has its own list of defaults.
+/// Returns the shared settings that differ between the named members. A setting that has its
+/// default on all members is ignored, because each release has its own list of defaults.
 #[must_use]
 pub fn differing_settings<'a>(
     members: &[(&'a str, &[Setting])],
@@ -88,12 +88,12 @@ mod tests {
     use super::*;
     use crate::config::{Config, Env, Flags};
 
-    fn differing(one: &str, other: &str) -> Vec<String> {
+    fn differing(first: &str, second: &str) -> Vec<String> {
         let show = |text| Config::show(Some(("f", text)), &Env::default(), &Flags::default());
-        let (mut one, other) = (show(one).unwrap(), show(other).unwrap());
+        let (mut first, second) = (show(first).unwrap(), show(second).unwrap());
         // An earlier release lacks some defaults.
-        one.retain(|setting| setting.from != "default" || setting.key != "silence_ms");
-        let members = [("a", &*one), ("b", &*other)];
+        first.retain(|setting| setting.from != "default" || setting.key != "silence_ms");
+        let members = [("a", &*first), ("b", &*second)];
         differing_settings(&members).into_keys().collect()
     }
 

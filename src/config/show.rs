@@ -66,7 +66,7 @@ pub(super) fn list(
     list_sip(&mut list, raw, config);
     list_limits(&mut list, raw, config);
     list_replication(&mut list, raw, config);
-    list.select("admin", None);
+    list.begin_table("admin", None);
     list.add("listen", config.admin.listen, &raw.admin.listen);
     list_app(&mut list, raw, config);
 
@@ -74,7 +74,7 @@ pub(super) fn list(
         list.add_written(file, key);
     }
     for remote in &raw.remotes {
-        list.select(&format!("app.{}", remote.name.value), None);
+        list.begin_table(&format!("app.{}", remote.name.value), None);
         for (key, value) in remote.defaults() {
             list.add_from(key, value, None);
         }
@@ -115,7 +115,9 @@ struct SettingList {
 }
 
 impl SettingList {
-    fn select(&mut self, table: &str, item: Option<usize>) {
+    /// Sets the table that the following settings belong to. `item` is the index in an array of
+    /// tables.
+    fn begin_table(&mut self, table: &str, item: Option<usize>) {
         self.table = table.to_owned();
         self.item = item;
     }
@@ -135,6 +137,7 @@ impl SettingList {
         );
     }
 
+    /// Adds a setting whose origin is `place`, or the default if that is `None`.
     fn add_from(&mut self, key: &str, value: Value, place: Option<&Place>) {
         self.settings.push(Setting {
             table: self.table.clone(),
@@ -149,8 +152,8 @@ impl SettingList {
         });
     }
 
-    /// Adds a key from the file unless it is already listed, since another layer may have
-    /// overridden it.
+    /// Adds a key as the file has it, unless the key is already listed with its effective value. A
+    /// flag or a variable may have overridden the file's value.
     fn add_written(&mut self, file: &str, written: WrittenKey) {
         let is_same_key =
             |setting: &Setting| setting.table == written.table && setting.key == written.key;
@@ -177,7 +180,7 @@ fn list_node(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let shards = config.shards.map_or(cores, usize::from);
 
-    list.select("node", None);
+    list.begin_table("node", None);
     list.add("name", &config.name, &raw.name);
     list.add("zone", &config.zone, &raw.zone);
     list.add("role", keywords::role(config.role), &raw.role);
@@ -190,7 +193,7 @@ fn list_node(list: &mut SettingList, raw: &RawConfig, config: &Config) {
 
 fn list_listeners(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     for (item, listener) in config.sip.iter().enumerate() {
-        list.select("sip.listener", Some(item));
+        list.begin_table("sip.listener", Some(item));
         let written = raw.listeners.get(item);
         let listen_place = written.map(|written| &written.listen.place);
         let transport = listener.transport.uri_name();
@@ -232,7 +235,7 @@ fn list_cluster(list: &mut SettingList, raw: &RawConfig, config: &Config) {
         return;
     };
 
-    list.select("cluster", None);
+    list.begin_table("cluster", None);
     list.add("listen", cluster.listen, &raw.cluster_listen);
     list.add("advertise", cluster.advertise, &raw.cluster_advertise);
     list.add("seeds", &cluster.seeds, &raw.seeds.first().cloned());
@@ -243,7 +246,7 @@ fn list_cluster(list: &mut SettingList, raw: &RawConfig, config: &Config) {
 }
 
 fn list_sip(list: &mut SettingList, raw: &RawConfig, config: &Config) {
-    list.select("sip", None);
+    list.begin_table("sip", None);
     list.add(
         "merged",
         keywords::merged(config.replication.merged),
@@ -257,7 +260,7 @@ fn list_sip(list: &mut SettingList, raw: &RawConfig, config: &Config) {
 }
 
 fn list_limits(list: &mut SettingList, raw: &RawConfig, config: &Config) {
-    list.select("limits", None);
+    list.begin_table("limits", None);
     list.add("connections", config.limits.connections, &raw.connections);
     list.add(
         "connections_per_source",
@@ -308,7 +311,7 @@ fn list_replication(list: &mut SettingList, raw: &RawConfig, config: &Config) {
         _ => keywords::ack(policy.ack),
     };
 
-    list.select("replication", None);
+    list.begin_table("replication", None);
     list.add("copies", policy.copies, &raw.copies);
     list.add("ack", ack, &raw.ack);
     list.add("when", keywords::when(policy.when), &raw.when);
@@ -320,7 +323,7 @@ fn list_replication(list: &mut SettingList, raw: &RawConfig, config: &Config) {
 
 fn list_app(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     let app = &config.app;
-    list.select("app", None);
+    list.begin_table("app", None);
     list.add("kind", app.kind.name(), &raw.app);
 
     if app.serves(AppKind::Answer) {

@@ -24,13 +24,16 @@ use crate::config_reader::{NOT_YET, Place, Problem, Problems, Sourced, Validator
 use crate::http_client_config::HttpConfig;
 use crate::node::{MembershipPreset, Scope, SipLimits, SipListener};
 
-/// The maximum number of shards of a node. More threads than cores bring no benefit.
+/// The maximum number of shards (worker threads) of a node. More threads than cores bring no
+/// benefit.
 pub(crate) const SHARDS_MAX: u16 = 128;
 /// The largest replication factor. Beyond a handful, replicas only add cost.
 const COPIES_MAX: u64 = 7;
-/// The largest weight, ten times the default. The ring grows with the weights.
+/// The largest weight, ten times the default. The size of the consistent hash ring grows with the
+/// members' weights.
 const WEIGHT_MAX: u64 = 1_000;
-/// The smallest `silence_ms`. Below it, scheduling delays look like failures.
+/// The smallest `silence_ms`, which is the least time after which a member's reply is overdue.
+/// Below it, scheduling delays look like failures.
 const SILENCE_MS_MIN: u64 = 10;
 /// The largest `silence_ms`. Above it, callers give up before the takeover.
 const SILENCE_MS_MAX: u64 = 10_000;
@@ -40,7 +43,8 @@ const PRESETS: [(&str, MembershipPreset); 3] = [
     ("lan", MembershipPreset::Lan),
     ("wan", MembershipPreset::Wan),
 ];
-/// The largest limit on calls per Call-ID. A higher limit would protect nothing.
+/// The largest `calls_per_position`, which limits the calls that share a Call-ID. A higher limit
+/// would protect nothing.
 const CALLS_PER_POSITION_MAX: u64 = 65_536;
 /// The largest connection limit, which is more than one machine has memory for.
 const CONNECTIONS_MAX: u64 = 1_000_000;
@@ -52,7 +56,8 @@ const STOP_TIMEOUT_S_MAX: u64 = 3_600;
 const CLUSTER_PORT: u16 = 7060;
 /// The default SIP address, suitable only for a trial on one machine.
 const SIP_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 5060);
-/// The first wire version that supports SIP over TCP, TLS and WebSocket.
+/// The first version of the protocol between nodes (the *wire version*) that supports SIP over TCP,
+/// TLS and WebSocket.
 const STREAMS_WIRE_VERSION: u64 = 3;
 
 /// Validates `raw`. `problems` holds the errors already found during parsing.

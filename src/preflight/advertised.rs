@@ -90,6 +90,7 @@ fn assess(listener: &SipListener, addresses: &[IpAddr], clustered: bool) -> Find
         );
     }
 
+    // `scope = "cluster"` declares that the address outlives this node, as a virtual IP does.
     match listener.scope {
         Scope::Cluster => Finding::ok(
             SUBJECT,

@@ -1,5 +1,6 @@
-//! Checks that the seeds respond as members of this cluster, and that the path to them carries a
-//! link's largest packets.
+//! Checks the *seeds*, which are the addresses that a starting node contacts to find its cluster.
+//! Each must respond as a member of this cluster, and the path to it must carry the largest packets
+//! that nodes exchange.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;

@@ -52,8 +52,8 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
     findings
 }
 
-/// Returns the transports for outgoing requests. Each needs a listener, on this node or on an edge
-/// node.
+/// Returns the transports for outgoing requests. Each needs a listener. In a cluster, all count as
+/// usable, because the listener may be on an edge node, which forwards SIP for the members.
 fn usable_transports(config: &Config) -> Vec<Transport> {
     let has_listener = |transport: &Transport| {
         config
@@ -84,13 +84,13 @@ fn uris_to_resolve(config: &Config) -> BTreeSet<String> {
         .filter(|target| !target.starts_with(REGISTERED))
         .map(|target| without_user(target));
 
-    let is_name = |uri: &String| {
+    let is_resolvable = |uri: &String| {
         let parsed = Uri::parse(uri);
         let needs_lookup =
             |uri: Uri<'_>| uri.host.ip().is_none() || uri.param("transport").is_some();
         !uri.contains('$') && parsed.is_ok_and(needs_lookup)
     };
-    peers.chain(targets).filter(is_name).collect()
+    peers.chain(targets).filter(is_resolvable).collect()
 }
 
 /// Returns the URI of a target's next hop. The user is removed, because it may be a placeholder.

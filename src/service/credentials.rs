@@ -1,5 +1,8 @@
 //! Loads a node's cluster credentials from its PKI directory: at startup, after joining by token,
 //! and when the issuer sends new certificates or keys.
+//!
+//! The *issuer* is the node that has the CA's private key. It signs the certificate of a node that
+//! joins with a token, and distributes new keys during a rotation.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -49,6 +52,7 @@ pub(super) fn identity(config: &Config, env: &Env) -> Result<Option<Identity>, S
     };
 
     pki::load(&cluster.pki, &config.name, SystemTime::now())
+        // With a state directory, revocations are also read from there, and saved there.
         .and_then(|identity| match env.get("CALLRING_STATE") {
             Some(dir) => identity.keeping_in(Path::new(dir)),
             None => Ok(identity),

@@ -209,8 +209,8 @@ async fn run_node(
         settings: without_secrets(listed.settings.clone()),
     };
 
-    // With a store, the start can take minutes. Until it ends, a temporary admin server responds,
-    // and systemd is asked for more time.
+    // The start can take minutes if the node restores its calls from a store (disk or Redis). Until
+    // it ends, a temporary admin server responds, and systemd is asked for more time.
     let store = node_config.store.as_ref().map(|store| store.health.clone());
     let starting = Starting::serve(&admin, &access, store.clone())
         .map_err(|error| format!("cannot start the admin interface: {error}"))?;
@@ -230,7 +230,7 @@ async fn run_node(
     let _rotations =
         credentials::accept_rotations(&node, &admin_handler, config, &source.env, &access);
     let _tracing = admin_handler.spawn_tracer(&node, source.tracer.clone());
-    // The shards need their trace rules before the node is reported as ready.
+    // The shards (worker threads) need their trace rules before the node is reported as ready.
     source.tracer.started.notified().await;
 
     let hangup = signals.hangup.take();
@@ -253,7 +253,7 @@ async fn run_node(
         () = signals.wait() => {}
         () = node.stop_requested() => {}
         reason = node.failed() => {
-            // Exit quickly, so that other members adopt its calls sooner.
+            // Exit quickly, so that other members take over this node's calls sooner.
             node.shutdown().await;
             return Err(reason.to_string());
         }
@@ -303,7 +303,7 @@ async fn admin_listener(config: &Config, access: &Access) -> Result<(Listeners, 
 
     let mut admin = Listeners::from(listener);
 
-    // Another node on this machine may have the address.
+    // A failure is not fatal, because another node on this machine may already listen there.
     if let Some(loopback) = &config.admin_loopback
         && let Err(error) = admin.add_loopback(loopback.clone()).await
     {
@@ -332,7 +332,7 @@ fn node_config(
     if let Some(embedded) = embedded {
         node.config_hash ^= embedded.fingerprint();
 
-        // The program's own quotas take precedence over those in `[limits]`.
+        // The program's own quotas (`granted`) take precedence over those in `[limits]` (`shares`).
         let quotas = embedded
             .apps
             .granted()
@@ -363,7 +363,8 @@ fn node_config(
     Ok(node)
 }
 
-/// Prints the line after the log lines that precede it. A blocked stdout only delays it.
+/// Prints the ready line, after flushing the log lines that precede it. If stdout is blocked, the
+/// node continues after a timeout, and the line is printed later.
 async fn print_ready(line: String) -> Outcome {
     let printed = spawn_blocking(move || {
         log_queue::flush(LOG_FLUSH_TIMEOUT / 4);
@@ -397,7 +398,8 @@ async fn sender_dropped(mut stopped: watch::Receiver<()>) {
 struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
-    /// SIGHUP if stdin is no terminal. It requests a reload instead, so the reloader takes it.
+    /// SIGHUP, if stdin is not a terminal. The signal then requests a reload instead of a stop, so
+    /// the reloader takes this field.
     hangup: Option<Signal>,
     /// SIGHUP if stdin is a terminal.
     terminal_closed: Option<Signal>,

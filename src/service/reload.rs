@@ -164,7 +164,8 @@ impl Reloader {
         })
     }
 
-    /// Records the trunks' passwords, so that the status can compare them between members.
+    /// Records a keyed hash of each trunk's password, so that `callring status` can compare the
+    /// passwords between members.
     fn record_passwords(&self, config: &Config) {
         let hashes = config
             .app
@@ -172,8 +173,9 @@ impl Reloader {
             .iter()
             .filter_map(|login| {
                 let password = crate::pki::secret(&login.password_file).ok()?;
-                // The same keyed hash is applied to Call-IDs, and tags are derived from the result.
-                // No Call-ID has a line break, so a caller cannot obtain the hash of this text.
+                // The same keyed hash is applied to Call-IDs, and SIP tags are derived from the
+                // result. A caller could therefore test a guessed password by sending it as a
+                // Call-ID. The line break prevents that, because no Call-ID can contain one.
                 let text = format!("password\n{}", password.trim());
                 Some((login.peer.clone(), self.node.keyed_hash(text.as_bytes())))
             })
@@ -334,7 +336,8 @@ fn modification_times(config: &Config) -> ModificationTimes {
         .collect()
 }
 
-/// Returns the paths of the secrets, tokens and CAs of URLs, and of the API's certificate and key.
+/// Returns the paths of the applications' secrets, the API's tokens, certificate and key, the files
+/// of `[[http]]`, and the HEP password.
 fn remote_files(config: &Config) -> impl Iterator<Item = &PathBuf> {
     let secrets = config.app.remotes.iter().flat_map(|app| &app.secret_file);
     let tokens = config.api.iter().flat_map(|api| &api.token_file);

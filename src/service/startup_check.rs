@@ -43,7 +43,8 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
     let mut admin = config.admin.clone();
     let mut api = config.api.clone();
     match &config.cluster {
-        // The node's own certificate, which both listeners may use, does not exist yet.
+        // The node's own certificate, which the admin and API listeners may use, does not exist
+        // yet.
         Some(cluster) if has_yet_to_join(config, env) => {
             if env.get("CALLRING_TOKEN").is_none() {
                 report.warnings.push(format!(
@@ -113,7 +114,8 @@ fn has_yet_to_join(config: &Config, env: &Env) -> bool {
         return false;
     }
 
-    // Without a join token, a directory that has the CA's certificate lacks the node's by mistake.
+    // The node is new if it has a join token, or if its directory lacks the CA's certificate too.
+    // Otherwise the node's certificate is missing by mistake.
     env.get("CALLRING_TOKEN").is_some() || lacks("ca.pem")
 }
 
@@ -161,7 +163,8 @@ impl ListenAddress {
             && (is_wildcard || own.ip() == theirs.ip())
     }
 
-    /// Whether this machine lacks the address. Only a SIP listener waits for its address to arrive.
+    /// Whether the node would fail to start because this machine lacks the address. That is never
+    /// true for a SIP listener, which may have a virtual IP that is assigned later.
     fn is_unassigned(&self) -> bool {
         let mut any_port = self.address;
         any_port.set_port(0);

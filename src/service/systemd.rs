@@ -15,7 +15,8 @@ use crate::node::Node;
 use crate::store::Health;
 use crate::util::spawn;
 
-/// Extends the manager's start timeout for as long as it is polled. The node's own waits are
+/// Extends systemd's start timeout every second while the store (disk or Redis) reports a problem,
+/// and shows that problem as the status. Never completes. The node's own wait for the store is
 /// bounded by `store_wait_s`.
 pub(super) async fn extend_start(store: Option<&Health>) -> Infallible {
     loop {
@@ -35,7 +36,7 @@ pub(super) async fn extend_start(store: Option<&Health>) -> Infallible {
 static HAS_STATUS: AtomicBool = AtomicBool::new(false);
 
 /// Reports that the node is ready. If the watchdog is enabled, feeds it for as long as every shard
-/// responds.
+/// (worker thread) responds.
 pub(super) fn ready(node: &Node) {
     notify(&[NotifyState::Ready]);
     if HAS_STATUS.load(Ordering::Relaxed) {

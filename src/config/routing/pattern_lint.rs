@@ -1,8 +1,8 @@
 //! Recognises URI patterns that are valid regular expressions but cannot match what was meant.
 //!
 //! A route's pattern is applied to the whole URI, whereas other dial plans match only the number.
-//! The mistakes are therefore an Asterisk pattern, an unescaped `+`, a pattern that ends after the
-//! number, and one that starts with the number.
+//! Four mistakes are recognised: an Asterisk pattern, an unescaped `+`, a pattern that ends after
+//! the number, and a pattern that starts with the number.
 
 /// The schemes with which a pattern for a whole URI may start.
 const SCHEMES: [&str; 3] = ["sip", "tel", "urn"];

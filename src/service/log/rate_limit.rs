@@ -29,8 +29,9 @@ const LINES_MAX: u32 = 20;
 const SOURCE_LINES: u32 = 5;
 /// The number of sources that get that guarantee.
 const SOURCES_MAX: usize = 200;
-/// Event counts at each of which another `SOURCES_MAX` sources get a quota. To use up the quotas
-/// of a tier, each spoofed source must cause as many events as that tier requires.
+/// The numbers of events at which a source reaches each tier. Each tier has quotas for another
+/// `SOURCES_MAX` sources. To use up the quotas of a tier, each spoofed source must cause as many
+/// events as that tier requires.
 const SOURCE_TIERS: [u8; 3] = [0, 8, 64];
 /// The number of hashed event counters. Sources may share one.
 const COUNTERS: u64 = 8_192;
@@ -68,7 +69,7 @@ struct CallSite {
 #[derive(PartialEq, Eq)]
 enum SourceQuota {
     Available,
-    /// The event names no source, or that has no quota or has used it up.
+    /// The event names no source, or its source has no quota or has used it up.
     Unavailable,
 }
 
@@ -85,7 +86,7 @@ impl CallSite {
         let events = self.events_by_hash.entry(counter).or_default();
         *events = events.saturating_add(1);
 
-        // The more events a source has caused, the fuller the table may be when it gets a quota.
+        // A source that has caused more events gets a quota even if more sources already have one.
         let tiers = SOURCE_TIERS
             .iter()
             .filter(|threshold| *events >= **threshold)
