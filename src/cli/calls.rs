@@ -43,7 +43,7 @@ pub(super) struct CallsArgs {
 }
 
 pub(super) fn run(args: &CallsArgs, env: &Env) -> Outcome {
-    args.watched.show(env, |query| {
+    args.watched.print(env, |query| {
         let limit = args.limited.limit.to_string();
         let parameters = [
             ("limit", Some(limit.as_str())),
@@ -106,7 +106,8 @@ pub(super) fn render(calls: &[Call]) -> String {
     table.render()
 }
 
-/// Returns the PROTO cell: the call's transport, marked if its flow is lost.
+/// Returns the PROTO cell: the transport of the call's first leg, marked if that leg's connection
+/// is lost.
 fn transport_cell(call: &Call) -> String {
     let lost = if call.flow_lost { " lost" } else { "" };
     format!("{}{lost}", call.transport)

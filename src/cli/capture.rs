@@ -116,7 +116,7 @@ async fn collect(client: &Client, args: &CaptureArgs, collector: &mut Collector)
 
     fetch(client, collector, PollKind::Continuing).await?;
     let seconds = args.seconds;
-    output::remark(&format!("capturing for {seconds} s; press Ctrl-C to stop"));
+    output::note(&format!("capturing for {seconds} s; press Ctrl-C to stop"));
 
     let until = Instant::now() + Duration::from_secs(seconds.into());
     // Whether a member had more events than fitted in its last batch.
@@ -147,14 +147,14 @@ async fn collect(client: &Client, args: &CaptureArgs, collector: &mut Collector)
             Ok(pending) if kind == PollKind::Continuing => has_more = pending,
             Ok(_) => break,
             Err(Failure(error)) => {
-                output::remark(&format!("capture stopped: {error}"));
+                output::note(&format!("capture stopped: {error}"));
                 break;
             }
         }
     }
 
     if collector.is_full() {
-        output::remark("capture stopped at the size limit; see --max-mb and --number");
+        output::note("capture stopped at the size limit; see --max-mb and --number");
     }
     Ok(())
 }
@@ -211,15 +211,15 @@ impl CaptureSummary {
     fn print_warnings(&self) {
         if self.lost > 0 {
             let lost = self.lost;
-            output::remark(&format!(
+            output::note(&format!(
                 "{lost} messages are missing: they arrived faster than they could be fetched"
             ));
         }
         if self.messages == 0 {
-            output::remark("no SIP message was captured: none arrived, or none matched --number");
+            output::note("no SIP message was captured: none arrived, or none matched --number");
         }
         for name in &self.silent {
-            output::remark(&format!(
+            output::note(&format!(
                 "{name} exited or stopped responding; if it was killed, its last messages are \
                  missing"
             ));

@@ -100,7 +100,7 @@ fn control(args: &ConferencesArgs, action: Action, env: &Env) -> Outcome {
 
 fn list(args: &ConferencesArgs, env: &Env) -> Outcome {
     let path = Client::path("/v1/conferences", &args.room_parameters());
-    args.watched.show(env, |query| {
+    args.watched.print(env, |query| {
         let response: ConferencesResponse = query.get(env, &path)?;
         let is_missing = response.conferences.is_empty() && response.unreachable.is_empty();
         if let Some(room) = &args.room

@@ -60,7 +60,7 @@ fn check(file: &str, syntax_only: bool, env: &Env) -> Outcome {
     };
 
     for warning in first_of(warnings) {
-        output::remark(&format!("{file}: warning: {warning}"));
+        output::note(&format!("{file}: warning: {warning}"));
     }
     fail_with_all(&first_of(errors))?;
     output::result(&format!("{file}: ok"))
@@ -92,6 +92,7 @@ fn show_running(query: &Query, env: &Env) -> Outcome {
                 "{reason}; without a running node, use --config FILE"
             ))
         })?;
+    // `asked` is the name of the node that was queried.
     let settings = response.members.remove(&response.asked).unwrap_or_default();
 
     if query.json {

@@ -96,7 +96,8 @@ pub(super) fn leave(LeaveArgs { hang_up, query }: &LeaveArgs, env: &Env) -> Outc
         "/v1/leave"
     };
 
-    // The node cannot be asked afterwards what its exit has lost, so that is fetched first.
+    // After its exit, the node can no longer report which calls were at risk, so that is fetched
+    // first.
     let before: SafeToStop = client.get("/v1/safe-to-stop")?;
     let mut state: Draining = client.post(path, EMPTY_BODY)?;
     let limit = Duration::from_secs(state.stop_timeout_s) + EXIT_TIMEOUT;
@@ -117,7 +118,7 @@ pub(super) fn leave(LeaveArgs { hang_up, query }: &LeaveArgs, env: &Env) -> Outc
 
     let may_have_lost_calls = state.calls_owned > 0 && !before.safe && !hang_up;
     if may_have_lost_calls {
-        output::remark(&format!("{}: {}", state.name, before.reason));
+        output::note(&format!("{}: {}", state.name, before.reason));
     }
 
     if query.json {
@@ -135,10 +136,11 @@ fn poll(client: &Client) -> Result<Option<Draining>, ClientError> {
     }
 }
 
-/// Returns whether the node has no records, audio streams or connections left.
+/// Returns whether the node has no calls, registrations, audio streams or connections left.
 fn is_done(state: &Draining) -> bool {
     let owned = state.calls_owned + state.registrations_left;
-    // An unresponsive shard may own calls that are not counted.
+    // `shards_mute` is the number of worker threads that did not respond. They may own calls that
+    // are not counted.
     let are_counts_complete = state.shards_mute == 0;
     owned == 0 && state.streams_left == 0 && state.connections_left == 0 && are_counts_complete
 }
@@ -210,7 +212,7 @@ impl Progress {
             line.push_str(&format!(", {per_second} calls per second"));
         }
 
-        output::remark(&line);
+        output::note(&line);
         self.last_report = Some(Report {
             at: now,
             calls_owned: state.calls_owned,

@@ -1,5 +1,5 @@
-//! `callring duties`: lists the cluster singletons, which are tasks that one member runs for the
-//! whole cluster.
+//! `callring duties`: lists the *duties*, which are the jobs that one member runs for the whole
+//! cluster: periodic tasks, trunk registrations and OPTIONS pings.
 
 use callring::admin::api::{DutiesResponse, Duty};
 use callring::config::Env;
@@ -9,7 +9,7 @@ use super::table::{Table, age};
 use super::watch::{Page, WatchArgs};
 
 pub(super) fn run(watched: &WatchArgs, env: &Env) -> Outcome {
-    watched.show(env, |query| {
+    watched.print(env, |query| {
         let response: DutiesResponse = query.get(env, "/v1/duties")?;
         Page::of(query, &response.duties[..], render, &response.unreachable)
     })

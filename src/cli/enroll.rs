@@ -15,7 +15,7 @@ use super::table::{Table, age};
 use super::{Failure, Outcome, output};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How many polls a node may take to notice that it is the issuer.
+/// How often a command polls the directory for a running issuer before it gives up.
 const ISSUER_POLLS_MAX: u32 = 25;
 
 impl From<PkiError> for Failure {
@@ -146,7 +146,7 @@ pub(super) fn token(args: &TokenArgs) -> Outcome {
     let uses = Some(args.uses).filter(|uses| *uses > 0);
     let token = Token::make(dir, issuer, (uses, lifetime), now)?;
 
-    output::remark(&format!(
+    output::note(&format!(
         "token {} is valid for {}; keep it secret. On the new machine, run:\n  \
          CALLRING_TOKEN=TOKEN callring node --name NAME --sip udp://IP:5060",
         token.id(),
@@ -203,12 +203,12 @@ pub(super) fn rotate(RotateArgs { keys, dir }: &RotateArgs) -> Outcome {
         await_issuer(dir)?;
         let rotates_ca = keys.contains(&Key::Ca);
         let rotates_cluster = keys.contains(&Key::Cluster);
-        // The locator key is part of the cluster key.
+        // The locator key, which protects SIP tags and Via branches, is part of the cluster key.
         let rotates_locator = keys.contains(&Key::Locator) || rotates_cluster;
         Rotation::ask(dir, [rotates_ca, rotates_locator, rotates_cluster])?;
     }
 
-    output::remark("the node with the CA runs the rotation; it continues if you stop this command");
+    output::note("the node with the CA runs the rotation; it continues if you stop this command");
     let mut last_line = String::new();
     while let Some(Rotation { stage, waits, .. }) = Rotation::read(dir) {
         let progress = match stage {
@@ -220,7 +220,7 @@ pub(super) fn rotate(RotateArgs { keys, dir }: &RotateArgs) -> Outcome {
 
         let line = format!("{progress}: waiting for {waits}");
         if line != last_line {
-            output::remark(&line);
+            output::note(&line);
             last_line = line;
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -1,4 +1,5 @@
-//! `callring flows`: lists the inbound and outbound SIP connections of the whole cluster.
+//! `callring flows`: lists the inbound and outbound SIP connections (TCP, TLS and WebSocket) of the
+//! whole cluster.
 
 use callring::admin::Client;
 use callring::admin::api::{Flow, FlowsResponse};
@@ -21,7 +22,7 @@ pub(super) struct FlowsArgs {
 }
 
 pub(super) fn run(args: &FlowsArgs, env: &Env) -> Outcome {
-    args.watched.show(env, |query| {
+    args.watched.print(env, |query| {
         let limit = args.limited.limit.to_string();
         let parameters = [("limit", Some(limit.as_str())), ("of", args.of.as_deref())];
         let response: FlowsResponse = query.get(env, &Client::path("/v1/flows", &parameters))?;
@@ -36,7 +37,8 @@ fn render(flows: &[Flow]) -> String {
         .right_aligned(&["AGE"])
         .truncatable(&["TLS-NAMES"]);
     for flow in flows {
-        // An inbound connection is "known" once it has carried a registration or a call.
+        // `ours` means that callring has opened the connection. An inbound connection is "known"
+        // once a registration or a call has been accepted on it.
         let kind = if flow.ours {
             "outbound"
         } else if flow.known {

@@ -74,7 +74,7 @@ pub(super) fn run(args: &HangupArgs, env: &Env) -> Outcome {
         return Err(Failure("no call matches".into()));
     }
     if response.more {
-        output::remark(&format!(
+        output::note(&format!(
             "more than {count} match; run the command again for the rest"
         ));
     }
@@ -115,12 +115,12 @@ fn confirm(calls: &[Call]) -> Result<bool, Failure> {
         )));
     }
 
-    output::remark(calls::render(&calls[..calls.len().min(PREVIEW_CALLS)]).trim_end());
+    output::note(calls::render(&calls[..calls.len().min(PREVIEW_CALLS)]).trim_end());
     if calls.len() > PREVIEW_CALLS {
-        output::remark(&format!("and {} more", calls.len() - PREVIEW_CALLS));
+        output::note(&format!("and {} more", calls.len() - PREVIEW_CALLS));
     }
 
-    output::remark(&format!("Hang up {}? [y/N]", format_count(calls.len())));
+    output::note(&format!("Hang up {}? [y/N]", format_count(calls.len())));
     let mut line = String::new();
     stdin
         .lock()

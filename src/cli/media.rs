@@ -38,7 +38,7 @@ pub(super) fn run(args: &MediaArgs, env: &Env) -> Outcome {
         let _: MediaEnginesResponse = args.watched.query.client(env)?.post(&path, "{}".into())?;
     }
 
-    args.watched.show(env, |query| {
+    args.watched.print(env, |query| {
         let response: MediaEnginesResponse = query.get(env, "/v1/media")?;
         Page::of(query, &response.engines[..], render, &response.unreachable)
     })

@@ -44,7 +44,7 @@ pub(super) fn run(args: &MembersArgs, env: &Env) -> Outcome {
         }
     }
 
-    args.watched.show(env, |query| fetch(query, env))
+    args.watched.print(env, |query| fetch(query, env))
 }
 
 fn fetch(query: &Query, env: &Env) -> Result<Page, Failure> {
@@ -68,7 +68,8 @@ fn fetch(query: &Query, env: &Env) -> Result<Page, Failure> {
     Ok(page)
 }
 
-/// Returns whether the hashes differ only between releases, which compute them differently.
+/// Returns whether all members of each release have the same configuration hash. A difference
+/// between releases proves nothing, because they may compute the hash differently.
 fn is_upgrading(members: &[Member]) -> bool {
     let mut hash_by_version = BTreeMap::new();
     for member in members.iter().filter(|member| has_live_metadata(member)) {
@@ -167,10 +168,10 @@ pub(super) fn number(value: Option<u64>) -> String {
 fn config_outliers(members: &[Member]) -> String {
     let live = || members.iter().filter(|member| has_live_metadata(member));
     let count_with = |hash: &str| live().filter(|member| member.config_hash == hash).count();
-    let most_common = live().max_by(|one, other| {
-        let counts = count_with(&one.config_hash).cmp(&count_with(&other.config_hash));
+    let most_common = live().max_by(|left, right| {
+        let counts = count_with(&left.config_hash).cmp(&count_with(&right.config_hash));
         // Break ties by the first name.
-        counts.then(other.name.cmp(&one.name))
+        counts.then(right.name.cmp(&left.name))
     });
     let Some(most_common) = most_common else {
         return String::new();

@@ -54,7 +54,8 @@ use clap::{Args, Parser, Subcommand};
 use serde::de::DeserializeOwned;
 use watch::WatchArgs;
 
-/// The timeout of a query. A node waits up to 1 s for other members and 1.5 s for its own shards.
+/// The timeout of a query. A node waits up to 1 s for other members and 1.5 s for its own shards
+/// (worker threads).
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout of a search, for which members may have to scan a million calls.
@@ -298,7 +299,7 @@ fn fail_with_all(errors: &[String]) -> Outcome {
     };
 
     for error in others {
-        output::failure(error);
+        output::error(error);
     }
     Err(Failure(last.clone()))
 }
@@ -377,7 +378,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure(text)) => {
-            output::failure(&text);
+            output::error(&text);
             ExitCode::FAILURE
         }
     }

@@ -9,17 +9,17 @@ use super::{Failure, Outcome};
 
 /// Prints a result, adding a final newline if needed. A closed pipe (`| head`) is not an error.
 pub(super) fn result(text: &str) -> Outcome {
-    print(text).map(|_| ())
+    print_line(text).map(|_| ())
 }
 
-/// Like `result`, but returns false if the pipe is closed.
-pub(super) fn print(text: &str) -> Result<bool, Failure> {
+/// Prints `text` to stdout, adding a final newline if needed. Returns false if the pipe is closed.
+pub(super) fn print_line(text: &str) -> Result<bool, Failure> {
     let ended = text.ends_with('\n') || text.is_empty();
-    draw(&format!("{text}{}", if ended { "" } else { "\n" }))
+    print_raw(&format!("{text}{}", if ended { "" } else { "\n" }))
 }
 
 /// Writes `text` to stdout unchanged. Returns false if the pipe is closed.
-pub(super) fn draw(text: &str) -> Result<bool, Failure> {
+pub(super) fn print_raw(text: &str) -> Result<bool, Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
@@ -39,7 +39,7 @@ pub(super) fn to_json(value: &(impl Serialize + ?Sized)) -> Result<String, Failu
 }
 
 /// Prints a note to stderr.
-pub(super) fn remark(text: &str) {
+pub(super) fn note(text: &str) {
     eprintln!("{text}");
 }
 
@@ -49,14 +49,14 @@ pub(super) fn prompt(text: &str) {
 }
 
 /// Prints a command's error message to stderr.
-pub(crate) fn failure(text: &str) {
+pub(crate) fn error(text: &str) {
     eprintln!("callring: {text}");
 }
 
 /// Prints a note that names the members that did not respond, if there are any.
 pub(super) fn unreachable(names: &[String]) {
-    for note in unreachable_notes(names) {
-        remark(&note);
+    for text in unreachable_notes(names) {
+        note(&text);
     }
 }
 

@@ -1,5 +1,8 @@
 //! `callring peers`: lists trunks and other configured peers with their cluster-wide state, and
 //! drains their servers.
+//!
+//! A peer is an endpoint that a `[[peer]]` table names, and never a node. A *server* is one address
+//! of a peer. A drained server gets no new calls.
 
 use callring::admin::Client;
 use callring::admin::api::{DetailedPeer, PeerServer, PeerServersResponse, PeerState};
@@ -81,13 +84,13 @@ pub(super) fn run(args: &PeersArgs, env: &Env) -> Outcome {
         let _: PeerServersResponse = client.post(&Client::path(path, &params), "{}".into())?;
     }
 
-    args.watched.show(env, |query| {
+    args.watched.print(env, |query| {
         // `servers`, `drain` and `undrain` all end with the list of servers.
         if args.action.is_some() {
             let response: PeerServersResponse = query.get(env, "/v1/peers/servers")?;
             let servers = &response.servers[..];
             let mut page = Page::of(query, servers, render_servers, &response.unreachable)?;
-            page.remarks.extend(drain_remarks(servers));
+            page.notes.extend(drain_notes(servers));
             return Ok(page);
         }
 
@@ -98,14 +101,14 @@ pub(super) fn run(args: &PeersArgs, env: &Env) -> Outcome {
 }
 
 /// Returns the notes on drains that may have effects which the operator does not expect.
-fn drain_remarks(servers: &[PeerServer]) -> Vec<String> {
-    let mut remarks = Vec::new();
+fn drain_notes(servers: &[PeerServer]) -> Vec<String> {
+    let mut notes = Vec::new();
     for peer in servers.chunk_by(|server, next| server.peer == next.peer) {
         if peer
             .iter()
             .all(|server| server.draining || server.state == "down")
         {
-            remarks.push(format!(
+            notes.push(format!(
                 "all servers of {} are drained or down, so it gets no calls",
                 peer[0].peer
             ));
@@ -116,9 +119,9 @@ fn drain_remarks(servers: &[PeerServer]) -> Vec<String> {
         .iter()
         .any(|server| server.moving && server.calls > 0)
     {
-        remarks.push("only calls with on_lost = \"redial\" are moved".to_owned());
+        notes.push("only calls with on_lost = \"redial\" are moved".to_owned());
     }
-    remarks
+    notes
 }
 
 fn render_servers(servers: &[PeerServer]) -> String {

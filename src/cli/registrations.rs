@@ -48,7 +48,7 @@ fn strip_scheme(aor: &str) -> &str {
 }
 
 pub(super) fn run(args: &RegistrationsArgs, env: &Env) -> Outcome {
-    args.watched.show(env, |query| {
+    args.watched.print(env, |query| {
         let limit = args.limited.limit.to_string();
         let parameters = [
             ("limit", Some(limit.as_str())),

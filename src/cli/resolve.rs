@@ -72,7 +72,8 @@ pub(super) fn run(args: &ResolveArgs) -> Outcome {
         .view()
         .map_err(|error| Failure(error.to_string()))?;
 
-    // The outer error is that of the random numbers for SRV weights, and the inner one that of DNS.
+    // The first `map_err` handles a failure to get random numbers for the SRV weights, and the
+    // second a failure of the resolution.
     let targets = super::on_runtime(dns::resolve_uri(&dns, &uri, &supported))?
         .map_err(|error| Failure(format!("cannot get random numbers: {error}")))?
         .map_err(|error| Failure(explain(&error, &dns)))?;

@@ -73,7 +73,7 @@ pub(super) fn run(RouteCommand::Test(args): &RouteCommand, env: &Env) -> Outcome
 fn test_file(args: &TestArgs, file: &str, env: &Env) -> Result<DryRun, Failure> {
     let config = config_file(file, env)?;
     for warning in &config.warnings {
-        output::remark(&format!("warning: {warning}"));
+        output::note(&format!("warning: {warning}"));
     }
 
     let mut call = TestCall::default();

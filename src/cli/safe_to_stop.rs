@@ -9,7 +9,7 @@ use super::{Failure, Outcome, Query, output};
 pub(super) fn run(query: &Query, env: &Env) -> Outcome {
     let response: SafeToStop = query.get(env, "/v1/safe-to-stop")?;
     for note in &response.notes {
-        output::remark(&format!("note: {note}"));
+        output::note(&format!("note: {note}"));
     }
     if query.json {
         output::json(&response)?;

@@ -63,7 +63,7 @@ pub(super) fn run(args: &SourcesArgs, env: &Env) -> Outcome {
 }
 
 fn list(args: &SourcesArgs, env: &Env) -> Outcome {
-    args.watched.show(env, |query| {
+    args.watched.print(env, |query| {
         let limit = args.limited.limit.to_string();
         let path = Client::path("/v1/sources", &[("limit", Some(&limit))]);
         let response: SourcesResponse = query.get(env, &path)?;

@@ -17,7 +17,7 @@ pub(super) struct Response {
 }
 
 pub(super) fn run(args: &WatchArgs, env: &Env) -> Outcome {
-    args.show(env, |query| {
+    args.print(env, |query| {
         let response: Response = query.get(env, "/v1/status")?;
         let page = Page::of(query, &response.status, render, &response.unreachable)?;
         Ok(page.note_incomplete(response.status.incomplete))
@@ -70,7 +70,8 @@ fn render(detailed: &DetailedStatus) -> String {
     text + &render_missing(&detailed.missing_registrations) + &verdict(status)
 }
 
-/// Renders one paragraph for each server that lacks users.
+/// Renders one paragraph for each server of a PBX that lacks registrations, with the affected
+/// users.
 fn render_missing(registrations: &[MissingRegistration]) -> String {
     let describe = |missing: &MissingRegistration| match missing.status {
         Some(status) => format!("{} ({status})", Escaped(&missing.user)),

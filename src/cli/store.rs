@@ -1,8 +1,8 @@
 //! `callring store inspect`: shows what a store's file holds, without changing it.
 //!
 //! A member's disk store is a file with the records that it owns or replicates. Besides calls,
-//! these are registrations, subscriptions, shared records and periodic tasks. The kind of a record
-//! is part of its key.
+//! these are registrations, subscriptions, shared records (values that calls share) and periodic
+//! tasks. The kind of a record is part of its key.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
@@ -38,7 +38,8 @@ struct Report {
     bytes: usize,
     damaged_bytes: u64,
     undecodable_entries: usize,
-    /// Seconds since 1970. It is null if the file has no header or has never been complete.
+    /// When the file last held all of its member's records, in seconds since 1970. It is null if
+    /// the file has no header or has never held them all.
     current_at: Option<u64>,
     /// The number of members that the file's header lists.
     members: usize,

@@ -36,7 +36,8 @@ const ADDRESS_WIDTH: usize = 25;
 const TITLE_WIDTH: usize = 28;
 /// The width of an arrow: its title, with a space and two characters at either end.
 const ARROW_WIDTH: usize = TITLE_WIDTH + 6;
-/// A wait for replication or for the duplicate INVITE check is normal if it is shorter than this.
+/// A wait is normal if it is shorter than this. A call waits for replication, and for other members
+/// to confirm that its INVITE has not started another call (the *duplicate INVITE check*).
 const ROUTINE_WAIT_US: u64 = 100_000;
 
 /// Which calls are meant.
@@ -108,7 +109,7 @@ impl WhyArgs {
         let response: TraceResponse = self.query.search(env, &self.path(path, None))?;
         output::unreachable(&response.unreachable);
         if response.more {
-            output::remark("the result is too large: the oldest messages were omitted");
+            output::note("the result is too large: the oldest messages were omitted");
         }
         Ok(response.calls)
     }
@@ -123,7 +124,7 @@ pub(super) fn why(args: &WhyArgs, env: &Env) -> Outcome {
     let mut text = String::new();
     for call in &mut calls {
         let live = fetch_live_call(args, call, env);
-        // Omit prompt replication, which is the normal case and explains nothing.
+        // Omit short waits, which are the normal case and explain nothing.
         call.entries.retain(|entry| !is_routine(entry));
         if call.entries.is_empty() && call.errors.is_empty() && live.is_none() {
             continue;
@@ -254,7 +255,8 @@ struct Ladder<'a> {
     args: &'a TraceArgs,
     /// The pcap file and its path.
     file: Option<(File, &'a Path)>,
-    /// The Call-ID of each call's first leg, by ring position. That leg is drawn on the left.
+    /// The Call-ID of each call's first leg, which is drawn on the left. A call is identified by
+    /// its *ring position*, the part of its key that all its legs share.
     callers: HashMap<u64, String>,
     /// The ring position of the call that was printed last.
     last_position: Option<u64>,
@@ -271,7 +273,7 @@ impl Ladder<'_> {
     }
 
     /// Prints a call's entries. Returns false if stdout is closed.
-    fn show(&mut self, call: &TracedCall) -> Result<bool, Failure> {
+    fn print_call(&mut self, call: &TracedCall) -> Result<bool, Failure> {
         let mut text = String::new();
         for entry in &call.entries {
             self.write_pcap(&pcap::record(entry))?;
@@ -284,14 +286,14 @@ impl Ladder<'_> {
                 self.last_position = Some(entry.key.position);
                 text += &heading(call, None);
             }
-            text += &self.line(entry);
+            text += &self.render_entry(entry);
         }
-        output::draw(&text)
+        output::print_raw(&text)
     }
 
     /// Renders one entry. The caller is on the left, the member in the middle and the callee on the
     /// right.
-    fn line(&mut self, entry: &Entry) -> String {
+    fn render_entry(&mut self, entry: &Entry) -> String {
         let at = clock(entry.at_us);
         let member = &entry.member;
         // The width of the caller's side, which stays blank for the other entries.
@@ -368,7 +370,7 @@ pub(super) fn trace(args: &TraceArgs, env: &Env) -> Outcome {
 
     ladder.write_pcap(&pcap::head())?;
     for call in &calls {
-        ladder.show(call)?;
+        ladder.print_call(call)?;
     }
 
     if !args.follow {
@@ -388,7 +390,7 @@ fn follow(
     let renew_lease =
         || client.post::<Vec<String>>(&args.path("/v1/trace/follow", None), "{}".into());
     output::unreachable(&renew_lease()?);
-    output::remark("tracing matching calls; press Ctrl-C to stop");
+    output::note("tracing matching calls; press Ctrl-C to stop");
 
     let mut leased = Instant::now();
     let mut polled = Instant::now();
@@ -406,7 +408,7 @@ fn follow(
         let response: TraceResponse = client.get(&args.path("/v1/trace", Some(last_s)))?;
         for mut call in response.calls {
             call.entries.retain(|entry| shown.insert(entry.identity()));
-            if !ladder.show(&call)? {
+            if !ladder.print_call(&call)? {
                 return Ok(());
             }
         }

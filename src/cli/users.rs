@@ -159,7 +159,7 @@ fn replace_user(text: &str, user: &User, mut lines: String) -> String {
 /// Whether a command expects that its user is in the file already.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Expect {
-    /// The user must not exist, and the file need not.
+    /// The user must not exist yet. The file may be missing too.
     NewUser,
     ExistingUser,
 }
@@ -300,7 +300,7 @@ impl UsersFile {
         let edited = replace_user(&text, user, lines(algorithms));
 
         let count = self.validate(&edited).map_err(|in_edited| {
-            // Line numbers must refer to the file as it is.
+            // Prefer an error in the unedited text, whose line number is that of the file on disk.
             let reason = self.validate(&text).err().unwrap_or(in_edited);
             format!("{reason}; nothing was changed")
         })?;
@@ -328,7 +328,8 @@ pub(super) fn run(command: &UsersCommand, env: &Env) -> Outcome {
 
 fn set_password(args: &PasswordArgs, expect: Expect, env: &Env) -> Outcome {
     let file = UsersFile::locate(&args.user.location, env)?;
-    // Mistakes are reported before the prompt, and the lock is taken only after it.
+    // Mistakes are reported before the prompt. The lock is taken only after the prompt, so that
+    // other edits do not wait while the password is typed.
     let text = file.read(expect)?;
     let user = file.user(&args.user.user, &text)?;
     file.check_new(&user)
@@ -348,7 +349,7 @@ fn set_password(args: &PasswordArgs, expect: Expect, env: &Env) -> Outcome {
     })?;
 
     if file.domains.is_none() && !realms(&text).contains(&user.realm) {
-        output::remark(&format!(
+        output::note(&format!(
             "note: a node rejects the file unless {} is one of its `domains`",
             user.realm
         ));
@@ -378,7 +379,7 @@ fn remove(args: &UserArgs, env: &Env) -> Outcome {
 
     let remaining = file.edit(&user, Expect::ExistingUser, |_| String::new())?;
     if remaining == 0 {
-        output::remark(&format!(
+        output::note(&format!(
             "warning: no user is left, and a running node does not load an empty file; it accepts \
              {user} until another user is added or it is restarted"
         ));

@@ -54,7 +54,7 @@ pub(super) struct WatchArgs {
 #[derive(Debug, Default)]
 pub(super) struct Page {
     pub(super) text: String,
-    pub(super) remarks: Vec<String>,
+    pub(super) notes: Vec<String>,
 }
 
 impl Page {
@@ -71,14 +71,14 @@ impl Page {
             } else {
                 render(response)
             },
-            remarks: output::unreachable_notes(unreachable),
+            notes: output::unreachable_notes(unreachable),
         })
     }
 
     /// Adds a note if the totals are `incomplete`, unless another note explains that.
     pub(super) fn note_incomplete(mut self, incomplete: bool) -> Self {
-        if incomplete && self.remarks.is_empty() {
-            self.remarks
+        if incomplete && self.notes.is_empty() {
+            self.notes
                 .push("the totals may be incomplete; repeat the command".into());
         }
         self
@@ -87,8 +87,8 @@ impl Page {
     /// Adds a note if `more` shows that the limit truncated the list.
     pub(super) fn note_truncation(mut self, limit: &str, more: bool) -> Self {
         if more {
-            let remark = format!("only the first {limit} entries are shown; see --limit");
-            self.remarks.push(remark);
+            let note = format!("only the first {limit} entries are shown; see --limit");
+            self.notes.push(note);
         }
         self
     }
@@ -96,7 +96,7 @@ impl Page {
 
 impl WatchArgs {
     /// Prints the page that `fetch` returns, once or repeatedly with `--watch`.
-    pub(super) fn show(
+    pub(super) fn print(
         &self,
         env: &Env,
         fetch: impl Fn(&Query) -> Result<Page, Failure>,
@@ -105,7 +105,7 @@ impl WatchArgs {
         self.query.client(env)?;
         match self.watch {
             Some(every) => repeat(every, u64::MAX, || fetch(&self.query)),
-            None => print(&fetch(&self.query)?).map(|_| ()),
+            None => print_page(&fetch(&self.query)?).map(|_| ()),
         }
     }
 }
@@ -124,9 +124,9 @@ pub(super) fn repeat(
         let is_open = if is_terminal {
             let clear = if number == 1 { CLEAR_SCREEN } else { "" };
             let (columns, rows) = size();
-            output::draw(&format!("{clear}{}", frame(&page, columns, rows)))?
+            output::print_raw(&format!("{clear}{}", frame(&page, columns, rows)))?
         } else {
-            print(&page)?
+            print_page(&page)?
         };
         if !is_open || number == count {
             break;
@@ -135,18 +135,18 @@ pub(super) fn repeat(
         std::thread::sleep(every);
         page = fetch().unwrap_or_else(|Failure(text)| Page {
             text: String::new(),
-            remarks: vec![format!("{text}; retrying")],
+            notes: vec![format!("{text}; retrying")],
         });
     }
     Ok(())
 }
 
 /// Prints the notes to stderr and the text to stdout. Returns false if stdout is closed.
-fn print(page: &Page) -> Result<bool, Failure> {
-    for remark in &page.remarks {
-        output::remark(remark);
+fn print_page(page: &Page) -> Result<bool, Failure> {
+    for note in &page.notes {
+        output::note(note);
     }
-    output::print(&page.text)
+    output::print_line(&page.text)
 }
 
 /// Renders a frame that overwrites the previous one from the top left. Lines are cut to the
@@ -154,7 +154,7 @@ fn print(page: &Page) -> Result<bool, Failure> {
 fn frame(page: &Page, columns: usize, rows: usize) -> String {
     let max_lines = rows.saturating_sub(1).max(1);
     let lines: Vec<&str> = page
-        .remarks
+        .notes
         .iter()
         .map(String::as_str)
         .chain(page.text.lines())
@@ -205,7 +205,7 @@ mod tests {
     fn frame_fits_the_terminal() {
         let page = Page {
             text: "one and more\ntwo\nthree\n".into(),
-            remarks: vec!["n3".into()],
+            notes: vec!["n3".into()],
         };
         let clear = "\x1b[K";
         assert_eq!(

@@ -31,13 +31,14 @@ pub struct Plan {
     pub copies: u8,
     /// The replica acknowledgements to wait for: `none`, `one` or `all`.
     pub ack: &'static str,
-    /// The time without a reply after which a member counts as silent. `None` keeps the default.
+    /// The least time after which a member's reply is overdue (`silence_ms`). `None` keeps the
+    /// default.
     pub silence: Option<Duration>,
     /// SIP listeners of each node.
     pub sip: Vec<String>,
     /// `member` or `edge`.
     pub role: &'static str,
-    /// Shards per node.
+    /// The number of worker threads of each node.
     pub shards: u16,
     /// The log level.
     pub log_level: String,
@@ -298,7 +299,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a node whose configuration and log are named `file`, with their extensions.
+    /// Starts a node with the configuration `{file}.toml` and the log `{file}.log`.
     fn spawn(&self, file: &str, name: &str, pki: &Path) -> io::Result<NodeProcess> {
         let config = self.dir.path().join(format!("{file}.toml"));
         std::fs::write(&config, self.config(name, pki))?;
@@ -371,7 +372,7 @@ impl Cluster {
     }
 }
 
-/// Waits until each of these nodes sees as many members alive.
+/// Waits until each of these nodes reports at least as many live members as there are nodes.
 pub(super) fn await_members(nodes: &[ReadyLine]) -> io::Result<()> {
     let until = Instant::now() + FORMATION_TIMEOUT;
     for ReadyLine { name, admin, .. } in nodes {

@@ -111,7 +111,7 @@ impl DevArgs {
             .map_err(|error| DemoError(format!("--sounds {}: {error}", dir.display())))
     }
 
-    /// Returns the lines of `[app.dev]`. Those of `--set` replace the others.
+    /// Returns the lines of `[app.dev]`. A line from `--set` replaces the default for its key.
     fn settings(&self, addresses: &Addresses) -> Result<Vec<String>, DemoError> {
         let mut overridden_keys = Vec::new();
         for line in &self.settings {
@@ -182,8 +182,8 @@ impl DevArgs {
         })
     }
 
-    /// Returns the application's URL as it may be shown.
-    fn served(&self) -> String {
+    /// Returns the application's URL without passwords, or the name of the built-in menu.
+    fn shown_url(&self) -> String {
         let url = self.url.as_deref().unwrap_or("the built-in menu");
         callring_apps::remote::hide_passwords(url).into_owned()
     }
@@ -192,7 +192,7 @@ impl DevArgs {
         let printer = Printer::new();
         printer.print("call", &format!("sip:dev@{sip}"));
         printer.print("phone", &format!("http://{}/", addresses.page));
-        printer.print("serves", &self.served());
+        printer.print("serves", &self.shown_url());
         let login = format!("any NAME with the password {PASSWORD}; dial sip:NAME@{DOMAIN}");
         printer.print("register", &login);
         printer.print("admin", &format!("http://{}", addresses.admin));
@@ -266,7 +266,7 @@ fn serve(
 
     let nodes = Arc::new(Nodes::new(processes, dir, addresses, tables, args.nodes));
     let sip = nodes.start()?;
-    let routes = page::routes(&nodes, &journal, args.served())?
+    let routes = page::routes(&nodes, &journal, args.shown_url())?
         .merge(services::routes(args.recordings.clone(), journal.clone()))
         .merge(menu::routes(can_speak));
     services::start(listener, routes)?;
@@ -280,7 +280,7 @@ fn serve(
 
         // This is checked before the logs are read, so that a node's last lines are shown too.
         let is_running = nodes.is_running();
-        transcript::show(&nodes.read_logs()?, &journal);
+        transcript::print_lines(&nodes.read_logs()?, &journal);
         if is_running {
             std::thread::sleep(POLL_INTERVAL);
         } else if is_stopping {

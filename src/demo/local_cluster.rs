@@ -1,5 +1,5 @@
-//! A local cluster for a rehearsal: three nodes, two rtpengines and the IVR application, each as a
-//! child process.
+//! The local cluster in which `callring rehearse` kills components during calls: three nodes, two
+//! rtpengines and the IVR application, each as a child process.
 
 use std::net::SocketAddr;
 use std::process::Command;

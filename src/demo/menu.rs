@@ -18,7 +18,7 @@ pub(super) const fn tone(keys: usize) -> u32 {
 }
 
 /// Returns the response to a webhook event.
-fn step(event: &Value) -> Value {
+fn respond(event: &Value) -> Value {
     let keys = event["state"]["keys"].as_u64().unwrap_or(0) as usize % NOTES.len();
     let keys = keys + event["digits"].as_str().map_or(0, str::len);
     let play = json!({"play": format!("{}.wav", tone(keys))});
@@ -36,7 +36,7 @@ pub(super) fn serve(at: SocketAddr) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let handler = async |Json(event): Json<Value>| Json(step(&event));
+    let handler = async |Json(event): Json<Value>| Json(respond(&event));
     let router = axum::Router::new().route("/", axum::routing::post(handler));
     runtime.block_on(async { axum::serve(tokio::net::TcpListener::bind(at).await?, router).await })
 }

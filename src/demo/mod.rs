@@ -152,7 +152,8 @@ fn rehearse_locally<'a>(
     script: impl FnOnce(String, Vec<SocketAddr>) -> rehearsal::Script<'a>,
 ) -> Result<bool, DemoError> {
     let mut plan = Plan::new(std::env::current_exe()?);
-    // On a busy machine, one replica may be skipped as silent just before the kill.
+    // On a busy machine, the owner may skip a replica whose reply is overdue just before the kill.
+    // A second replica keeps the call in that case.
     plan.copies = 3;
     let cluster = Cluster::new(plan)?;
     let printer = Printer::new();
@@ -206,8 +207,8 @@ fn run_scenario(args: &DemoArgs) -> Result<bool, DemoError> {
 
     let mut plan = Plan::new(std::env::current_exe()?);
     if args.phones || args.agent {
-        // The kill follows the setup at once. On a busy machine, one replica may have been skipped
-        // as silent by then, so a second one is needed.
+        // The kill follows the setup at once. On a busy machine, the owner may have skipped a
+        // replica whose reply was overdue, so a second replica is needed.
         plan.copies = 3;
     }
 

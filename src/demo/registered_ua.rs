@@ -19,6 +19,7 @@ pub(super) struct RegisteredUa {
     pub(super) user: String,
     /// Its registrations, oldest first.
     pub(super) registrations: Vec<UaRegistration>,
+    /// The call to this user, once the caller has placed it.
     pub(super) called: Option<PlacedCall>,
     /// True once it has answered the call and received the BYE.
     pub(super) reached: bool,
@@ -60,7 +61,7 @@ impl UaRegistration {
         node: usize,
         shared: Option<&Arc<Phone>>,
     ) -> Result<Self, DemoError> {
-        // The order of the listeners is that of `configure_users`.
+        // `registration::configure_users` lists the UDP listener first, and then the TCP listener.
         let listeners = &cluster.node(node).ready().sip;
         let udp = listeners[0];
         let tcp = listeners[1];
@@ -78,7 +79,7 @@ impl UaRegistration {
     }
 
     /// Waits for the REGISTER to complete and returns its transaction.
-    pub(super) fn registered(&self) -> ClientTransaction {
+    pub(super) fn await_response(&self) -> ClientTransaction {
         let _ = self.phone.wait_final(self.register, TIMEOUT);
         self.phone.exchange(self.register)
     }

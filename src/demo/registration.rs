@@ -136,7 +136,7 @@ fn register(
 
     let responses: Vec<ClientTransaction> = uas
         .iter()
-        .map(|ua| ua.registrations[0].registered())
+        .map(|ua| ua.registrations[0].await_response())
         .collect();
     let batch = summarise(
         "REGISTER to a node, with digest authentication",
@@ -270,7 +270,7 @@ fn reconnect(
 
     let responses: Vec<ClientTransaction> = uas
         .iter()
-        .map(|ua| ua.registrations[1].registered())
+        .map(|ua| ua.registrations[1].await_response())
         .collect();
     let reregistered = summarise("REGISTER to another node, over TCP", responses.iter());
 
@@ -363,7 +363,8 @@ fn hang_up(
 
 /// Prints the result. Returns true if every user was reached.
 fn print_result(caller: &Phone, uas: &[RegisteredUa], printer: &Printer) -> bool {
-    let is_registered = |ua: &&RegisteredUa| ua.registrations[0].registered().status() == Some(200);
+    let is_registered =
+        |ua: &&RegisteredUa| ua.registrations[0].await_response().status() == Some(200);
     let (registered, unregistered): (Vec<_>, Vec<_>) = uas.iter().partition(is_registered);
     let reached = registered.iter().filter(|ua| ua.reached).count();
     let others = uas.iter().filter(|ua| !ua.reached);

@@ -234,7 +234,8 @@ impl Rehearsal<'_> {
         let since = Instant::now();
         let wanted =
             |class: AudioClass| tone.map_or(class.is_audible(), |hz| class == AudioClass::Note(hz));
-        // Wait longer for a tone: if it changes to the next one, a digit was processed twice.
+        // A tone must last longer than other audio. In the IVR menu, each digit selects the next
+        // tone, so a tone that soon changes again means that a digit was processed twice.
         let packets = if tone.is_some() {
             5 * AUDIO_PACKETS_MIN
         } else {

@@ -166,7 +166,7 @@ impl Caller {
 
     /// Returns all received audio as a WAV file.
     pub(super) fn wav(&self) -> Vec<u8> {
-        pcm::wav(&tones::joined(&locked(&self.0.received)))
+        pcm::wav(&tones::concatenate(&locked(&self.0.received)))
     }
 }
 

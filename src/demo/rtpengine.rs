@@ -75,8 +75,8 @@ impl Engine {
     /// Returns the `[[media]]` table that configures a node to use it.
     #[must_use]
     pub fn table(&self) -> String {
-        // On loopback, the closed port reveals a crash at once. A slow reply only means a busy
-        // machine.
+        // `dead_ms` is long, because a slow reply only means that the machine is busy. On loopback,
+        // the closed port reveals a crash at once.
         format!(
             "[[media]]\nng = \"{0}\"\nng_tcp = \"{0}\"\ndead_ms = 10000\n",
             self.address

@@ -117,7 +117,7 @@ pub(super) fn spans(
 }
 
 /// Concatenates the samples and fills gaps with silence of the same length.
-pub(super) fn joined(frames: &[AudioFrame]) -> Vec<i16> {
+pub(super) fn concatenate(frames: &[AudioFrame]) -> Vec<i16> {
     let count = |span: Duration| (span.as_secs_f64() * f64::from(RATE)) as usize;
     let start = frames.first().map_or(Duration::ZERO, |first| first.at);
 
@@ -167,6 +167,6 @@ mod tests {
             spans(&frames, ms(0), ms(900)),
             [sound(60), gap(460), sound(20), gap(360)]
         );
-        assert_eq!(joined(&frames).len(), 4_000 + 320);
+        assert_eq!(concatenate(&frames).len(), 4_000 + 320);
     }
 }

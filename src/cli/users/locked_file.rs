@@ -39,7 +39,7 @@ impl LockedFile {
             Ok(()) => {}
             Err(TryLockError::Error(error)) => return Err(failed(error)),
             Err(TryLockError::WouldBlock) => {
-                output::remark(&format!("waiting for another edit in {}", parent.display()));
+                output::note(&format!("waiting for another edit in {}", parent.display()));
                 directory.lock().map_err(failed)?;
             }
         }
@@ -77,7 +77,7 @@ impl LockedFile {
         // Opening it for writing keeps a read-only file from being replaced.
         match OpenOptions::new().write(true).open(&self.path) {
             Ok(old) => copy_access(&old, &file)?,
-            Err(error) if error.kind() == ErrorKind::NotFound => output::remark(&format!(
+            Err(error) if error.kind() == ErrorKind::NotFound => output::note(&format!(
                 "note: creating {} with mode 0600; the user that runs the node must own it",
                 self.path.display()
             )),

@@ -39,7 +39,8 @@ fn prompt_twice(user: &str) -> Result<String, String> {
     let mut hidden = normal.clone();
     hidden.local_modes -= LocalModes::ECHO | LocalModes::ISIG;
     hidden.local_modes |= LocalModes::ICANON;
-    // Ctrl-C ends the line instead of the process, which would leave the terminal without echo.
+    // Ctrl-C is made to end the line. If it ended the process, the terminal would be left without
+    // echo.
     hidden.special_codes[SpecialCodeIndex::VEOL] = normal.special_codes[SpecialCodeIndex::VINTR];
 
     let apply = |modes| tcsetattr(io::stdin(), OptionalActions::Flush, modes).map_err(Into::into);
@@ -58,7 +59,7 @@ fn prompt(text: &str) -> io::Result<String> {
     output::prompt(text);
     let mut line = vec![0; LINE_MAX];
     let length = io::stdin().read(&mut line);
-    output::remark("");
+    output::note("");
 
     line.truncate(length?);
     if line.last() != Some(&b'\n') {

@@ -100,8 +100,8 @@ impl Nodes {
         await_members(&ready_lines)
     }
 
-    /// Returns the listeners of the first node.
-    fn front_tables(&self) -> String {
+    /// Returns the configuration of the first node's SIP, admin and API listeners.
+    fn first_node_tables(&self) -> String {
         let Addresses {
             sip,
             websocket,
@@ -139,7 +139,7 @@ impl Nodes {
 
         let all = locked(&self.all);
         if all.is_empty() {
-            text += &self.front_tables();
+            text += &self.first_node_tables();
         } else {
             text += &format!(
                 "[[sip.listener]]\nlisten = \"udp://{}:0\"\n[admin]\nlisten = \"127.0.0.1:0\"\n",
@@ -149,7 +149,8 @@ impl Nodes {
 
         if self.members > 1 {
             let seeds = Vec::from_iter(all.first().and_then(|edge| edge.process.ready().cluster));
-            // The third copy keeps a call whose owner is killed again at once.
+            // With three copies, a call also survives if its new owner is killed right after a
+            // takeover.
             text += &format!(
                 "[cluster]\nlisten = \"127.0.0.1:0\"\nseeds = {}\npki = {}\n[replication]\ncopies = {}\n",
                 json!(seeds),
@@ -166,7 +167,7 @@ impl Nodes {
         let config = self.dir.join(format!("{name}.toml"));
         let log = self.dir.join(format!("{name}.log"));
         std::fs::write(&config, self.config(name))?;
-        // The reader of an earlier log must not get the new one.
+        // The old log is removed, because its reader would otherwise get the new node's lines.
         let _ = std::fs::remove_file(&log);
 
         let mut command = callring_node(&std::env::current_exe()?);

@@ -131,7 +131,8 @@ pub(super) fn routes(
 ) -> Result<Router, ClientError> {
     let websocket = format!("ws://{}", nodes.addresses.websocket);
     let policy = POLICY.replace("connect-src", &format!("connect-src {websocket}"));
-    // A page of an earlier run reloads itself when it gets another `run`.
+    // `run` identifies this run of `callring dev`. A page that is still open from an earlier run
+    // reloads itself when it receives another value.
     let run = wall().as_millis();
     let settings = json!({
         "run": run,

@@ -1,4 +1,5 @@
-//! Relays the page's audio to an engine on loopback, because Firefox sends none to that address.
+//! Relays the audio of the browser phone to a media engine on loopback, because Firefox sends no
+//! media to a loopback address.
 //!
 //! The page sends its packets to this machine's network address instead, at the engine's port. A
 //! relay listens there, and forwards them to the same port on loopback.

@@ -70,7 +70,7 @@ fn print_line(line: &str, journal: &Journal) {
     journal.warn(&format!("{message} {}", Value::from(fields)));
 }
 
-pub(super) fn show(lines: &[String], journal: &Journal) {
+pub(super) fn print_lines(lines: &[String], journal: &Journal) {
     for line in lines {
         print_line(line, journal);
     }

@@ -1,7 +1,8 @@
 //! A small SIP user agent for the demo and the tests. It handles thousands of calls on one UDP
 //! socket or TCP connection and captures every message.
 //!
-//! [`Phone`] runs an [`Agent`] on a socket, with a reader thread.
+//! [`Phone`] runs an [`Agent`], the sans-IO state machine, on a socket, with a reader thread. The
+//! methods call a client transaction an *exchange*.
 //!
 //! Unlike a real user agent, it sends each request to the node that its caller names instead of to
 //! the Contact, so that a test can choose the node. It sends no media.
@@ -112,43 +113,43 @@ impl Phone {
 
     /// Sends an INVITE for `uri` via the node at `to`.
     pub fn invite_uri(&self, uri: &str, to: SocketAddr, ack: AckRule) -> (CallNo, TransactionNo) {
-        self.act(|agent, now| agent.invite(now, to, uri, ack))
+        self.drive(|agent, now| agent.invite(now, to, uri, ack))
     }
 
     /// Registers a user of `domain` with the node at `to`, and answers incoming calls from then on.
     pub fn register(&self, login: Login, domain: &str, to: SocketAddr) -> TransactionNo {
-        self.act(|agent, now| agent.register(now, to, login, domain))
+        self.drive(|agent, now| agent.register(now, to, login, domain))
     }
 
     /// Sets the RTP port for its SDP, which then also offers DTMF.
     pub fn set_rtp_port(&self, port: u16) {
-        self.act(|agent, _| agent.set_rtp_port(port));
+        self.drive(|agent, _| agent.set_rtp_port(port));
     }
 
     /// Makes the user agent answer incoming calls.
     pub fn accept_calls(&self) {
-        self.act(|agent, _| agent.accept_calls());
+        self.drive(|agent, _| agent.accept_calls());
     }
 
     /// Continues a dialog that another user agent on this address has set up.
     pub fn adopt(&self, dialog: AdoptedDialog) -> CallNo {
-        self.act(|agent, now| agent.adopt(now, dialog))
+        self.drive(|agent, now| agent.adopt(now, dialog))
     }
 
     /// Sends an in-dialog request to the node at `to`.
     pub fn request(&self, call: CallNo, method: Method, to: SocketAddr) -> TransactionNo {
-        self.act(|agent, now| agent.request(now, call, method, to))
+        self.drive(|agent, now| agent.request(now, call, method, to))
     }
 
     /// Sends the ACK for a call that was placed with [`AckRule::Wait`].
     pub fn ack(&self, call: CallNo, to: SocketAddr) {
-        self.act(|agent, _| agent.ack(call, to));
+        self.drive(|agent, _| agent.ack(call, to));
     }
 
     /// Redirects the retransmissions of pending requests from `dead` to `next`. Returns the number
     /// of requests affected.
     pub fn reroute(&self, dead: SocketAddr, next: SocketAddr) -> usize {
-        self.act(|agent, _| agent.reroute(dead, next))
+        self.drive(|agent, _| agent.reroute(dead, next))
     }
 
     /// Returns a snapshot of a call.
@@ -228,7 +229,7 @@ impl Phone {
     }
 
     /// Calls `action` with the agent and the time, and sends the resulting messages.
-    pub(super) fn act<T>(&self, action: impl FnOnce(&mut Agent, Duration) -> T) -> T {
+    pub(super) fn drive<T>(&self, action: impl FnOnce(&mut Agent, Duration) -> T) -> T {
         let mut state = self.lock();
         let now = state.capture.epoch.elapsed();
         let result = action(&mut state.agent, now);

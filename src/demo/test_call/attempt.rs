@@ -56,7 +56,7 @@ impl<'a> CallAttempt<'a> {
         };
         let invite = caller
             .phone()
-            .act(|agent, now| agent.dial(now, address, invitation));
+            .drive(|agent, now| agent.dial(now, address, invitation));
         test.log(&format!(
             "INVITE to {address} over {}, Call-ID {}",
             transport.uri_name(),
@@ -263,7 +263,7 @@ impl<'a> CallAttempt<'a> {
             {
                 cancelled = proceeding;
                 self.phone()
-                    .act(|agent, now| agent.cancel(now, TransactionNo(invite)));
+                    .drive(|agent, now| agent.cancel(now, TransactionNo(invite)));
                 self.test.log(&format!("CANCEL to {}", self.target.address));
             }
         }
@@ -297,8 +297,8 @@ impl<'a> CallAttempt<'a> {
                 None if self.is_disconnected() && self.phone().exchange(bye).outcome.is_none() => {
                     return Err(Failed(self.transport_failure()));
                 }
-                // The remote target has changed, as when another node has taken the call over.
-                // Retransmissions of the BYE follow it.
+                // The dialog's remote target has changed, for example because another node has
+                // taken the call over. Retransmissions of the BYE go to the new target.
                 None if call.target != before.target => {
                     self.phone().reroute(request.to, self.next_hop(&call));
                 }

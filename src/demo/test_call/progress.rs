@@ -13,7 +13,7 @@ pub(super) struct CallProgress {
     /// The number of captured SIP messages that have been examined.
     packets: usize,
     media: Option<RemoteMedia>,
-    /// When the media last changed, if only silence has arrived since.
+    /// When the remote media last changed. It is `None` once audio has arrived after that change.
     silent_since: Option<Instant>,
 }
 

@@ -69,9 +69,9 @@ impl CallScript {
                 action: Action::Digit(digit),
             })
         });
-        let digits = in_sequence("--digits", digits.collect())?;
+        let digits = sort_disjoint("--digits", digits.collect())?;
         let files: Result<_, _> = args.play.iter().map(Step::play).collect();
-        let files = in_sequence("--play", files?)?;
+        let files = sort_disjoint("--play", files?)?;
 
         // A callee may hang up as soon as the last digit begins.
         let sent = digits
@@ -109,7 +109,7 @@ impl CallScript {
 }
 
 /// Sorts the steps of one flag, and fails if two overlap.
-fn in_sequence(flag: &str, mut steps: Vec<Step>) -> Result<Vec<Step>, DemoError> {
+fn sort_disjoint(flag: &str, mut steps: Vec<Step>) -> Result<Vec<Step>, DemoError> {
     steps.dyn_sort_by_key(|step| step.at);
     match steps.windows(2).find(|pair| pair[1].at < pair[0].end()) {
         Some(pair) => Err(DemoError(format!(
