@@ -33,7 +33,7 @@ fn released_token_admits_a_node() {
     let response = authority
         .admit(&request, from, false, valid_time())
         .unwrap();
-    response.unpack(&new, "sip-4").unwrap();
+    response.write_files(&new, "sip-4").unwrap();
     let secrets = |dir, name| pki::load(dir, name, valid_time()).unwrap().secrets;
     assert_eq!(secrets(&new, "sip-4"), secrets(&issuer, "sip-1"));
 }

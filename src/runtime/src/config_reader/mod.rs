@@ -1,5 +1,5 @@
-//! Reads and validates TOML settings, and tracks the origin of each. The features use it for their
-//! own tables, and `config` assembles those.
+//! Reads and validates TOML settings, and tracks the origin of each. Each feature reads its own
+//! tables with it, and the server program's `config` module assembles the results.
 
 pub mod address;
 mod duration;

@@ -244,7 +244,7 @@ impl<'t, 'a> Section<'t, 'a> {
         self.array(key, expected, string).unwrap_or_default()
     }
 
-    /// Reads a string or an array of strings.
+    /// Reads a string or an array of strings. It is the same as [`Section::strings`].
     pub fn one_or_more(&mut self, key: &'static str) -> Vec<Sourced<String>> {
         self.strings(key)
     }

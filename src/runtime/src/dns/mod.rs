@@ -1,7 +1,8 @@
 //! DNS stub resolver. It checks `/etc/hosts`, then queries the servers in `/etc/resolv.conf`, with
 //! the search list of that file.
 //!
-//! Caching is left to the sans-IO resolver. Queries never run on a shard's thread.
+//! Caching is left to the sans-IO resolver in `callring_proto`, whose queries this module executes.
+//! Queries never run on a shard's thread.
 
 #[cfg(feature = "server")]
 mod resolve;

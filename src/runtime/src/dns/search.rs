@@ -65,8 +65,9 @@ impl SearchList {
     ) -> Reply {
         let deadline = Instant::now() + SEARCH_TIMEOUT;
         let mut has_domain_failed = false;
-        // The name's absence may be cached only as long as that of every completion. `ttl_of_none`
-        // is a reply's negative caching TTL.
+        // A negative result may be cached only for the shortest negative caching TTL
+        // (`ttl_of_none`) of all names that were tried. `Reply::Said` is any reply that is not a
+        // failure.
         let mut negative_ttl = u32::MAX;
         for name in self.completions(&question.name) {
             let completed = Question { name, ..*question };
@@ -128,7 +129,8 @@ enum DomainResult {
     NoHost(Reply),
 }
 
-/// Sends `question`. If it has no records, checks whether its host has an address.
+/// Sends `question`. If the reply has no records, checks whether the host has an address in the
+/// same domain.
 async fn try_domain<F: Future<Output = Reply>>(
     question: &Question,
     query: &impl Fn(Question) -> F,

@@ -1,5 +1,5 @@
-//! Fails a TCP connection whose peer has stopped acknowledging. The option `TCP_USER_TIMEOUT` would
-//! also fail that of a peer that only does not read.
+//! Fails a TCP connection whose peer has stopped acknowledging. The option `TCP_USER_TIMEOUT` is
+//! not used, because it would also fail the connection of a peer that is running but does not read.
 //!
 //! A failed host sends nothing, and the kernel would retransmit to it for minutes. A peer that is
 //! merely slow still acknowledges window probes. This wrapper tells the two apart by reading
@@ -27,7 +27,8 @@ pub(super) struct AckTimeout {
     was_overdue: bool,
 }
 
-/// Returns the time since the last acknowledgement, if a retransmission or a window probe has none.
+/// Returns the time since the last acknowledgement, if a retransmission or a window probe is
+/// unacknowledged.
 #[cfg(target_os = "linux")]
 fn unacknowledged_for(stream: &TcpStream) -> Option<Duration> {
     use nix::sys::socket::{getsockopt, sockopt::GetStruct};

@@ -12,7 +12,7 @@ use hyper::header::CONTENT_ENCODING;
 use super::error::{HttpError, broken};
 use crate::util::spawn_blocking;
 
-/// JSON must not begin with it, but a parser may ignore it (RFC 8259 8.1).
+/// JSON must not begin with a byte order mark, but a parser may ignore one (RFC 8259 8.1).
 const UTF8_BOM: &[u8] = "\u{feff}".as_bytes();
 
 /// Returns the body. If it is unreadable or exceeds `max` bytes, before or after decompression,

@@ -26,7 +26,8 @@ pub fn of(bytes: impl Into<Bytes>) -> Chunks {
     stream::iter([Ok(bytes.into())]).boxed()
 }
 
-/// Advances an iterator that may block on another thread, whenever a chunk is needed.
+/// Turns an iterator that may block into a stream. Each chunk is fetched on a blocking thread when
+/// it is needed.
 pub fn of_blocking(source: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>) -> Chunks {
     let next = |mut source: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>| async move {
         let (chunk, source) = spawn_blocking(move || (source.next(), source)).await?;
@@ -50,7 +51,7 @@ pub fn of_reader(mut reader: Box<dyn Read + Send>) -> Chunks {
     })))
 }
 
-/// Writes all chunks to a file or a pipe, and returns that.
+/// Writes all chunks to a file or a pipe, and returns the writer.
 pub async fn write<W: Write + Send + 'static>(mut chunks: Chunks, mut to: W) -> io::Result<W> {
     while let Some(chunk) = chunks.try_next().await? {
         to = spawn_blocking(move || to.write_all(&chunk).map(|()| to)).await??;

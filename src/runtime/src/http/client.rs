@@ -86,9 +86,11 @@ struct ClientInner {
 
 struct PooledConnection {
     origin: Origin,
-    /// The TLS settings of the URL that it was opened for, if that has its own.
+    /// The TLS settings that are configured for the URL that it was opened for. `None` if that URL
+    /// uses the default.
     tls: Option<Arc<ClientConfig>>,
-    /// The proxy that receives its requests. A tunnel has none.
+    /// The proxy that forwards its plain HTTP requests. `None` for a direct connection, and for a
+    /// tunnel through a proxy.
     proxy: Option<Proxy>,
     sender: SendRequest<RequestBody>,
     opened_at: Instant,
@@ -209,24 +211,28 @@ impl Client {
         self.exchange(method_and_url, None, content, max).await
     }
 
-    /// Like [`Client::send`], but calls `content` each time that the request is sent. With
-    /// `shared_with`, the URL's Authorization header is sent only if one of those URLs has it too.
+    /// Like [`Client::send`], but calls `content` for the headers and the body of each attempt.
+    ///
+    /// The settings can give an Authorization header to all URLs with some prefix. If the request's
+    /// URL may come from outside the configuration, pass the caller's own URLs as
+    /// `configured_urls`. The header is then sent only if the same entry of the settings applies to
+    /// one of them.
     pub async fn exchange(
         &self,
         method_and_url: (Method, &Url),
-        shared_with: Option<&[Url]>,
+        configured_urls: Option<&[Url]>,
         content: &mut (dyn FnMut() -> Content + Send),
         max: usize,
     ) -> Result<Response<Bytes>, HttpError> {
         let (method, url) = method_and_url;
         let settings = self.settings();
-        let authorization = settings.authorization(url, shared_with);
+        let authorization = settings.authorization(url, configured_urls);
         let mut pooled = self.take_pooled(&url.origin, settings.tls(url)).await;
 
         let (connection, response) = loop {
             let (mut connection, is_new) = match pooled.take() {
                 Some(pooled) => (pooled, false),
-                None => (Box::pin(self.open(url, &settings)).await?, true),
+                None => (Box::pin(self.open_connection(url, &settings)).await?, true),
             };
             let request = connection.request(&method, url, authorization, content())?;
             match connection.sender.send_request(request).await {
@@ -246,7 +252,7 @@ impl Client {
     pub async fn exchange_once(
         &self,
         method_and_url: (Method, &Url),
-        shared_with: &[Url],
+        configured_urls: &[Url],
         content: Content,
         max: usize,
     ) -> Result<Response<Bytes>, HttpError> {
@@ -254,13 +260,13 @@ impl Client {
         let settings = self.settings();
         let mut connection = match self.take_pooled(&url.origin, settings.tls(url)).await {
             Some(pooled) if pooled.last_used.elapsed() < NO_RETRY_IDLE_MAX => pooled,
-            _ => Box::pin(self.open(url, &settings)).await?,
+            _ => Box::pin(self.open_connection(url, &settings)).await?,
         };
 
         let request = connection.request(
             &method,
             url,
-            settings.authorization(url, Some(shared_with)),
+            settings.authorization(url, Some(configured_urls)),
             content,
         )?;
         let response = connection.sender.try_send_request(request).await;
@@ -278,8 +284,10 @@ impl Client {
     }
 
     /// Sends a request once, on a new connection and without the settings' Authorization. Neither
-    /// body is buffered or decoded. `upload` replaces that of `content`, which must have its
-    /// length.
+    /// the request's body nor the response's is buffered or decoded.
+    ///
+    /// If `upload` is given, it is sent instead of `content.body`, and `content.headers` must give
+    /// its Content-Length.
     #[cfg(feature = "server")]
     #[doc(hidden)]
     pub async fn stream(
@@ -289,7 +297,7 @@ impl Client {
         content: Content,
         upload: Option<Chunks>,
     ) -> Result<Response<Chunks>, HttpError> {
-        let mut connection = Box::pin(self.open(url, &self.settings())).await?;
+        let mut connection = Box::pin(self.open_connection(url, &self.settings())).await?;
         let mut request = connection.request(&method, url, None, content)?;
         if let Some(upload) = upload {
             *request.body_mut() = Either::Right(chunks::to_body(upload));
@@ -333,10 +341,11 @@ impl Client {
     /// # Errors
     /// [`HttpError`].
     pub async fn reach(&self, url: &Url) -> Result<(), HttpError> {
-        self.open(url, &self.settings()).await.map(drop)
+        self.open_connection(url, &self.settings()).await.map(drop)
     }
 
-    /// Takes the most recently used connection to `origin`, so that surplus ones expire.
+    /// Takes a pooled connection to `origin` with these TLS settings. It chooses the most recently
+    /// used, so that surplus ones expire.
     async fn take_pooled(
         &self,
         origin: &Origin,
@@ -358,7 +367,8 @@ impl Client {
         }
     }
 
-    /// Opens a connection for a WebSocket, with TLS if the URL needs it.
+    /// Opens a connection for a WebSocket, with TLS if the URL needs it. Its reads fail once the
+    /// server has acknowledged nothing for `ack_limit`.
     #[cfg(feature = "server")]
     pub async fn open_stream(
         &self,
@@ -370,8 +380,10 @@ impl Client {
             Box::new(super::ack_timeout::AckTimeout::new(tcp.stream, ack_limit))
         };
 
-        let stream = match self.proxy(url, &settings).await? {
-            // A WebSocket always needs a tunnel (RFC 6455 4.1).
+        let stream = match self.select_proxy(url, &settings).await? {
+            // A WebSocket always needs a tunnel (RFC 6455 4.1), and `Proxy::connect` opens one only
+            // for a `secure` origin. Setting the flag in this copy does not enable TLS, which
+            // depends on `url` alone.
             Some(proxy) => {
                 let origin = Origin {
                     secure: true,
@@ -381,10 +393,10 @@ impl Client {
             }
             None => wrap(connect(&url.origin, self.inner.allow_plain).await?),
         };
-        self.secure(stream, url, &settings).await
+        self.start_tls(stream, url, &settings).await
     }
 
-    async fn proxy<'a>(
+    async fn select_proxy<'a>(
         &self,
         url: &Url,
         settings: &'a HttpSettings,
@@ -396,7 +408,7 @@ impl Client {
     }
 
     /// Makes the TLS handshake, if the URL needs one.
-    async fn secure(
+    async fn start_tls(
         &self,
         stream: Box<dyn Stream>,
         url: &Url,
@@ -415,26 +427,26 @@ impl Client {
     }
 
     /// Opens a new connection for `url`, through a proxy if one applies.
-    async fn open(
+    async fn open_connection(
         &self,
         url: &Url,
         settings: &HttpSettings,
     ) -> Result<PooledConnection, HttpError> {
         let origin = &url.origin;
-        let own_tls = settings.tls(url);
-        let proxy = self.proxy(url, settings).await?;
+        let configured_tls = settings.tls(url);
+        let proxy = self.select_proxy(url, settings).await?;
         let stream: Box<dyn Stream> = match proxy {
             Some(proxy) => proxy.connect(origin, |tcp| Box::new(tcp)).await?,
             None => Box::new(connect(origin, self.inner.allow_plain).await?),
         };
 
-        let stream = self.secure(stream, url, settings).await?;
-        let sender = self.handshake(stream).await?;
+        let stream = self.start_tls(stream, url, settings).await?;
+        let sender = self.start_http(stream).await?;
 
         let now = Instant::now();
         Ok(PooledConnection {
             origin: origin.clone(),
-            tls: own_tls.cloned(),
+            tls: configured_tls.cloned(),
             proxy: if origin.secure { None } else { proxy.cloned() },
             sender,
             opened_at: now,
@@ -443,7 +455,7 @@ impl Client {
     }
 
     /// Starts HTTP/1.1 on a stream, and spawns the task that drives the connection.
-    async fn handshake(
+    async fn start_http(
         &self,
         stream: Box<dyn Stream>,
     ) -> Result<SendRequest<RequestBody>, HttpError> {

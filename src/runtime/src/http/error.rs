@@ -19,10 +19,12 @@ pub enum HttpError {
     TooLarge(usize),
 }
 
+/// Wraps an error that occurred before the request was sent.
 pub(super) fn connect_error(error: impl ToString) -> HttpError {
     HttpError::Unreached(error.to_string())
 }
 
+/// Wraps an error of the TLS handshake, with advice for two common mistakes.
 pub(super) fn tls_error(error: std::io::Error) -> HttpError {
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
     if matches!(cause, Some(rustls::Error::InvalidMessage(_))) {
@@ -41,6 +43,7 @@ pub(super) fn tls_error(error: std::io::Error) -> HttpError {
     )
 }
 
+/// Wraps an error after which the server may have received the request.
 pub(super) fn broken(error: &dyn Error) -> HttpError {
     HttpError::Broken(
         error

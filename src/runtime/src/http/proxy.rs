@@ -91,7 +91,8 @@ impl ProxyRule {
         let Origin { secure, host, port } = &url.origin;
         let uri = format!("http://{}/", url.authority).parse().ok();
         let is_exempt = uri.is_some_and(|uri| self.matcher.intercept(&uri).is_none());
-        // A direct connection rejects plain HTTP to other machines.
+        // Plain HTTP that is not allowed to leave this machine gets no proxy. The direct connection
+        // then rejects any address but loopback.
         let is_forbidden_plain = !secure && !allow_plain;
         if is_exempt || is_forbidden_plain || host == "localhost" {
             return Ok(None);
@@ -121,8 +122,8 @@ impl ProxyRule {
 }
 
 impl Proxy {
-    /// Connects to the proxy. For an `https` origin, returns a tunnel to it (RFC 9110 9.3.6).
-    /// `wrap` is applied to the TCP stream before anything is sent.
+    /// Connects to the proxy. If `to.secure` is set, returns a tunnel to that origin (RFC 9110
+    /// 9.3.6). `wrap` is applied to the TCP stream before anything is sent.
     pub(super) async fn connect(
         &self,
         to: &Origin,

@@ -77,14 +77,14 @@ impl HttpSettings {
     /// Returns the Authorization header for `url`.
     ///
     /// A caller whose URL may come from outside the configuration passes its configured URLs as
-    /// `shared_with`. The header is then returned only if the same entry applies to one of them, so
-    /// that the request cannot use credentials that are meant for something else.
-    pub fn authorization(&self, url: &Url, shared_with: Option<&[Url]>) -> Option<&str> {
+    /// `configured_urls`. The header is then returned only if the same entry of `urls` applies to
+    /// one of them, so that the request cannot use credentials that are meant for something else.
+    pub fn authorization(&self, url: &Url, configured_urls: Option<&[Url]>) -> Option<&str> {
         let entry_of = |url| self.longest_prefix(url, |entry| entry.authorization.is_some());
         let entry = entry_of(url)?;
 
         let is_same = |other| entry_of(other).is_some_and(|found| std::ptr::eq(found, entry));
-        if shared_with.is_some_and(|urls| !urls.iter().any(is_same)) {
+        if configured_urls.is_some_and(|urls| !urls.iter().any(is_same)) {
             return None;
         }
         entry.authorization.as_deref()

@@ -73,7 +73,8 @@ impl Origin {
 }
 
 impl Url {
-    /// Parses a `ws` or `wss` URL into that of its upgrade request. Returns `None` for others.
+    /// Parses a `ws` or `wss` URL into the `http` or `https` URL of its upgrade request. Returns
+    /// `None` for others.
     #[cfg(feature = "server")]
     pub fn of_websocket(text: &str) -> Option<Result<Self, &'static str>> {
         let rest = text.strip_prefix("ws")?;

@@ -3,7 +3,8 @@
 //!
 //! A list of calls or users is merged from the responses of all members. If one member has failed,
 //! the replicas on the others make up for it. If it only did not respond, or if several are
-//! missing, entries may be absent. The shards know which is the case, so they are queried.
+//! missing, entries may be absent. This node's shards (worker threads) monitor the other members,
+//! so they are queried for which is the case.
 
 use std::time::Duration;
 
@@ -36,7 +37,9 @@ pub fn recently_active(node: &Node, span: Duration) -> Vec<MemberId> {
     node.runtime.recently_active(span)
 }
 
-/// Returns each shard's findings on the other members. The shards also ping those in `pinged`.
+/// Returns each shard's findings on the other members. The shards ping the members in `pinged`, and
+/// report those that do not respond as `failed`. They report as `separated` the members that are
+/// down but may be running on the other side of a partition.
 async fn query(node: &Node, pinged: Vec<NodeId>) -> impl Iterator<Item = Coverage> {
     let responses = node.query_shards(ControlRequest::Coverage(pinged)).await;
     responses.into_iter().filter_map(|response| match response {
@@ -45,7 +48,8 @@ async fn query(node: &Node, pinged: Vec<NodeId>) -> impl Iterator<Item = Coverag
     })
 }
 
-/// Adds to the names of the `unreachable` live members those that this node is cut off from.
+/// Extends `unreachable`, the names of the live members that did not respond. It adds the members
+/// that are marked down but may be running on the other side of a partition.
 pub async fn add_separated(node: &Node, view: &View, unreachable: &mut Vec<String>) {
     let down = view
         .members()
@@ -67,11 +71,12 @@ pub async fn add_separated(node: &Node, view: &View, unreachable: &mut Vec<Strin
     unreachable.dedup();
 }
 
-/// Checks that the replicas make up for the `unreachable` members. They do for one that has failed.
+/// Checks that the replicas make up for the `unreachable` members. They do if there is only one,
+/// and it has failed.
 ///
 /// # Errors
-/// If there are several, which may have all copies of a record, or if the member still works. It
-/// then has calls in setup, which have no replica.
+/// If several members are unreachable, because they may hold all copies of a call or registration.
+/// Also if the one member is still running, because its calls in setup have no replica.
 pub async fn check(node: &Node, unreachable: &[String]) -> Result<(), Incomplete> {
     match unreachable {
         [] => Ok(()),

@@ -1,4 +1,5 @@
-//! Lets the keyring renew the identity of a running node.
+//! Lets the `Keyring`, which installs renewed certificates and cluster keys, load them into a
+//! running node.
 
 use async_trait::async_trait;
 use callring_proto::base::ids::MemberId;

@@ -160,7 +160,8 @@ impl Node {
         signal_result(self.query_shards(request).await)
     }
 
-    /// Registers with `peer` at once. Returns false if this node is not responsible for that.
+    /// Registers with `peer` at once. `peer` is the name of a trunk. Returns false if this node is
+    /// not responsible for that registration.
     #[cfg(feature = "server")]
     #[doc(hidden)]
     pub async fn register_now(&self, peer: &str) -> bool {
@@ -237,7 +238,9 @@ impl Node {
 
     /// Makes [`Node::stop`] hang up the calls that no member can take over, even with a store.
     pub fn hang_up_at_stop(&self) {
-        self.runtime.hangs_up.store(true, Ordering::Relaxed);
+        self.runtime
+            .is_hang_up_requested
+            .store(true, Ordering::Relaxed);
     }
 
     /// Stops counting a member that is down towards the majority, at this node. Returns false if
@@ -276,14 +279,14 @@ impl Node {
     ) -> Result<(), DrainTimeout> {
         let deadline = tokio::time::Instant::now() + self.runtime.stop_timeout;
         let drained = self.runtime.drain_to_stop().await;
-        self.runtime.wait_for_streams(streams, deadline).await;
+        self.runtime.wait_for_audio_streams(streams, deadline).await;
         self.runtime.wait_for_cdrs().await;
 
         self.shutdown().await;
         drained
     }
 
-    /// Statistics on the fabric's links, handshakes and frames.
+    /// Statistics on the links to other members, with their handshakes and messages.
     #[must_use]
     pub fn fabric_stats(&self) -> FabricStats {
         let fabric = self.runtime.fabric.as_ref();
@@ -339,11 +342,13 @@ impl Node {
     /// Each of the two keeps displacing the other.
     #[must_use]
     pub fn duplicate_names(&self) -> Vec<DuplicateNodeName> {
-        self.runtime.duplicates.found(self.runtime.clock.now())
+        self.runtime
+            .duplicates
+            .recent_duplicates(self.runtime.clock.now())
     }
 
-    /// Originates a call. The application interprets `order` in
-    /// [`App::begin`](callring_proto::app::App::begin). On return, the call's record is replicated
+    /// Originates a call. `order` describes the call, and the application interprets it in
+    /// [`App::begin`](callring_proto::app::App::begin). On return, the call's state is replicated
     /// as the policy requires and the INVITE is being sent. The application receives the outcome.
     ///
     /// # Errors
@@ -357,12 +362,12 @@ impl Node {
         }
     }
 
-    /// Idempotently creates the call that application `app` has for `id`, without a leg (see
-    /// [`App::check_order`](callring_proto::app::App::check_order)). Returns its key, and true if
-    /// it is new.
+    /// Idempotently creates the call that application `app` has for `id`, without a SIP dialog yet
+    /// (see [`App::check_order`](callring_proto::app::App::check_order)). Returns its key, and true
+    /// if it is new.
     ///
     /// Repeating the request at any member, concurrently or up to an hour after the call has ended,
-    /// returns the same call. On success, its record is replicated as the policy requires.
+    /// returns the same call. On success, its state is replicated as the policy requires.
     ///
     /// # Errors
     /// [`OriginateError::Order`] if the application rejects `order`. After any other error the call
@@ -395,9 +400,9 @@ impl Node {
         self.runtime.reload_users(users).await;
     }
 
-    /// Replaces the member's certificate, trusted CAs and seal keys. The private key and the
-    /// cluster must be the same as before. Links whose remote certificate is not trusted any more
-    /// are re-established one at a time.
+    /// Replaces the member's certificate, trusted CAs and the keys that encrypt call keys into
+    /// tags. The private key and the cluster must be the same as before. Links whose remote
+    /// certificate is not trusted any more are re-established one at a time.
     ///
     /// # Errors
     /// [`StartError::Pki`] or [`StartError::Keys`]. Nothing is changed.

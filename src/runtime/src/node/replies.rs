@@ -36,8 +36,9 @@ impl<T> Replies<T> {
     }
 }
 
-/// Keeps the newest record for each key. Both the owner and a successor that finds the owner silent
-/// can list the same call or user. `recency` returns an item's key, epoch and version.
+/// Keeps the newest record for each key. The same call or user can be listed twice: by the member
+/// that owns it, and by a member with a replica that gets no response from the owner. `recency`
+/// returns an item's key, its epoch (which rises with each change of owner) and its version.
 pub fn newest<T>(
     items: impl IntoIterator<Item = T>,
     recency: impl Fn(&T) -> (CallId, (u32, Version)),

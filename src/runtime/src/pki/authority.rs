@@ -18,13 +18,13 @@ use rustls::pki_types::pem::PemObject as _;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use super::bundle::CredentialBundle;
-use super::generate::{check_name, replace_file, valid_for};
+use super::generate::{check_name, replace_file, with_validity};
 use super::{CA_KEY, CA_PEM, CLUSTER_KEY, PkiError, Revocations, Signer, read, read_secret};
 
 /// The validity period of a member's certificate.
 const NODE_DAYS: u32 = 730;
-/// A certificate is renewed when this much validity remains. The margin is large because the issuer
-/// may be offline for months.
+/// A certificate is renewed when this much validity remains. The margin is large because the
+/// issuer, the one node that has `ca.key`, may be offline for months.
 const RENEWAL_MARGIN: Duration = Duration::from_hours(240 * 24);
 
 /// The cluster's CA. It issues and renews members' certificates and signs their credential bundles.
@@ -127,7 +127,7 @@ impl Authority {
         sans.insert(0, name.to_owned());
         let failed = |error: rcgen::Error| PkiError::new(&self.dir, error.to_string());
         let params = CertificateParams::new(sans).map_err(failed)?;
-        let mut params = valid_for(params, now, NODE_DAYS);
+        let mut params = with_validity(params, now, NODE_DAYS);
         // A revocation covers every certificate whose validity began up to its time, so the new one
         // must begin later.
         if let Some(time) = self.revoked.revoked_until(name) {
@@ -147,7 +147,7 @@ impl Authority {
     }
 
     /// Returns the certificate issued to `name` in this directory, unless it is revoked.
-    pub(super) fn issued(&self, name: &str) -> Option<String> {
+    pub(super) fn issued_certificate(&self, name: &str) -> Option<String> {
         check_name(&self.dir, name).ok()?;
         let pem = read(&self.dir.join(format!("{name}.pem")), "").ok()?;
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
@@ -157,22 +157,24 @@ impl Authority {
         let issuer = with_certificate(&pem, |certificate| certificate.issuer().as_raw().to_vec())?;
         let has_issued =
             |ca| with_certificate(ca, |ca| ca.subject().as_raw() == issuer) == Some(true);
-        let is_ours = split_pem(&self.ca_pem).any(has_issued);
+        let is_from_trusted_ca = split_pem(&self.ca_pem).any(has_issued);
         let name_matches = parsed.valid_dns_names().next() == Some(name);
-        if !is_ours || !name_matches || self.revoked.line_for(&der).is_some() {
+        if !is_from_trusted_ca || !name_matches || self.revoked.line_for(&der).is_some() {
             return None;
         }
         Some(pem)
     }
 
     /// Returns the sorted names of all nodes with an unrevoked certificate.
-    pub(crate) fn roster(&self) -> Vec<String> {
+    pub(crate) fn certified_node_names(&self) -> Vec<String> {
         let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let names = files.filter_map(|file| {
             let file = file.file_name().into_string().ok()?;
             Some(file.strip_suffix(".pem")?.to_owned())
         });
-        let mut names: Vec<String> = names.filter(|name| self.issued(name).is_some()).collect();
+        let mut names: Vec<String> = names
+            .filter(|name| self.issued_certificate(name).is_some())
+            .collect();
         names.dyn_sort();
         names
     }
@@ -184,7 +186,8 @@ impl Authority {
         let soon = (now + RENEWAL_MARGIN).duration_since(UNIX_EPOCH);
         let soon = i64::try_from(soon.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
 
-        // This returns what the new certificate takes from the old one, if that is due for renewal.
+        // If the old certificate is due for renewal, this returns its public key and its further
+        // names, which the new one keeps.
         let renewal_inputs = |old: &X509Certificate<'_>| {
             let expires_soon = old.validity().not_after.timestamp() < soon;
             let has_former_ca = Some(old.issuer().as_raw()) != ca_subject.as_deref();
@@ -195,7 +198,7 @@ impl Authority {
             Some((key, extra_sans(old)))
         };
 
-        let Some(old_pem) = self.issued(name) else {
+        let Some(old_pem) = self.issued_certificate(name) else {
             return Ok(false);
         };
         let Some((key, sans)) = with_certificate(&old_pem, renewal_inputs).flatten() else {
@@ -206,12 +209,13 @@ impl Authority {
         replace_file(&self.dir.join(format!("{name}.pem")), &renewed)
     }
 
-    /// Builds the unsigned credential bundle for node `name`.
+    /// Builds the unsigned credential bundle for node `name`: all PKI files that it needs, other
+    /// than its private key.
     pub(crate) fn bundle(&self, name: &str) -> Result<CredentialBundle, PkiError> {
         let missing = || PkiError::new(&self.dir, format!("has no certificate for {name}"));
         Ok(CredentialBundle {
             ca_pem: self.ca_pem.clone(),
-            cert_pem: self.issued(name).ok_or_else(missing)?,
+            cert_pem: self.issued_certificate(name).ok_or_else(missing)?,
             secrets: read_secret(&self.dir.join(CLUSTER_KEY), "`callring init` creates it")?,
             revoked: self.revoked.text(),
             signature: String::new(),

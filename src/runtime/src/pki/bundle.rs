@@ -1,4 +1,4 @@
-//! The credential bundle that the issuer sends to a member.
+//! The credential bundle that the *issuer*, the node with the CA's key, sends to a member.
 //!
 //! A running member accepts a bundle only with the CA's signature, so a stolen member key cannot be
 //! used to install another CA.
@@ -58,7 +58,8 @@ impl CredentialBundle {
             return Ok(()); // this is the issuer's own directory
         }
 
-        // The generation rises with each stage of a rotation, and a member never goes back.
+        // The generation in `cluster.key` rises with each stage of a key rotation. An issuer that
+        // was restored from an old backup has a lower one, and must not undo the rotation.
         let offered = generation_of(&self.secrets);
         let own = generation_of(&read_cluster_key(dir)?);
         if offered < own {
@@ -68,11 +69,12 @@ impl CredentialBundle {
             return Err(PkiError::new(&dir.join(CLUSTER_KEY), text));
         }
 
-        self.unpack(dir, name)
+        self.write_files(dir, name)
     }
 
-    /// Writes the files, the certificate last. The node can start after any of the writes.
-    pub(crate) fn unpack(&self, dir: &Path, name: &str) -> Result<(), PkiError> {
+    /// Writes the files without checking the signature, the certificate last. The node can start
+    /// after any of the writes.
+    pub(crate) fn write_files(&self, dir: &Path, name: &str) -> Result<(), PkiError> {
         if replace_file(&dir.join(CA_PEM), &self.ca_pem)? {
             prune_revocations(dir, &self.revoked, &self.ca_pem)?;
         }

@@ -1,5 +1,6 @@
-//! Enrolment by join token, over HTTPS on the TCP port of the issuer's cluster address. The fabric
-//! itself never accepts a node without a certificate.
+//! Enrolment by join token, over HTTPS on the TCP port of the issuer's cluster address. The
+//! *issuer* is the node with the CA's key. The QUIC links between nodes (the *fabric*) cannot be
+//! used for this, because they never accept a node without a certificate.
 //!
 //! The new node sends its token only to a server that authenticates as the token's issuer under the
 //! token's CA.
@@ -184,7 +185,9 @@ pub async fn join(token: &Token, dir: &Path, name: &str) -> Result<(), String> {
 
     let result = timeout(REQUEST_TIMEOUT, request_bundle(token, stream, body)).await;
     let bundle = result.map_err(|_| format!("the request to the issuer at {at} timed out"))??;
-    bundle.unpack(dir, name).map_err(|error| error.to_string())
+    bundle
+        .write_files(dir, name)
+        .map_err(|error| error.to_string())
 }
 
 async fn request_bundle(

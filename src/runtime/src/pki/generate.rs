@@ -60,7 +60,7 @@ pub fn init(dir: &Path, cluster: &str, now: SystemTime) -> Result<(), PkiError> 
 
     let secrets = ClusterSecrets::generate(cluster).map_err(|text| PkiError::new(dir, text))?;
     let key = new_key(dir)?;
-    let certificate = new_authority(dir, &key, cluster, now)?;
+    let certificate = new_ca_certificate(dir, &key, cluster, now)?;
 
     write_new(&dir.join(CA_KEY), &key.serialize_pem())?;
     write_new(&dir.join(CLUSTER_KEY), &secrets.to_toml())?;
@@ -68,13 +68,13 @@ pub fn init(dir: &Path, cluster: &str, now: SystemTime) -> Result<(), PkiError> 
 }
 
 /// Creates a self-signed CA certificate for `key`, in PEM.
-pub(super) fn new_authority(
+pub(super) fn new_ca_certificate(
     dir: &Path,
     key: &KeyPair,
     cluster: &str,
     now: SystemTime,
 ) -> Result<String, PkiError> {
-    let mut params = valid_for(CertificateParams::default(), now, CA_DAYS);
+    let mut params = with_validity(CertificateParams::default(), now, CA_DAYS);
     params
         .distinguished_name
         .push(DnType::CommonName, format!("callring CA of {cluster}"));
@@ -200,7 +200,7 @@ pub fn check_name(dir: &Path, name: &str) -> Result<(), PkiError> {
 }
 
 /// Sets the validity period to `days` from `now`, and clears the default subject.
-pub(super) fn valid_for(
+pub(super) fn with_validity(
     mut params: CertificateParams,
     now: SystemTime,
     days: u32,
@@ -231,7 +231,7 @@ impl ClusterSecrets {
     /// Generates the secrets of a new cluster from the system's random number generator.
     ///
     /// `position` keys the hash that places a call on the ring of members, and `stateless` keys the
-    /// To tags of stateless responses. A seal key encrypts the call key in tags and URIs.
+    /// To tags of stateless responses. A key in `seals` encrypts the call key in tags and URIs.
     pub(crate) fn generate(cluster: &str) -> Result<Self, String> {
         Ok(Self {
             cluster: cluster.into(),

@@ -4,8 +4,8 @@
 //! 3bb3eee ignores comments, so it reads the file as before. A file without the line has
 //! generation 0.
 //!
-//! The generation protects against an issuer that was restored from an old backup. Members reject
-//! its keys as outdated, and the issuer then adopts a member's file.
+//! The generation protects against an *issuer* (the node with the CA's key) that was restored from
+//! an old backup. Members reject its keys as outdated, and the issuer then adopts a member's file.
 
 use std::path::Path;
 
@@ -68,8 +68,8 @@ impl Authority {
         replace_file(&self.dir.join(CLUSTER_KEY), &file).map(drop)
     }
 
-    /// Replaces `cluster.key` by a member's, if that has a later generation and this CA signed it.
-    /// A rotation that the outdated directory had under way is abandoned.
+    /// Replaces `cluster.key` by `file`, a member's copy, if that copy has a later generation and
+    /// this CA signed it. A rotation that the outdated directory had under way is abandoned.
     pub(crate) fn adopt_later_generation(&self, file: &str) -> Result<u64, PkiError> {
         let path = self.dir.join(CLUSTER_KEY);
         let KeyFile {

@@ -87,8 +87,8 @@ pub struct Keyring {
     expiries: std::sync::Mutex<Vec<(&'static str, SystemTime)>>,
 }
 
-/// Returns when the node's certificate expires, and the latest of the CA's. There are two CAs
-/// during a rotation.
+/// Returns when the node's certificate expires, and when the CA's certificate does. During a
+/// rotation there are two CAs, and the later time is returned.
 fn expiries(identity: &Identity) -> Vec<(&'static str, SystemTime)> {
     let chain = |pem: &[u8]| pem::certificates(pem).unwrap_or_default();
     let own = expiry(&chain(&identity.pki.cert_pem));
@@ -199,7 +199,7 @@ impl Keyring {
 }
 
 /// If the directory holds the CA's key, acts as the issuer until the returned set is dropped.
-/// `addresses` are the bound and the advertised address of the fabric.
+/// `addresses` are the bound and the advertised address for links from other members.
 pub fn spawn(
     cluster: Arc<dyn IssuerCluster>,
     keyring: Arc<Keyring>,
@@ -264,7 +264,7 @@ struct IssuerFiles {
 fn read_files(dir: &Path) -> Result<IssuerFiles, PkiError> {
     let authority = Authority::read(dir)?;
     let mut bundles = Vec::new();
-    for name in authority.roster() {
+    for name in authority.certified_node_names() {
         if authority.renew(&name, SystemTime::now())? {
             log::info!(node = name, "a member's certificate was renewed");
         }
@@ -324,7 +324,7 @@ impl Issuer {
                 None => Err("not running: start it, or revoke it".to_owned()),
             };
             if sent.as_ref().is_err_and(|reason| reason.contains(OUTDATED)) {
-                return self.catch_up(authority, &name).await;
+                return self.adopt_member_keys(authority, &name).await;
             }
             if let Err(reason) = sent {
                 missing.push(format!("{name} ({reason})"));
@@ -370,14 +370,15 @@ impl Issuer {
 
     /// Adopts the keys of a member that has newer ones, which means that this directory is an old
     /// backup.
-    async fn catch_up(&mut self, authority: Authority, name: &str) -> Result<(), String> {
+    async fn adopt_member_keys(&mut self, authority: Authority, name: &str) -> Result<(), String> {
         let Some(SecretFile(file)) = self.cluster.cluster_key(NodeId::of(name)).await? else {
             return Err(format!("{name} has newer keys, but did not send them"));
         };
         let generation = match blocking(move || authority.adopt_later_generation(&file)).await {
             Ok(generation) => generation,
             Err(reason) => {
-                // Tags that this node sealed would be rejected by every other member.
+                // This node still has outdated keys, so every other member would reject the tags
+                // that it generates. It must therefore take no calls.
                 self.cluster.drain().await;
                 return Err(format!("{reason}; this node accepts no calls"));
             }
@@ -420,6 +421,8 @@ impl Issuer {
     /// Searches for calls that may still use the old locator key, and describes what the rotation
     /// must wait for. Returns `None` if the key can be retired, or the next stage retires none.
     async fn scan_for_old_key(&mut self, rotation: &Rotation) -> Option<String> {
+        // The old key is removed in the stage after `Used`. `locator` is set if the rotation
+        // replaces the locator key.
         if rotation.stage != Stage::Used || rotation.locator.is_none() {
             return None;
         }
@@ -434,7 +437,7 @@ impl Issuer {
             return waits;
         }
 
-        // A call that is older than the new key has tags that were sealed with the old one.
+        // A call that is older than the new key has tags that were encrypted with the old one.
         let age = since.saturating_sub(AGE_SLACK);
         let (call, is_complete) = self.cluster.call_older_than(age).await;
         let is_scan_empty = call.is_none() && is_complete;

@@ -31,7 +31,8 @@ const EXPIRY_WARNING: Duration = Duration::from_hours(30 * 24);
 /// The certificates and key with which cluster members authenticate each other.
 #[derive(Clone)]
 pub struct Pki {
-    /// The cluster's ID. It is part of the fabric's ALPN, so that different clusters never connect.
+    /// The cluster's ID. It is part of the ALPN of the links between nodes, so that different
+    /// clusters never connect.
     pub cluster_id: String,
     /// The cluster's CA certificate, in PEM.
     pub ca_pem: Vec<u8>,
@@ -59,11 +60,11 @@ impl fmt::Debug for Pki {
 pub struct Identity {
     /// The node's name, the first DNS name of its certificate.
     pub name: String,
-    /// Certificates and key for the fabric.
+    /// Certificates and key for the links to other members.
     pub pki: Pki,
-    /// The keys that seal the tags sent to endpoints.
+    /// The keys that encrypt a call's key into the tags and URIs sent to endpoints.
     pub keys: SealKeys,
-    /// The cluster's secrets, including the seal keys.
+    /// The cluster's secrets, from which `keys` is derived.
     pub secrets: ClusterSecrets,
     /// Problems that do not prevent the node from starting.
     pub warnings: Vec<String>,
@@ -190,7 +191,8 @@ pub fn check_sip_certificate<'h>(
     })
 }
 
-/// Rewrites the content of a file in strict PEM, which the fabric and the issuer expect.
+/// Rewrites the content of a file in strict PEM, which the links between nodes and the code that
+/// issues certificates expect.
 fn strict(path: &Path, content: &[u8]) -> Result<String, PkiError> {
     pem::strict(content).map_err(|text| PkiError::new(path, text))
 }

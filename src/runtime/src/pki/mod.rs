@@ -90,7 +90,7 @@ impl From<TextFileError> for PkiError {
     }
 }
 
-/// Reads a file that holds a secret, such as a key or tokens.
+/// Reads a file that the configuration names and that holds a secret, such as a key or tokens.
 ///
 /// # Errors
 /// If the file cannot be read, or other users can read it.
@@ -126,7 +126,7 @@ fn is_exposed(owner: u32, me: u32, mode: u32) -> bool {
     mode & forbidden_bits != 0
 }
 
-/// Reads a file that only its owner may read.
+/// Like [`read`], but fails if other users can access the file.
 fn read_secret(path: &Path, hint: &str) -> Result<String, PkiError> {
     let content = read(path, hint)?;
     check_private(path)?;

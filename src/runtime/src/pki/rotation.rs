@@ -1,8 +1,8 @@
 //! Key rotation: after the request, all members trust the new key, then use it, then drop the old
 //! key.
 //!
-//! The stage is saved in the file `rotation` and each step is idempotent, so a restarted issuer
-//! resumes. The issuer decides when to advance.
+//! The stage is saved in the file `rotation` and each step is idempotent, so the *issuer* (the node
+//! with the CA's key) resumes after a restart. The issuer decides when to advance.
 //!
 //! A request only creates that file, at [`Stage::Asked`]. The keys change in [`Stage::Known`],
 //! [`Stage::Used`] and [`Stage::Alone`]. Each of these begins only when all members have the files
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::authority::{Authority, matches_key, split_pem};
 use super::bundle::prune_revocations;
-use super::generate::{new_authority, new_key, random, replace_file, write_new};
+use super::generate::{new_ca_certificate, new_key, random, replace_file, write_new};
 use super::secrets::SealKey;
 use super::{CA_KEY, CA_PEM, CLUSTER_KEY, ClusterSecrets, PkiError, read_secret, tokens};
 
@@ -77,8 +77,8 @@ impl Rotation {
         serde_json::from_slice(&std::fs::read(dir.join(ROTATION)).ok()?).ok()
     }
 
-    /// Requests that the issuer rotate the selected keys: the CA, the locator key and the stateless
-    /// secret.
+    /// Requests that the issuer rotate the selected keys. `selected` has one flag each for the CA,
+    /// the locator key and the secret for stateless tags, in that order.
     ///
     /// # Errors
     /// If a rotation is in progress, or the files cannot be read or written.
@@ -93,7 +93,7 @@ impl Rotation {
 
         let rotation = Self {
             ca,
-            // A locator has four bits for the ID of its key.
+            // The encrypted call key in a tag has four bits for the ID of the locator key.
             locator: locator.then_some((secrets.current + 1) % 16),
             stateless,
             stage: Stage::Asked,
@@ -168,7 +168,7 @@ impl Rotation {
                 let key = KeyPair::from_pem(&read_secret(&next, "it was just created")?);
                 let key = key.map_err(|error| failed(&error))?;
                 if !split_pem(&current.ca_pem).any(|pem| matches_key(pem, &key)) {
-                    let both = current.ca_pem + &new_authority(dir, &key, cluster, now)?;
+                    let both = current.ca_pem + &new_ca_certificate(dir, &key, cluster, now)?;
                     replace_file(&dir.join(CA_PEM), &both)?;
                 }
             }

@@ -18,10 +18,11 @@ use toml::{Table, Value};
 pub struct ClusterSecrets {
     /// The cluster's human-readable name.
     pub cluster: String,
-    /// The cluster's random ID, which is part of the fabric's ALPN.
+    /// The cluster's random ID, which is part of the ALPN of the links between nodes.
     pub id: ByteArray<16>,
-    /// The key for hashing Call-IDs to ring positions. It is never rotated, because positions must
-    /// not change.
+    /// The key for hashing a Call-ID to a position on the consistent hash ring, which selects the
+    /// members that hold the call. It is never rotated, because existing calls could then not be
+    /// found.
     pub position: ByteArray<16>,
     /// The key for stateless tags and nonces.
     pub stateless: ByteArray<16>,

@@ -1,8 +1,8 @@
 //! Join tokens, with which new nodes enrol in a cluster.
 //!
-//! A token gives the new node the issuer's address and the CA's fingerprint, and proves to the
-//! issuer that the node may join. The issuer stores a hash of each token's secret in a file under
-//! `tokens/`.
+//! The *issuer* is the node with the CA's key. A token gives the new node the issuer's address and
+//! the CA's fingerprint, and proves to the issuer that the node may join. The issuer stores a hash
+//! of each token's secret in a file under `tokens/`.
 //!
 //! The new node trusts only the CA with that fingerprint, so it needs no files in advance. It
 //! generates its own private key, and sends the token's secret with a certificate request. The
@@ -287,7 +287,9 @@ impl Authority {
         let describe = |error: PkiError| error.to_string();
 
         // This may be a retry after a lost response.
-        let has_same_key = self.issued(name).is_some_and(|pem| matches_key(&pem, &key));
+        let has_same_key = self
+            .issued_certificate(name)
+            .is_some_and(|pem| matches_key(&pem, &key));
         if has_same_key && token.joined.contains(name) {
             return self.bundle(name).map_err(describe);
         }
@@ -299,7 +301,8 @@ impl Authority {
         }
 
         let path = dir.join(format!("{name}.pem"));
-        // A revoked node stays in the membership view for a few seconds.
+        // A revoked node stays in the membership view for a few seconds, but its name is free at
+        // once.
         let is_name_in_use = is_member && self.revoked.revoked_until(name).is_none();
         if is_name_in_use || path.exists() {
             return Err(format!(

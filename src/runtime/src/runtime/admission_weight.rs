@@ -25,11 +25,12 @@ const WINDOW: Duration = Duration::from_secs(10);
 const SAMPLE_MIN: u64 = 20;
 /// How long a failing member backs off.
 const BACK_OFF_TIME: Duration = Duration::from_secs(30);
-/// The percentage during back-off, which is enough to detect that the member is still failing.
-/// It is below `STEP_PERCENT`, so other members can tell a back-off from a ramp-up.
+/// The percentage during back-off, which lets enough calls through to detect that the member is
+/// still failing. It is below `STEP_PERCENT`, so other members can distinguish a back-off from a
+/// ramp-up.
 pub const BACK_OFF_PERCENT: u8 = 5;
-/// The step of the ramp, in percent. It is coarse because each step creates a new view on every
-/// member.
+/// The step of the ramp, in percent. It is coarse because each step creates a new membership view
+/// on every member.
 const STEP_PERCENT: u8 = 10;
 
 /// Derives this member's admission weight from its uptime and its recent rate of 5xx responses.

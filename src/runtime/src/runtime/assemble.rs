@@ -1,6 +1,8 @@
 //! Builds a node's components from its configuration: shard threads, fabric, keys and metadata.
 //!
-//! The fabric is started here, because the seeds must be queried before anything else can run.
+//! The *fabric* is the node's QUIC endpoint with its links to other nodes. It is started here,
+//! because the seeds (the configured addresses of other nodes) must first be queried for this
+//! node's incarnation number, which identifies this run of the node.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -19,14 +21,14 @@ use super::config::{ClusterConfig, NodeConfig, StartError};
 use super::control::{self, ClusterParts};
 use super::join;
 use super::quic::{Fabric, FabricConfig};
-use super::shard_loop::{ShardMachine, ShardPort};
+use super::shard_loop::{ShardInbox, ShardMachine};
 use super::thread::ShardThread;
 use crate::log;
 use crate::store::Recovery;
 use crate::util::Clock;
 
-/// The capacity of the queue of incoming chitchat messages. A dropped message is made up for by the
-/// next gossip round.
+/// The capacity of the queue of incoming messages of chitchat, which gossips the members' metadata.
+/// The next gossip round makes up for a dropped message.
 const METADATA_QUEUE: usize = 256;
 
 /// Starts one idle thread per shard.
@@ -61,7 +63,7 @@ pub(super) struct Joined {
 pub(super) async fn join_cluster(
     config: &NodeConfig,
     recovery: Option<&Recovery>,
-    ports: &Arc<[ShardPort]>,
+    inboxes: &Arc<[ShardInbox]>,
     clock: Clock,
     runtime: Handle,
 ) -> Result<Joined, StartError> {
@@ -81,7 +83,7 @@ pub(super) async fn join_cluster(
         });
     };
 
-    let parts = start_fabric(&config.name, cluster, ports, clock, runtime)?;
+    let parts = start_fabric(&config.name, cluster, inboxes, clock, runtime)?;
     let responses = join::query_seeds(&parts.fabric, &cluster.seeds).await;
     if responses.count == 0 && !cluster.seeds.is_empty() {
         log::warn!(seeds = ?cluster.seeds, "no seed responded; starting alone");
@@ -104,7 +106,7 @@ pub(super) async fn join_cluster(
 fn start_fabric(
     name: &str,
     cluster: &ClusterConfig,
-    ports: &Arc<[ShardPort]>,
+    inboxes: &Arc<[ShardInbox]>,
     clock: Clock,
     runtime: Handle,
 ) -> Result<ClusterParts, StartError> {
@@ -116,7 +118,7 @@ fn start_fabric(
         advertise: cluster.advertise,
         pki: &cluster.pki,
         wire_max: cluster.wire_max,
-        ports: ports.clone(),
+        inboxes: inboxes.clone(),
         clock,
         events,
         metadata,
@@ -132,7 +134,7 @@ fn start_fabric(
 }
 
 /// Returns the timing of the membership protocol. A standalone node uses the default.
-pub(super) fn preset(cluster: Option<&ClusterConfig>) -> MembershipConfig {
+pub(super) fn membership_timing(cluster: Option<&ClusterConfig>) -> MembershipConfig {
     cluster
         .map(|cluster| cluster.membership)
         .unwrap_or_default()
@@ -163,9 +165,9 @@ pub(super) fn random_keys() -> Result<SealKeys, StartError> {
     })
 }
 
-/// Builds the metadata that this member gossips at startup. `intake` is its admission weight,
-/// `telling` is whether it is sending target refreshes, and `night` is its state of recovery from
-/// the store.
+/// Builds the metadata that this member gossips at startup. `intake` is the percentage of its
+/// normal share of new calls that it accepts. `telling` is whether it is sending target refreshes
+/// for calls that it has taken over, and `night` is its state of recovery from the store.
 pub(super) fn own_metadata(
     config: &NodeConfig,
     version: &str,
@@ -201,7 +203,7 @@ pub(super) fn own_metadata(
     }
 }
 
-/// The highest wire version that this node uses.
+/// The highest version of the protocol between nodes that this node uses.
 pub(super) fn wire_max(config: &NodeConfig) -> u8 {
     config
         .cluster

@@ -38,23 +38,26 @@ pub struct NodeConfig {
     pub sip: Vec<SipListener>,
     /// Server certificates for TLS listeners.
     pub certificates: Vec<SipCertificate>,
-    /// The code point of all SIP packets that the node sends. `None` leaves them unmarked.
+    /// The DSCP of all SIP packets that the node sends. `None` leaves them unmarked.
     pub dscp: Option<Dscp>,
     /// Limits on SIP connections.
     pub limits: SipLimits,
     /// Cluster settings, or `None` for a standalone node.
     pub cluster: Option<ClusterConfig>,
-    /// The number of shards, each with its own thread. At least 1.
+    /// The number of shards. A shard is a worker thread with calls of its own. At least 1.
     pub shards: u16,
     /// Replication policy.
     pub replication: Replication,
-    /// Where a cluster member persists its records, so that they survive an outage of all members.
+    /// Where a cluster member persists its records (the replicated state of calls and
+    /// registrations), so that they survive an outage of all members.
     pub store: Option<StoreOptions>,
     /// A hash of the settings that must match on all members. It is only reported, never enforced.
     pub config_hash: u64,
     /// The applications.
     pub apps: Apps,
-    /// The functions that durable tasks run. They must be the same on all members.
+    /// The functions that durable tasks run. A durable task is an operation, such as an HTTP
+    /// request, that an application has the node perform at least once. The functions must be the
+    /// same on all members.
     pub tasks: Tasks,
     /// The longest that [`Node::stop`](crate::node::Node::stop) waits for calls to be handed over.
     pub stop_timeout: Duration,
@@ -94,8 +97,9 @@ impl NodeConfig {
 }
 
 impl ClusterConfig {
-    /// Configures membership of the cluster that `identity` belongs to, with the fabric bound to
-    /// `listen`. Every member but the first also needs [`ClusterConfig::seeds`].
+    /// Configures membership of the cluster that `identity` belongs to, with the links to other
+    /// members on the UDP address `listen`. Every member but the first also needs
+    /// [`ClusterConfig::seeds`].
     #[must_use]
     pub fn new(listen: SocketAddr, identity: Identity) -> Self {
         Self {
@@ -114,7 +118,8 @@ impl ClusterConfig {
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct ClusterConfig {
-    /// The UDP address that the fabric binds. With port 0, the system chooses the port.
+    /// The UDP address to bind for the QUIC links to other members. With port 0, the system chooses
+    /// the port.
     pub listen: SocketAddr,
     /// The address that other members connect to. `None` uses the bound address, which must then
     /// not be a wildcard.
@@ -124,14 +129,14 @@ pub struct ClusterConfig {
     pub seeds: Vec<String>,
     /// The certificates that authenticate links.
     pub pki: Pki,
-    /// The keys that seal the tags and URIs sent to endpoints. All members need the same keys to
-    /// locate each other's calls. `callring pki init` creates them and [`crate::pki::load`] reads
-    /// them.
+    /// The keys that encrypt a call's key into the tags and URIs sent to endpoints. All members
+    /// need the same keys to locate each other's calls. `callring pki init` creates them and
+    /// [`crate::pki::load`] reads them.
     pub keys: SealKeys,
     /// How quickly the membership protocol detects a dead member.
     pub membership: MembershipPreset,
-    /// The highest wire version to use: `callring_proto::wire::VERSION`, or the previous version
-    /// while some members still run an earlier release.
+    /// The highest version of the protocol between nodes to use: `callring_proto::wire::VERSION`,
+    /// or the previous version while some members still run an earlier release.
     pub wire_max: u8,
 }
 
@@ -149,7 +154,8 @@ impl fmt::Debug for ClusterConfig {
 /// Timing of the membership protocol, which trades detection time against false positives. It must
 /// be the same on all members.
 ///
-/// *Silence* on the fabric triggers takeovers much earlier; membership triggers the remaining ones.
+/// Most takeovers do not wait for this protocol. They start much earlier, once a member's reply on
+/// its link is overdue. The membership protocol triggers the remaining ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MembershipPreset {
     /// A single host, for demonstrations and tests. A failure is detected in about two seconds.
@@ -270,7 +276,7 @@ pub struct SipListener {
     pub proxies: Vec<IpAddr>,
 }
 
-/// A TLS certificate for SIP domains. The fabric uses a separate certificate.
+/// A TLS certificate for SIP domains. The links between members use a separate certificate.
 #[derive(Clone)]
 pub struct SipCertificate {
     /// A name for error messages.

@@ -5,8 +5,10 @@
 //!
 //! Three mechanisms meet here. The *fabric* is the set of QUIC links to other nodes. `Membership`
 //! decides which members are alive, and a *view* is its current list of them. *Metadata*, such as a
-//! member's load and listeners, is spread by a separate gossip protocol. All periodic work runs
-//! from one tick, and slower jobs run at every n-th tick.
+//! member's load and listeners, is spread by a separate gossip protocol. An *incarnation* is one
+//! run of a node, and a node that the others have declared down rejoins as a new one.
+//!
+//! All periodic work runs from one tick, and slower jobs run at every n-th tick.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,11 +31,11 @@ use super::metadata::{Inbound, MetadataGossip};
 use super::nonce_epoch::{EpochChange, NonceEpoch};
 use super::peer_gossip::{PeerReports, ReportTracker};
 use super::quic::{Fabric, FabricEvent};
-use super::shard_loop::{LocalInput, ShardPort};
+use super::shard_loop::{LocalInput, ShardInbox};
 use super::stats::NodeCounters;
 use super::{call_log, join};
 use crate::log;
-use crate::util::{Clock, TimeGrid, ceiling, spawn};
+use crate::util::{Clock, TimeGrid, max_plausible_number, spawn};
 
 /// The interval of link and metadata maintenance.
 const TICK: Duration = Duration::from_millis(100);
@@ -61,7 +63,7 @@ pub(super) enum Command {
     Draining(bool, oneshot::Sender<()>),
     /// Modifies and publishes this member's metadata.
     UpdateMetadata(Box<dyn FnOnce(&mut Metadata) + Send>),
-    /// Treat a member that is down as one that has left. The reply is false if it is not down.
+    /// Treats a member that is down as one that has left. The reply is false if it is not down.
     Forget(NodeId, oneshot::Sender<bool>),
     /// Leaves the cluster and ends the control task.
     Leave(oneshot::Sender<()>),
@@ -82,12 +84,12 @@ pub(super) struct ControlParts {
     pub(super) seed: rng::Seed,
     pub(super) meta: Metadata,
     pub(super) clock: Clock,
-    pub(super) ports: Arc<[ShardPort]>,
+    pub(super) inboxes: Arc<[ShardInbox]>,
     pub(super) views: watch::Sender<Arc<View>>,
     pub(super) commands: mpsc::Receiver<Command>,
     pub(super) counters: Arc<NodeCounters>,
     pub(super) duplicates: Arc<DuplicateDetector>,
-    /// The shards' reports on peers.
+    /// The shards' reports on SIP peers, such as trunks.
     pub(super) peer_reports: Arc<PeerReports>,
     /// Whether digest authentication is enabled.
     pub(super) uses_auth: bool,
@@ -103,17 +105,20 @@ pub(super) struct ControlTask {
     meta: Metadata,
     /// The clock that the shards also use.
     clock: Clock,
-    ports: Arc<[ShardPort]>,
+    inboxes: Arc<[ShardInbox]>,
     views: watch::Sender<Arc<View>>,
-    /// Added to view epochs, so that they keep increasing after `membership` is replaced.
+    /// Added to each view's `epoch`, which is its sequence number. The published numbers thus keep
+    /// increasing after a rejoin has replaced `membership`.
     epoch_base: u64,
     commands: mpsc::Receiver<Command>,
     counters: Arc<NodeCounters>,
     duplicates: Arc<DuplicateDetector>,
-    /// The reports of this node's shards on SIP peers.
+    /// The call counts, call rates and reachability of SIP peers, as this node's shards report
+    /// them.
     peer_reports: Arc<PeerReports>,
     report_tracker: ReportTracker,
-    /// `None` if digest authentication is disabled.
+    /// The cluster-wide counter by which digest nonces age. `None` if digest authentication is
+    /// disabled.
     nonce_epoch: Option<NonceEpoch>,
     /// `None` on a standalone node.
     cluster: Option<ClusterParts>,
@@ -157,7 +162,7 @@ impl ControlTask {
             rng,
             meta: parts.meta,
             clock: parts.clock,
-            ports: parts.ports,
+            inboxes: parts.inboxes,
             views: parts.views,
             epoch_base: 0,
             commands: parts.commands,
@@ -242,7 +247,7 @@ impl ControlTask {
         let now = self.clock.now();
         // The highest plausible incarnation number rises with the wall clock, which the sans-IO
         // membership cannot read.
-        self.membership.set_ceiling(ceiling());
+        self.membership.set_ceiling(max_plausible_number());
 
         match event {
             FabricEvent::Gossip(from, bytes) => self.membership.handle_gossip(from, &bytes, now),
@@ -306,13 +311,14 @@ impl ControlTask {
             return;
         };
 
-        let active = fabric.active_members();
+        let active = fabric.take_active_members();
         // If nothing arrives from any member, closed ports show that they have died, and that this
         // node is not merely cut off.
         if active.is_empty() {
             fabric.check_all_ports();
         }
         for member in active {
+            // Any packet on a link is a sign of life.
             self.membership.set_heard_as(member, now);
         }
 
@@ -377,7 +383,8 @@ impl ControlTask {
         }
     }
 
-    /// Publishes this node's load, and whether it is sending target refreshes, if either changed.
+    /// Publishes this node's load, and whether it is sending target refreshes for calls taken over
+    /// from a draining member, if either changed.
     async fn publish_activity(&mut self) {
         let is_refreshing = self.counters.is_refreshing_targets();
         // The metadata calls this flag `telling`.
@@ -409,7 +416,7 @@ impl ControlTask {
 
         let view = self.membership.view();
         let is_live = |member| view.is_live(member);
-        let shards = self.ports.len();
+        let shards = self.inboxes.len();
         let changed_reports = self.report_tracker.take_shard_changes(
             shards,
             &self.peer_reports,
@@ -424,7 +431,7 @@ impl ControlTask {
 
         for (shard, report) in changed_reports {
             let input = LocalInput::Input(Input::Peers(report));
-            let _ = self.ports[shard].local.send(input).await; // see `send_to_shards`
+            let _ = self.inboxes[shard].local.send(input).await; // see `send_to_shards`
         }
     }
 
@@ -511,8 +518,9 @@ impl ControlTask {
         self.apply_own_metadata();
     }
 
-    /// Rejoins with an incarnation above `superseding`. A member that knows that later incarnation
-    /// has rejected our link, so the membership protocol cannot resolve this itself.
+    /// Rejoins with an incarnation above `superseding`, a later incarnation of this node's name
+    /// that another member knows. That member refuses to link to this node, so the membership
+    /// protocol, which needs a link, cannot resolve the conflict.
     async fn rejoin(&mut self, superseding: Incarnation) {
         let now = self.clock.now();
         let own = self.membership.identity();
@@ -562,9 +570,9 @@ impl ControlTask {
     }
 
     async fn send_to_shards(&self, input: &Input) {
-        for port in self.ports.iter() {
+        for inbox in self.inboxes.iter() {
             // A shard never waits for the control task, so this cannot deadlock.
-            let _ = port.local.send(LocalInput::Input(input.clone())).await;
+            let _ = inbox.local.send(LocalInput::Input(input.clone())).await;
         }
     }
 
@@ -581,6 +589,8 @@ impl ControlTask {
         Ok(())
     }
 
+    /// Gossips this member's metadata to the others, and passes it to the local membership
+    /// protocol.
     async fn publish_own_metadata(&mut self) {
         if let Some(gossip) = &mut self.gossip {
             gossip.publish(&self.meta).await;
@@ -589,6 +599,7 @@ impl ControlTask {
         self.apply_own_metadata();
     }
 
+    /// Passes this member's metadata to the local membership protocol only.
     fn apply_own_metadata(&mut self) {
         let me = self.membership.identity().member();
         self.membership.set_metadata(me, self.meta.clone());

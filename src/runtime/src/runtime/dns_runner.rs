@@ -7,7 +7,7 @@ use callring_proto::io::Input;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::shard_loop::{LocalInput, ShardPort};
+use super::shard_loop::{LocalInput, ShardInbox};
 use super::stats::NodeCounters;
 use crate::dns::Dns;
 use crate::util::HandleExt as _;
@@ -35,11 +35,11 @@ impl DnsRunner {
         }
     }
 
-    /// Starts a query. The result is sent to `port`.
-    pub(crate) fn query(&self, query: Question, port: &ShardPort) {
+    /// Starts a query. The result is sent to `inbox`.
+    pub(crate) fn query(&self, query: Question, inbox: &ShardInbox) {
         let permit = Arc::clone(&self.permits).try_acquire_owned();
         let runner = self.clone();
-        let local = port.local.clone();
+        let local = inbox.local.clone();
         self.runtime.spawn_boxed(async move {
             let reply = match permit {
                 Ok(_permit) => runner.dns.ask(&query).await,

@@ -1,7 +1,7 @@
 //! Draining: waits until the node has handed over its calls, registrations and connections.
 //!
-//! The shards do the handover. This module polls their progress, and hangs up calls that no member
-//! can take.
+//! The shards, the node's worker threads, do the handover. This module polls their progress, and
+//! hangs up calls that no member can take.
 //!
 //! A drain first waits for the calls, and then for the target refreshes that point endpoints at the
 //! new owners. Registrations and client connections follow. These steps share one deadline.
@@ -34,8 +34,8 @@ const CDR_TIME: Duration = Duration::from_secs(2);
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The signal that ends a call. See [`callring_proto::app::Signal`].
 const HANG_UP: &[u8] = br#"{"hangup":{}}"#;
-/// Time for the members to learn that this node is draining, and for it to learn that they are
-/// sending target refreshes.
+/// The time for gossip in both directions: the other members learn that this node is draining, and
+/// this node learns that they are sending target refreshes.
 const GOSSIP_DELAY: Duration = Duration::from_secs(1);
 
 /// The drain timed out with calls remaining. The node is still draining.
@@ -90,7 +90,7 @@ enum Fallback {
 impl NodeRuntime {
     /// The current fallback. It changes if the operator requests a hang-up during a drain.
     fn fallback(&self) -> Fallback {
-        if self.hangs_up.load(Ordering::Relaxed) {
+        if self.is_hang_up_requested.load(Ordering::Relaxed) {
             Fallback::HangUp
         } else if self.store.is_some() {
             Fallback::KeepInStore
@@ -99,8 +99,8 @@ impl NodeRuntime {
         }
     }
 
-    /// Whether another member may take this node's calls. One whose metadata has not arrived yet
-    /// counts too.
+    /// Whether another member may take this node's calls. A member that is not `known`, because its
+    /// metadata has not arrived yet, counts too.
     fn has_successor(&self) -> bool {
         let view = self.view();
         let may_take = |member: &MemberInfo| !member.known || member.takes_calls();
@@ -116,7 +116,8 @@ impl NodeRuntime {
 
         tokio::select! {
             drained = self.drain(self.stop_timeout) => {
-                // A drain ignores calls that were restored or orphaned and are not yet adopted.
+                // A drain counts only the calls that this node owns. Calls that were restored from
+                // the store, or whose owner has failed, may still be waiting for adoption.
                 if self.fallback() == Fallback::HangUp && !self.has_successor() {
                     self.hang_up().await;
                 }
@@ -136,7 +137,8 @@ impl NodeRuntime {
     /// Completes when there is no successor, and the fallback is not to wait for the calls to end.
     async fn wait_for_early_stop(&self) {
         loop {
-            // In the first pause, calls that are still ringing get a record.
+            // Sleep before the first check too, which gives calls that are still ringing time to
+            // get a record (their replicated and stored state).
             sleep(POLL_INTERVAL).await;
             if self.fallback() != Fallback::WaitForEnd && !self.has_successor() {
                 return;
@@ -158,7 +160,7 @@ impl NodeRuntime {
     /// returns an error.
     pub(crate) async fn drain(&self, limit: Duration) -> Result<(), DrainTimeout> {
         let deadline = Instant::now() + limit;
-        // A handover can finish before the first poll.
+        // Read the load first, because a handover can finish before the first poll.
         let owned = u64::from(self.counters.load());
         self.set_draining(true).await;
 
@@ -213,6 +215,7 @@ impl NodeRuntime {
     /// Waits while client connections are closed at a limited rate, which avoids a reconnection
     /// storm on the other members.
     async fn move_connections(&self, deadline: Instant) {
+        // `leads_elsewhere` is true if another live member is not draining.
         if !self.views.borrow().leads_elsewhere() {
             return; // no other member to reconnect to
         }
@@ -240,8 +243,9 @@ impl NodeRuntime {
         sleep_until_next_poll(deadline).await;
     }
 
-    /// Waits until this node hosts no audio streams, because moving one resets its bot.
-    pub(crate) async fn wait_for_streams(
+    /// Waits until this node hosts no audio streams, because moving a stream to another member
+    /// resets the bot that receives it.
+    pub(crate) async fn wait_for_audio_streams(
         &self,
         streams: &(dyn Fn() -> usize + Sync),
         deadline: Instant,
@@ -260,7 +264,8 @@ impl NodeRuntime {
         }
     }
 
-    /// Waits briefly for the sinks that work to confirm their CDRs.
+    /// Waits briefly until the CDR sinks have confirmed all CDRs. Sinks that report an error are
+    /// not waited for.
     pub(crate) async fn wait_for_cdrs(&self) {
         let pending = |summary: &Summary| {
             summary
@@ -302,15 +307,17 @@ impl NodeRuntime {
         self.views.borrow().live().count() < 2
     }
 
-    /// Waits until this node owns the restored calls that fall to it. A drain ignores the others,
-    /// which would stay in the store.
+    /// Waits until the store's records are restored, and this node has adopted the calls for which
+    /// it is next in line. A drain ignores calls that this node does not own, so they would
+    /// otherwise stay in the store.
     async fn wait_for_recovery(&self) {
         let deadline = Instant::now() + self.stop_timeout;
         while self.is_recovering().await && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
 
-        // A node without the majority adopts no calls, so this wait has a short limit of its own.
+        // A node that does not reach a majority of the members adopts no calls, so this wait has a
+        // short limit of its own.
         let deadline = deadline.min(Instant::now() + ADOPTION_TIMEOUT);
         while self.has_calls_to_adopt().await && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
@@ -423,7 +430,7 @@ impl NodeRuntime {
         let mut remaining = RemainingCalls {
             calls: 0,
             in_setup: 0,
-            unresponsive_shards: self.ports.len().saturating_sub(responses.len()),
+            unresponsive_shards: self.inboxes.len().saturating_sub(responses.len()),
         };
         for response in responses {
             if let ControlResponse::Summary(summary) = response {

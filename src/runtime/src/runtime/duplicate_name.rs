@@ -1,7 +1,8 @@
 //! Detects two running nodes with the same name, as after cloning a machine with its certificate.
 //!
-//! Each one repeatedly takes a higher incarnation and displaces the other. Other members see the
-//! name alternate between two addresses; the nodes themselves are superseded again and again.
+//! An *incarnation* is one numbered run of a node, and a higher one supersedes a lower one. Each of
+//! the two nodes repeatedly takes a higher incarnation and displaces the other. Other members see
+//! the name alternate between two addresses; the nodes themselves are superseded again and again.
 //!
 //! One change of address is an ordinary move. A duplicate is reported only if a name returns to its
 //! previous address within [`WINDOW`], and the process at the other address has not stopped. For
@@ -42,7 +43,8 @@ struct NameHistory {
     detected_at: Option<Instant>,
     /// For this node's own name, the incarnation that last superseded it.
     superseded_by: Option<Incarnation>,
-    /// The incarnation at the current address, if it has stopped. The next one is no duplicate.
+    /// The incarnation at the current address, if it has stopped. A later incarnation is then a
+    /// restart, and not a duplicate.
     stopped: Option<Incarnation>,
 }
 
@@ -119,7 +121,7 @@ impl DuplicateDetector {
     }
 
     /// Returns the duplicates detected within the window before `now`.
-    pub(crate) fn found(&self, now: Instant) -> Vec<DuplicateNodeName> {
+    pub(crate) fn recent_duplicates(&self, now: Instant) -> Vec<DuplicateNodeName> {
         let histories = locked(&self.0);
 
         let is_recent =
@@ -172,7 +174,7 @@ impl NameHistory {
             return;
         }
 
-        // No duplicate runs at an address that another member has now.
+        // If another member now has the previous address, a duplicate cannot be running there.
         let is_reassigned = |previous: PreviousAddress| {
             view.live()
                 .any(|other| other.cluster_addr == previous.address && other.id != member.id)
@@ -243,14 +245,22 @@ mod tests {
         let detector = DuplicateDetector::default();
         detector.note_view(&view(1, 1), at(0));
         detector.note_view(&view(2, 2), at(10));
-        assert_eq!(detector.found(at(10)), [], "it has moved");
+        assert_eq!(detector.recent_duplicates(at(10)), [], "it has moved");
         detector.note_view(&view(3, 1), at(100));
-        assert_eq!(detector.found(at(100)), [], "and, much later, back");
+        assert_eq!(
+            detector.recent_duplicates(at(100)),
+            [],
+            "and, much later, back"
+        );
         detector.note_view(&view(4, 2), at(101));
-        let found = detector.found(at(102));
+        let found = detector.recent_duplicates(at(102));
         assert_eq!((found.len(), found[0].addresses.len()), (1, 2));
         assert_eq!(found[0].name, "a");
-        assert_eq!(detector.found(at(200)), [], "one of them was stopped");
+        assert_eq!(
+            detector.recent_duplicates(at(200)),
+            [],
+            "one of them was stopped"
+        );
     }
 
     #[test]
@@ -261,7 +271,7 @@ mod tests {
             detector.note_view(&view, at(0));
             detector.note_stopped(view.node(NodeId::of("a")).unwrap().id);
         }
-        assert_eq!(detector.found(at(1)), []);
+        assert_eq!(detector.recent_duplicates(at(1)), []);
     }
 
     /// Being superseded once is not enough.
@@ -275,8 +285,8 @@ mod tests {
         };
         supersede(2, 0);
         supersede(2, 1);
-        assert_eq!(detector.found(at(1)), []);
+        assert_eq!(detector.recent_duplicates(at(1)), []);
         supersede(4, 10);
-        assert_eq!(detector.found(at(11)).len(), 1);
+        assert_eq!(detector.recent_duplicates(at(11)).len(), 1);
     }
 }

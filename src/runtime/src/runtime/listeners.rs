@@ -1,9 +1,10 @@
 //! Binds the configured SIP listeners. This happens first at startup, so that a port conflict is
 //! reported immediately.
 //!
-//! A UDP listener gets one socket per shard, so that each shard reads its own datagrams. A TCP, TLS
-//! or WebSocket listener has one socket, whose connections are spread over the shards later. An
-//! address that this host does not have yet, such as a virtual IP, is bound all the same.
+//! A UDP listener gets one socket per shard (worker thread), so that each shard reads its own
+//! datagrams. A TCP, TLS or WebSocket listener has one socket, whose connections are spread over
+//! the shards later. An address that this host does not have yet, such as a virtual IP, is bound
+//! all the same.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -70,7 +71,8 @@ pub(super) struct ShardSocket {
 /// One shard's UDP sockets.
 pub(super) type Sockets = Vec<ShardSocket>;
 
-/// Binds all configured listeners.
+/// Binds all configured listeners. `sealer` has the cluster's keys, which encrypt the TLS session
+/// tickets.
 pub(super) fn listen(
     config: &NodeConfig,
     sealer: &tokio::sync::watch::Receiver<Arc<Sealer>>,
@@ -205,8 +207,8 @@ fn split_sockets(
         let advertise = listener.descriptor.advertise;
         match listener.sockets {
             ListenerSockets::Datagrams(sockets) => {
-                for (of_shard, socket) in shard_sockets.iter_mut().zip(sockets) {
-                    of_shard.push(ShardSocket {
+                for (sockets_of_shard, socket) in shard_sockets.iter_mut().zip(sockets) {
+                    sockets_of_shard.push(ShardSocket {
                         listener: index,
                         socket,
                         advertise: advertise.clone(),

@@ -1,5 +1,6 @@
-//! Numbers the local addresses of wildcard listeners, so that a flow records the address that a
-//! datagram arrived at, and responses are sent from it (SIP.md S1.3).
+//! Numbers the local addresses of wildcard listeners, so that responses are sent from the address
+//! that their request arrived at (SIP.md S1.3). A `Flow`, which describes the path to an endpoint,
+//! stores that number in its `listener` field.
 //!
 //! A number is the listener's index plus a multiple of the listener count, so the index is its
 //! remainder. The multiple is derived from a hash of the address, so an address usually gets the
@@ -71,7 +72,7 @@ impl LocalAddresses {
     }
 
     /// Returns the address for a number. Returns `None` for a plain listener index, and for a
-    /// number that only a previous incarnation assigned.
+    /// number that only an earlier run of this node assigned.
     pub(super) fn address(&self, number: u16) -> Option<IpAddr> {
         let slot = number.checked_div(self.listeners)?.checked_sub(1)?;
         let rows = read_locked(&self.rows);
@@ -139,11 +140,14 @@ mod tests {
     /// identifies its listener.
     #[test]
     fn numbers_are_stable_across_restarts() {
-        let (one, other) = (LocalAddresses::new(2), LocalAddresses::new(2));
-        let before: Vec<u16> = (0..3).map(|n| one.number(1, address(n))).collect();
-        assert_eq!(other.address(before[0]), None);
-        assert_eq!(other.listener(before[0]), 1);
-        let mut after: Vec<u16> = (0..3).rev().map(|n| other.number(1, address(n))).collect();
+        let (first_run, second_run) = (LocalAddresses::new(2), LocalAddresses::new(2));
+        let before: Vec<u16> = (0..3).map(|n| first_run.number(1, address(n))).collect();
+        assert_eq!(second_run.address(before[0]), None);
+        assert_eq!(second_run.listener(before[0]), 1);
+        let mut after: Vec<u16> = (0..3)
+            .rev()
+            .map(|n| second_run.number(1, address(n)))
+            .collect();
         after.reverse();
         assert_eq!(before, after);
     }

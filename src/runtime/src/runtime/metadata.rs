@@ -1,12 +1,13 @@
-//! Gossips each member's metadata as key-value pairs, using chitchat over the fabric.
+//! Gossips each member's metadata as key-value pairs. It uses the chitchat library over the
+//! [`Fabric`], which holds the QUIC links to other nodes.
 //!
 //! chitchat has its own clock and tasks, so it cannot be part of the sans-IO core. Its failure
-//! detector is ignored: all states are read, and matched to membership's members by name and
-//! incarnation.
+//! detector is ignored: every node's *state* (its set of keys) is read, and matched to a member of
+//! the membership protocol by name and incarnation, which identifies one run of a node.
 //!
 //! Any member can write any key in chitchat, so each signs its own keys, and the `verified` module
 //! checks the signatures. chitchat gossips only once a second. After a change, this module starts
-//! extra rounds, so that it spreads sooner.
+//! extra rounds, so that the change spreads sooner.
 
 #[cfg(all(test, feature = "server"))]
 mod golden_tests;
@@ -35,12 +36,12 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
 
 use self::transport::FabricTransport;
-use self::verified::{Keys, PROOF, VerifiedMetadata, proof};
+use self::verified::{Keys, SIGNATURE_KEY, VerifiedMetadata, proof};
 use super::peer_gossip;
 use super::quic::{Fabric, RemoteMember};
 use crate::log;
 use crate::pki::{Revocations, Signer};
-use crate::util::ceiling;
+use crate::util::max_plausible_number;
 
 /// The gossip interval while nothing changes. This is most of an idle node's work.
 const GOSSIP_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,10 +56,10 @@ const DELETED_GRACE: Duration = Duration::from_mins(15);
 /// The minimum time between chitchat restarts. Each one leaves a stale state behind for a while.
 const RESTART_INTERVAL: Duration = Duration::from_secs(5);
 /// This key is written last, so its presence means that all other keys have arrived.
-const COMPLETE: &str = "complete";
-/// The key prefix for reports on named peers.
+const COMPLETE_KEY: &str = "complete";
+/// The key prefix for reports on SIP peers, such as trunks. The name of the peer follows it.
 const PEER: &str = "peer.";
-/// The key of the nonce epoch.
+/// The key of the nonce epoch, the cluster-wide counter by which digest nonces age.
 const NONCE_EPOCH_KEY: &str = "era";
 /// The maximum number of SIP listeners, and of labels, read from a member's metadata.
 const LISTED_MAX: usize = 16;
@@ -164,20 +165,20 @@ impl MetadataGossip {
             return;
         }
 
-        // `COMPLETE` goes after the other keys, and the signature after all of them.
-        let other_keys = self.own.iter().filter(|(key, _)| *key != COMPLETE);
-        for (key, value) in other_keys.chain(self.own.get_key_value(COMPLETE)) {
+        // `COMPLETE_KEY` goes after the other keys, and the signature after all of them.
+        let other_keys = self.own.iter().filter(|(key, _)| *key != COMPLETE_KEY);
+        for (key, value) in other_keys.chain(self.own.get_key_value(COMPLETE_KEY)) {
             state.set(key, value);
         }
-        state.set(PROOF, proof);
+        state.set(SIGNATURE_KEY, proof);
         self.versions = state.monotonic_property();
     }
 
     /// Verifies the states received from the members of `view`, and restarts chitchat if necessary.
     ///
-    /// A forged state is ignored, but it blocks genuine updates. Gossip also delivers it to its
-    /// victim, which then restarts under a fresh chitchat ID. All members do the same after a
-    /// revocation.
+    /// A forged state is ignored, but it blocks genuine updates. Gossip also delivers it to the
+    /// node whose state was forged, which then restarts chitchat under a new ID. All members
+    /// restart chitchat after a certificate has been revoked.
     pub(crate) async fn refresh(&mut self, view: &View, now: Instant) {
         let is_forged = self
             .handle
@@ -270,7 +271,7 @@ impl MetadataGossip {
             keys.iter()
                 .filter_map(|(key, value)| {
                     let name = key.strip_prefix(PEER)?;
-                    if value == peer_gossip::IDLE && peer_gossip::is_of_peer(name) {
+                    if value == peer_gossip::IDLE && peer_gossip::is_peer_name(name) {
                         return None;
                     }
                     Some((name.to_owned(), peer_gossip::read(value)))
@@ -291,12 +292,12 @@ impl MetadataGossip {
             .await;
     }
 
-    /// Returns the highest nonce epoch in gossip. Values above the ceiling are ignored, so that no
+    /// Returns the highest nonce epoch in gossip. Implausibly high values are ignored, so that no
     /// member can exhaust the counter.
     pub(crate) async fn read_nonce_epoch(&self) -> u32 {
         self.handle
             .with_chitchat(|chitchat| {
-                let max = ceiling();
+                let max = max_plausible_number();
                 chitchat
                     .node_states()
                     .values()
@@ -369,8 +370,8 @@ fn member(id: &ChitchatId) -> MemberId {
 }
 
 /// Encodes metadata as keys and values. The key names are shared with earlier releases: `intake` is
-/// the admission weight, `telling` is whether target refreshes are being sent, and `night` is the
-/// state of recovery from the store.
+/// the percentage of its normal share of new calls that the member accepts, `telling` is whether it
+/// is sending target refreshes, and `night` is the state of recovery from the store.
 fn write(meta: &Metadata) -> Vec<(String, String)> {
     let role = match meta.role {
         Role::Member => "member",
@@ -379,7 +380,9 @@ fn write(meta: &Metadata) -> Vec<(String, String)> {
 
     let cold_start = &meta.night;
     let is_unread = cold_start.is_store_unread();
-    // Release 3bb3eee would take the in-memory marker for a list of members.
+    // In memory, an unread store is `Woke` with a placeholder member in its list. Release 3bb3eee
+    // would mistake the placeholder for a real member, so the list is sent empty, and the key
+    // `store_unread` carries the flag.
     let published_cold_start = if is_unread {
         ColdStartState::Woke([].into())
     } else {
@@ -403,7 +406,7 @@ fn write(meta: &Metadata) -> Vec<(String, String)> {
         ("telling", meta.telling.to_string()),
         ("night", serde_json::json!(published_cold_start).to_string()),
         ("store_unread", is_unread.to_string()),
-        (COMPLETE, "1".to_owned()),
+        (COMPLETE_KEY, "1".to_owned()),
     ]
     .map(|(key, value)| (key.to_owned(), value))
     .into()
@@ -412,7 +415,7 @@ fn write(meta: &Metadata) -> Vec<(String, String)> {
 /// Parses metadata, using the default for any value that this build cannot read. Returns `None` if
 /// the keys are incomplete.
 fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
-    get(COMPLETE)?;
+    get(COMPLETE_KEY)?;
     let default = Metadata::default();
     let number = |key: &str| get(key).and_then(|value| value.parse::<u64>().ok());
     let number_u16 = |key: &str| number(key).and_then(|value| u16::try_from(value).ok());
@@ -497,7 +500,7 @@ mod tests {
         assert_eq!(strange.weight, Metadata::default().weight);
         assert_eq!((strange.role, strange.load), (Role::Member, 0));
         let half = round_trip(&meta, |keys| {
-            keys.remove(COMPLETE);
+            keys.remove(COMPLETE_KEY);
         });
         assert_eq!(half, None);
     }

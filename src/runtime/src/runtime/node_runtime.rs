@@ -1,9 +1,10 @@
 //! Starts a node's components in order, and owns them while the node runs.
 //!
 //! The listeners are bound first, so that a port conflict fails the start at once. The store and
-//! the seeds then give the incarnation number, which the shards need. The control task starts after
-//! the shards, because it sends them its views. SIP connections are accepted last, once stored
-//! calls have been restored.
+//! the seeds (the configured addresses of other nodes) then give the incarnation number, which
+//! identifies this run of the node. The shards, its worker threads, need that number. The control
+//! task runs the membership protocol, and starts after the shards because it sends them its views
+//! of the members. SIP connections are accepted last, once stored calls have been restored.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -22,13 +23,13 @@ use tokio::time::timeout;
 
 use super::admission_weight::AdmissionWeight;
 use super::assemble::{
-    Joined, join_cluster, link_runtime, own_metadata, preset, sealer, seed, system_error, threads,
-    wire_max,
+    Joined, join_cluster, link_runtime, membership_timing, own_metadata, sealer, seed,
+    system_error, threads, wire_max,
 };
 use super::config::{NodeConfig, SipLimits, StartError};
 use super::connections::{
-    ConnectionContext, ConnectionCounters, Dialer, ListenerTasks, PendingListeners,
-    SipCertificates, StreamParts,
+    ConnectionContext, ConnectionContextParts, ConnectionCounters, Dialer, ListenerTasks,
+    PendingListeners, SipCertificates,
 };
 use super::control::{Command, ControlParts, ControlTask};
 use super::dns_runner::DnsRunner;
@@ -38,9 +39,9 @@ use super::local_addresses::LocalAddresses;
 use super::peer_gossip::PeerReports;
 use super::quic::Fabric;
 use super::recorder::CaptureSink;
-use super::shard_loop::{LocalInput, ShardMachine, ShardParts, ShardPort, ShardQueues, port};
+use super::shard_loop::{LocalInput, ShardInbox, ShardMachine, ShardParts, ShardQueues, new_inbox};
 use super::stats::NodeCounters;
-use super::store_host::StorePorts;
+use super::store_host::NodeStoreHost;
 use super::task_runner::TaskRunner;
 use super::thread::ShardThread;
 use crate::log;
@@ -63,7 +64,7 @@ pub struct NodeRuntime {
     pub(crate) urls: Vec<String>,
     pub(crate) views: watch::Receiver<Arc<View>>,
     /// The input queues of the shards, by index.
-    pub(super) ports: Arc<[ShardPort]>,
+    pub(super) inboxes: Arc<[ShardInbox]>,
     pub(crate) counters: Arc<NodeCounters>,
     /// The task functions, which hold the node's service errors and HTTP settings.
     pub(crate) tasks: Tasks,
@@ -81,9 +82,9 @@ pub struct NodeRuntime {
     pub(crate) clock: Clock,
     /// `None` if the node has no store.
     pub(crate) store: Option<Arc<Health>>,
-    /// Calls that no member takes over are hung up at a stop, although there is a store.
-    pub(crate) hangs_up: AtomicBool,
-    /// The links to other nodes. `None` on a standalone node.
+    /// If true, a stop hangs up the calls that no member takes over, even if the node has a store.
+    pub(crate) is_hang_up_requested: AtomicBool,
+    /// The QUIC endpoint and the links to other nodes. `None` on a standalone node.
     pub(crate) fabric: Option<Arc<Fabric>>,
     /// The control task's queue.
     pub(super) commands: mpsc::Sender<Command>,
@@ -118,8 +119,8 @@ impl NodeRuntime {
 
         let listeners = &listening.descriptors;
         let threads = threads(config.shards)?;
-        let (ports, queues): (Vec<_>, Vec<_>) = (0..config.shards).map(|_| port()).unzip();
-        let ports: Arc<[ShardPort]> = ports.into();
+        let (inboxes, queues): (Vec<_>, Vec<_>) = (0..config.shards).map(|_| new_inbox()).unzip();
+        let inboxes: Arc<[ShardInbox]> = inboxes.into();
 
         let counters = Arc::<NodeCounters>::default();
         let first_keys = keys.borrow().clone();
@@ -129,7 +130,7 @@ impl NodeRuntime {
             identity,
             has_members,
             cluster,
-        } = join_cluster(&config, recovery.as_ref(), &ports, clock, links).await?;
+        } = join_cluster(&config, recovery.as_ref(), &inboxes, clock, links).await?;
 
         let me = identity.member();
         let (failed, failed_receiver) = watch::channel(None);
@@ -140,11 +141,11 @@ impl NodeRuntime {
             sip: listening.addresses,
             urls: listening.urls,
             views: view_receiver,
-            ports: ports.clone(),
+            inboxes: inboxes.clone(),
             counters,
             tasks: config.tasks.clone(),
             store: recovery.as_ref().map(Recovery::health),
-            hangs_up: AtomicBool::new(false),
+            is_hang_up_requested: AtomicBool::new(false),
             connection_counters: Arc::default(),
             certificates: listening.streams.certificates(),
             connection_context: OnceLock::new(),
@@ -184,11 +185,11 @@ impl NodeRuntime {
 
         let parts = ControlParts {
             identity,
-            config: preset(config.cluster.as_ref()),
+            config: membership_timing(config.cluster.as_ref()),
             seed: seed()?,
             meta: own_metadata(&config, version, listeners, recovery.as_ref()),
             clock,
-            ports,
+            inboxes,
             views,
             commands: command_receiver,
             counters: node.counters.clone(),
@@ -212,8 +213,8 @@ impl NodeRuntime {
         context: &Arc<ConnectionContext>,
     ) -> Result<(), StartError> {
         if let Some(recovery) = recovery {
-            let host = Arc::new(StorePorts {
-                ports: self.ports.clone(),
+            let host = Arc::new(NodeStoreHost {
+                inboxes: self.inboxes.clone(),
                 counters: self.counters.clone(),
                 fabric: self.fabric.as_ref().map(Arc::downgrade).unwrap_or_default(),
                 commands: self.commands.downgrade(),
@@ -255,10 +256,10 @@ impl NodeRuntime {
     /// Creates the state shared by all SIP connections.
     fn init_connection_context(&self, me: MemberId, limits: SipLimits) -> Arc<ConnectionContext> {
         let new = || {
-            Arc::new(ConnectionContext::new(StreamParts {
+            Arc::new(ConnectionContext::new(ConnectionContextParts {
                 me,
                 clock: self.clock,
-                ports: self.ports.clone(),
+                inboxes: self.inboxes.clone(),
                 limits,
                 counters: self.connection_counters.clone(),
             }))
@@ -286,7 +287,7 @@ impl NodeRuntime {
         if has_members {
             self.wait_for_members().await;
         }
-        let shards = self.ports.len();
+        let shards = self.inboxes.len();
         log::info!(name = self.name, ?me, shards, "node started");
         Ok(())
     }
@@ -297,7 +298,8 @@ impl NodeRuntime {
         fabric.map_or_else(Vec::new, |fabric| fabric.recently_active(span))
     }
 
-    /// Waits briefly for another member. Calls served before then would have no replica.
+    /// Waits briefly for another member. A member is `known` once its metadata has arrived. Calls
+    /// served before then would have no replica.
     async fn wait_for_members(&self) {
         let mut views = self.views.clone();
         let has_members = |view: &Arc<View>| {
@@ -361,18 +363,19 @@ impl NodeRuntime {
 
 impl Drop for NodeRuntime {
     fn drop(&mut self) {
-        // The control task ends when its command queue closes, and announces the leave if the
-        // fabric is still open.
-        for port in self.ports.iter() {
-            let _ = port.local.try_send(LocalInput::Stop);
+        // The control task ends when its command queue closes, and announces that this node leaves
+        // if the links are still open.
+        for inbox in self.inboxes.iter() {
+            let _ = inbox.local.try_send(LocalInput::Stop);
         }
         if let Some(fabric) = &self.fabric {
-            fabric.abandon();
+            fabric.close_without_waiting();
         }
     }
 }
 
-/// Reads the store, if the node has one and holds records.
+/// Reads the store, if one is configured. Only a cluster member with the role `Member` uses a
+/// store.
 async fn read_store(
     config: &NodeConfig,
     sealer: &Sealer,
@@ -469,7 +472,7 @@ impl ShardLauncher<'_> {
             clock: self.runtime.clock,
             sockets,
             queues,
-            ports: self.runtime.ports.clone(),
+            inboxes: self.runtime.inboxes.clone(),
             counters: self.runtime.counters.clone(),
             local_addresses: self.local_addresses.clone(),
             tasks: self.tasks.clone(),

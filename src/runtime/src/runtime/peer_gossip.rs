@@ -1,10 +1,11 @@
-//! Exchanges reports on SIP peers (call counts, rates and reachability) among shards and members.
-//! This module only aggregates and encodes them; the shards act on them.
+//! Exchanges reports on SIP peers (call counts, rates and reachability) among shards and members. A
+//! *peer* is a configured trunk or other SIP endpoint, and never another node. A *shard* is one of
+//! a node's worker threads. This module only aggregates and encodes them; the shards act on them.
 //!
 //! Each shard stores its latest reports in [`PeerReports`]. The control task uses [`ReportTracker`]
 //! to publish the sum of this node's shards, and to send each shard the sum of all the other shards
-//! and members. The same maps also carry the servers' drain settings and overload state, under
-//! names that no peer can have.
+//! and members. The same maps also carry the drain settings and the overload state of the peers'
+//! servers, under names that no peer can have.
 
 #[cfg(feature = "server")]
 use std::net::SocketAddr;
@@ -28,7 +29,7 @@ const ITEMS_MAX: usize = 256;
 pub(super) const IDLE: &str = "0 - -";
 
 /// Returns whether this is the name of a peer. The names of other reports begin with a tab.
-pub(super) fn is_of_peer(name: &str) -> bool {
+pub(super) fn is_peer_name(name: &str) -> bool {
     !name.starts_with('\t')
 }
 
@@ -39,7 +40,8 @@ pub struct PeerReports {
     reports: Mutex<Vec<PeerReportMap>>,
     /// The aggregate of the other live members.
     members: Mutex<PeerReportMap>,
-    /// The latest known drain settings. Every member publishes them, so they outlive their source.
+    /// The latest known drain settings. Every member publishes them, so they outlive the member at
+    /// which they were set.
     drains: Mutex<PeerReportMap>,
     /// Notified when the overloaded servers change, which must not wait for the next tick.
     pub(crate) urgent: Notify,
@@ -47,14 +49,14 @@ pub struct PeerReports {
 
 impl PeerReports {
     /// Returns the aggregate of this node's shards, with the drain settings.
-    fn of_node(&self) -> PeerReportMap {
+    fn node_aggregate(&self) -> PeerReportMap {
         merge_reports(locked(&self.reports).iter().chain([&*locked(&self.drains)]))
     }
 
     /// Returns the aggregate of all live members.
     #[cfg(feature = "server")]
     pub fn of_cluster(&self) -> PeerReportMap {
-        merge_reports([&self.of_node(), &*locked(&self.members)])
+        merge_reports([&self.node_aggregate(), &*locked(&self.members)])
     }
 
     /// Changes a server's drain mode on all members.
@@ -81,8 +83,8 @@ impl PeerReports {
     }
 
     /// Replaces a shard's report. Idle peers are left out, so that they cost nothing at each tick.
-    pub(crate) fn put(&self, shard: u16, mut report: PeerReportMap) {
-        report.retain(|name, peer| !is_of_peer(name) || *peer != PeerReport::default());
+    pub(crate) fn set_shard_reports(&self, shard: u16, mut report: PeerReportMap) {
+        report.retain(|name, peer| !is_peer_name(name) || *peer != PeerReport::default());
         let shard = usize::from(shard);
 
         let mut reports = locked(&self.reports);
@@ -109,13 +111,13 @@ impl ReportTracker {
     /// Returns this node's aggregate if it has changed, and records it as published.
     /// A peer that has become idle has an empty report, which replaces the published one.
     pub(crate) fn take_own_change(&mut self, peer_reports: &PeerReports) -> Option<PeerReportMap> {
-        let mut own = peer_reports.of_node();
+        let mut own = peer_reports.node_aggregate();
         if own == self.published {
             return None;
         }
 
         let before = std::mem::replace(&mut self.published, own.clone());
-        for name in before.into_keys().filter(|name| is_of_peer(name)) {
+        for name in before.into_keys().filter(|name| is_peer_name(name)) {
             own.entry(name).or_default();
         }
         Some(own)
@@ -219,16 +221,16 @@ mod tests {
 
     #[test]
     fn idle_peer_is_published_only_to_replace_its_report() {
-        let (board, mut tracker) = (PeerReports::default(), ReportTracker::default());
+        let (peer_reports, mut tracker) = (PeerReports::default(), ReportTracker::default());
         let mut publish = |calls| {
             let reports = [("a", calls), ("b", 0)];
-            board.put(
+            peer_reports.set_shard_reports(
                 0,
                 reports
                     .map(|(name, calls)| (name.into(), PeerReport::counter(calls)))
                     .into(),
             );
-            let own = tracker.take_own_change(&board).unwrap_or_default();
+            let own = tracker.take_own_change(&peer_reports).unwrap_or_default();
             Vec::from_iter(
                 own.iter()
                     .map(|(name, report)| format!("{name} {}", write(report))),
@@ -275,11 +277,11 @@ mod tests {
 
     #[test]
     fn only_an_overload_report_is_urgent() {
-        let board = PeerReports::default();
-        let is_urgent = || std::pin::pin!(board.urgent.notified()).enable();
-        board.put(0, calls(2));
+        let peer_reports = PeerReports::default();
+        let is_urgent = || std::pin::pin!(peer_reports.urgent.notified()).enable();
+        peer_reports.set_shard_reports(0, calls(2));
         assert!(!is_urgent());
-        board.put(
+        peer_reports.set_shard_reports(
             0,
             [(OVERLOAD_REPORT.to_owned(), PeerReport::default())].into(),
         );
@@ -293,16 +295,16 @@ mod tests {
             node: NodeId::of(name),
             incarnation: Incarnation { number: 1, boot: 1 },
         };
-        let (board, mut tracker) = (PeerReports::default(), ReportTracker::default());
-        assert!(tracker.take_own_change(&board).is_none());
-        board.put(1, calls(2));
-        board.put(0, calls(1));
-        assert_eq!(tracker.take_own_change(&board), Some(calls(3)));
-        assert_eq!(tracker.take_own_change(&board), None);
+        let (peer_reports, mut tracker) = (PeerReports::default(), ReportTracker::default());
+        assert!(tracker.take_own_change(&peer_reports).is_none());
+        peer_reports.set_shard_reports(1, calls(2));
+        peer_reports.set_shard_reports(0, calls(1));
+        assert_eq!(tracker.take_own_change(&peer_reports), Some(calls(3)));
+        assert_eq!(tracker.take_own_change(&peer_reports), None);
         let members = [(member("b"), calls(10)), (member("c"), calls(100))];
         let mut received = |dead: Option<MemberId>| {
-            let new =
-                tracker.take_shard_changes(2, &board, &members, |member| Some(member) != dead);
+            let new = tracker
+                .take_shard_changes(2, &peer_reports, &members, |member| Some(member) != dead);
             let counts = new
                 .iter()
                 .map(|(shard, report)| (*shard, report["trunk"].calls));
@@ -311,7 +313,7 @@ mod tests {
         assert_eq!(received(None), [(0, 112), (1, 111)]);
         assert_eq!(received(None), []);
         assert_eq!(received(Some(member("c"))), [(0, 12), (1, 11)]);
-        board.put(0, calls(0));
+        peer_reports.set_shard_reports(0, calls(0));
         assert_eq!(received(Some(member("c"))), [(1, 10)]);
     }
 }

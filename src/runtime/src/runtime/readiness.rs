@@ -1,8 +1,9 @@
-//! Combines the shards' findings that this node is cut off from most members (PROTOCOL.md rule 39).
+//! Tracks whether this node is *cut off*, meaning that most members do not respond to it.
 //!
-//! Each shard decides that for itself, and the node is cut off while any shard is. It then *steps
-//! aside*: it reports that it is not ready, and serves no SIP. This module also counts how long
-//! that has lasted, so that the listeners and connections are closed only after a delay.
+//! Each shard (worker thread) decides that for itself, and the node is cut off while any shard is.
+//! It then reports that it is not ready and serves no SIP, so that endpoints move to the other
+//! members (PROTOCOL.md rule 39). This module also counts how long that has lasted, so that the
+//! listeners and connections are closed only after a delay.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -10,17 +11,19 @@ use tokio::sync::watch;
 
 use crate::log;
 
-/// A node that is cut off closes its connections after this many seconds. Endpoints that
-/// reconnected before a load balancer had noticed would return here.
+/// A node that is cut off closes its connections after this many seconds. The delay lets a load
+/// balancer notice that the node is not ready. Otherwise it would send the reconnecting endpoints
+/// here again.
 pub(super) const DISCONNECT_AFTER_S: u32 = 4;
-/// The same for a shared IP address, whose endpoints have no other to try until it moves. By
-/// default, the node is ready again earlier.
+/// The longer delay for a listener that is bound to a virtual IP and advertises it. Its endpoints
+/// have no other address to try until that IP moves. With the default settings, the node is ready
+/// again before this delay has passed.
 pub(super) const DISCONNECT_SHARED_AFTER_S: u32 = 12;
 
 /// Whether this node serves SIP.
 #[derive(Debug, Default)]
 pub(crate) struct Readiness {
-    /// The number of shards that have stepped aside.
+    /// The number of shards that are cut off.
     cut_off_shards: AtomicUsize,
     /// For how many seconds the node has been cut off. The periodic check of the connections
     /// advances it with [`Self::count_second`].
@@ -32,7 +35,8 @@ impl Readiness {
         self.cut_off_shards.load(Ordering::Relaxed) > 0
     }
 
-    /// Counts a second, and returns for how many this node has been cut off.
+    /// Adds a second if the node is cut off, and returns the seconds for which it has been. It must
+    /// be called once per second.
     pub(super) fn count_second(&self) -> u32 {
         self.cut_off_s.send_if_modified(|seconds| {
             let is_cut_off = self.is_cut_off();
@@ -42,8 +46,8 @@ impl Readiness {
         *self.cut_off_s.borrow()
     }
 
-    /// Notes that one shard has stepped aside, or serves again.
-    pub(super) fn report(&self, is_cut_off: bool) {
+    /// Notes that one shard has become cut off, or serves again. A shard must report only changes.
+    pub(super) fn on_shard_cut_off_change(&self, is_cut_off: bool) {
         if is_cut_off {
             if self.cut_off_shards.fetch_add(1, Ordering::Relaxed) == 0 {
                 log::warn!(

@@ -76,7 +76,7 @@ impl Recording {
         self.queue.close();
     }
 
-    /// The sealer that maps a message's locator to its call.
+    /// The cluster's keys, which decrypt the call key in a message's tags and URIs.
     #[must_use]
     pub fn sealer(&self) -> Arc<Sealer> {
         self.sealer.borrow().clone()
@@ -99,8 +99,8 @@ pub(super) struct ShardRecorder {
     sink: Option<CaptureSink>,
     /// The latest DNS results, newest first. They are kept even while there is no capture.
     dns_results: VecDeque<(Question, Reply)>,
-    /// The function names of running tasks, by call, number and epoch. Every run completes, which
-    /// removes its entry.
+    /// The function names of running tasks, by call key, task number and the epoch of the call's
+    /// owner. Every run completes, which removes its entry.
     runs: BTreeMap<(CallId, u32, u32), String>,
 }
 
@@ -164,8 +164,9 @@ impl ShardRecorder {
         self.record(bytes, || RecordedEvent::Taken(input.clone()));
     }
 
-    /// Notes the function of a task, for the event of its completion. The tasks of named records
-    /// and those that deliver CDRs are not captured.
+    /// Notes the function of a task, for the event of its completion. Two kinds of task are not
+    /// captured: those that deliver CDRs, and those whose key belongs to a record other than a call
+    /// (`is_name`), such as a periodic task.
     pub(super) fn task_started(&mut self, run: &TaskRun) {
         let is_cdr = |sink: &CdrSink| sink.function() == run.task.name;
         if self.sink.is_some() && !run.key.is_name() && !CdrSink::ALL.iter().any(is_cdr) {
@@ -202,7 +203,7 @@ impl ShardRecorder {
 
 impl NodeRuntime {
     pub(crate) async fn record(&self) -> Recording {
-        let (sink, recording) = pair(self.sealer.subscribe());
+        let (sink, recording) = capture_channel(self.sealer.subscribe());
         *locked(&self.capture) = Some(sink.clone());
         self.broadcast(|| LocalInput::Record(sink.clone())).await;
         recording
@@ -221,7 +222,7 @@ impl NodeRuntime {
     }
 }
 
-fn pair(sealer: watch::Receiver<Arc<Sealer>>) -> (CaptureSink, Recording) {
+fn capture_channel(sealer: watch::Receiver<Arc<Sealer>>) -> (CaptureSink, Recording) {
     let (to, queue) = mpsc::unbounded_channel();
     let sink = CaptureSink {
         to,
@@ -247,7 +248,7 @@ mod tests {
     #[test]
     fn capture_queue_is_bounded() {
         let sealer = Arc::new(Sealer::new(random_keys().unwrap()).unwrap());
-        let (sink, mut recording) = pair(watch::channel(sealer).1);
+        let (sink, mut recording) = capture_channel(watch::channel(sealer).1);
         let flow = Flow {
             connection: None,
             ingress: NodeId::of("n1"),

@@ -1,14 +1,16 @@
-//! A shard's event loop: collects inputs, passes them to the sans-IO shard, executes its outputs,
-//! and sleeps until the next input or deadline.
+//! The event loop of a *shard*, one of the node's worker threads with calls of its own. It collects
+//! inputs, passes them to the sans-IO shard, executes its outputs, and sleeps until the next input
+//! or deadline.
 //!
 //! Every queue is bounded, and every output path has a policy for a full queue, so the loop does
-//! not block on sending. It parses neither SIP messages nor frame bodies.
+//! not block on sending. It parses neither SIP messages nor the bodies of *frames*, the messages
+//! between nodes.
 //!
 //! One pass of the loop is a *turn*. It takes a limited batch from each source: the node's other
 //! tasks, the links to other members, SIP connections and UDP sockets. The `inputs` and `outputs`
 //! modules have the two halves of a turn.
 //!
-//! Other tasks reach a shard through its [`ShardPort`], which has three queues: `fabric` for the
+//! Other tasks reach a shard through its [`ShardInbox`], which has three queues: `fabric` for the
 //! links to other members, `streams` for SIP connections, and `local` for the rest of the node.
 
 use std::collections::{BTreeSet, HashMap};
@@ -64,8 +66,8 @@ const FRAMES_PER_TURN: usize = 512;
 const LOCALS_PER_TURN: usize = 256;
 const DATAGRAMS_PER_TURN: usize = 64;
 const STREAMS_PER_TURN: usize = 64;
-/// The datagram limit while the shard has a backlog. The shard can prioritise among them, and a
-/// socket buffer cannot.
+/// The datagram limit while the shard has a backlog of queued REGISTERs. It is higher, because the
+/// shard can prioritise the messages that it has read, whereas a socket buffer cannot.
 const DATAGRAMS_PER_BACKLOG_TURN: usize = 1_024;
 /// The limit per turn on datagrams that admission control drops unparsed.
 const DROPPED_PER_TURN: usize = 1_024;
@@ -92,7 +94,8 @@ pub(crate) trait ShardMachine: Send {
     fn is_refreshing_targets(&self) -> bool {
         false
     }
-    /// Whether most incoming messages are only being queued.
+    /// Whether the shard has queued REGISTERs. Further ones are then only queued too, which is
+    /// cheap.
     fn has_backlog(&self) -> bool {
         false
     }
@@ -148,8 +151,9 @@ impl ShardMachine for Shard {
     }
 }
 
-/// Input from the fabric to a shard. A single queue keeps a link's frames between its `Up` and
-/// `Down`.
+/// Input to a shard from the *fabric*, the QUIC links to other nodes. A single queue keeps a link's
+/// frames between its `Up` and `Down`. `session` is the number of the link, which rises with each
+/// new link to the same node.
 #[derive(Debug)]
 pub(crate) enum FabricInput {
     /// A link was established, and `sender` sends on it.
@@ -182,7 +186,7 @@ pub(crate) enum LocalInput {
     Control(ControlRequest, oneshot::Sender<ControlResponse>),
     /// Replaces the applications, then replies.
     ReloadApps(Box<Apps>, oneshot::Sender<()>),
-    /// Replaces the seal keys, then replies.
+    /// Replaces the keys that encrypt a call's key into tags and URIs, then replies.
     Rekey(Arc<Sealer>, oneshot::Sender<()>),
     /// Replaces the trace rules and the sink for trace events.
     Trace(Arc<TraceRules>, TraceTap),
@@ -196,7 +200,7 @@ pub(crate) enum LocalInput {
 
 /// The sending ends of one shard's input queues.
 #[derive(Clone, Debug)]
-pub(crate) struct ShardPort {
+pub(crate) struct ShardInbox {
     pub(crate) fabric: mpsc::Sender<FabricInput>,
     /// For SIP connections.
     pub(crate) streams: mpsc::Sender<StreamInput>,
@@ -236,12 +240,12 @@ impl ShardQueues {
 }
 
 /// Creates a shard's input queues.
-pub(crate) fn port() -> (ShardPort, ShardQueues) {
+pub(crate) fn new_inbox() -> (ShardInbox, ShardQueues) {
     let (fabric, fabric_receiver) = mpsc::channel(FABRIC_QUEUE);
     let (streams, stream_receiver) = mpsc::channel(STREAM_QUEUE);
     let (local, local_receiver) = mpsc::channel(LOCAL_QUEUE);
 
-    let port = ShardPort {
+    let inbox = ShardInbox {
         fabric,
         streams,
         local,
@@ -251,7 +255,7 @@ pub(crate) fn port() -> (ShardPort, ShardQueues) {
         streams: stream_receiver,
         local: local_receiver,
     };
-    (port, queues)
+    (inbox, queues)
 }
 
 /// The resources that a shard's loop needs.
@@ -264,8 +268,8 @@ pub(crate) struct ShardParts {
     pub(super) sockets: Sockets,
     pub(super) local_addresses: Arc<LocalAddresses>,
     pub(crate) queues: ShardQueues,
-    /// The ports of all shards, by index.
-    pub(crate) ports: Arc<[ShardPort]>,
+    /// The input queues of all shards, by index.
+    pub(crate) inboxes: Arc<[ShardInbox]>,
     pub(crate) counters: Arc<NodeCounters>,
     pub(crate) tasks: TaskRunner,
     pub(crate) dns: DnsRunner,
@@ -294,10 +298,10 @@ pub(super) struct ShardLoop<M> {
     local_addresses: Arc<LocalAddresses>,
     queues: ShardQueues,
     /// The input queues of all shards of the node, by index.
-    ports: Arc<[ShardPort]>,
+    inboxes: Arc<[ShardInbox]>,
     counters: Arc<NodeCounters>,
     tasks: TaskRunner,
-    /// The right of each running task to continue.
+    /// The leases that let running tasks continue only while this shard may act for their calls.
     leases: TaskLeases,
     dns: DnsRunner,
     dialer: Dialer,
@@ -371,7 +375,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             sockets,
             local_addresses: parts.local_addresses,
             queues: parts.queues,
-            ports: parts.ports,
+            inboxes: parts.inboxes,
             counters: parts.counters,
             tasks: parts.tasks,
             leases: TaskLeases::default(),
@@ -499,25 +503,26 @@ impl<M: ShardMachine> ShardLoop<M> {
             self.machine.handle(now, Input::Room(headroom));
         }
 
-        self.take_locals(now);
+        self.process_local_inputs(now);
         if let Some((link, shard)) = self.store() {
             link.update(shard, now);
         }
-        let has_more_frames = self.take_fabric(now);
-        let has_more_messages = self.take_streams(now);
-        self.take_datagrams(has_more_frames || has_more_messages, now);
+        let has_more_frames = self.process_fabric_inputs(now);
+        let has_more_messages = self.process_connection_inputs(now);
+        self.process_datagrams(has_more_frames || has_more_messages, now);
 
         self.execute_outputs(self.clock.now());
         self.update_counters();
         self.update_readiness();
     }
 
-    /// Publishes whether the shard is cut off from most members (PROTOCOL.md rule 39).
+    /// Publishes whether the shard is cut off from most members. The node is then not ready, so
+    /// that endpoints move to other nodes (PROTOCOL.md rule 39).
     fn update_readiness(&mut self) {
         let is_cut_off = self.machine.shard().is_some_and(|shard| shard.is_cut_off());
         if is_cut_off != self.is_cut_off {
             self.is_cut_off = is_cut_off;
-            self.dialer.readiness().report(is_cut_off);
+            self.dialer.readiness().on_shard_cut_off_change(is_cut_off);
         }
     }
 
@@ -543,7 +548,8 @@ impl<M: ShardMachine> ShardLoop<M> {
         let refreshing = self.machine.is_refreshing_targets();
         if refreshing != self.refreshing_targets {
             self.refreshing_targets = refreshing;
-            // The node is sending target refreshes while the first counter is ahead of the second.
+            // The node is sending target refreshes while `tellings_begun` is ahead of
+            // `tellings_done`.
             let counter = if refreshing {
                 &self.counters.tellings_begun
             } else {

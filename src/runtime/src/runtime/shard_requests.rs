@@ -1,5 +1,5 @@
-//! Sends control requests to this node's shards and collects their responses, and applies
-//! new keys, users, applications and trace rules to them.
+//! Sends control requests to this node's shards (its worker threads) and collects their responses,
+//! and applies new keys, users, applications and trace rules to them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,7 +26,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(6);
 impl NodeRuntime {
     /// See [`crate::node::Node::query_shards`].
     pub(crate) async fn query_shards(&self, request: ControlRequest) -> Vec<ControlResponse> {
-        let shards = u16::try_from(self.ports.len()).unwrap_or(u16::MAX);
+        let shards = u16::try_from(self.inboxes.len()).unwrap_or(u16::MAX);
         // The one shard that handles the request, or `None` for all of them.
         let shard = match &request {
             ControlRequest::Call(key)
@@ -34,7 +34,7 @@ impl NodeRuntime {
             | ControlRequest::BeginOnce { key, .. } => Some(usize::from(key.shard(shards))),
             ControlRequest::Begin { .. } => {
                 let counter = self.next_shard.fetch_add(1, Ordering::Relaxed);
-                counter.checked_rem(self.ports.len())
+                counter.checked_rem(self.inboxes.len())
             }
             ControlRequest::Ban { .. } => Some(0),
             ControlRequest::Summary
@@ -56,16 +56,16 @@ impl NodeRuntime {
             ControlRequest::Calls(_) | ControlRequest::Users(_) => SEARCH_TIMEOUT,
         };
 
-        let ports = match shard {
-            Some(shard) => self.ports.get(shard..=shard).unwrap_or_default(),
-            None => &self.ports,
+        let inboxes = match shard {
+            Some(shard) => self.inboxes.get(shard..=shard).unwrap_or_default(),
+            None => &self.inboxes,
         };
 
-        let mut responses = Vec::with_capacity(ports.len());
-        let mut waiting = Vec::with_capacity(ports.len());
-        for port in ports {
+        let mut responses = Vec::with_capacity(inboxes.len());
+        let mut waiting = Vec::with_capacity(inboxes.len());
+        for inbox in inboxes {
             let (reply, response) = oneshot::channel();
-            if port
+            if inbox
                 .local
                 .try_send(LocalInput::Control(request.clone(), reply))
                 .is_ok()
@@ -87,21 +87,21 @@ impl NodeRuntime {
 
     #[cfg(feature = "server")]
     pub(crate) fn shard_count(&self) -> usize {
-        self.ports.len()
+        self.inboxes.len()
     }
 
-    /// Sends an input to every shard. Skips stopped shards.
+    /// Queues an input for every shard, without waiting for it to be applied. Skips stopped shards.
     pub(super) async fn broadcast(&self, input: impl Fn() -> LocalInput) {
-        for port in self.ports.iter() {
-            let _ = port.local.send(input()).await;
+        for inbox in self.inboxes.iter() {
+            let _ = inbox.local.send(input()).await;
         }
     }
 
     /// Sends an input to one shard after the other, and waits until each has applied it.
-    async fn apply(&self, input: impl Fn(oneshot::Sender<()>) -> LocalInput) {
-        for port in self.ports.iter() {
+    async fn broadcast_and_wait(&self, input: impl Fn(oneshot::Sender<()>) -> LocalInput) {
+        for inbox in self.inboxes.iter() {
             let (done, applied) = oneshot::channel();
-            let _ = port.local.send(input(done)).await;
+            let _ = inbox.local.send(input(done)).await;
             let _ = applied.await;
         }
     }
@@ -119,7 +119,8 @@ impl NodeRuntime {
             .fabric
             .as_ref()
             .ok_or_else(|| pki_error("this node is not in a cluster"))?;
-        // The secret itself is not accessible, so compare a hash that is keyed with it.
+        // `position_secret` keys the hash that assigns calls to members, so it must not change. The
+        // secret itself is not accessible, so compare the hashes of an empty input.
         if sealer.position(b"") != self.sealer.borrow().position(b"") {
             return Err(pki_error(
                 "position_secret has changed, so existing calls could not be located",
@@ -128,7 +129,7 @@ impl NodeRuntime {
 
         fabric.reload(&identity.pki)?;
         self.sealer.send_replace(sealer.clone());
-        self.apply(|done| LocalInput::Rekey(sealer.clone(), done))
+        self.broadcast_and_wait(|done| LocalInput::Rekey(sealer.clone(), done))
             .await;
         Ok(())
     }
@@ -148,7 +149,7 @@ impl NodeRuntime {
     pub(crate) async fn reload_apps(&self, apps: Apps, config_hash: u64) {
         let quotas = apps.granted().cloned().unwrap_or_default();
         let apps = Box::new(apps.shares(quotas));
-        self.apply(|done| LocalInput::ReloadApps(apps.clone(), done))
+        self.broadcast_and_wait(|done| LocalInput::ReloadApps(apps.clone(), done))
             .await;
 
         let update = Command::UpdateMetadata(Box::new(move |meta| meta.config_hash = config_hash));

@@ -1,4 +1,5 @@
-//! Node shutdown: leaves the cluster, then stops the shards, then closes the fabric.
+//! Node shutdown: leaves the cluster, then stops the shards, then closes the links to other nodes
+//! (the *fabric*).
 //!
 //! Each step has a timeout, as does the whole sequence. Anything still running after that is
 //! abandoned.
@@ -20,7 +21,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for QUIC to send the leave announcement.
 pub const LEAVE_FLUSH: Duration = Duration::from_millis(50);
-/// How long a shard may take to finish its turn and its last write.
+/// How long a shard may take to finish the current pass of its loop and its last write to the
+/// store.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Shuts the node down within [`SHUTDOWN_TIMEOUT`], unless an earlier call has.
@@ -30,13 +32,16 @@ pub(crate) async fn shut_down(runtime: &NodeRuntime) {
         return;
     }
 
-    if timeout(SHUTDOWN_TIMEOUT, steps(runtime)).await.is_err() {
+    if timeout(SHUTDOWN_TIMEOUT, stop_components(runtime))
+        .await
+        .is_err()
+    {
         log::warn!("shutdown timed out; aborting the remaining work");
     }
     log::info!(name = runtime.name, "stopped");
 }
 
-async fn steps(runtime: &NodeRuntime) {
+async fn stop_components(runtime: &NodeRuntime) {
     runtime.finish_recording().await;
     if let Some(streams) = runtime.streams.get() {
         streams.close();
@@ -50,13 +55,13 @@ async fn steps(runtime: &NodeRuntime) {
         tokio::time::sleep(LEAVE_FLUSH).await;
     }
 
-    for port in runtime.ports.iter() {
-        let _ = timeout(SHARD_TIMEOUT, port.local.send(LocalInput::Stop)).await;
+    for inbox in runtime.inboxes.iter() {
+        let _ = timeout(SHARD_TIMEOUT, inbox.local.send(LocalInput::Stop)).await;
     }
 
     // Each shard writes its last changes to the store first.
-    for port in runtime.ports.iter() {
-        if timeout(SHARD_TIMEOUT, port.local.closed()).await.is_err() {
+    for inbox in runtime.inboxes.iter() {
+        if timeout(SHARD_TIMEOUT, inbox.local.closed()).await.is_err() {
             log::error!("a shard did not stop in time; shutting down without it");
         }
     }

@@ -1,10 +1,10 @@
 //! Counters of the IO runtime, and their public snapshots.
 //!
-//! They are shared atomics with relaxed ordering. The shards keep the statistics on calls.
+//! They are shared atomics with relaxed ordering. The shards, the node's worker threads, keep
+//! further statistics on calls themselves.
 //!
-//! Some public fields have terms of their own. A *telling* is a period in which a shard sends
-//! target refreshes, the *lane* is a link's replication stream, and *short* frames are those
-//! outside it.
+//! [`NodeStats`] covers the shards' threads. [`FabricTotals`] and [`FabricStats`] cover the
+//! *fabric*, which is the set of QUIC connections (*links*) to other nodes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -42,26 +42,27 @@ impl NodeCounters {
     }
 }
 
+/// Defines a struct of atomic counters, and a public snapshot with the same fields as `u64`.
 macro_rules! counters {
-    ($(#[$of:meta])* $live:ident => $(#[$shown_of:meta])* $shown:ident {
+    ($(#[$live_attribute:meta])* $live:ident => $(#[$snapshot_attribute:meta])* $snapshot:ident {
         $($(#[$doc:meta])* $field:ident),+ $(,)?
     }) => {
-        $(#[$of])*
+        $(#[$live_attribute])*
         #[derive(Debug, Default)]
         pub(crate) struct $live {
             $(pub(crate) $field: Counter,)+
         }
 
         impl $live {
-            pub(crate) fn snapshot(&self) -> $shown {
-                $shown { $($field: self.$field.get(),)+ }
+            pub(crate) fn snapshot(&self) -> $snapshot {
+                $snapshot { $($field: self.$field.get(),)+ }
             }
         }
 
-        $(#[$shown_of])*
+        $(#[$snapshot_attribute])*
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         #[non_exhaustive]
-        pub struct $shown {
+        pub struct $snapshot {
             $($(#[$doc])* pub $field: u64,)+
         }
     };
@@ -72,9 +73,12 @@ counters! {
     NodeCounters =>
     /// Monotonic counters of the shards' threads.
     NodeStats {
-        /// Calls that started running here, less those that left in the same turn.
+        /// The sum of the increases in each shard's number of calls, which is sampled after every
+        /// pass of its event loop. A call that begins in the same pass in which another leaves is
+        /// not counted.
         calls_begun,
-        /// Calls that ended or moved to another member.
+        /// The sum of the decreases in each shard's number of calls, as calls end or move to
+        /// another member.
         calls_left,
         /// New calls offered to this node.
         calls_offered,
@@ -87,7 +91,7 @@ counters! {
         /// Times that a shard started sending target refreshes for calls taken over from a draining
         /// member.
         tellings_begun,
-        /// Times that a shard finished sending them.
+        /// Times that a shard finished sending those target refreshes.
         tellings_done,
         /// SIP datagrams received.
         datagrams_in,
@@ -103,7 +107,7 @@ counters! {
         forwarded,
         /// Inputs dropped because the other shard's queue was full.
         forwards_dropped,
-        /// Frames dropped because there was no link to their member.
+        /// Frames (messages for other members) dropped because there was no link to their member.
         frames_unrouted,
         /// Durable task runs started.
         tasks,
@@ -115,15 +119,16 @@ counters! {
         dns_none,
         /// DNS queries that failed.
         dns_failed,
-        /// Turns of the shards' loops.
+        /// Passes of the shards' event loops.
         turns,
     }
 }
 
 counters! {
-    /// Counters of the fabric.
+    /// Counters of the links to other nodes.
     FabricCounters =>
-    /// Monotonic counters of the fabric.
+    /// Monotonic counters of the links to other nodes. A *frame* is a message between the shards of
+    /// two nodes.
     FabricTotals {
         /// Links that came up.
         links_up,
@@ -134,19 +139,21 @@ counters! {
         /// Handshakes rejected for a missing, untrusted or revoked certificate, or another
         /// cluster's ID.
         handshakes_refused,
-        /// Connections closed because their hello was rejected.
+        /// Connections closed because their hello, the message that requests a link, was rejected.
         hellos_refused,
-        /// Frames sent on replication streams.
+        /// Frames sent on the links' replication streams, which carry the state of calls to their
+        /// replicas.
         lane_frames_out,
         /// Frames received on replication streams.
         lane_frames_in,
-        /// Other frames sent.
+        /// Frames sent outside the replication streams, such as forwarded SIP messages.
         short_frames_out,
-        /// Other frames received.
+        /// Frames received outside the replication streams.
         short_frames_in,
         /// Links closed because their replication queue overflowed.
         lane_overflows,
-        /// Other frames dropped because their queue was full.
+        /// Frames outside the replication streams that were dropped because their send queue was
+        /// full.
         short_frames_dropped,
         /// Links closed because of malformed data.
         garbage,
@@ -168,7 +175,7 @@ pub struct LinkStats {
     pub name: String,
     /// The member at the other end.
     pub member: MemberId,
-    /// The link's session number.
+    /// The link's session number, which rises with each new link between the two nodes.
     pub session: u64,
     /// Whether this node dialled it.
     pub dialled: bool,
@@ -182,7 +189,7 @@ pub struct LinkStats {
     pub sent_bytes: u64,
 }
 
-/// A snapshot of the fabric's links and counters.
+/// A snapshot of the links to other nodes, and of their counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FabricStats {
     /// One entry per link.

@@ -1,4 +1,5 @@
-//! Connects the store's recovery and writer to the node's shards, fabric and control task.
+//! Connects the store's recovery and writer to the rest of the node: its shards (worker threads),
+//! its links to other nodes (the [`Fabric`]) and the control task, which gossips its metadata.
 
 use std::sync::{Arc, Weak};
 
@@ -10,25 +11,26 @@ use tokio::sync::mpsc;
 
 use super::control::Command;
 use super::quic::{Fabric, FabricError};
-use super::shard_loop::{LocalInput, ShardPort};
+use super::shard_loop::{LocalInput, ShardInbox};
 use super::stats::NodeCounters;
 use crate::store::{Reporter, StoreHost, StoreInput};
 
 /// The parts of a running node that its store uses.
-pub(super) struct StorePorts {
-    pub(super) ports: Arc<[ShardPort]>,
+pub(super) struct NodeStoreHost {
+    pub(super) inboxes: Arc<[ShardInbox]>,
     pub(super) counters: Arc<NodeCounters>,
     pub(super) fabric: Weak<Fabric>,
     pub(super) commands: mpsc::WeakSender<Command>,
 }
 
 #[async_trait]
-impl StoreHost for StorePorts {
+impl StoreHost for NodeStoreHost {
     fn shards(&self) -> u16 {
-        u16::try_from(self.ports.len()).unwrap_or(u16::MAX)
+        u16::try_from(self.inboxes.len()).unwrap_or(u16::MAX)
     }
 
     fn is_running(&self) -> bool {
+        // A node with a store always has a fabric, and keeps it alive for as long as it exists.
         self.fabric.strong_count() > 0
     }
 
@@ -37,17 +39,18 @@ impl StoreHost for StorePorts {
     }
 
     async fn send(&self, shard: u16, input: StoreInput) {
-        let port = &self.ports[usize::from(shard)].local;
-        let _ = port.send(LocalInput::Store(input)).await;
+        let inbox = &self.inboxes[usize::from(shard)].local;
+        let _ = inbox.send(LocalInput::Store(input)).await;
     }
 
     fn blocking_send(&self, shard: u16, input: StoreInput) {
-        let port = &self.ports[usize::from(shard)].local;
-        let _ = port.blocking_send(LocalInput::Store(input));
+        let inbox = &self.inboxes[usize::from(shard)].local;
+        let _ = inbox.blocking_send(LocalInput::Store(input));
     }
 
     async fn publish(&self, state: ColdStartState) {
         if let Some(commands) = self.commands.upgrade() {
+            // `night` is the metadata field for the state of recovery.
             let update = Command::UpdateMetadata(Box::new(|meta| meta.night = state));
             let _ = commands.send(update).await;
         }
@@ -55,13 +58,13 @@ impl StoreHost for StorePorts {
 
     fn set_reporter(&self, reporter: Reporter) {
         if let Some(fabric) = self.fabric.upgrade() {
-            fabric.set_store_report(reporter);
+            fabric.set_store_reporter(reporter);
         }
     }
 
     async fn request_report(&self, member: NodeId) -> Result<Option<ActivityReport>, String> {
         let report = match self.fabric.upgrade() {
-            Some(fabric) => fabric.store_report(member).await,
+            Some(fabric) => fabric.request_store_report(member).await,
             None => Err(FabricError::NoLink),
         };
         report.map_err(|error| error.to_string())

@@ -1,8 +1,13 @@
-//! Lets a task run only while its shard has the right to act for the call (PROTOCOL.md rule 24).
+//! Lets a task run only while its shard may still act for the call. A member that takes the call
+//! over runs the task again, so a run that continued here would duplicate its effects (PROTOCOL.md
+//! rule 24).
 //!
-//! The shard renews a short lease for each run, and the run is polled only under a valid lease.
-//! That covers every retry and every wait in a queue. After a stall of the process, the lease has
-//! expired before the shard has noticed the stall.
+//! A *task* is an operation that an application has the node perform, such as an HTTP request. A
+//! *run* is one execution of it, outside the shard (worker thread) that has the call.
+//!
+//! The shard renews a short lease for each run, and the run is polled only under a valid lease. The
+//! check thus precedes every retry within the run, and follows every wait in a queue. After a stall
+//! of the process, the lease has expired even if the shard has not noticed the stall yet.
 //!
 //! A lease is a `watch` channel from the shard ([`TaskLeases`]) to the run ([`TaskLease`]). It is
 //! in one of three states:
@@ -11,8 +16,8 @@
 //! - *Suspended* or expired: another member may have the call, so the run waits.
 //! - *Revoked*: the shard has closed the channel, and the run ends.
 //!
-//! All of this applies to *fenced* functions. The runner lets any other function finish once it has
-//! started under a valid lease.
+//! All of this applies to the task functions that are registered with `Tasks::fenced`. The runner
+//! lets any other function finish once it has started under a valid lease.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -27,8 +32,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::util::Clock;
 
-/// The validity of a lease. By default, a longer stall makes the shard start a grace period,
-/// because other members may have taken its calls over (rule 26).
+/// The validity of a lease. With the default settings, it is the length of a stall after which the
+/// shard assumes that other members may have taken its calls over (PROTOCOL.md rule 26).
 const LEASE_TIME: Duration = Duration::from_millis(200);
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
 /// A run that has had no lease for this long is dropped, which frees its permits and connections.
@@ -135,7 +140,7 @@ pub(super) enum Interruption {
     LeaseLost,
 }
 
-/// The right of one run to have effects.
+/// The run's end of a lease.
 pub(super) struct TaskLease(watch::Receiver<Expiry>);
 
 impl TaskLease {

@@ -1,9 +1,12 @@
-//! Runs durable tasks off the shards' threads, with a timeout and a concurrency limit. The outcome
-//! is sent to the requesting shard, unless that has revoked the run's lease.
+//! Runs durable tasks off the shards' threads, with a timeout and a concurrency limit. A *durable
+//! task* is an operation, such as an HTTP request, that the node performs at least once for an
+//! application, and a *run* is one execution of it. The outcome is sent to the requesting shard,
+//! unless that shard has revoked the run's lease.
 //!
 //! A run starts only once its shard has granted a lease, which shows that this node may still act
-//! for the call (see [`super::task_lease`]). A *fenced* function is also paused whenever that lease
-//! is invalid. Other functions run to their end once they have started.
+//! for the call (see [`super::task_lease`]). A function that is registered with [`Tasks::fenced`]
+//! is also paused whenever that lease is invalid. Other functions run to their end once they have
+//! started.
 
 use std::sync::Arc;
 
@@ -16,7 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::time::{Instant, timeout};
 
 use super::quic::port_check::{is_port_closed, is_tcp_port_closed};
-use super::shard_loop::{LocalInput, ShardPort};
+use super::shard_loop::{LocalInput, ShardInbox};
 use super::stats::NodeCounters;
 use super::task_lease::{Interruption, TaskLease};
 use super::thread::catch_panic;
@@ -30,7 +33,7 @@ const RUNS_MAX: usize = 4_096;
 
 /// Runs a built-in port check. The payload is an address, which is returned if its port is closed.
 /// Otherwise the result is empty. A SIP server ignores the keep-alive that the check sends.
-async fn check_port(run: TaskRun, port: ShardPort) {
+async fn check_port(run: TaskRun, inbox: ShardInbox) {
     let mut payload = run.task.payload;
     let address = String::from_utf8_lossy(&payload).parse();
     let is_tcp = run.task.name == TCP_PORT_CHECK_TASK;
@@ -49,7 +52,7 @@ async fn check_port(run: TaskRun, port: ShardPort) {
         epoch: run.epoch,
         outcome: Ok(payload),
     };
-    let _ = port.local.send(LocalInput::Input(input)).await; // The node may be stopping.
+    let _ = inbox.local.send(LocalInput::Input(input)).await; // The node may be stopping.
 }
 
 /// Executes a node's durable tasks.
@@ -72,20 +75,21 @@ impl TaskRunner {
         }
     }
 
-    /// Starts a run. Its outcome is sent to `port`.
-    pub(super) fn begin(&self, run: TaskRun, lease: TaskLease, port: &ShardPort) {
+    /// Starts a run. Its outcome is sent to `inbox`.
+    pub(super) fn begin(&self, run: TaskRun, lease: TaskLease, inbox: &ShardInbox) {
         let is_port_check = [PORT_CHECK_TASK, TCP_PORT_CHECK_TASK].contains(&&*run.task.name);
-        // A port check of the core has no call, and bypasses the leases and the concurrency limit.
+        // The shard itself requests port checks of SIP servers, under a key whose nonce is 0, which
+        // no call has. They bypass the leases and the concurrency limit.
         let has_no_call = run.key.nonce == 0;
         if is_port_check && has_no_call {
-            self.runtime.spawn_boxed(check_port(run, port.clone()));
+            self.runtime.spawn_boxed(check_port(run, inbox.clone()));
             return;
         }
 
         self.counters.tasks.increment();
         let permit = Arc::clone(&self.permits).try_acquire_owned();
         let runner = self.clone();
-        let local = port.local.clone();
+        let local = inbox.local.clone();
         self.runtime.spawn_boxed(async move {
             let TaskRun {
                 key, number, epoch, ..
@@ -134,7 +138,7 @@ impl TaskRunner {
             (Some(service), Ok(body)) => {
                 errors.succeeded(&service, began);
 
-                // The core validates these responses later, and may then report them as invalid.
+                // The shard validates these responses later, and may then report them as invalid.
                 match service.kind {
                     ServiceKind::Routing => {
                         let settings = self.tasks.http_settings().current();
@@ -182,7 +186,8 @@ impl TaskRunner {
                 Ok(Some(result)) => result.map_err(TaskError::Failed),
                 Ok(None) => Err(TaskError::Failed("the task's function panicked".into())),
                 Err(Interruption::TimedOut) => Err(TaskError::TimedOut),
-                // With a new lease, the task starts again as it would at a successor.
+                // With a new lease, the task starts again as it would at a member that takes the
+                // call over.
                 Err(Interruption::LeaseLost) => continue,
             });
         }
@@ -200,7 +205,7 @@ mod tests {
     use callring_proto::shard::TaskRight;
     use tokio::time::sleep;
 
-    use super::super::shard_loop::port;
+    use super::super::shard_loop::new_inbox;
     use super::super::task_lease::TaskLeases;
     use super::*;
     use crate::tasks::TaskResult;
@@ -244,7 +249,7 @@ mod tests {
         let mut run = run("retries");
         run.task.timeout = Duration::from_secs(3);
         let lease = leases.add(&run);
-        TaskRunner::new(tasks, Arc::default()).begin(run, lease, &port().0);
+        TaskRunner::new(tasks, Arc::default()).begin(run, lease, &new_inbox().0);
 
         for right in rights.iter().flat_map(|right| [*right; 20]) {
             if let Some(right) = right {
@@ -288,10 +293,10 @@ mod tests {
             .with("hangs", |_| std::future::pending::<TaskResult>());
         let counters = Arc::new(NodeCounters::default());
         let runner = TaskRunner::new(tasks, Arc::clone(&counters));
-        let (port, mut queues) = port();
+        let (inbox, mut queues) = new_inbox();
         let mut check = async |name: &str, expected: TaskOutcome| {
             let (mut leases, clock) = (TaskLeases::default(), Clock::start());
-            runner.begin(run(name), leases.add(&run(name)), &port);
+            runner.begin(run(name), leases.add(&run(name)), &inbox);
             leases.renew(clock, clock.now(), |_| TaskRight::Granted);
             let (ids, outcome) = queues.next_task().await;
             assert_eq!((ids, outcome), ((3, 4), expected), "{name}");

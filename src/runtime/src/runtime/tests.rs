@@ -360,7 +360,7 @@ async fn five_nodes_find_each_other() {
 
     // Close the fabric without announcing a leave, so that the node is declared down.
     let (cut, _) = nodes.pop().unwrap();
-    cut.runtime.fabric.as_ref().unwrap().abandon();
+    cut.runtime.fabric.as_ref().unwrap().close_without_waiting();
     let is_down = |node: &Node| state_at(node, "e") == Some(MemberState::Down);
     eventually(|| everywhere(&nodes, is_down)).await;
     drop(cut);

@@ -1,10 +1,11 @@
 //! A shard's thread and its single-threaded tokio runtime, which outlives the shard.
 //!
-//! On a node with one shard, the fabric runs on the same thread. Sending to other members then
-//! wakes no other thread, which halves the cost of replication.
+//! A *shard* processes SIP for a part of the node's calls. On a node with one shard, the *fabric*
+//! (the QUIC endpoint and its links to other nodes) runs on the same thread. Sending to other
+//! members then wakes no other thread, which halves the cost of replication.
 //!
 //! A thread starts idle and receives its shard later. The fabric needs the thread's runtime to
-//! query the seeds, and the shard can be built only with their response.
+//! query other nodes for this node's incarnation number, without which the shard cannot be built.
 
 use std::io;
 use std::sync::Arc;
@@ -130,7 +131,7 @@ impl<M: ShardMachine> ShardJob<M> {
 
         on_end(outcome);
         if let Some(fabric) = colocated {
-            fabric.ended().await;
+            fabric.wait_until_closed().await;
         }
     }
 }

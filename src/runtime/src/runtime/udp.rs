@@ -1,4 +1,5 @@
-//! SIP over UDP: one socket per listener and shard, with all of a listener's sockets on one port.
+//! SIP over UDP: one socket per listener and shard (worker thread), with all of a listener's
+//! sockets on one port.
 //!
 //! A wildcard socket learns each datagram's local address and responds from it (SIP.md S1.3).
 //!
@@ -30,7 +31,8 @@ pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 const UNSENT_DATAGRAMS_MAX: usize = 1_024;
 /// The maximum number of datagrams discarded in one call. It exceeds what the socket buffer holds.
 const DISCARD_MAX: usize = 65_536;
-/// The number of failed receives after which a socket is left until the next turn.
+/// The number of failed receives after which a socket is left until the next pass of the shard's
+/// loop.
 const RECEIVE_ATTEMPTS: usize = 4;
 
 /// Binds one socket per shard, and returns them with the bound address.
@@ -154,7 +156,8 @@ pub(crate) struct Datagram {
 pub(crate) struct Received {
     pub(crate) remote: SocketAddr,
     pub(crate) length: usize,
-    /// The number of its local address, as in `Flow::listener`.
+    /// The listener's index or, on a wildcard socket, the number that [`LocalAddresses`] has given
+    /// to the datagram's local address. It becomes `Flow::listener`.
     pub(crate) listener: u16,
 }
 
@@ -218,7 +221,7 @@ impl SipSocket {
     }
 
     /// Returns true if `remote` has this socket's address family.
-    pub(crate) const fn reaches(&self, remote: SocketAddr) -> bool {
+    pub(crate) const fn has_family_of(&self, remote: SocketAddr) -> bool {
         self.is_ipv4 == remote.is_ipv4()
     }
 

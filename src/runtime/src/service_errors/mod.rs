@@ -4,7 +4,8 @@
 //!
 //! A service is *failing* from an error until its next success. Each has its own limit on log
 //! lines, so that one outage neither floods the log nor hides another. The errors that concern a
-//! call are also kept under its key. All collections are bounded, and drop their oldest entry.
+//! call are also kept under the call's key. All collections are bounded, and drop their oldest
+//! entry.
 
 mod service;
 #[cfg(test)]
@@ -31,9 +32,10 @@ use crate::util::{locked, wall};
 const FAILING_MAX: usize = 256;
 /// The number of errors of calls that are kept for `callring why`.
 const CALL_ERRORS_MAX: usize = 2_048;
-/// The number of responses that are kept until the core has validated them, which is the number of
-/// tasks that a node runs at once, and the bytes that are kept of each.
+/// The number of responses that are kept until a shard has validated them. It equals the number of
+/// tasks that a node runs at once.
 const RESPONSES_MAX: usize = 4_096;
+/// The bytes that are kept of each of those responses.
 const RESPONSE_BYTES: usize = 200;
 /// The length to which the text of an error is truncated.
 const ERROR_CHARS_MAX: usize = 800;
@@ -70,7 +72,7 @@ struct State {
     webhook_kinds: BTreeMap<String, ServiceKind>,
 }
 
-/// A response that the core may still find invalid.
+/// A response that the shard which requested it may still find invalid.
 #[derive(Debug)]
 struct KeptResponse {
     /// The key of the task.
@@ -244,7 +246,7 @@ impl ServiceErrors {
         log::info!(service, target, errors, "service works again");
     }
 
-    /// Keeps the source and the start of a 2xx response to a task of `key`, in case the core finds
+    /// Keeps the source and the start of a 2xx response to a task of `key`, in case the shard finds
     /// it invalid. Pass an empty `body` if it may contain a secret.
     pub fn keep_response(&self, service: &Service, key: CallId, body: &[u8]) {
         let body_start = body[..body.len().min(RESPONSE_BYTES)].into();
@@ -296,7 +298,8 @@ impl ServiceErrors {
     }
 }
 
-/// Returns the key of a task if it is that of a call. The other tasks have a reserved nonce.
+/// Returns a task's key if the task belongs to a call. Other tasks, such as periodic ones, have a
+/// key whose nonce is in the reserved range below `KINDS`.
 pub(crate) fn call_of(key: CallId) -> Option<CallId> {
     (key.nonce >= KINDS).then_some(key)
 }
@@ -335,8 +338,8 @@ impl ServiceErrors {
         failing
     }
 
-    /// Returns the errors of the calls at these ring positions, each with its position. Their
-    /// `member` is empty.
+    /// Returns the errors of the calls whose keys have one of these `position` values (the hash
+    /// part of a call key), each with its position. Their `member` is empty.
     pub fn of_calls(&self, positions: &[u64]) -> Vec<(u64, CallError)> {
         let state = locked(&self.0.state);
         state

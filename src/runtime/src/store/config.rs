@@ -10,13 +10,14 @@ use crate::config_reader::{Section, Sourced, Validator};
 
 const WAIT_S_MAX: u64 = 3_600;
 
-/// A store, validated.
+/// The validated settings of the store, in which a member persists its calls and registrations.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     pub(super) location: StoreLocation,
-    /// Whether outputs wait for the store: `ack = "disk"`.
+    /// Whether outgoing messages wait until the store has written their state: `ack = "disk"`.
     #[doc(hidden)]
     pub synchronous: bool,
+    /// How long a starting node waits for its store, and then for the members that it knew.
     recovery_timeout: Duration,
 }
 
@@ -121,7 +122,8 @@ impl RawStore {
         }
     }
 
-    /// Validates the settings, and returns the store if one is configured.
+    /// Validates the settings, and returns the store if one is configured. `ack` is the setting of
+    /// that name, and `has_pki` is whether `cluster.pki` is set.
     pub fn validate(
         &self,
         check: &mut Validator,

@@ -2,8 +2,8 @@
 //!
 //! The file begins with [`FORMAT`] and a random key. Each entry is [`MARK`], its length, a checksum
 //! under that key, the record's key, and its value; an empty value is a deletion. After damage,
-//! reading resumes at the next mark. The checksum is keyed so that a caller cannot hide an entry in
-//! a SIP message for that case.
+//! reading resumes at the next mark. A record can contain text from SIP messages, so a caller could
+//! place a forged entry in it, which that search would find. The checksum is keyed to prevent that.
 //!
 //! Memory holds only an index of where each record's newest entry is. A write appends its entries
 //! and flushes once. Compaction copies the live entries to a new file and renames that over the old
@@ -88,7 +88,7 @@ pub struct DiskContents {
     pub entries: Vec<(Key, Vec<u8>)>,
     /// The number of bytes that belong to no intact entry.
     pub damaged: u64,
-    /// Those of them that are at the end of the file, as a power cut leaves them.
+    /// The number of damaged bytes that are at the end of the file, as a power cut leaves them.
     pub torn: u64,
     index: Index,
 }
@@ -338,8 +338,9 @@ impl Disk {
         Ok(())
     }
 
-    /// Deletes the archives of earlier starts, which matter less than present records.
-    fn free_space(&self) {
+    /// Deletes the archives of earlier starts when the disk is full. They matter less than the
+    /// current records.
+    fn delete_previous_archives(&self) {
         for number in 1..=ARCHIVES {
             let path = self.archive_path(Archive::Previous, number);
             if fs::remove_file(&path).is_ok() {
@@ -412,7 +413,7 @@ impl Store for Disk {
                 error.kind(),
                 ErrorKind::StorageFull | ErrorKind::QuotaExceeded
             ) {
-                self.free_space();
+                self.delete_previous_archives();
             }
             return Err(self.with_path(&error));
         }

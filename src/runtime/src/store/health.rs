@@ -1,8 +1,8 @@
 //! The state of a store, shared by its writer, the shards and the admin interface.
 //!
 //! A store can be degraded in two ways. If it is not *responsive*, it still receives changes, but
-//! outputs do not wait for them. If it is not *tracking*, changes are dropped, and the writer later
-//! writes all records again.
+//! *outputs* (the outgoing messages of calls) do not wait until those are written. If it is not
+//! *tracking*, changes are dropped, and the writer later writes all records again.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -42,12 +42,13 @@ impl Health {
         self.responsive.load(Ordering::SeqCst) && self.is_tracking()
     }
 
-    /// Returns the previous value.
+    /// Sets whether outputs may wait for a write, and returns the previous value.
     pub(crate) fn set_responsive(&self, responsive: bool) -> bool {
         self.responsive.swap(responsive, Ordering::SeqCst)
     }
 
-    /// Replaces one shard's part of the pending records.
+    /// Updates the count of pending records when one shard's own count has changed from `before` to
+    /// `after`.
     pub(crate) fn replace_pending(&self, before: usize, after: usize) {
         self.pending.fetch_add(after, Ordering::SeqCst);
         self.pending.fetch_sub(before, Ordering::SeqCst);
@@ -62,7 +63,7 @@ impl Health {
         *locked(&self.writing_since) = writing.then(Instant::now);
     }
 
-    /// Returns the previous problem.
+    /// Sets or clears the problem, and returns the previous one.
     pub(crate) fn set_problem(&self, problem: Option<String>) -> Option<String> {
         std::mem::replace(&mut locked(&self.problem), problem)
     }

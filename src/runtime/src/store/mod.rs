@@ -1,9 +1,11 @@
 //! Durable storage for a member's records, from which the cluster recovers after all members were
 //! down: a file, Redis, or your own [`Store`].
 //!
-//! At startup, `recovery` reads the store and passes its records to the shards. From then on, each
-//! shard sends its changes through a `shard_link` to the `writer` thread, which alone writes.
-//! Besides the records, a store has a *head*: an entry that names the cluster and its last members.
+//! A *record* is the replicated state of a call, or of a user's registrations or similar. At
+//! startup, `recovery` reads the store and passes its records to the shards, the node's worker
+//! threads. From then on, each shard sends its changes through a `shard_link` to the `writer`
+//! thread, which alone writes. Besides the records, a store has a *head*: an entry that names the
+//! cluster and its last members.
 
 #[cfg(feature = "server")]
 pub mod config;
@@ -43,7 +45,8 @@ pub type Key = [u8; 16];
 /// drop them.
 pub const EXPIRY: Duration = callring_proto::cluster::recovery::EXPIRY;
 
-/// The keyed hash by which the head of a store identifies its cluster.
+/// The hash by which the head of a store identifies its cluster. `position` is keyed with a secret
+/// of the cluster that never changes.
 pub(crate) fn cluster_hash(sealer: &callring_proto::sip::locator::Sealer) -> u64 {
     sealer.position(b"store")
 }
@@ -117,8 +120,8 @@ pub struct StoreOptions {
     pub(crate) store: Arc<Mutex<dyn Store>>,
     #[doc(hidden)]
     pub health: Arc<Health>,
-    /// Synchronous persistence. If true, outputs are held until the store has durably written all
-    /// earlier changes.
+    /// Synchronous persistence. If true, outgoing messages are held until the store has durably
+    /// written all earlier changes.
     pub waits: bool,
     /// How long a starting node waits for its store, and then for the members that it knew.
     pub patience: Duration,
@@ -128,7 +131,7 @@ impl StoreOptions {
     /// The default of [`StoreOptions::patience`].
     pub const PATIENCE: Duration = Duration::from_secs(30);
 
-    /// Uses `store` without holding outputs for it.
+    /// Uses `store` asynchronously: outgoing messages do not wait for it.
     pub fn new(store: impl Store) -> Self {
         Self {
             store: Arc::new(Mutex::new(store)),
@@ -139,11 +142,12 @@ impl StoreOptions {
     }
 }
 
-/// Makes this node's report for a member that is recovering.
+/// Makes this node's report on when each node was last seen to serve. A recovering member uses it
+/// to find its outdated records.
 pub(crate) type Reporter = Box<dyn Fn() -> ActivityReport + Send + Sync>;
 
-/// What recovery and the writer need from their node. It does not keep the node alive, and what is
-/// sent to a node that is stopping is dropped.
+/// What recovery and the writer need from their node. An implementation does not keep the node
+/// alive, and drops what is sent to a node that is stopping.
 #[async_trait]
 pub(crate) trait StoreHost: Send + Sync {
     fn shards(&self) -> u16;

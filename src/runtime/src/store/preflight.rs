@@ -18,7 +18,8 @@ const FREE_BYTES_MIN: u64 = 64 << 20;
 /// The text of a finding, with its severity if it is a problem.
 type Outcome = Result<String, (Level, String)>;
 
-/// Checks the store. With a `sealer`, its head must be that of the same cluster.
+/// Checks the store. If `sealer` gives the cluster's keys, it also warns of a disk store that
+/// another cluster has written.
 pub async fn check(store: StoreConfig, sealer: Option<&Sealer>) -> Finding {
     let cluster = sealer.map(cluster_hash);
     let checked = spawn_blocking(move || match store.location {

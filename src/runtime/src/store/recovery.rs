@@ -2,8 +2,9 @@
 //! and passes the records to the shards (PROTOCOL.md rule 31). Afterwards it keeps the store's head
 //! up to date. The decisions are those of [`callring_proto::cluster::recovery`].
 //!
-//! A stored record may be stale, because its call may have gone on at other members while this node
-//! was down. Each member therefore reports when it was serving, and these reports are the
+//! A *record* is the replicated state of a call, or of a user's registrations or similar. A stored
+//! record may be stale, because its call may have gone on at other members while this node was
+//! down. Each member therefore reports when it last saw each node serve, and these reports are the
 //! *evidence* by which each record is assessed. The *head* is the store's entry about the cluster
 //! and its last members.
 //!
@@ -117,7 +118,7 @@ async fn read(options: &StoreOptions, cluster: u64) -> io::Result<Loaded> {
 }
 
 /// Reads the store, and reports a failure in the log, the metrics and the status.
-async fn try_read(
+async fn read_and_report(
     options: &StoreOptions,
     cluster: u64,
     on_failure: &(dyn Fn() + Sync),
@@ -154,10 +155,10 @@ impl Recovery {
         let cluster = cluster_hash(sealer);
         let deadline = Instant::now() + options.patience;
 
-        let mut loaded = try_read(&options, cluster, on_failure).await;
+        let mut loaded = read_and_report(&options, cluster, on_failure).await;
         while loaded.is_none() && Instant::now() < deadline {
             sleep(READ_RETRY).await;
-            loaded = try_read(&options, cluster, on_failure).await;
+            loaded = read_and_report(&options, cluster, on_failure).await;
         }
 
         Self {
@@ -181,7 +182,8 @@ impl Recovery {
             .map_or(0, |last| last.me.incarnation.number)
     }
 
-    /// The recovery state that the node publishes first.
+    /// The recovery state that the node publishes first. `lives` lists the members that the store's
+    /// head names.
     pub(crate) fn first_state(&self) -> ColdStartState {
         ColdStartState::Waits(
             self.last_members()
@@ -239,7 +241,7 @@ impl Recovery {
 
         let all_serve =
             |view: &Arc<View>| !view.live().any(|member| cold_start_state(member).waits());
-        // After a timeout, the shards go on waiting.
+        // If this times out, startup continues, but the shards go on waiting.
         let _ = timeout(PROGRESS_TIMEOUT, views.wait_for(all_serve)).await;
         Ok(())
     }
@@ -276,7 +278,7 @@ impl RecoveryContext {
     async fn recover_later(self, cluster: u64) {
         while self.views.has_changed().is_ok() {
             if let Some(loaded) =
-                try_read(&self.options, cluster, &|| self.host.count_failure()).await
+                read_and_report(&self.options, cluster, &|| self.host.count_failure()).await
             {
                 log::info!("the store can be read now");
                 locked(&self.activity).extend(&loaded.head.served);
@@ -331,7 +333,8 @@ impl RecoveryContext {
     /// to the shards.
     ///
     /// Returns changes that write each of those records again, together with its own time and
-    /// assessment. Without them, the time in the next head would make the records look current.
+    /// assessment. A record normally takes its time from the head. Without these changes, the next
+    /// head would therefore make the records look current.
     async fn assess_and_load(&self, loaded: &Loaded, deadline: Instant) -> Vec<Change> {
         if loaded.records.is_empty() {
             return Vec::new();
@@ -409,7 +412,8 @@ impl RecoveryContext {
     }
 
     /// Requests the report of every live member, retrying for up to [`REPORTS_TIMEOUT`]. A member
-    /// that sends none is recorded as silent.
+    /// that sends none is added with `Evidence::add_silent`, which assumes that it is serving
+    /// unless it is known to have just started.
     async fn collect_evidence(&self, last: &LastMembership) -> Evidence {
         let mut evidence = Evidence::default();
         let deadline = Instant::now() + REPORTS_TIMEOUT;
@@ -418,6 +422,8 @@ impl RecoveryContext {
         while self.host.is_running() {
             let view = self.view();
             let mut requests = JoinSet::new();
+            // A member is `known` once its metadata has arrived. One in the state `None` has no
+            // store, and thus no report.
             let is_missing = |member: &&MemberInfo| member.known && !evidence.has(member.id.node);
             for member in view.live().filter(is_missing) {
                 let host = self.host.clone();
@@ -440,12 +446,12 @@ impl RecoveryContext {
             }
 
             let view = self.view();
-            let silent: Vec<_> = view
+            let without_report: Vec<_> = view
                 .live()
                 .filter(|member| !evidence.has(member.id.node))
                 .collect();
-            if silent.is_empty() || Instant::now() >= deadline {
-                for member in silent {
+            if without_report.is_empty() || Instant::now() >= deadline {
+                for member in without_report {
                     evidence.add_silent(member, last, wall());
                 }
                 break;

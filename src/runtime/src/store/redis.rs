@@ -1,9 +1,9 @@
 //! A store in Redis, with one hash per member.
 //!
 //! Each record is a field of the hash. Redis can lose acknowledged writes, in a restart or a
-//! failover. Each write therefore adds a numbered field and deletes that of the write before. If
-//! there was nothing to delete, writes were lost, and the error makes the node write all records
-//! again. Each write also renews the hash's expiry.
+//! failover. Each write therefore adds a numbered field and deletes the field of the previous
+//! write. If there was nothing to delete, writes were lost, and the error makes the node write all
+//! records again. Each write also renews the hash's expiry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,10 +23,12 @@ use crate::util::text_file::{PEM_MAX, read_bytes};
 
 const URL_FORM: &str = "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] is expected, or rediss:// \
                         for TLS";
-/// Release 3bb3eee expects this field in a hash that Redis has not dropped.
+/// A field that is written only for release 3bb3eee, which takes its absence to mean that Redis has
+/// dropped the hash.
 const MARKER: &str = "whole";
-/// The prefix of the field that numbers the latest write. Each write replaces it, so its absence
-/// shows that Redis has lost some. That needs no command beyond those of release 3bb3eee.
+/// The prefix of the field that numbers the latest write. Each write replaces the field, so its
+/// absence shows that Redis has lost writes. This check needs no Redis command that release 3bb3eee
+/// did not use.
 const LATEST_WRITE: &str = "latest write number ";
 /// Commands per pipeline, so that a large write does not time out.
 const PIPELINE_MAX: usize = 2_000;
@@ -146,7 +148,8 @@ impl Server {
         let host = self.host.clone();
         let port = self.port;
         let address = if self.tls {
-            // The client uses the process's default provider. An error means that there is one.
+            // The client uses the process's default provider. An error means that one is installed
+            // already.
             let _ = rustls::crypto::ring::default_provider().install_default();
             ConnectionAddr::TcpTls {
                 host,
@@ -430,8 +433,9 @@ impl Redis {
     }
 }
 
-/// Follows the Sentinel client specification. The crate's own lookup has no timeout, so a Sentinel
-/// whose machine has died would block the store.
+/// Asks `sentinel` for the master's address and connects to it, as the Sentinel client
+/// specification describes. The `redis` crate's own lookup has no timeout, so a Sentinel whose
+/// machine has died would block the store.
 fn connect_to_master(
     sentinel: &Server,
     mut server: Server,

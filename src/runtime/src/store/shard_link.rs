@@ -1,14 +1,16 @@
-//! Passes a shard's changes to the store's writer. While the writer is slow, only the keys of
-//! changed records are kept, and after [`BACKLOG_MAX`] not even those.
+//! Passes the changed records (the state of calls and registrations) of a shard, one of the node's
+//! worker threads, to the store's writer. While the writer is slow, only the keys of changed
+//! records are kept, and after [`BACKLOG_MAX`] not even those.
 //!
 //! Most changes are collected for [`BATCH_DELAY`] and sent without waiting. With `ack = "disk"`,
-//! the shard also holds outputs until their changes are durable, and requests one such write at a
-//! time. If that takes longer than [`WRITE_TIMEOUT`], outputs stop waiting for the store.
+//! the shard also holds its *outputs* (outgoing messages) until their changes are durable, and
+//! requests one such write at a time. If that takes longer than [`WRITE_TIMEOUT`], outputs stop
+//! waiting for the store.
 //!
 //! In a *resynchronisation*, the writer has the shard send all of its records again. The store is
 //! *tracking* while the writer takes changes, and *responsive* while outputs may wait for it.
 //!
-//! In each turn, the shard's loop calls [`StoreLink::update`] to learn of a completed write, and
+//! In each pass, the shard's loop calls [`StoreLink::update`] to learn of a completed write, and
 //! [`StoreLink::send_changes`] after its outputs. A change is *unstored* while only the shard knows
 //! of it, then part of the *unsent* batch until the writer's queue has room, and *durable* once the
 //! store has written it.
@@ -34,7 +36,7 @@ use crate::util::wall;
 
 /// A change waits this long for others, so that one flush serves them all.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
-/// The number of calls scanned per turn, and the pause before the next scan.
+/// The number of calls scanned at a time, and the pause before the next scan.
 const SCAN_BATCH: usize = 1_024;
 const PAUSE: Duration = Duration::from_millis(2);
 /// If the writer takes nothing for this long, changes are dropped until it resynchronises.
@@ -45,8 +47,8 @@ const BACKLOG_MAX: Duration = Duration::from_secs(10);
 pub(crate) enum StoreInput {
     /// Gives the shard its link to the writer.
     Attach(StoreLink),
-    /// Records from the store, and for how long they wait for the nodes that they list. The sender
-    /// is dropped once the shard has them.
+    /// Records from the store, and for how long the shard waits for the nodes that those records
+    /// name as replicas. The sender is dropped once the shard has them.
     Load(Vec<AssessedRecord>, Duration, oneshot::Sender<()>),
     /// The number of a resynchronisation, and this shard's keys in the store.
     Resync(u64, Vec<CallId>),
@@ -59,14 +61,15 @@ pub(crate) struct StoreLink {
     health: Arc<Health>,
     /// Whether `ack` is `"disk"`.
     is_synchronous: bool,
-    /// The write that held outputs and acknowledgements of replication wait for.
+    /// The write for which the shard is holding back outputs and acknowledgements of replication.
     awaited: Option<AwaitedWrite>,
     unsent: Option<UnsentBatch>,
     /// Whether a batch has been queued since the last durable write, so that the store may lack it.
     has_unconfirmed_changes: bool,
     /// The number of the resynchronisation under way.
     resync: Option<u64>,
-    /// The number of pending records that was last reported to `health`.
+    /// The number of loaded records that the shard has neither restored nor dropped yet, as last
+    /// reported to `health`.
     pending: usize,
     /// When changes that nothing waits for are sent next.
     next_send_at: Instant,
@@ -206,30 +209,30 @@ impl StoreLink {
                 return HeldOutputs::Released;
             }
             self.awaited = Some(AwaitedWrite {
-                written: Some(self.queue_durable(&changes, now)),
+                written: Some(self.add_awaited_to_batch(&changes, now)),
                 deadline: now + WRITE_TIMEOUT,
             });
-            self.send_unsent(now);
+            self.send_batch_to_writer(now);
         }
 
         if now >= self.next_send_at {
-            self.send_some(shard_index, shard, now);
+            self.send_unawaited_changes(shard_index, shard, now);
         }
         HeldOutputs::Unchanged
     }
 
     /// Writes the last changes before the shard ends.
     pub(crate) async fn close(&mut self, shard_index: u16, shard: &mut Shard, now: Instant) {
-        self.queue_unstored(shard_index, shard, usize::MAX, now);
+        self.add_unstored_to_batch(shard_index, shard, usize::MAX, now);
         let is_needed = self.has_unconfirmed_changes || self.awaited.is_some();
-        let written = self.queue_durable(&[], now);
+        let written = self.add_awaited_to_batch(&[], now);
         let is_tracking = self.health.is_tracking();
 
         let write = async {
-            self.send_unsent(now);
+            self.send_batch_to_writer(now);
             while self.unsent.is_some() {
                 sleep(PAUSE).await;
-                self.send_unsent(now);
+                self.send_batch_to_writer(now);
             }
             written.await
         };
@@ -247,7 +250,7 @@ impl StoreLink {
     }
 
     /// Adds changes to the unsent batch.
-    fn queue(&mut self, changes: &[(CallId, Option<Record>)], now: Instant) -> &mut Batch {
+    fn add_to_batch(&mut self, changes: &[(CallId, Option<Record>)], now: Instant) -> &mut Batch {
         let UnsentBatch { batch, .. } = self.unsent.get_or_insert_with(|| UnsentBatch {
             batch: Batch::default(),
             since: now,
@@ -260,19 +263,25 @@ impl StoreLink {
 
     /// Adds changes to the unsent batch. The result completes when they and all earlier ones are
     /// durable.
-    fn queue_durable(
+    fn add_awaited_to_batch(
         &mut self,
         changes: &[(CallId, Option<Record>)],
         now: Instant,
     ) -> oneshot::Receiver<()> {
         let (durable, written) = oneshot::channel();
-        self.queue(changes, now).durable = Some(durable);
+        self.add_to_batch(changes, now).durable = Some(durable);
         self.has_unconfirmed_changes = false;
         written
     }
 
     /// Adds the changes of up to `max` calls to the unsent batch.
-    fn queue_unstored(&mut self, shard_index: u16, shard: &mut Shard, max: usize, now: Instant) {
+    fn add_unstored_to_batch(
+        &mut self,
+        shard_index: u16,
+        shard: &mut Shard,
+        max: usize,
+        now: Instant,
+    ) {
         let changes = shard.take_unstored(max, now);
         let completed = if self.resync.is_some() && !shard.has_unstored() {
             self.resync.take()
@@ -281,7 +290,7 @@ impl StoreLink {
         };
 
         if !changes.is_empty() || completed.is_some() {
-            let batch = self.queue(&changes, now);
+            let batch = self.add_to_batch(&changes, now);
             if let Some(resync) = completed {
                 batch.completes = Some(ResyncCompletion {
                     shard: shard_index,
@@ -294,7 +303,7 @@ impl StoreLink {
 
     /// Passes the unsent batch to the writer. If its queue is full, keeps the batch and schedules
     /// another attempt.
-    fn send_unsent(&mut self, now: Instant) {
+    fn send_batch_to_writer(&mut self, now: Instant) {
         let Some(UnsentBatch { batch, since }) = self.unsent.take() else {
             return;
         };
@@ -313,7 +322,7 @@ impl StoreLink {
     }
 
     /// Sends some of the changes that nothing waits for.
-    fn send_some(&mut self, shard_index: u16, shard: &mut Shard, now: Instant) {
+    fn send_unawaited_changes(&mut self, shard_index: u16, shard: &mut Shard, now: Instant) {
         // The writer will resynchronise, which sends every record again, so the changes are
         // dropped.
         if !self.health.is_tracking() {
@@ -321,10 +330,10 @@ impl StoreLink {
             self.unsent = None;
             self.resync = None;
         } else if self.unsent.is_none() {
-            self.queue_unstored(shard_index, shard, SCAN_BATCH, now);
+            self.add_unstored_to_batch(shard_index, shard, SCAN_BATCH, now);
         }
 
-        self.send_unsent(now);
+        self.send_batch_to_writer(now);
         if self.unsent.is_none() {
             let pause = if shard.has_unstored() {
                 PAUSE

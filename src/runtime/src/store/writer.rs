@@ -1,4 +1,5 @@
-//! The thread that writes to the store (PROTOCOL.md rule 31).
+//! The thread that writes the shards' records, the state of calls and registrations, to the store
+//! (PROTOCOL.md rule 31).
 //!
 //! At the start, and after a failure, it *resynchronises* the store: it passes the stored keys to
 //! the shards, which send every record and a deletion for each obsolete key. Nothing is cleared,
@@ -12,9 +13,9 @@
 //!
 //! - *Tracking* means that the writer takes changes. It is set when a resynchronisation begins. A
 //!   failure clears it, and so does a shard that has found the writer's queue full for too long.
-//! - *Responsive* means that outputs may wait for a write. A failure clears it, and so does a shard
-//!   whose write has timed out. After a failure, it is set again by a fast write, once the shards
-//!   have completed the resynchronisation.
+//! - *Responsive* means that *outputs* (outgoing messages) may wait for a write. A failure clears
+//!   it, and so does a shard whose write has timed out. After a failure, it is set again by a fast
+//!   write, once the shards have completed the resynchronisation.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -54,8 +55,8 @@ pub(crate) struct Start {
     pub(super) archive: Option<Archive>,
     /// Written before the first head.
     pub(super) changes: Vec<Change>,
-    /// The time up to which the stored records are current. It begins as that of the head that was
-    /// read, and advances with each write while no resynchronisation is under way.
+    /// The time up to which the stored records are current. It begins as the time in the head that
+    /// was read, and advances with each write while no resynchronisation is under way.
     pub(super) current_at: Duration,
     /// The keys that recovery has read. The first attempt takes them; later ones list the store.
     pub(super) keys: Option<Vec<CallId>>,
@@ -100,7 +101,8 @@ impl ClockReading {
 /// The progress of the latest resynchronisation.
 #[derive(Default)]
 struct Resync {
-    /// Distinguishes its completions from those of an earlier one that are still queued.
+    /// Numbers the resynchronisations, so that a completion that is still queued from an earlier
+    /// one is ignored.
     number: u64,
     /// The shards that have not yet sent all of their records.
     pending_shards: BTreeSet<u16>,
@@ -125,7 +127,7 @@ enum Condition {
     },
 }
 
-/// What the writer does in one turn of its loop.
+/// What the writer does in one pass of its loop.
 enum Step {
     /// Write the shards' batches.
     Write,
@@ -373,7 +375,8 @@ impl StoreWriter {
         for shard in 0..shards {
             let keys = keys.iter().filter(|key| key.shard(shards) == shard);
             let input = StoreInput::Resync(self.resync.number, keys.copied().collect());
-            // A shard that waits for this thread times out.
+            // This blocks if the shard's queue is full. It cannot deadlock, because a shard that
+            // waits for this thread times out.
             self.host.blocking_send(shard, input);
         }
     }

@@ -1,5 +1,7 @@
-//! The registry of functions that durable tasks run, both built-in and an embedder's. Unlike the
-//! core, they may wait, open connections and read clocks. Results return to the core as bytes.
+//! The registry of functions that durable tasks run, both built-in and an embedder's. A *durable
+//! task* is an operation, such as an HTTP request, that the node performs at least once for an
+//! application. Unlike the sans-IO core, these functions may wait, open connections and read
+//! clocks. Results return to the core as bytes.
 
 pub mod post;
 
@@ -109,8 +111,9 @@ impl Tasks {
         self
     }
 
-    /// Makes these functions run only while the node may act for their call. They must tolerate
-    /// being paused, dropped and restarted at any `await`. Others need that right only to start.
+    /// Makes these functions run only while the node may act for their call, and not while another
+    /// member may have taken it over. They must tolerate being paused, dropped and restarted at any
+    /// `await`. For other functions, this is checked only when they start.
     #[doc(hidden)]
     #[must_use]
     pub fn fenced(mut self, names: &[&'static str]) -> Self {
@@ -142,7 +145,7 @@ impl Tasks {
         &self.http
     }
 
-    /// Creates a client with those settings, which allows plain HTTP.
+    /// Creates a client with the node's HTTP settings, which allows plain HTTP.
     #[doc(hidden)]
     pub fn http_client(&self) -> Client {
         Client::new(true).with_settings(&self.http)

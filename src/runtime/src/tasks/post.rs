@@ -30,7 +30,7 @@ pub(crate) fn service(run: &TaskRun, errors: &ServiceErrors) -> Service {
 
     let kind = match run.key.kind() {
         Some(TASK) => ServiceKind::PeriodicTask,
-        // The core's lookups in the users directory belong to no record.
+        // A task whose key belongs to no call and has no kind is a lookup in the users directory.
         None if call_of(run.key).is_none() => ServiceKind::Users,
         _ => errors.webhook_kind(&url),
     };

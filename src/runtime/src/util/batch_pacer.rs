@@ -1,4 +1,5 @@
-//! Paces a task that takes entries from the shards, because waking it costs more than an entry.
+//! Paces a task that takes entries, such as log lines, from a queue that the shards (worker
+//! threads) fill. Waking the task costs more than processing one entry.
 //!
 //! After each batch, the task sleeps for the pause that [`BatchPacer`] returns. The entries that
 //! arrive meanwhile then share one wake-up.

@@ -37,12 +37,14 @@ pub fn wall() -> Duration {
     std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-/// The highest plausible incarnation number or nonce epoch: the current Unix time in seconds.
+/// The highest plausible value of the counters that members accept from each other, namely
+/// incarnation numbers (which count the runs of a node) and the epoch of digest nonces: the current
+/// Unix time in seconds.
 ///
 /// Legitimate numbers stay far below it, so wall clocks do not affect correct members. A malicious
-/// member cannot exhaust the numbers, because the ceiling rises every second on all members,
+/// member cannot exhaust the numbers, because this limit rises every second on all members,
 /// including one that has just started and has no other reference.
-pub(crate) fn ceiling() -> u32 {
+pub(crate) fn max_plausible_number() -> u32 {
     u32::try_from(wall().as_secs()).unwrap_or(u32::MAX)
 }
 

@@ -1,7 +1,8 @@
 //! Writes a JSON field under its name and under the name that it had in an earlier release.
 
 /// Defines a module for `#[serde(flatten, with = "MODULE")]` on a field of the type `$value`. It
-/// reads the former key, which nodes of every release send.
+/// writes the value under both `$key` and `$former`. It reads only `$former`, which nodes of every
+/// release send.
 #[macro_export]
 macro_rules! with_former_key {
     ($module:ident, $value:ty, $key:ident, $former:ident) => {

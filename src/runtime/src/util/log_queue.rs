@@ -1,5 +1,5 @@
-//! A bounded queue between the threads that log and stderr, so that a reader that has stopped
-//! blocks no thread but the queue's own. Lines that do not fit are dropped and counted.
+//! A bounded queue between the threads that log and stderr, so that a process that stops reading
+//! stderr blocks only the queue's own thread. Lines that do not fit are dropped and counted.
 //!
 //! Logging threads append to one buffer. The queue's thread swaps that for an empty one and writes
 //! it outside the lock, so many lines share one system call.
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::batch_pacer::BusyDetector;
 use super::locked;
 
-/// The capacity of the queue. As much again can be in the write that is under way.
+/// The capacity of the queue. The write that is under way can hold the same amount in addition.
 const BYTES_MAX: usize = 4 << 20;
 /// The pause after a write, so that a busy node needs few system calls and wake-ups.
 const PAUSE: Duration = Duration::from_millis(2);

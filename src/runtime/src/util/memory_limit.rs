@@ -59,11 +59,11 @@ fn bytes_of(text: &str, name: &str) -> Option<u64> {
 
 /// Four fifths of the available memory, in bytes.
 pub fn default_budget() -> u64 {
-    installed() / 5 * 4
+    memory_limit_bytes() / 5 * 4
 }
 
 /// The machine's memory or the tightest enclosing cgroup limit, whichever is smaller.
-fn installed() -> u64 {
+fn memory_limit_bytes() -> u64 {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
     let machine = bytes_of(&read("/proc/meminfo".as_ref()), "MemTotal:");
 
@@ -93,6 +93,6 @@ mod tests {
         };
         assert_eq!(headroom(Some(1)), 0);
         assert!((1..900 << 30).contains(&headroom(Some(1_000 << 10))));
-        assert!((1..installed()).contains(&headroom(None)));
+        assert!((1..memory_limit_bytes()).contains(&headroom(None)));
     }
 }

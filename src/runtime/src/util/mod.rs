@@ -30,7 +30,7 @@ pub use self::batch_pacer::BatchPacer;
 pub use self::buffer_io::BufferIo;
 pub use self::checksum::{checksum, octets};
 pub use self::clock::wall;
-pub(crate) use self::clock::{Clock, ceiling};
+pub(crate) use self::clock::{Clock, max_plausible_number};
 pub use self::dscp::Dscp;
 #[cfg(feature = "server")]
 pub use self::finding::{Finding, Level};

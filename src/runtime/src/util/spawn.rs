@@ -58,7 +58,8 @@ fn spawn_erased(work: Box<dyn FnOnce() -> AnyOutput + Send>) -> JoinHandle<AnyOu
     tokio::task::spawn_blocking(work)
 }
 
-/// Runs file I/O on a blocking thread.
+/// Like [`spawn_blocking`] for work that can fail, such as file I/O. Both its error and a panic are
+/// returned as text.
 #[cfg(feature = "server")]
 pub async fn blocking<T: Send + 'static, E: ToString + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,

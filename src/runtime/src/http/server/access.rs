@@ -87,9 +87,9 @@ impl Access {
         self.tls.as_ref().map(|(config, _)| locked(config).clone())
     }
 
-    /// Presents the certificate of `other` on new connections.
-    pub fn reload_certificate(&self, other: &Self) {
-        if let (Some((config, _)), Some(renewed)) = (&self.tls, other.tls()) {
+    /// Presents the certificate of `reloaded` on new connections.
+    pub fn reload_certificate(&self, reloaded: &Self) {
+        if let (Some((config, _)), Some(renewed)) = (&self.tls, reloaded.tls()) {
             *locked(config) = renewed;
         }
     }

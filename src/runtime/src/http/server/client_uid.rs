@@ -37,8 +37,9 @@ pub(super) fn client_uid(stream: &TcpStream) -> io::Result<u32> {
         ));
     }
 
-    // The kernel reports a closed socket as root's, and a listener on the same port in place of
-    // one that is gone.
+    // Two responses do not identify the client. A socket that the client has closed has no inode,
+    // and is reported as root's. If the socket is gone, the kernel reports a listener on the same
+    // port instead.
     if word(INODE_OFFSET) == 0 || response[STATE_OFFSET] == TCP_LISTEN {
         return Err(io::ErrorKind::NotConnected.into());
     }

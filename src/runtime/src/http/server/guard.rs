@@ -15,8 +15,8 @@ use super::error::{HttpError, forbidden};
 
 /// The header in which a browser reports whether a request is cross-site.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-/// The limit for handling a request. Shards and members that take more than six seconds are already
-/// left out.
+/// The limit for handling a request. Queries already stop waiting for shards and members after six
+/// seconds.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// The name logged for a client that needs no token.
 pub const ANONYMOUS: &str = "-";

@@ -1,5 +1,5 @@
-//! Bearer tokens and their rights, for the admin interface and the API. A token is never printed,
-//! logged or quoted in an error.
+//! Bearer tokens and their rights, for the admin interface, which operators use, and for the API,
+//! which remote applications use. A token is never printed, logged or quoted in an error.
 
 use std::fmt;
 
@@ -22,10 +22,13 @@ pub struct Token {
     /// The client's name, for the log.
     pub name: String,
     secret: String,
-    /// Whether the token is read-only, as suits Prometheus.
+    /// Whether the token may only read from the admin interface, as suits Prometheus. The API
+    /// ignores this flag, and checks `app` and `rights` instead.
     pub read_only: bool,
-    /// The application that an API token and its `rights` apply to.
+    /// The application that an API token and its `rights` apply to. It is empty for a token of the
+    /// admin interface.
     pub app: String,
+    /// What an API token may do. It is empty for a token of the admin interface.
     pub rights: Vec<Right>,
 }
 
@@ -72,8 +75,8 @@ impl Token {
 }
 
 impl Tokens {
-    /// Parses a token file. Each line is `TOKEN`, `NAME TOKEN` or `NAME TOKEN read`. Empty lines
-    /// and lines that begin with `#` are ignored.
+    /// Parses the admin interface's token file. Each line is `TOKEN`, `NAME TOKEN` or
+    /// `NAME TOKEN read`. Empty lines and lines that begin with `#` are ignored.
     ///
     /// # Errors
     /// If a line is invalid. The message gives its number, but not its content.
@@ -100,6 +103,7 @@ impl Tokens {
             Some(Token {
                 app: app.to_owned(),
                 rights: rights.split(',').map(Right::parse).collect::<Option<_>>()?,
+                // Only the admin interface checks this flag. It does not restrict `rights`.
                 read_only: true,
                 ..Token::new(name, secret)
             })

@@ -20,7 +20,9 @@ fn join(dir: &Dir, token: &Token, node_dir: &Dir, name: &str, days: u32) -> Resu
     let bundle = authority
         .unwrap()
         .admit(&request, [10, 0, 0, 2].into(), false, then)?;
-    bundle.unpack(&node_dir.0, name).map_err(|error| error.text)
+    bundle
+        .write_files(&node_dir.0, name)
+        .map_err(|error| error.text)
 }
 
 #[test]
@@ -52,7 +54,7 @@ fn renewal_precedes_expiry_and_keeps_sans() {
     dir.issue("sip-2", &["sip.example.com", "10.0.0.2"])
         .unwrap();
     let (authority, now) = (Authority::read(&dir.0).unwrap(), SystemTime::now());
-    assert_eq!(authority.roster(), ["sip-1", "sip-2"]);
+    assert_eq!(authority.certified_node_names(), ["sip-1", "sip-2"]);
     assert_eq!(authority.renew("sip-2", now + DAY * 400), Ok(false));
     assert_eq!(authority.renew("sip-2", now + DAY * 500), Ok(true));
     let later = now + DAY * 1_000;

@@ -56,7 +56,8 @@ pub(super) struct StreamListener {
     pub(super) advertise: Arc<str>,
     /// The listener's IP address, if it is a virtual IP that can move between machines.
     pub(super) virtual_ip: Option<IpAddr>,
-    /// The seconds after which a node that is cut off closes this listener's connections.
+    /// How long the node must have been cut off from most members before it closes this listener's
+    /// connections.
     pub(super) disconnect_after_s: u32,
     tls: Option<TlsAcceptor>,
     websocket: Option<UpgradePolicy>,
@@ -65,6 +66,8 @@ pub(super) struct StreamListener {
 }
 
 impl StreamListener {
+    /// Builds the settings of a bound listener, and returns them with its socket. `sealer` has the
+    /// cluster's keys, which encrypt the TLS session tickets.
     pub(super) fn new(
         bound: BoundStreamListener,
         certificates: &Arc<SipCertificates>,
@@ -89,13 +92,16 @@ impl StreamListener {
 
         let bound_ip = Some(config.listen.ip()).filter(|address| !address.is_unspecified());
         let advertised_ip = host.trim_matches(['[', ']']).parse().ok();
+        // `Scope::Node` means that the advertised address does not outlive this node.
         let virtual_ip = if config.scope == Scope::Node {
             None
         } else {
             bound_ip.or(advertised_ip)
         };
 
-        // Endpoints of such a listener have no other address to try until this one moves.
+        // If a listener is bound to the virtual IP that it advertises, its endpoints have no other
+        // address to try until that IP moves to another node. It therefore keeps its connections
+        // for longer.
         let advertises_bound_virtual_ip = virtual_ip.is_some() && bound_ip == advertised_ip;
         let disconnect_after_s = if advertises_bound_virtual_ip {
             DISCONNECT_SHARED_AFTER_S
@@ -120,7 +126,7 @@ impl StreamListener {
     }
 }
 
-/// Accepts connections, once all members support connection-oriented flows.
+/// Accepts connections, once all members run a release that supports SIP over connections.
 pub(super) async fn serve(
     context: Arc<ConnectionContext>,
     listener: Arc<StreamListener>,
@@ -152,8 +158,9 @@ pub(super) async fn serve(
     }
 }
 
-/// Refuses connections while this node is cut off (PROTOCOL.md rule 39). Endpoints try their next
-/// address only if the connection fails, and not if it is closed after the handshake.
+/// Accepts connections, but refuses them while this node is cut off from most members, so that
+/// endpoints move to other nodes (PROTOCOL.md rule 39). Accepting and then closing a connection
+/// would not do, because endpoints try their next address only if the connection attempt fails.
 async fn accept_while_ready(
     context: &Arc<ConnectionContext>,
     listener: &Arc<StreamListener>,
@@ -220,8 +227,8 @@ async fn accept(
     }
 }
 
-/// Sets up one connection. It then runs in a task of its own, which needs no memory for handshake
-/// state.
+/// Sets up one connection, and spawns the task that runs it. `pending_slot` is the connection's
+/// place among the limited number that wait for a handshake.
 async fn set_up(
     context: Arc<ConnectionContext>,
     listener: Arc<StreamListener>,
@@ -261,12 +268,12 @@ async fn set_up(
         // pending accepts, so that one source cannot block all others.
         pending_slot = None;
         tokio::select! {
-            () = permit.wait() => {}
-            _ = permit.close_signal.wait() => return context.counters.failed("full"),
+            () = permit.wait_to_be_served() => {}
+            _ = permit.close_signal.wait() => return context.counters.count_failed("full"),
         }
     }
 
-    context.handshakes.queue().await;
+    context.handshakes.wait_in_queue().await;
     drop(pending_slot);
 
     let incoming = IncomingConnection {
@@ -310,8 +317,8 @@ impl IncomingConnection {
         let work = async move {
             let stream = TcpStream::from_std(stream?)?;
             stream.readable().await?;
-            // Skip clients that have given up, or those after a flood would wait for useless
-            // signatures.
+            // After a flood, many clients in the queue have already given up. Skip them, so that
+            // the clients behind them do not wait for signatures that nobody needs.
             if is_half_closed(&stream) {
                 let reason = "the client disconnected before the handshake started";
                 return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
@@ -321,7 +328,7 @@ impl IncomingConnection {
 
         let result = tokio::select! {
             result = context.handshakes.run(Box::pin(work)) => result,
-            _ = self.permit.close_signal.wait() => return context.counters.failed("full"),
+            _ = self.permit.close_signal.wait() => return context.counters.count_failed("full"),
         };
 
         match result {
@@ -340,19 +347,19 @@ impl IncomingConnection {
         }
     }
 
-    /// Performs any WebSocket upgrade and spawns the connection's task. `proven` has the names in
-    /// the client's certificate, if it has presented one.
+    /// Performs any WebSocket upgrade and spawns the connection's task. `client_identity` has the
+    /// names in the client's certificate, if it has presented one.
     async fn establish(
         self,
         mut stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-        proven: TlsIdentity,
+        client_identity: TlsIdentity,
     ) {
         let context = &self.context;
         let remote = self.endpoints.remote;
 
         let upgraded = tokio::select! {
             upgraded = timeout(HANDSHAKE_TIMEOUT, self.upgrade(&mut stream)) => upgraded,
-            _ = self.permit.close_signal.wait() => return context.counters.failed("full"),
+            _ = self.permit.close_signal.wait() => return context.counters.count_failed("full"),
         };
         let framing = match upgraded {
             Ok(Ok(framing)) => framing,
@@ -368,10 +375,15 @@ impl IncomingConnection {
         };
 
         let transport = self.listener.transport;
-        let flow = context.new_flow(&self.listener, self.endpoints, self.proxied, proven);
+        let flow = context.new_flow(
+            &self.listener,
+            self.endpoints,
+            self.proxied,
+            client_identity,
+        );
         context
             .counters
-            .opened(transport, context.clock.now().since(self.started));
+            .count_opened(transport, context.clock.now().since(self.started));
         let stream = FramedStream::new(stream, framing);
         spawn(run_connection(self.context, stream, self.permit, flow));
     }
@@ -435,7 +447,10 @@ async fn run_connection<S: AsyncRead + AsyncWrite + Send>(
     let remote = flow.remote;
     let reason = run_inbound(&context, stream, &permit, flow).await;
 
-    context.counters.ended(transport, permit.is_known(), reason);
+    // A connection is *known* once a call or a REGISTER was accepted on it.
+    context
+        .counters
+        .count_ended(transport, permit.is_known(), reason);
     log::debug!(
         %remote,
         transport = transport.uri_name(),
@@ -478,6 +493,6 @@ fn record_failure(
     remote: SocketAddr,
     reason: &str,
 ) {
-    context.counters.failed(outcome);
+    context.counters.count_failed(outcome);
     log::info!(%remote, why = %Escaped(reason), "incoming SIP connection failed");
 }

@@ -1,8 +1,9 @@
 //! Admission control for SIP connections (FLOWS.md F9).
 //!
 //! A connection is *known* once it has carried a registration or a call, and then counts only
-//! towards the total limit. Each source has a limit on unknown connections that are served; further
-//! ones are accepted but not read. Unknown connections are evicted first.
+//! towards the total limit. Any other connection is *unknown*. Each source has a limit on the
+//! unknown connections that are *served*, meaning that the node reads from them. Further ones are
+//! accepted, but wait unread. At the total limit, the oldest unknown connection is evicted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -85,7 +86,8 @@ impl Admission {
         let limits = state.limits;
         if state.open >= limits.connections {
             let (_, oldest) = state.unknown.pop_first()?;
-            oldest.end(FlowEnd::Ours);
+            // `Ours` means that this node has closed the connection.
+            oldest.request_close(FlowEnd::Ours);
         }
 
         state.open += 1;
@@ -131,7 +133,7 @@ impl ConnectionPermit {
     }
 
     /// Waits until the source is below its limit, and then starts serving the connection.
-    pub(super) async fn wait(&self) {
+    pub(super) async fn wait_to_be_served(&self) {
         self.source.waiting.fetch_add(1, Ordering::Relaxed);
         let _guard = WaiterGuard(&self.source.waiting);
         self.source.has_waiter.notify_one();
@@ -162,8 +164,8 @@ impl ConnectionPermit {
         self.known.load(Ordering::Relaxed)
     }
 
-    /// Completes when an unknown connection has had its time and another from its source is
-    /// waiting.
+    /// Completes when this connection is still unknown after [`UNKNOWN_SERVE_TIME`], and another
+    /// from its source is waiting to be served. The caller then closes it.
     pub(super) async fn preempted(&self) {
         tokio::time::sleep(UNKNOWN_SERVE_TIME).await;
         while !self.is_known() {
@@ -243,9 +245,9 @@ mod tests {
             "another source"
         );
         own[0].mark_known();
-        own[2].wait().await;
+        own[2].wait_to_be_served().await;
         tokio::select! {
-            () = own[3].wait() => panic!("no connection has closed"),
+            () = own[3].wait_to_be_served() => panic!("no connection has closed"),
             () = own[1].preempted() => {}
         }
     }

@@ -5,9 +5,9 @@
 //! buffers, and rarely awaited futures are boxed.
 //!
 //! Reading and writing are two futures of one task, and the connection ends when either does.
-//! Reading pauses while the shard has too many of this connection's messages queued. A connection
-//! is *known* once it has carried a registration or a call, and then has higher limits (see
-//! [`super::admission`]).
+//! Reading pauses while the shard has too many of this connection's messages queued. A [`Flow`]
+//! describes the connection to the shard. A connection is *known* once it has carried a
+//! registration or a call, and then has higher limits (see [`super::admission`]).
 //!
 //! The reason for the end is a [`FlowEnd`], in which `Ours` means that this node has closed the
 //! connection for reasons of its own.
@@ -36,7 +36,8 @@ use crate::log;
 
 /// A connection that accepts no bytes for this long is considered broken.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long reading continues after a quiet (half) close by this node.
+/// How long reading continues after this node has closed only its sending side, as a `Close` with
+/// `quietly` requests.
 const LINGER: Duration = Duration::from_secs(5);
 /// The maximum number of one connection's messages queued for its shard. Reading then pauses.
 const QUEUED_MESSAGES_MAX: usize = 8;
@@ -119,14 +120,14 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
         writing,
         framing,
     } = stream;
-    let Some(port) = context.port(&flow) else {
+    let Some(inbox) = context.shard_inbox(&flow) else {
         return FlowEnd::Ours;
     };
     let opened = StreamInput::Opened {
         flow: flow.clone(),
         writer: writer.clone(),
     };
-    if Box::pin(port.streams.send(opened)).await.is_err() {
+    if Box::pin(inbox.streams.send(opened)).await.is_err() {
         return FlowEnd::Ours;
     }
 
@@ -137,7 +138,7 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
     let mut write_task = pin!(write(writing, commands, is_websocket, || {
         registration.mark_known();
         if permit.mark_known() {
-            context.counters.known(flow.transport());
+            context.counters.count_known(flow.transport());
         }
     }));
 
@@ -147,7 +148,7 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
             if let Some(bytes) = final_bytes {
                 writer.send_raw(bytes);
             }
-            writer.finish();
+            writer.close_after_read_end();
             let _ = Box::pin(timeout(PROGRESS_TIMEOUT, &mut write_task)).await;
             reason
         }
@@ -162,11 +163,11 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
         },
         reason = permit.close_signal.wait() => reason,
         () = permit.preempted() => FlowEnd::Ours,
-        () = port.streams.closed() => FlowEnd::Ours,
+        () = inbox.streams.closed() => FlowEnd::Ours,
     };
 
     let flow = flow.clone();
-    let _ = Box::pin(port.streams.send(StreamInput::Ended { flow, reason })).await;
+    let _ = Box::pin(inbox.streams.send(StreamInput::Ended { flow, reason })).await;
     reason
 }
 
@@ -201,7 +202,8 @@ async fn read(
         total: &context.unfinished,
         own: 0,
     };
-    // Only inbound connections must send a first message promptly.
+    // Only inbound connections must send a first message promptly. `is_ours` is true for outbound
+    // ones.
     let mut first_message_deadline =
         (!flow.is_ours()).then(|| context.clock.now() + MESSAGE_TIMEOUT);
     let remote = flow.remote;
@@ -312,7 +314,7 @@ async fn deliver(
     bytes: Bytes,
     queue_permits: &Arc<Semaphore>,
 ) -> Result<(), ShardStopped> {
-    let port = context.port(flow).ok_or(ShardStopped)?;
+    let inbox = context.shard_inbox(flow).ok_or(ShardStopped)?;
     let permit = queue_permits
         .clone()
         .acquire_owned()
@@ -325,7 +327,7 @@ async fn deliver(
         bytes,
         permit,
     };
-    port.streams.send(message).await.map_err(|_| ShardStopped)
+    inbox.streams.send(message).await.map_err(|_| ShardStopped)
 }
 
 /// Reads once and passes the bytes to `take`. Holds no buffer while waiting.
@@ -352,7 +354,8 @@ enum WriteOutcome {
     Broken,
 }
 
-/// Executes write commands until one closes the connection.
+/// Executes write commands until one closes the connection. `mark_known` executes
+/// [`WriteCommand::MarkKnown`].
 async fn write(
     mut stream: impl AsyncWrite + Unpin,
     commands: WriteReceiver,

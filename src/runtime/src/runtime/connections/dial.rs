@@ -5,6 +5,10 @@
 //!
 //! A shard cannot wait for a connection, so [`Dialer::dial`] returns a write queue at once and
 //! connects in a background task.
+//!
+//! The shard describes the connection in a [`Flow`]. An outbound connection is always *known*. That
+//! is the status that an inbound one gets once a call or a REGISTER was accepted on it: it cannot
+//! be evicted, and does not count towards the limit per source.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -94,7 +98,8 @@ impl Dialer {
         }
     }
 
-    /// Sends a TCP tickle, so that a UA whose connection died with another member reconnects.
+    /// Makes a UA reconnect whose connection died with another member. It sends a *TCP tickle*: a
+    /// stray segment that leads to a reset of that connection.
     pub(crate) fn tickle(&self, flow: &Flow) {
         self.tickler.tickle(flow);
     }
@@ -120,6 +125,7 @@ impl Dialer {
         writer
     }
 
+    /// Connects, and then runs the connection until it closes.
     async fn run(
         &self,
         flow: Flow,
@@ -137,15 +143,16 @@ impl Dialer {
         let transport = flow.transport();
         context
             .counters
-            .opened(transport, context.clock.now().since(started));
-        context.counters.known(transport);
+            .count_opened(transport, context.clock.now().since(started));
+        context.counters.count_known(transport);
 
         let framing = Framing::Plain(StreamFramer::new(context.clock.now()));
         let remote = flow.remote;
         let stream = FramedStream::new(stream, framing);
         let reason = run_with_queue(context, stream, permit, flow, writer, commands).await;
 
-        context.counters.ended(transport, true, reason);
+        // `true`: the connection was counted as known above.
+        context.counters.count_ended(transport, true, reason);
         log::debug!(
             %remote,
             transport = transport.uri_name(),
@@ -154,6 +161,7 @@ impl Dialer {
         );
     }
 
+    /// Opens the TCP connection, and performs the TLS handshake if the transport needs one.
     async fn connect(&self, flow: &Flow) -> Result<Box<dyn Stream>, DialError> {
         let refused = |error: io::Error| DialError::new("refused", error);
         let stream = timeout(CONNECT_TIMEOUT, self.connect_tcp(flow))
@@ -165,7 +173,8 @@ impl Dialer {
             return Ok(Box::new(stream));
         }
 
-        // The flow of an outbound connection carries the name that the server must prove.
+        // For an outbound connection, the shard fills in `proven` in advance, with the name that
+        // the server's certificate must have. The handshake below is what verifies that name.
         let name = flow
             .connection
             .as_ref()
@@ -185,7 +194,7 @@ impl Dialer {
     }
 
     /// Connects from the listener's address, which the remote end may allow-list. Uses any source
-    /// address if that one is not currently assigned to this host.
+    /// address if the listener's is not currently assigned to this host.
     async fn connect_tcp(&self, flow: &Flow) -> io::Result<TcpStream> {
         let listener_address = self
             .addresses
@@ -230,12 +239,15 @@ impl Dialer {
         let remote = flow.remote;
         let transport = flow.transport().uri_name();
         log::warn!(%remote, transport, why = %Escaped(reason), "outgoing SIP connection failed");
-        self.context.counters.failed(outcome);
+        self.context.counters.count_failed(outcome);
 
-        if let Some(port) = self.context.port(&flow) {
+        if let Some(inbox) = self.context.shard_inbox(&flow) {
             let reason = FlowEnd::Unreached;
             // An error means that the node is stopping.
-            let _ = port.streams.send(StreamInput::Ended { flow, reason }).await;
+            let _ = inbox
+                .streams
+                .send(StreamInput::Ended { flow, reason })
+                .await;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Runs TLS handshakes on separate low-priority threads, with limited concurrency (FLOWS.md F9).
 //!
 //! A signature can take milliseconds and any client can trigger one, so handshakes must not delay
-//! calls, links or established connections.
+//! calls, traffic between nodes or established connections.
 //!
 //! A handshake alternates between computing and waiting for the client. It holds one of a few
 //! permits for each step of computing, and none while it waits.
@@ -20,8 +20,8 @@ use tokio::time::timeout;
 
 /// The total time that a handshake may wait for the remote end.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit including waits for a permit. A client that trickles bytes causes many of those, and a
-/// real UA has given up by then.
+/// The time limit for a whole handshake, including its waits for a permit. A client that sends its
+/// bytes one by one causes many such waits. A real UA has given up after 64*T1.
 const HANDSHAKE_MAX: Duration = T1_X64;
 /// Concurrent handshake steps per core. More would only slow all of them down.
 const PERMITS_PER_CORE: usize = 2;
@@ -51,7 +51,7 @@ impl HandshakePool {
 
     /// Waits behind the handshakes that are already in progress. The semaphore is fair, so taking a
     /// permit and returning it at once is enough.
-    pub(super) async fn queue(&self) {
+    pub(super) async fn wait_in_queue(&self) {
         drop(self.permits.acquire().await);
     }
 

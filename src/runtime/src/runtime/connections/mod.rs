@@ -1,6 +1,7 @@
 //! SIP connections over TCP, TLS and WebSocket (FLOWS.md F1, F9).
 //!
-//! Each connection is a task that runs off the shards' threads. Shards see only complete messages.
+//! Each connection is a task that runs off the threads of the *shards*, which process SIP. Shards
+//! see only complete messages, each with the [`Flow`] that describes its connection.
 //!
 //! `accept` and `dial` establish connections, and `connection` runs them. Each connection belongs
 //! to one shard, which receives its [`StreamInput`] and writes through a [`ConnectionWriter`].
@@ -46,7 +47,7 @@ pub use self::host_addresses::is_unassigned;
 use self::stall_detector::StallDetector;
 use super::config::{NodeConfig, SipLimits, SipListener, StartError};
 use super::readiness::Readiness;
-use super::shard_loop::ShardPort;
+use super::shard_loop::ShardInbox;
 use crate::util::{Clock, Dscp, spawn};
 
 pub(crate) use self::dial::Dialer;
@@ -93,7 +94,7 @@ pub(crate) struct ConnectionContext {
     me: MemberId,
     clock: Clock,
     /// The input queues of the shards, by index.
-    ports: Arc<[ShardPort]>,
+    inboxes: Arc<[ShardInbox]>,
     admission: Arc<Admission>,
     handshakes: HandshakePool,
     /// Limits the connections that wait for a handshake to [`PENDING_ACCEPTS`].
@@ -112,11 +113,11 @@ pub(crate) struct ConnectionContext {
 }
 
 impl ConnectionContext {
-    pub(crate) fn new(parts: StreamParts) -> Self {
+    pub(crate) fn new(parts: ConnectionContextParts) -> Self {
         Self {
             me: parts.me,
             clock: parts.clock,
-            ports: parts.ports,
+            inboxes: parts.inboxes,
             admission: Arc::new(Admission::new(parts.limits)),
             handshakes: HandshakePool::new(),
             pending_accepts: Arc::new(Semaphore::new(PENDING_ACCEPTS)),
@@ -141,14 +142,15 @@ impl ConnectionContext {
         self.registry.list(self.clock.now())
     }
 
-    /// The port of the shard that owns the flow's connection.
-    fn port(&self, flow: &Flow) -> Option<&ShardPort> {
-        let shards = u16::try_from(self.ports.len()).unwrap_or(u16::MAX);
+    /// The input queues of the shard that owns the flow's connection.
+    fn shard_inbox(&self, flow: &Flow) -> Option<&ShardInbox> {
+        let shards = u16::try_from(self.inboxes.len()).unwrap_or(u16::MAX);
         let shard = flow.connection.as_ref()?.shard(shards);
-        self.ports.get(usize::from(shard))
+        self.inboxes.get(usize::from(shard))
     }
 
-    /// Creates the flow of an inbound connection, assigning shards round-robin.
+    /// Creates the flow of an inbound connection, assigning shards round-robin. `proxied` is true
+    /// if it comes through a load balancer, and `proven` has the names in the client's certificate.
     fn new_flow(
         &self,
         listener: &StreamListener,
@@ -159,7 +161,7 @@ impl ConnectionContext {
         let count = self
             .accepted_count
             .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        let shards = u16::try_from(self.ports.len()).unwrap_or(u16::MAX).max(1);
+        let shards = u16::try_from(self.inboxes.len()).unwrap_or(u16::MAX).max(1);
         let shard = u16::try_from(count % u64::from(shards)).unwrap_or_default();
 
         let Endpoints { local, remote } = endpoints;
@@ -193,10 +195,10 @@ pub(crate) struct BoundStreamListener {
 }
 
 /// The arguments of `ConnectionContext::new`.
-pub(crate) struct StreamParts {
+pub(crate) struct ConnectionContextParts {
     pub(crate) me: MemberId,
     pub(crate) clock: Clock,
-    pub(crate) ports: Arc<[ShardPort]>,
+    pub(crate) inboxes: Arc<[ShardInbox]>,
     pub(crate) limits: SipLimits,
     pub(crate) counters: Arc<ConnectionCounters>,
 }
@@ -211,7 +213,7 @@ struct PendingListener {
 pub(crate) struct PendingListeners {
     listeners: Vec<PendingListener>,
     certificates: Arc<SipCertificates>,
-    /// The code point for outbound connections.
+    /// The DSCP for outbound connections.
     dscp: Option<Dscp>,
 }
 
@@ -222,7 +224,8 @@ impl PendingListeners {
     }
 }
 
-/// Loads the certificates and configures each listener.
+/// Loads the certificates and configures each listener. `sealer` has the cluster's keys, which
+/// encrypt the TLS session tickets.
 pub(crate) fn prepare(
     bound: Vec<BoundStreamListener>,
     config: &NodeConfig,
@@ -249,8 +252,8 @@ pub(crate) fn prepare(
 pub(crate) struct ListenerTasks(Vec<AbortHandle>);
 
 impl ListenerTasks {
-    /// Starts the listeners. Each begins to accept once all members support connection-oriented
-    /// flows.
+    /// Starts the listeners. Each begins to accept once all members run a release that supports SIP
+    /// over connections.
     pub(crate) fn open(
         pending: PendingListeners,
         context: &Arc<ConnectionContext>,
@@ -269,7 +272,7 @@ impl ListenerTasks {
         let monitors = spawn(async move {
             let watching = shared
                 .registry
-                .watch_addresses(&shared.readiness, disconnect_after_s);
+                .close_unusable_periodically(&shared.readiness, disconnect_after_s);
             tokio::join!(
                 shared.stall_detector.run(),
                 shared.addresses.listen(),
@@ -309,9 +312,9 @@ impl Drop for ListenerTasks {
     }
 }
 
-/// Returns true if all other members support connection-oriented flows, which came with the wire
-/// version [`NAMES_FLOWS`]. Any of them may take over a call that uses one. A member is `known`
-/// once its metadata has arrived.
+/// Returns true if all other live members support SIP over connections, which came with version
+/// [`NAMES_FLOWS`] of the protocol between nodes. They all must, because any of them may take over
+/// a call that uses a connection. A member is `known` once its metadata has arrived.
 fn all_support_connections(view: &View) -> bool {
     view.live()
         .filter(|member| member.id != view.me)

@@ -2,9 +2,9 @@
 //! arrives.
 //!
 //! Each connection adds itself to the registry for as long as it runs. Once a second,
-//! [`ConnectionRegistry::watch_addresses`] goes through the entries, and signals those to close
-//! that can no longer work. In the other direction, [`watch_arrival`] notifies the shards when a
-//! listener's virtual IP has moved to this host.
+//! [`ConnectionRegistry::close_unusable_periodically`] goes through the entries, and signals those
+//! to close that can no longer work. In the other direction, [`watch_arrival`] notifies the shards
+//! when a listener's virtual IP has moved to this host.
 //!
 //! A connection cannot work if its local address has left this host, or if the node is *cut off*:
 //! most members do not respond to it, so it serves no SIP (PROTOCOL.md rule 39). A node that is cut
@@ -31,11 +31,12 @@ use crate::util::{TimeGrid, locked};
 
 /// How often to check that local addresses are still assigned.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that was cut off for this many checks, and is then ready again, may be the last surviving
-/// member.
+/// If all other members die, the last one is cut off at first. It reports that it is not ready, and
+/// may lose its virtual IP. It later concludes that it is the only one left and is ready again, and
+/// the address returns. A cut-off that lasts for this many checks may be that case.
 const LAST_SURVIVOR_CHECKS: u32 = 8;
-/// The virtual IP of such a node returns within this many checks, so its connections are kept for
-/// that long.
+/// After a cut-off of [`LAST_SURVIVOR_CHECKS`] or more has ended, the virtual IP gets this many
+/// checks to return. The connections at that address are kept meanwhile.
 const ADDRESS_RETURN_CHECKS: u32 = 9;
 /// The interval while waiting for an address to arrive. It is shorter because UAs are waiting.
 const ARRIVAL_INTERVAL: Duration = Duration::from_millis(100);
@@ -122,10 +123,14 @@ impl ConnectionRegistry {
     /// Closes inbound connections whose local address has left this host (FLOWS.md F2.3). The
     /// kernel would keep them open, and accept writes, for 15 minutes.
     ///
-    /// A node that is cut off from most members closes the other connections instead (PROTOCOL.md
-    /// rule 39), after the seconds that `delays` has for their listener. Runs for as long as it is
-    /// polled.
-    pub(super) async fn watch_addresses(&self, readiness: &Readiness, delays: BTreeMap<u16, u32>) {
+    /// While the node is cut off from most members, it keeps those connections and closes all
+    /// others, so that their endpoints move to other nodes (PROTOCOL.md rule 39). `delays` has the
+    /// seconds after which it does so, by listener index. Runs for as long as it is polled.
+    pub(super) async fn close_unusable_periodically(
+        &self,
+        readiness: &Readiness,
+        delays: BTreeMap<u16, u32>,
+    ) {
         let mut checks_until_return = 0_u32;
         loop {
             // Ignore kernel notifications here, because reconfiguring a network removes its
@@ -146,13 +151,14 @@ impl ConnectionRegistry {
         }
     }
 
-    /// Makes one check of [`Self::watch_addresses`].
+    /// Makes one check of [`Self::close_unusable_periodically`].
     fn close_unusable(&self, cut_off: CutOffStatus, delays: &BTreeMap<u16, u32>) {
         // Each address is looked up only once per check.
         let mut is_unassigned_by_address = BTreeMap::new();
 
         for entry in locked(&self.0).values() {
             let flow = &entry.flow;
+            // `is_ours` is true for a connection that this node has opened.
             let is_inbound = !flow.is_ours();
             let mut disconnect_after_s = DISCONNECT_AFTER_S;
 
@@ -165,7 +171,7 @@ impl ConnectionRegistry {
                     // While the address may return, the connection is kept. If another node takes
                     // the address instead, that node resets the connection.
                     if !cut_off.address_may_return {
-                        entry.close_signal.end(FlowEnd::Moved);
+                        entry.close_signal.request_close(FlowEnd::Moved);
                     }
                     continue;
                 }
@@ -176,7 +182,8 @@ impl ConnectionRegistry {
             }
 
             if cut_off.seconds >= disconnect_after_s {
-                entry.close_signal.end(FlowEnd::Ours);
+                // `Ours` means that this node has closed the connection.
+                entry.close_signal.request_close(FlowEnd::Ours);
             }
         }
     }
@@ -200,10 +207,10 @@ pub(super) async fn watch_arrival(context: Arc<ConnectionContext>, listener: u16
     loop {
         let is_away = is_unassigned(address);
         if was_away && !is_away {
-            for port in context.ports.iter() {
+            for inbox in context.inboxes.iter() {
                 let arrived = LocalInput::Input(Input::Arrived(listener));
                 // This fails if the shard has stopped.
-                let _ = port.local.send(arrived).await;
+                let _ = inbox.local.send(arrived).await;
             }
         }
 

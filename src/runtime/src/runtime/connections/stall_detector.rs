@@ -2,8 +2,9 @@
 //! stale, so they are closed instead of read (FLOWS.md F1.4).
 //!
 //! A stall shows as a heartbeat that is overdue. Each connection notes the number of stalls when it
-//! starts, and compares it before it delivers a message. A connection's task may run before the
-//! heartbeat's does, so the number includes a stall that the next tick has yet to count.
+//! starts, and compares it before it delivers a message. After a stall, a connection's task may run
+//! before the heartbeat task. The number therefore includes a stall that the next tick has yet to
+//! count.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;

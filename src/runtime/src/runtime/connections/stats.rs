@@ -40,7 +40,8 @@ pub struct StreamStats {
     pub handshakes: Vec<(&'static str, u64)>,
     /// The duration of successful handshakes in microseconds, from when they left the queue.
     pub handshake_us: Histogram,
-    /// Counter: TCP tickles sent to UAs whose connection died with another member.
+    /// Counter: TCP tickles sent. A tickle is a stray segment that makes a UA reconnect whose
+    /// connection died with another member.
     pub woken: u64,
     /// Counter: closed connections, by reason.
     pub lost: Vec<(&'static str, u64)>,
@@ -83,12 +84,12 @@ impl Default for ConnectionCounters {
 
 impl ConnectionCounters {
     /// Counts a connection that failed before it was established.
-    pub(super) fn failed(&self, outcome: &'static str) {
+    pub(super) fn count_failed(&self, outcome: &'static str) {
         *locked(&self.0).handshakes.entry(outcome).or_default() += 1;
     }
 
     /// Counts an established connection and its handshake time.
-    pub(super) fn opened(&self, transport: Transport, handshake_time: Duration) {
+    pub(super) fn count_opened(&self, transport: Transport, handshake_time: Duration) {
         let mut totals = locked(&self.0);
         *totals.handshakes.entry("ok").or_default() += 1;
         *totals.open.entry((transport, false)).or_default() += 1;
@@ -101,21 +102,21 @@ impl ConnectionCounters {
     }
 
     /// Counts a connection as known instead of unknown.
-    pub(super) fn known(&self, transport: Transport) {
+    pub(super) fn count_known(&self, transport: Transport) {
         let mut totals = locked(&self.0);
         decrement_open(&mut totals, (transport, false));
         *totals.open.entry((transport, true)).or_default() += 1;
     }
 
     /// Counts a closed connection.
-    pub(super) fn ended(&self, transport: Transport, is_known: bool, reason: FlowEnd) {
+    pub(super) fn count_ended(&self, transport: Transport, is_known: bool, reason: FlowEnd) {
         let mut totals = locked(&self.0);
         decrement_open(&mut totals, (transport, is_known));
         *totals.lost.entry(reason.as_str()).or_default() += 1;
     }
 
     /// Counts a TCP tickle.
-    pub(super) fn tickled(&self) {
+    pub(super) fn count_tickle(&self) {
         locked(&self.0).tickles += 1;
     }
 

@@ -111,7 +111,7 @@ impl TcpTickler {
         match send_tickle(local, remote) {
             Ok(()) => {
                 log::debug!(%remote, "sent a TCP tickle to reset a dead connection");
-                self.counters.tickled();
+                self.counters.count_tickle();
                 sleep(REPEAT_AFTER).await;
                 let _ = send_tickle(local, remote); // fails if the address has moved again
             }

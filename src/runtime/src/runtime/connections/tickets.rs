@@ -23,8 +23,9 @@ const LIFETIME: Duration = Duration::from_hours(12);
 /// The tolerated clock skew between members.
 const SKEW: Duration = Duration::from_mins(5);
 
-/// Seals and opens the session tickets of one listener.
+/// Encrypts and decrypts the session tickets of one listener.
 pub(super) struct SessionTickets {
+    /// Has the cluster's current keys, and encrypts and authenticates with them.
     sealer: watch::Receiver<Arc<Sealer>>,
     /// A fingerprint of the trusted client CAs, so that a listener with other CAs rejects the
     /// ticket.

@@ -1,8 +1,8 @@
 //! TLS configuration and certificate selection for SIP connections (FLOWS.md F8.1).
 //!
 //! The certificate is chosen by SNI, then by the listener's advertised name, and otherwise is the
-//! first one. TLS 1.2 and 1.3 are enabled, and `ring` has no weak suites for either. The fabric
-//! uses separate certificates.
+//! first one. TLS 1.2 and 1.3 are enabled, and `ring` has no weak suites for either. The links
+//! between nodes use separate certificates.
 
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, SystemTime};
@@ -172,7 +172,7 @@ impl ResolvesServerCert for CertificateResolver {
 }
 
 /// Builds the TLS acceptor for a listener advertised as `host`. It trusts client certificates
-/// signed by a CA in `clients`.
+/// signed by a CA in `clients`. `sealer` has the cluster's keys, which encrypt the session tickets.
 pub(super) fn acceptor(
     certificates: &Arc<SipCertificates>,
     host: &str,

@@ -46,7 +46,7 @@ pub(super) struct CloseSignal {
 
 impl CloseSignal {
     /// Requests the close. The first reason wins.
-    pub(super) fn end(&self, reason: FlowEnd) {
+    pub(super) fn request_close(&self, reason: FlowEnd) {
         let _ = self.reason.set(reason);
         self.notify.notify_one();
     }
@@ -69,7 +69,7 @@ struct Queue {
     commands: Vec<WriteCommand>,
     /// The bytes that are queued or being written.
     unwritten: usize,
-    /// Wakes the connection's task, if that is waiting for commands.
+    /// Wakes the connection's task, if it is waiting for commands.
     waker: Option<Waker>,
     /// Whether the [`WriteReceiver`] has been dropped.
     has_ended: bool,
@@ -104,7 +104,7 @@ impl ConnectionWriter {
     /// queue is full.
     pub(crate) fn send(&self, message: Bytes) -> bool {
         let length = message.len();
-        self.put(WriteCommand::Message(message), length)
+        self.push_command(WriteCommand::Message(message), length)
     }
 
     /// Returns true if more is queued than the connection can send promptly.
@@ -112,17 +112,18 @@ impl ConnectionWriter {
         locked(&self.queue).unwritten > CONGESTED_ABOVE_BYTES
     }
 
+    /// Queues bytes that are written without framing, such as a keep-alive response.
     pub(super) fn send_raw(&self, bytes: Bytes) {
         let length = bytes.len();
-        self.put(WriteCommand::Raw(bytes), length);
+        self.push_command(WriteCommand::Raw(bytes), length);
     }
 
     /// Queues a command that writes `length` bytes. Returns false if it will not be executed.
-    fn put(&self, command: WriteCommand, length: usize) -> bool {
+    fn push_command(&self, command: WriteCommand, length: usize) -> bool {
         let mut queue = locked(&self.queue);
         queue.unwritten = queue.unwritten.saturating_add(length);
         if queue.unwritten > UNWRITTEN_BYTES_MAX {
-            self.close_signal.end(FlowEnd::Broken);
+            self.close_signal.request_close(FlowEnd::Broken);
             return false;
         }
         if queue.has_ended {
@@ -140,22 +141,24 @@ impl ConnectionWriter {
 
     /// Protects the connection from eviction, because a call or a REGISTER was accepted on it.
     pub(crate) fn mark_known(&self) {
-        self.put(WriteCommand::MarkKnown, 0);
+        self.push_command(WriteCommand::MarkKnown, 0);
     }
 
-    pub(super) fn finish(&self) {
-        self.put(WriteCommand::Finish, 0);
+    /// Closes the connection after everything queued is written, without a WebSocket close frame.
+    /// The connection's task calls this once reading has ended.
+    pub(super) fn close_after_read_end(&self) {
+        self.push_command(WriteCommand::Finish, 0);
     }
 
     /// Closes the connection after everything queued is written. With `quietly`, only the sending
     /// side is closed at first, and reading continues for a while.
     pub(crate) fn close(&self, quietly: bool) {
-        self.put(WriteCommand::Close { quietly }, 0);
+        self.push_command(WriteCommand::Close { quietly }, 0);
     }
 
-    /// Closes the connection immediately.
-    pub(crate) fn end(&self) {
-        self.close_signal.end(FlowEnd::Ours);
+    /// Closes the connection immediately, without writing what is queued.
+    pub(crate) fn abort(&self) {
+        self.close_signal.request_close(FlowEnd::Ours);
     }
 }
 

@@ -4,7 +4,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, from_value, json};
 
-use super::{Keys, NONCE_EPOCH_KEY, PEER, PROOF, Signer, peer_gossip, proof, read, write};
+use super::{Keys, NONCE_EPOCH_KEY, PEER, SIGNATURE_KEY, Signer, peer_gossip, proof, read, write};
 use crate::golden_tests::files::{self, RELEASES};
 use crate::golden_tests::json::{assert_contains, lines};
 use crate::pki::is_signed;
@@ -37,7 +37,10 @@ fn signed() -> Value {
 
 #[test]
 fn peer_and_era_keys_are_unchanged() {
-    assert_eq!([NONCE_EPOCH_KEY, PEER, PROOF], ["era", "peer.", "proof"]);
+    assert_eq!(
+        [NONCE_EPOCH_KEY, PEER, SIGNATURE_KEY],
+        ["era", "peer.", "proof"]
+    );
     let keys: Keys = from_value(signed()["keys"].take()).unwrap();
     for (_, value) in keys.iter().filter(|(key, _)| key.starts_with(PEER)) {
         assert_eq!(peer_gossip::write(&peer_gossip::read(value)), *value);

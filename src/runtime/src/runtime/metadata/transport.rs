@@ -1,4 +1,5 @@
-//! A rate-limited chitchat transport over the fabric.
+//! A rate-limited transport for chitchat, the library that gossips the members' metadata. It sends
+//! over the [`Fabric`], which holds the QUIC links to other nodes.
 //!
 //! chitchat passes typed envelopes to its transport, and only its own UDP socket can serialise
 //! them. Each message therefore crosses a private pair of loopback sockets. One is chitchat's, and

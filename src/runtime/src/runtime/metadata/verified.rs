@@ -1,11 +1,12 @@
 //! Verifies the signatures on gossiped metadata.
 //!
-//! Any member can write any key in chitchat, so each member signs its own state. Once a link has
-//! supplied a member's certificate, only states with a valid signature are accepted.
+//! In chitchat, the gossip library, each node has a *state*: a set of keys and values. Any member
+//! can write to any state, so each member signs its own. Once a link has supplied a member's
+//! certificate, only states with a valid signature are accepted.
 //!
-//! Until then, a state is accepted unverified. One node can have several states, from earlier
-//! incarnations or from restarts of chitchat. The later incarnation wins, then a verified state
-//! over an unverified one, and then the higher serial number.
+//! Until then, a state is accepted unverified. One node can have several states, from its earlier
+//! incarnations (runs) or from restarts of chitchat. The later incarnation wins, then a verified
+//! state over an unverified one, and then the higher serial number.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +21,13 @@ use crate::runtime::quic::RemoteMember;
 
 /// The key that holds a serial number, incremented on each change, and the signature over all other
 /// keys.
-pub(super) const PROOF: &str = "proof";
+pub(super) const SIGNATURE_KEY: &str = "proof";
 /// Members sign from this wire version on.
 const FIRST_SIGNING_VERSION: u8 = 3;
 
 pub(super) type Keys = BTreeMap<String, String>;
 
-/// The value of [`PROOF`].
+/// The value of [`SIGNATURE_KEY`].
 pub(super) fn proof(signer: &Signer, incarnation: Incarnation, serial: u64, keys: &Keys) -> String {
     let signature = signer.sign(&statement(incarnation, serial, keys));
     format!("{serial} {}", signature.unwrap_or_default())
@@ -88,8 +89,8 @@ impl VerifiedMetadata {
         }
     }
 
-    /// Verifies the states that have changed. An incarnation that membership does not know yet is
-    /// deferred, because it would outrank all of its node's other states.
+    /// Verifies the states that have changed. The state of an incarnation that is not yet in `view`
+    /// is skipped for now, because it would outrank all of its node's other states.
     pub(super) fn refresh(&mut self, states: &BTreeMap<ChitchatId, NodeState>, view: &View) {
         self.checked.retain(|id, _| states.contains_key(id));
         self.accepted.retain(|node, _| view.node(*node).is_some());
@@ -116,10 +117,12 @@ impl VerifiedMetadata {
     fn verify(&mut self, owner: MemberId, state: &NodeState) {
         let keys: Keys = state
             .key_values()
-            .filter(|(key, _)| *key != PROOF)
+            .filter(|(key, _)| *key != SIGNATURE_KEY)
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .collect();
-        let proof = state.get(PROOF).and_then(|proof| proof.split_once(' '));
+        let proof = state
+            .get(SIGNATURE_KEY)
+            .and_then(|proof| proof.split_once(' '));
         let (serial, signature) = proof.unwrap_or_default();
         let serial = serial.parse().unwrap_or_default();
         let incarnation = owner.incarnation;

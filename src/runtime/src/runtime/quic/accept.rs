@@ -1,11 +1,13 @@
-//! Accepts incoming links: the QUIC handshake and the server side of the hello exchange.
+//! Accepts incoming links: the QUIC handshake and the server side of the hello exchange. A *link*
+//! is the QUIC connection between two nodes, and the [`Fabric`] holds all links of this node.
 //!
 //! A client without a valid certificate fails in the handshake, which logs one line.
 //!
-//! The dialling node sends the first message. `WhoAmI` only asks which incarnation number the
-//! sender's name last had, and creates no link. `Hello` requests a link, and the response is
-//! `Welcome` with the link's session number, or `Refused`. Until then, the connection occupies one
-//! of the limited [`HandshakeSlots`].
+//! The dialling node sends the first message. `WhoAmI` only asks which incarnation number (the
+//! number of one run of a node) the sender's name last had, and creates no link. `Hello` requests a
+//! link, and the response is `Welcome` with the link's session number, or `Refused`. The session
+//! number rises with each new link between the two nodes. Until that response, the connection
+//! occupies one of the limited [`HandshakeSlots`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -49,7 +51,7 @@ pub(super) async fn run(fabric: Arc<Fabric>) {
                 _ = slot => None,
             };
             if let Some(pending) = pending {
-                fabric.establish(pending).await;
+                fabric.run_link(pending).await;
             }
         });
     }
@@ -83,7 +85,7 @@ async fn receive(fabric: &Fabric, incoming: quinn::Incoming) -> Option<PendingLi
             let _ = timeout(LINGER, connection.closed()).await;
         }
         Err(error) => {
-            fabric.check_close_reason(&connection);
+            fabric.learn_revocation_from_close(&connection);
             log::debug!(%remote, %error, "hello rejected");
             fabric.counters.hellos_refused.increment();
             link::close(&connection, CloseCode::Refused, "refused");
@@ -92,6 +94,7 @@ async fn receive(fabric: &Fabric, incoming: quinn::Incoming) -> Option<PendingLi
     None
 }
 
+/// Completes the QUIC handshake. Returns `None` if it fails or times out.
 async fn handshake(fabric: &Fabric, incoming: quinn::Incoming) -> Option<quinn::Connection> {
     let remote = incoming.remote_address();
     let accepted = match incoming.accept() {
@@ -137,12 +140,12 @@ async fn respond_to_hello(
         .await
         .map_err(|_| HelloError::Timeout)??;
 
-    match hello::read_from(&name, &mut receive).await? {
+    match hello::read_plausible(&name, &mut receive).await? {
         Greeting::WhoAmI => {
             let response = {
                 let table = fabric.table();
                 Greeting::YouAre {
-                    known: table.used_number(node),
+                    known: table.used_incarnation_number(node),
                     me: table
                         .incarnation
                         .map(|incarnation| (incarnation, fabric.address)),
@@ -192,23 +195,29 @@ async fn refuse(send: &mut quinn::SendStream, refusal: HelloRefusal) -> Result<(
     Ok(())
 }
 
-/// Returns a later incarnation of this node that the remote end knows, if any. This happens when
-/// the node reached no seed at startup.
+/// Returns a later incarnation of this node that the remote end knows, if any. A node that reached
+/// no seed at startup has not learnt the numbers of its earlier runs, and may have chosen one that
+/// is too low.
 fn superseded_by(fabric: &Fabric, remote_hello: &Hello) -> Option<Incarnation> {
     let own = fabric.table().incarnation?;
     let number = remote_hello.known;
     (number > own.number).then_some(Incarnation { number, boot: 0 })
 }
 
-/// Checks a hello, and returns this node's own with a new session number.
+/// Checks a hello, and returns this node's own hello with a new session number.
 fn accept_hello(fabric: &Fabric, name: &str, remote_hello: &Hello) -> Result<Hello, HelloRefusal> {
     let node = NodeId::of(name);
     let mut table = fabric.table();
-    hello::check(remote_hello, name, fabric.node, table.latest(node))?;
+    hello::check(
+        remote_hello,
+        name,
+        fabric.node,
+        table.latest_incarnation(node),
+    )?;
 
     let incarnation = table.incarnation.ok_or(HelloRefusal::NotYet)?;
     let session = table.next_session(fabric.node, node, remote_hello.session);
-    let known = table.used_number(node);
+    let known = table.used_incarnation_number(node);
     Ok(own_hello(fabric, incarnation, session, known))
 }
 
@@ -224,7 +233,7 @@ pub(super) fn own_hello(
         name: fabric.name.to_string(),
         incarnation,
         address: fabric.address,
-        shards: u16::try_from(fabric.ports.len()).unwrap_or(u16::MAX),
+        shards: u16::try_from(fabric.inboxes.len()).unwrap_or(u16::MAX),
         wire_min: VERSION_MIN,
         wire_max: fabric.wire_max,
         session,

@@ -1,11 +1,12 @@
 //! Dials outgoing links in the background: the QUIC handshake and the client side of the hello
-//! exchange.
+//! exchange. A *link* is the QUIC connection between two nodes, and the [`Fabric`] holds all links
+//! of this node.
 //!
 //! The remote node is identified by its certificate, never by the dialled address.
 //!
-//! Both nodes of a pair may dial at the same time. The hello carries the highest session number
-//! that this node knows, and the accepting side chooses a higher one. A link whose session is not
-//! the highest known is abandoned.
+//! Both nodes of a pair may dial at the same time. Each link between them therefore gets a *session
+//! number*: the hello carries the highest that this node knows, and the accepting side chooses a
+//! higher one. A link whose session is not the highest known is abandoned.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr) {
         .end_dial(address, result.is_ok(), now, jitter());
 
     match result {
-        Ok(pending) => fabric.establish(pending).await,
+        Ok(pending) => fabric.run_link(pending).await,
         Err(HelloError::AlreadyLinked) => {}
         Err(error) => {
             fabric.counters.dials_failed.increment();
@@ -59,6 +60,7 @@ fn log_auth_failure(fabric: &Fabric, address: SocketAddr, reason: &str) {
     }
 }
 
+/// Performs the QUIC handshake, and rejects a revoked certificate.
 async fn connect(fabric: &Fabric, address: SocketAddr) -> Result<quinn::Connection, HelloError> {
     let client = locked(&fabric.tls).client.clone();
     let connecting = fabric
@@ -75,12 +77,13 @@ async fn connect(fabric: &Fabric, address: SocketAddr) -> Result<quinn::Connecti
     Ok(connection)
 }
 
+/// Connects and exchanges hellos. Closes the connection if the exchange fails.
 async fn open_link(fabric: &Fabric, address: SocketAddr) -> Result<PendingLink, HelloError> {
     let connection = connect(fabric, address).await?;
     let result = exchange_hellos(fabric, address, &connection).await;
     result.map_err(|error| {
-        fabric.check_close_reason(&connection);
-        let error = explain(&connection, error);
+        fabric.learn_revocation_from_close(&connection);
+        let error = prefer_tls_failure(&connection, error);
         link::close(&connection, CloseCode::Refused, "hello failed");
         error
     })
@@ -89,7 +92,7 @@ async fn open_link(fabric: &Fabric, address: SocketAddr) -> Result<PendingLink, 
 /// Replaces `error` with the TLS failure that closed the connection, if any. In TLS 1.3 the client
 /// finishes its handshake before the server has checked its certificate, so a rejection first
 /// appears as a failed hello.
-pub(super) fn explain(connection: &quinn::Connection, error: HelloError) -> HelloError {
+pub(super) fn prefer_tls_failure(connection: &quinn::Connection, error: HelloError) -> HelloError {
     let reason = connection.close_reason();
     let failure = reason.as_ref().and_then(tls::auth_failure);
     failure.map_or(error, HelloError::TlsAuth)
@@ -116,7 +119,7 @@ async fn exchange_hellos(
         let incarnation = table
             .incarnation
             .ok_or(HelloError::Rejected(HelloRefusal::NotYet))?;
-        let known = table.used_number(node);
+        let known = table.used_incarnation_number(node);
         (
             incarnation,
             own_hello(fabric, incarnation, table.highest_session(node), known),
@@ -125,15 +128,22 @@ async fn exchange_hellos(
 
     let (mut send, mut receive) = connection.open_bi().await?;
     hello::write(&mut send, &Greeting::Hello(own)).await?;
-    let remote_hello = match hello::read_from(&name, &mut receive).await? {
+    let remote_hello = match hello::read_plausible(&name, &mut receive).await? {
         Greeting::Welcome(hello) => hello,
         Greeting::Refused(refusal) => return Err(HelloError::Rejected(refusal)),
         _ => return Err(HelloError::Unexpected),
     };
 
     let mut table = fabric.table();
-    match hello::check(&remote_hello, &name, fabric.node, table.latest(node)) {
-        // The next dial reports this to the node, which then takes a higher incarnation.
+    match hello::check(
+        &remote_hello,
+        &name,
+        fabric.node,
+        table.latest_incarnation(node),
+    ) {
+        // The remote node's incarnation is lower than one that its name has already had. The next
+        // hello to that node reports a higher number as used, which makes it rejoin with a new
+        // incarnation.
         Err(HelloRefusal::Superseded { by }) => {
             table.note_outdated(node);
             return Err(HelloError::Outdated(by));
@@ -168,7 +178,7 @@ pub(super) async fn query_incarnation(
 
         let (mut send, mut receive) = connection.open_bi().await?;
         hello::write(&mut send, &Greeting::WhoAmI).await?;
-        match hello::read_from(&name, &mut receive).await? {
+        match hello::read_plausible(&name, &mut receive).await? {
             Greeting::YouAre { known, me } => Ok(SeedResponse {
                 known,
                 is_member: me.is_some(),
@@ -177,8 +187,10 @@ pub(super) async fn query_incarnation(
         }
     };
 
-    let response = exchange.await.map_err(|error| explain(&connection, error));
-    fabric.check_close_reason(&connection);
+    let response = exchange
+        .await
+        .map_err(|error| prefer_tls_failure(&connection, error));
+    fabric.learn_revocation_from_close(&connection);
     link::close(&connection, CloseCode::Refused, "thanks");
     response
 }

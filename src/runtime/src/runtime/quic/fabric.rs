@@ -1,10 +1,11 @@
 //! The QUIC endpoint, and the fabric's API for the control task and the node handle.
 //!
 //! The *fabric* is the set of links from this node to the others, one QUIC connection each. The
-//! control task sets the members to link to, and calls the periodic methods here. Dialled and
-//! accepted connections both end in [`Fabric::establish`], which keeps one link per node.
+//! control task, which runs the membership protocol, sets the members to link to, and calls the
+//! periodic methods here. Dialled and accepted connections both end in [`Fabric::run_link`], which
+//! keeps one link per node.
 //!
-//! Shards do not use this API. They send through a `LinkSender`.
+//! Shards, the node's worker threads, do not use this API. They send through a `LinkSender`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,14 +30,15 @@ use super::{accept, dial, port_check};
 use crate::log;
 use crate::pki::{Pki, Revocations};
 use crate::runtime::config::StartError;
-use crate::runtime::shard_loop::ShardPort;
+use crate::runtime::shard_loop::ShardInbox;
 use crate::runtime::stats::{FabricCounters, FabricStats, LinkStats};
 use crate::runtime::udp;
 use crate::util::{Clock, HandleExt as _, locked, read_locked, write_locked};
 
 /// How long to wait for the final packets to be sent.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The timeout for handing one chitchat message to QUIC.
+/// The timeout for handing one message of chitchat, the library that gossips the members' metadata,
+/// to QUIC.
 const METADATA_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the time of a member's last packet is kept.
 const ACTIVITY_MEMORY: Duration = Duration::from_secs(60);
@@ -48,11 +50,12 @@ pub(crate) enum FabricEvent {
     LinkUp(RemoteMember),
     /// A link was closed.
     LinkDown(RemoteMember),
-    /// A membership datagram arrived from this node.
+    /// A membership datagram arrived from the given node.
     Gossip(NodeId, Bytes),
     /// A member knows a later incarnation with this node's name.
     Superseded(Incarnation),
-    /// This member's port is closed, or belongs to another node.
+    /// The given member's process has ended: its cluster port is closed, or belongs to another
+    /// node.
     Stopped(MemberId),
 }
 
@@ -73,7 +76,7 @@ pub(crate) struct FabricConfig<'a> {
     pub(crate) pki: &'a Pki,
     /// The highest wire version to use.
     pub(crate) wire_max: u8,
-    pub(crate) ports: Arc<[ShardPort]>,
+    pub(crate) inboxes: Arc<[ShardInbox]>,
     pub(crate) clock: Clock,
     pub(crate) events: mpsc::Sender<FabricEvent>,
     /// Receives chitchat messages, with their sender's address.
@@ -94,7 +97,7 @@ pub(crate) struct Fabric {
     /// The highest wire version to use.
     pub(super) wire_max: u8,
     /// The input queues of the shards, by index.
-    pub(super) ports: Arc<[ShardPort]>,
+    pub(super) inboxes: Arc<[ShardInbox]>,
     pub(super) clock: Clock,
     pub(super) counters: Arc<FabricCounters>,
     pub(super) events: mpsc::Sender<FabricEvent>,
@@ -113,7 +116,8 @@ pub(crate) struct Fabric {
     closing: watch::Sender<bool>,
     /// The handler for other members' requests, once one is installed.
     service: RwLock<Option<AdminService>>,
-    /// Produces this node's report for a recovering member. It is set if the node has a store.
+    /// Produces the report on when each node last served, which a restarted member requests to
+    /// assess its stored records. It is set if this node has a store.
     pub(super) reporter: std::sync::OnceLock<crate::store::Reporter>,
     /// The links and the state of dialling. The lock is never held across an `await`.
     table: Mutex<LinkTable>,
@@ -162,7 +166,7 @@ impl Fabric {
             node: NodeId::of(config.name),
             address,
             wire_max: config.wire_max,
-            ports: config.ports,
+            inboxes: config.inboxes,
             clock: config.clock,
             counters: Arc::default(),
             events: config.events,
@@ -206,12 +210,13 @@ impl Fabric {
         }
     }
 
-    /// Makes every live member of `view` a target for links.
+    /// Records the incarnations and addresses in `view`, and makes its other live members the ones
+    /// to dial.
     pub(crate) fn set_view(&self, view: &View) {
         let now = self.clock.now();
         let mut table = self.table();
         for member in view.members() {
-            table.learn(member.id.node, member.id.incarnation);
+            table.record_incarnation(member.id.node, member.id.incarnation);
         }
 
         table.member_addresses = view
@@ -233,7 +238,7 @@ impl Fabric {
 
     /// Starts dialling the unlinked members whose back-off has passed. Called periodically.
     pub(crate) fn dial_due(self: &Arc<Self>) {
-        let due = self.table().due(self.clock.now());
+        let due = self.table().addresses_to_dial(self.clock.now());
         for address in due {
             self.dial(address);
         }
@@ -283,7 +288,7 @@ impl Fabric {
     }
 
     /// Returns the members from which packets have arrived since the last call.
-    pub(crate) fn active_members(&self) -> Vec<MemberId> {
+    pub(crate) fn take_active_members(&self) -> Vec<MemberId> {
         let mut table = self.table();
         let now = self.clock.now();
 
@@ -333,8 +338,8 @@ impl Fabric {
         self.table().links.values().map(report).collect()
     }
 
-    /// Starts a port check for every member, at most once per interval. Called periodically while
-    /// no packets arrive from any member.
+    /// Checks for every other live member whether its cluster port is closed, at most once per
+    /// interval. Called periodically while no packets arrive from any member.
     pub(crate) fn check_all_ports(self: &Arc<Self>) {
         let due = self.table().begin_port_checks(self.clock.now());
         for (address, member) in due {
@@ -388,7 +393,7 @@ impl Fabric {
         read_locked(&self.service).clone()
     }
 
-    /// Links and counters.
+    /// Returns a snapshot of the links and the counters.
     pub(crate) fn stats(&self) -> FabricStats {
         let links = self.table().links.values().map(link_stats).collect();
         FabricStats {
@@ -397,7 +402,8 @@ impl Fabric {
         }
     }
 
-    /// Closes every link and the endpoint.
+    /// Closes every link and the endpoint, and waits briefly for the links to end and the final
+    /// packets to be sent.
     pub(crate) async fn close(&self) {
         self.closing.send_replace(true);
         let entries: Vec<_> = {
@@ -415,7 +421,7 @@ impl Fabric {
     }
 
     /// Closes the endpoint without waiting for anything.
-    pub(crate) fn abandon(&self) {
+    pub(crate) fn close_without_waiting(&self) {
         self.closing.send_replace(true);
         self.table().incarnation = None;
         let code = quinn::VarInt::from_u32(CloseCode::Stopping as u32);
@@ -423,7 +429,7 @@ impl Fabric {
     }
 
     /// Waits until the fabric is closed and its final packets are sent.
-    pub(crate) async fn ended(&self) {
+    pub(crate) async fn wait_until_closed(&self) {
         // This cannot fail, because the fabric owns the sender.
         let _ = self.closing.subscribe().wait_for(|closing| *closing).await;
         let _ = timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await;
@@ -443,7 +449,7 @@ impl Fabric {
 
     /// Registers the connection as a link and runs it until it ends. Closes it instead if a newer
     /// link exists or this node's incarnation has changed.
-    pub(super) async fn establish(self: &Arc<Self>, pending: PendingLink) {
+    pub(super) async fn run_link(self: &Arc<Self>, pending: PendingLink) {
         let PendingLink {
             connection,
             remote,
@@ -458,7 +464,8 @@ impl Fabric {
         let predecessor = {
             let mut table = self.table();
             let has_incarnation_changed = table.incarnation != Some(incarnation);
-            if has_incarnation_changed || table.has_better(node, remote.member.incarnation, session)
+            if has_incarnation_changed
+                || table.has_link_with_precedence(node, remote.member.incarnation, session)
             {
                 link::close(&connection, CloseCode::Replaced, "duplicate link");
                 return;
@@ -473,7 +480,7 @@ impl Fabric {
                 packets_seen: 0,
                 loss: LossWindow::default(),
             };
-            table.learn(node, remote.member.incarnation);
+            table.record_incarnation(node, remote.member.incarnation);
             table.reset_backoff();
             let displaced = table.on_link(&remote, connection.remote_address());
             for member in displaced {

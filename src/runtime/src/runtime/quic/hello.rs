@@ -2,8 +2,9 @@
 //! decides whether a link is established.
 //!
 //! An *incarnation* is one run of a node. A hello is rejected if the receiver knows a later
-//! incarnation of the sender, if the two share no wire version, or if the name differs from that in
-//! the certificate. Each message is a fixed-size head, which gives the length, and a body.
+//! incarnation of the sender, if the two share no version of the wire protocol, or if its name is
+//! not the name in the sender's certificate. Each message is a fixed-size head, which gives the
+//! length, and a body.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use tokio::time::timeout;
 
 use super::tls;
 use crate::log;
-use crate::util::ceiling;
+use crate::util::max_plausible_number;
 
 /// The timeout for the handshake and for each step of the hello exchange.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
@@ -81,14 +82,14 @@ pub(super) async fn read(stream: &mut quinn::RecvStream) -> Result<Greeting, Hel
 
 /// Like [`read`], but rejects incarnation or session numbers so high that `sender` could exhaust
 /// them.
-pub(super) async fn read_from(
+pub(super) async fn read_plausible(
     sender: &str,
     stream: &mut quinn::RecvStream,
 ) -> Result<Greeting, HelloError> {
     let greeting = read(stream).await?;
 
     let number = highest_number(&greeting);
-    if number > ceiling().into() {
+    if number > max_plausible_number().into() {
         log::warn!(
             by = sender,
             number,
@@ -105,7 +106,8 @@ fn highest_number(greeting: &Greeting) -> u64 {
     match greeting {
         Greeting::Hello(hello) | Greeting::Welcome(hello) => {
             let incarnation = hello.incarnation.number.max(hello.known);
-            // Sessions increase with every attempt, so they may be 2^16 times as high.
+            // A session number rises with every attempt to link the two nodes, so it may be 2^16
+            // times as high as an incarnation number.
             let scaled_session = hello.session >> 16;
             u64::from(incarnation).max(scaled_session)
         }

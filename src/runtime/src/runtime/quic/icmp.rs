@@ -2,7 +2,7 @@
 //!
 //! The kernel normally reports ICMP errors only on a connected socket, and without their source.
 //! The error queue has the destination of the failed datagram and the address that sent the error.
-//! Comparing the two shows whether the member's own host has reported the closed port.
+//! Comparing the two shows whether the destination's own host has reported the closed port.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd};
@@ -13,8 +13,8 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, 
 
 use crate::runtime::pktinfo::socket_addr;
 
-/// The errors that are read at a time, and the reports that are queued. Further reports are
-/// dropped.
+/// The most errors that one call reads. It is also the capacity of the queue of closed ports,
+/// beyond which reports are dropped.
 pub(super) const ERRORS_MAX: usize = 256;
 
 /// Makes the kernel queue the errors of a socket that has the family of `address`.

@@ -1,17 +1,22 @@
-//! One link between two nodes: its send queues and its reader and writer tasks.
+//! One link, which is the QUIC connection between two nodes: its send queues and its reader and
+//! writer tasks. The [`Fabric`] holds all links of this node.
+//!
+//! A link carries *frames*, the messages between the two nodes' shards (worker threads):
 //!
 //! ```text
 //!  shards --replication queue--> writer ==bidirectional stream==> reader --> shard (waits)
 //!  shards --short queue--------> writer ==unidirectional stream=> reader --> shard (waits)
 //! ```
-//! All frames outside the replication stream are *short* frames. They are one-way messages,
-//! including the core's responses; only admin requests need a return path. Short frames share one
-//! stream because they carry SIP messages, which must stay in order: a 200 must not overtake
+//!
+//! The replication stream carries the state of calls to their replicas. All other frames are
+//! *short* frames. They are one-way messages: a shard's response is a new frame in the other
+//! direction. Only the admin requests in `rpc` get a stream with a return path. Short frames share
+//! one stream because they carry SIP messages, which must stay in order: a 200 must not overtake
 //! its 180.
 //!
 //! All queues are bounded. A full replication queue closes the link, because a gap in that stream
-//! cannot be repaired, whereas a new session resends the current state. A full short queue drops
-//! the frame. Malformed data closes the link. Only frame headers are parsed here.
+//! cannot be repaired, whereas the shards resend the current state over a new link. A full short
+//! queue drops the frame. Malformed data closes the link. Only frame headers are parsed here.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -42,7 +47,8 @@ const FRAMES_PER_WRITE: usize = 256;
 const READ_BYTES: usize = 256 << 10;
 /// First byte of a unidirectional stream that carries frames.
 const STREAM_FRAMES: u8 = 1;
-/// First byte of a unidirectional stream that carries one chitchat message.
+/// First byte of a unidirectional stream that carries one message of chitchat, the library that
+/// gossips the members' metadata.
 const STREAM_METADATA: u8 = 2;
 /// chitchat keeps its messages below a datagram's size.
 pub(super) const METADATA_BYTES_MAX: usize = 65_536;
@@ -172,7 +178,7 @@ impl Link {
 
         counters.links_up.increment();
         log::info!(peer = %remote.name, ?member, session, "link up");
-        announce(&fabric, &remote, session, sender).await;
+        announce_link_up(&fabric, &remote, session, sender).await;
 
         let dispatcher = FrameDispatcher {
             fabric: fabric.clone(),
@@ -192,7 +198,7 @@ impl Link {
             short_queue,
             counters.clone(),
         ));
-        tasks.spawn_boxed(accept_short(connection.clone(), dispatcher));
+        tasks.spawn_boxed(accept_uni_streams(connection.clone(), dispatcher));
         let requests = rpc::accept(fabric.clone(), connection.clone(), member.node);
         tasks.spawn_boxed(requests);
         tasks.spawn_boxed(read_datagrams(fabric.clone(), connection.clone(), member));
@@ -200,7 +206,7 @@ impl Link {
 
         // None of the tasks ends while the link works, so the first to end closes it.
         let end = LinkEnd::from_joined(tasks.join_next().await);
-        fabric.check_close_reason(&connection);
+        fabric.learn_revocation_from_close(&connection);
         if end.code == CloseCode::Malformed && connection.close_reason().is_none() {
             counters.garbage.increment();
             log::warn!(
@@ -215,8 +221,8 @@ impl Link {
         let reason = connection.close_reason().map(|reason| reason.to_string());
         log::info!(peer = %remote.name, ?member, session, reason, "link down");
         counters.links_down.increment();
-        for port in fabric.ports.iter() {
-            let _ = port
+        for inbox in fabric.inboxes.iter() {
+            let _ = inbox
                 .fabric
                 .send(FabricInput::Down { member, session })
                 .await;
@@ -226,8 +232,13 @@ impl Link {
 }
 
 /// Notifies the shards and the control task that the link is up.
-async fn announce(fabric: &Fabric, remote: &RemoteMember, session: u64, sender: LinkSender) {
-    for port in fabric.ports.iter() {
+async fn announce_link_up(
+    fabric: &Fabric,
+    remote: &RemoteMember,
+    session: u64,
+    sender: LinkSender,
+) {
+    for inbox in fabric.inboxes.iter() {
         let up = FabricInput::Up {
             member: remote.member,
             session,
@@ -235,7 +246,7 @@ async fn announce(fabric: &Fabric, remote: &RemoteMember, session: u64, sender: 
             wire: remote.wire,
             sender: sender.clone(),
         };
-        let _ = port.fabric.send(up).await;
+        let _ = inbox.fabric.send(up).await;
     }
     let _ = fabric
         .events
@@ -294,7 +305,7 @@ fn concat_frames(frames: &[Bytes]) -> Bytes {
     }
 }
 
-/// Writes queued frames to the replication stream, which the counters call the *lane*.
+/// Writes queued frames to the replication stream. The `lane_*` counters refer to this stream.
 async fn write_replication(
     mut stream: quinn::SendStream,
     mut queue: mpsc::Receiver<Bytes>,
@@ -383,7 +394,7 @@ impl FrameDispatcher {
             }
 
             let shard = usize::from(header.address.to_shard);
-            let Some(port) = self.fabric.ports.get(shard) else {
+            let Some(inbox) = self.fabric.inboxes.get(shard) else {
                 return Err(LinkEnd::malformed(format!(
                     "a frame for unknown shard {shard}"
                 )));
@@ -394,7 +405,7 @@ impl FrameDispatcher {
                 session: self.session,
                 bytes,
             };
-            if port.fabric.send(frame).await.is_err() {
+            if inbox.fabric.send(frame).await.is_err() {
                 return Err(LinkEnd::stopping());
             }
             count += 1;
@@ -422,13 +433,13 @@ async fn read_replication(mut stream: quinn::RecvStream, dispatcher: FrameDispat
 }
 
 /// Accepts the remote end's unidirectional streams, and reads each in a task of its own.
-async fn accept_short(connection: quinn::Connection, dispatcher: FrameDispatcher) -> LinkEnd {
+async fn accept_uni_streams(connection: quinn::Connection, dispatcher: FrameDispatcher) -> LinkEnd {
     // QUIC's limit on concurrent streams bounds this set.
     let mut readers = JoinSet::new();
     loop {
         tokio::select! {
             stream = connection.accept_uni() => match stream {
-                Ok(stream) => { readers.spawn_boxed(read_short(stream, dispatcher.clone())); }
+                Ok(stream) => { readers.spawn_boxed(read_uni_stream(stream, dispatcher.clone())); }
                 Err(error) => return LinkEnd::stream(error),
             },
             Some(ended) = readers.join_next() => match ended {
@@ -442,7 +453,7 @@ async fn accept_short(connection: quinn::Connection, dispatcher: FrameDispatcher
 
 /// Reads one unidirectional stream. Its first byte says whether it carries short frames or one
 /// chitchat message.
-async fn read_short(
+async fn read_uni_stream(
     mut stream: quinn::RecvStream,
     dispatcher: FrameDispatcher,
 ) -> Result<(), LinkEnd> {

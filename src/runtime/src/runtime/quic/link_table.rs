@@ -1,15 +1,16 @@
-//! The fabric's bookkeeping: current and wanted links, known incarnations and dial back-off.
+//! The bookkeeping for this node's QUIC links to other nodes: current and wanted links, known
+//! incarnations and dial back-off.
 //!
-//! Of two links to the same node, the one with the later incarnation and then the higher session
-//! wins. Both ends compare the same numbers, so they agree.
+//! An *incarnation* is one run of a node. A *session* is the number of a link, and rises with each
+//! new link between two nodes. Of two links to the same node, the one with the later incarnation
+//! and then the higher session wins. Both ends compare the same numbers, so they agree.
 //!
-//! A *session* is the number of a link, and rises with each new link between two nodes. The
-//! *wanted* members are the live ones in the current view. Each is dialled until there is a link,
-//! with a back-off per address. The node with the lower ID dials first, so that duplicates are
-//! rare.
+//! The *wanted* members are the live ones in the current membership view. Each is dialled until
+//! there is a link, with a back-off per address. The node with the lower ID dials first, so that
+//! duplicates are rare.
 //!
-//! An *incarnation* is one run of a node. A member is *displaced* once another node has linked from
-//! its cluster address, which counts as evidence that the member has stopped.
+//! A member is *displaced* once another node has linked from its cluster address, which counts as
+//! evidence that the member has stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -30,7 +31,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const BACKOFF_ISOLATED: Duration = Duration::from_millis(400);
 /// How long the node with the higher ID waits, so that the lower one dials first.
 const TIE_BREAK_DELAY: Duration = Duration::from_millis(400);
-/// The minimum time between rounds of port checks.
+/// The minimum time between two rounds of checks whether the members' cluster ports are closed.
 const PORT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of addresses with dial state. Above it, unwanted addresses are forgotten.
 const DIALS_MAX: usize = 1_024;
@@ -62,7 +63,7 @@ struct DialState {
     not_before: Option<Instant>,
 }
 
-/// The state of all links and dials. It is behind the fabric's lock, and shards never access it.
+/// The state of all links and dials. `Fabric` keeps it behind a lock, and shards never access it.
 #[derive(Default)]
 pub(super) struct LinkTable {
     /// This node's incarnation, or `None` until the seeds have been queried.
@@ -70,7 +71,8 @@ pub(super) struct LinkTable {
     pub(super) links: BTreeMap<NodeId, LinkEntry>,
     /// The cluster addresses of current and former members. Several may have had the same one.
     pub(super) member_addresses: BTreeMap<MemberId, SocketAddr>,
-    /// Those of them at whose address another node has presented its certificate.
+    /// The members in `member_addresses` at whose address another node has since presented its
+    /// certificate.
     pub(super) displaced: BTreeSet<MemberId>,
     /// When packets last arrived from each member.
     pub(super) last_packets: BTreeMap<MemberId, Instant>,
@@ -104,12 +106,12 @@ struct WarningLimiter {
 
 impl LinkTable {
     /// The latest known incarnation of a node.
-    pub(super) fn latest(&self, node: NodeId) -> Option<Incarnation> {
+    pub(super) fn latest_incarnation(&self, node: NodeId) -> Option<Incarnation> {
         self.incarnations.get(&node).copied()
     }
 
     /// Records an incarnation of a node, if it is later than the known one.
-    pub(super) fn learn(&mut self, node: NodeId, incarnation: Incarnation) {
+    pub(super) fn record_incarnation(&mut self, node: NodeId, incarnation: Incarnation) {
         let known = self.incarnations.entry(node).or_insert(incarnation);
         if *known < incarnation {
             *known = incarnation;
@@ -122,11 +124,12 @@ impl LinkTable {
         self.outdated.insert(node);
     }
 
-    /// The incarnation number to report to a node as already used. The node either has that number
-    /// or must take a higher one.
-    pub(super) fn used_number(&self, node: NodeId) -> u32 {
+    /// The incarnation number to report to a node as already used. A node whose own number is lower
+    /// rejoins with a higher one. For a node in `outdated`, one is added, so that it rejoins even
+    /// if its number equals the latest known one.
+    pub(super) fn used_incarnation_number(&self, node: NodeId) -> u32 {
         let latest = self
-            .latest(node)
+            .latest_incarnation(node)
             .map_or(0, |incarnation| incarnation.number);
         latest.saturating_add(u32::from(self.outdated.contains(&node)))
     }
@@ -147,10 +150,11 @@ impl LinkTable {
         is_higher
     }
 
-    /// Chooses a session number above all that either end knows. Its lowest bit identifies the
-    /// choosing end, so that simultaneous choices differ.
-    pub(super) fn next_session(&mut self, me: NodeId, node: NodeId, theirs: u64) -> u64 {
-        let highest = self.highest_session(node).max(theirs);
+    /// Chooses a session number above all that either end knows, where `remote_highest` is the
+    /// highest at the other end. Its lowest bit identifies the choosing end, so that simultaneous
+    /// choices differ.
+    pub(super) fn next_session(&mut self, me: NodeId, node: NodeId, remote_highest: u64) -> u64 {
+        let highest = self.highest_session(node).max(remote_highest);
         let next_even = (highest / 2 + 1).saturating_mul(2);
         let session = next_even + u64::from(me < node);
 
@@ -160,7 +164,12 @@ impl LinkTable {
 
     /// Returns true if an existing link takes precedence over one with this incarnation and
     /// session.
-    pub(super) fn has_better(&self, node: NodeId, incarnation: Incarnation, session: u64) -> bool {
+    pub(super) fn has_link_with_precedence(
+        &self,
+        node: NodeId,
+        incarnation: Incarnation,
+        session: u64,
+    ) -> bool {
         self.links.get(&node).is_some_and(|entry| {
             (entry.remote.member.incarnation, entry.session) >= (incarnation, session)
         })
@@ -253,7 +262,7 @@ impl LinkTable {
     }
 
     /// Addresses to dial now.
-    pub(super) fn due(&self, now: Instant) -> Vec<SocketAddr> {
+    pub(super) fn addresses_to_dial(&self, now: Instant) -> Vec<SocketAddr> {
         self.wanted
             .iter()
             .filter(|(member, _)| !self.links.contains_key(&member.node))
@@ -400,7 +409,7 @@ mod tests {
         let address = SocketAddr::from(([127, 0, 0, 2], 7060));
         let mut table = LinkTable::default();
         table.set_wanted([(member(2), address)].into(), NodeId(1), Instant::START);
-        table.learn(NodeId(2), Incarnation { number: 2, boot: 2 });
+        table.record_incarnation(NodeId(2), Incarnation { number: 2, boot: 2 });
         assert_eq!(
             table.begin_port_checks(Instant::START),
             [(address, member(2))]
@@ -453,23 +462,27 @@ mod tests {
             ..LinkTable::default()
         };
         table.set_wanted([(member(2), address)].into(), NodeId(1), Instant::START);
-        assert_eq!(table.due(Instant::START), [address]);
+        assert_eq!(table.addresses_to_dial(Instant::START), [address]);
         let mut now = Instant::START;
         for _ in 0..12 {
             table.begin_dial(address);
-            assert!(table.due(now + Duration::from_hours(1)).is_empty());
+            assert!(
+                table
+                    .addresses_to_dial(now + Duration::from_hours(1))
+                    .is_empty()
+            );
             table.end_dial(address, false, now, u32::MAX);
-            assert!(table.due(now).is_empty());
+            assert!(table.addresses_to_dial(now).is_empty());
             now += BACKOFF_MAX;
-            assert_eq!(table.due(now), [address]);
+            assert_eq!(table.addresses_to_dial(now), [address]);
         }
         let mut table = LinkTable {
             incarnation: table.incarnation,
             ..LinkTable::default()
         };
         table.set_wanted([(member(2), address)].into(), NodeId(3), now);
-        assert!(table.due(now).is_empty());
-        assert_eq!(table.due(now + TIE_BREAK_DELAY), [address]);
+        assert!(table.addresses_to_dial(now).is_empty());
+        assert_eq!(table.addresses_to_dial(now + TIE_BREAK_DELAY), [address]);
     }
 
     #[test]

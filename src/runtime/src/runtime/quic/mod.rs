@@ -1,7 +1,9 @@
-//! The fabric: one QUIC endpoint per node, and one link per pair of members.
+//! The *fabric*, which is the network between the nodes: one QUIC endpoint per node, and one
+//! connection, called a *link*, per pair of members.
 //!
-//! It carries frames between shards, membership datagrams, metadata gossip and requests between
-//! members. The control task determines which nodes to link to.
+//! It carries messages between the nodes' shards (worker threads), membership datagrams, metadata
+//! gossip and requests between members. The control task, which runs the membership protocol,
+//! determines which nodes to link to.
 
 mod accept;
 mod congestion;

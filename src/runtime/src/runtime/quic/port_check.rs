@@ -1,11 +1,13 @@
 //! Detects a dead member by the ICMP port unreachable from its cluster port.
 //!
 //! A host whose process has died sends that error; a partition or a powered-off host sends nothing.
-//! Its calls are thus adopted at once, and the last surviving member need not wait (PROTOCOL.md
-//! rules 26 and 34).
+//! The error lets other members take over the dead member's calls before the membership protocol
+//! has declared it down (PROTOCOL.md rule 34). It also shows a node that receives nothing from any
+//! member that they have died, and that it is not merely cut off (rule 26).
 //!
-//! The packets of a link cause the error. A member without a link is probed with one byte, which
-//! QUIC discards. A port that another node has taken over counts as closed.
+//! If this node has a link (a QUIC connection, held by the [`Fabric`]) to the member, that link's
+//! own packets cause the error. Otherwise the member is probed with one byte, which QUIC discards.
+//! A port that another node has taken over counts as closed.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -20,14 +22,16 @@ use tokio::time::{sleep, timeout};
 use super::fabric::{Fabric, FabricEvent};
 use super::icmp::{self, ERRORS_MAX};
 use crate::log;
-use crate::runtime::shard_loop::{FabricInput, ShardPort};
+use crate::runtime::shard_loop::{FabricInput, ShardInbox};
 
 /// How long to wait for the ICMP error.
 const ICMP_TIMEOUT: Duration = Duration::from_millis(500);
-/// The time for a member's last frames to reach the shards. A later frame would revoke the report.
+/// The delay of a report, which lets the member's last messages reach the shards first. A message
+/// that arrived after the report would count as a sign of life and cancel it.
 const REPORT_DELAY: Duration = Duration::from_millis(20);
 
-/// Notifies the shards of each linked member whose address the endpoint's socket reports.
+/// Receives the closed ports that the QUIC endpoint's socket has found, and notifies the shards of
+/// each linked member at one of those addresses.
 pub(super) async fn watch_links(fabric: Weak<Fabric>, mut closed: mpsc::Receiver<SocketAddr>) {
     let mut addresses = Vec::new();
     while closed.recv_many(&mut addresses, ERRORS_MAX).await > 0
@@ -37,17 +41,17 @@ pub(super) async fn watch_links(fabric: Weak<Fabric>, mut closed: mpsc::Receiver
         for link in fabric.table().links.values() {
             if addresses.contains(&link.connection.remote_address()) {
                 members.push(link.remote.member);
-                note_stopped(&fabric, link.remote.member);
+                notify_control_task(&fabric, link.remote.member);
             }
         }
         addresses.clear();
 
         // The task must not keep a stopped node's socket open.
-        let ports = fabric.ports.clone();
+        let inboxes = fabric.inboxes.clone();
         drop(fabric);
         sleep(REPORT_DELAY).await;
         for member in members {
-            report(&ports, member).await;
+            notify_shards(&inboxes, member).await;
         }
     }
 }
@@ -57,21 +61,22 @@ pub(super) async fn watch_links(fabric: Weak<Fabric>, mut closed: mpsc::Receiver
 pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr, member: MemberId) {
     let is_displaced = address == fabric.address || fabric.table().displaced.contains(&member);
     if is_displaced || is_closed_at_host(address).await {
-        note_stopped(&fabric, member);
-        report(&fabric.ports, member).await;
+        notify_control_task(&fabric, member);
+        notify_shards(&fabric.inboxes, member).await;
     }
 }
 
-fn note_stopped(fabric: &Fabric, member: MemberId) {
-    // The event only prevents a false report of a duplicate name, so it may be lost.
+fn notify_control_task(fabric: &Fabric, member: MemberId) {
+    // The control task uses this only to tell a restarted node from a second node with the same
+    // name, so it may be lost.
     let _ = fabric.events.try_send(FabricEvent::Stopped(member));
 }
 
-async fn report(ports: &[ShardPort], member: MemberId) {
+async fn notify_shards(inboxes: &[ShardInbox], member: MemberId) {
     log::debug!(?member, "the member's cluster port is closed");
-    for port in ports {
+    for inbox in inboxes {
         // A shard never waits for the fabric, so this cannot deadlock.
-        let _ = port.fabric.send(FabricInput::PortClosed(member)).await;
+        let _ = inbox.fabric.send(FabricInput::PortClosed(member)).await;
     }
 }
 
@@ -80,13 +85,14 @@ pub async fn is_port_closed(address: SocketAddr, datagram: &[u8]) -> bool {
     refused_socket(address, datagram).await.is_some()
 }
 
-/// Returns whether the host itself reports a cluster port as unreachable.
+/// Like [`is_port_closed`] for a cluster port, but only a report from the host itself counts. A
+/// firewall may reject packets to a process that is running.
 async fn is_closed_at_host(address: SocketAddr) -> bool {
     let socket = refused_socket(address, &[0]).await;
     socket.is_some_and(|socket| !icmp::read_closed_ports(&socket).is_empty())
 }
 
-/// Sends `datagram` from a new socket, and returns that if an ICMP port unreachable arrives.
+/// Sends `datagram` from a new socket, and returns the socket if an ICMP port unreachable arrives.
 async fn refused_socket(address: SocketAddr, datagram: &[u8]) -> Option<UdpSocket> {
     let any: SocketAddr = if address.is_ipv4() {
         (Ipv4Addr::UNSPECIFIED, 0).into()
@@ -108,7 +114,8 @@ async fn refused_socket(address: SocketAddr, datagram: &[u8]) -> Option<UdpSocke
     }
 }
 
-/// Returns whether the host refuses a TCP connection. The kernel accepts one for a stalled process.
+/// Returns whether the host refuses a TCP connection. A process that has only stalled is not
+/// reported, because its kernel still accepts connections.
 pub(crate) async fn is_tcp_port_closed(address: SocketAddr) -> bool {
     let result = timeout(ICMP_TIMEOUT, tokio::net::TcpStream::connect(address)).await;
     matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)

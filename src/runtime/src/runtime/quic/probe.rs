@@ -1,5 +1,6 @@
-//! Tests whether a member's cluster address is reachable, with an incarnation query that creates no
-//! link.
+//! Tests whether a member's cluster address is reachable, with a QUIC handshake and a `WhoAmI`
+//! query. That query only asks for the sender's last incarnation number, so the member does not
+//! link to the sender.
 //!
 //! Packets are padded to the link MTU, so a response also validates the path for full-size packets.
 
@@ -10,7 +11,7 @@ use std::time::Duration;
 use callring_proto::wire::Greeting;
 use tokio::time::timeout;
 
-use super::dial::explain;
+use super::dial::prefer_tls_failure;
 use super::hello::{self, HELLO_TIMEOUT, HelloError};
 use super::link::{self, CloseCode};
 use super::tls::{self, ANY_NAME, FabricTls};
@@ -65,7 +66,7 @@ pub async fn probe(
             .map_err(|_| HelloError::Timeout)??;
         let result = query(&connection)
             .await
-            .map_err(|error| explain(&connection, error));
+            .map_err(|error| prefer_tls_failure(&connection, error));
         link::close(&connection, CloseCode::Refused, "thanks");
         result
     };

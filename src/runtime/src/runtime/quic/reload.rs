@@ -1,5 +1,5 @@
-//! Reloads the fabric's certificates. Existing links stay up while their certificates remain
-//! trusted.
+//! Reloads the certificates of the [`Fabric`], which holds this node's QUIC links to other nodes.
+//! Existing links stay up while their certificates remain trusted.
 //!
 //! New connections use the new configuration at once. Links that the new CAs do not trust are then
 //! closed one at a time, and reconnect with new certificates. Closing all at once would cut the
@@ -19,8 +19,9 @@ use crate::util::{HandleExt as _, locked};
 const CLOSE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Caps the number of intervals that a node waits before it closes its first link. In a large
-/// cluster some nodes then close links at the same time, but few per member.
-const TURNS_MAX: u32 = 120;
+/// cluster, several nodes then close links at the same time, but each member loses only a few links
+/// at once.
+const WAIT_INTERVALS_MAX: u32 = 120;
 
 impl Fabric {
     /// See [`crate::node::Node::reload_identity`].
@@ -44,14 +45,15 @@ impl Fabric {
     }
 
     async fn close_untrusted_links(self: Arc<Self>) {
-        // All members reload at the same time, so they take turns in the order of their IDs. Each
-        // node with a lower ID gets one interval per link.
-        let turns = {
+        // All members reload at the same time, so they close their links one node after the other,
+        // in the order of their IDs. This node waits one interval per link for each node with a
+        // lower ID.
+        let wait_intervals = {
             let links = &self.table().links;
             links.keys().filter(|node| **node < self.node).count() * links.len()
         };
-        let turns = u32::try_from(turns).unwrap_or(u32::MAX);
-        tokio::time::sleep(CLOSE_INTERVAL * turns.min(TURNS_MAX)).await;
+        let wait_intervals = u32::try_from(wait_intervals).unwrap_or(u32::MAX);
+        tokio::time::sleep(CLOSE_INTERVAL * wait_intervals.min(WAIT_INTERVALS_MAX)).await;
 
         loop {
             // This also lets the response that confirms the reload go out first.

@@ -1,10 +1,12 @@
 //! Distributes certificate revocations between members.
 //!
-//! Each link is sent all known revocations when it comes up and after every change. They carry the
-//! CA's signature, so any node may forward them. A revoked node's link is closed with the
-//! revocation line as the reason, which makes an honest node stop.
+//! A revocation is one line of text that names a node. The [`Fabric`], which holds this node's QUIC
+//! links to other nodes, sends all known revocations over each link when it comes up and after
+//! every change. They carry the CA's signature, so any node may forward them. A revoked node's link
+//! is closed with the revocation line as the reason, which makes an honest node stop.
 //!
-//! Revocations are sent as requests. A release that does not support them responds with an error.
+//! Revocations are sent as RPC requests (see [`rpc`]). A release that does not support them
+//! responds with an error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,7 +80,7 @@ impl Fabric {
         let line: String = revocation.lines().collect();
         let mut responses = vec![(
             self.name.clone(),
-            Ok(self.on_revoked(line.as_bytes()).await),
+            Ok(self.on_revocation_request(line.as_bytes()).await),
         )];
 
         let mut requests = JoinSet::new();
@@ -92,7 +94,7 @@ impl Fabric {
             let node = member.id.node;
             let name = member.name.clone();
             let request = [REQUEST, line.as_bytes()].concat();
-            // A revocation line begins with the name of its node, which gets no request.
+            // The line begins with the name of the revoked node, which gets no request.
             if line.split(' ').next() != Some(&*name) {
                 requests.spawn(async move { (name, fabric.request(node, &request).await) });
             }
@@ -120,7 +122,8 @@ impl Fabric {
             .subscribe()
             .wait_for(|revoked| self.is_revoked_in(revoked))
             .await;
-        // Without this, a restarted node would serve alone until it met a member.
+        // Save the revocation first. Otherwise this node would not know of it after a restart, and
+        // would serve alone until it met a member.
         self.save_revocations().await;
         "this node's certificate is revoked; create a new one with `callring pki issue`".to_owned()
     }
@@ -131,14 +134,15 @@ impl Fabric {
     }
 
     /// Handles a revocation request and returns the response.
-    pub(super) async fn on_revoked(&self, lines: &[u8]) -> Bytes {
+    pub(super) async fn on_revocation_request(&self, lines: &[u8]) -> Bytes {
         self.add_revocations(lines);
         let is_saved = self.save_revocations().await;
         Bytes::from_static(if is_saved { SAVED } else { NOT_SAVED })
     }
 
-    /// Adds revocation lines, stopping at the first that is forged or out of order, because each
-    /// costs a signature check.
+    /// Adds revocation lines, which must be sorted by node name, with one line per node. It stops
+    /// at the first line that is forged or out of order, so that a sender cannot cause any number
+    /// of signature checks.
     fn add_revocations(&self, lines: &[u8]) {
         let ca_pem = locked(&self.tls).ca_pem.clone();
         let mut previous_node = "";
@@ -194,7 +198,7 @@ impl Fabric {
     }
 
     /// If the remote end closed the connection with a revocation line, adds that revocation.
-    pub(super) fn check_close_reason(&self, connection: &quinn::Connection) {
+    pub(super) fn learn_revocation_from_close(&self, connection: &quinn::Connection) {
         if let Some(quinn::ConnectionError::ApplicationClosed(close)) = connection.close_reason()
             && close.error_code == quinn::VarInt::from_u32(CloseCode::Revoked as u32)
         {

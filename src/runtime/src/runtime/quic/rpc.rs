@@ -1,8 +1,10 @@
-//! Request and response RPC between members, with one bidirectional stream per request.
+//! Request and response RPC between members, with one bidirectional stream of their QUIC connection
+//! (their *link*) per request.
 //!
 //! A request is all the bytes of its stream, so it needs no framing. The response begins with one
-//! byte that says whether the node has a handler. The fabric itself serves revocations and store
-//! reports, which it recognises by their prefix. Other requests go to the [`AdminService`].
+//! byte that says whether the node has a handler. The [`Fabric`], which holds the links, itself
+//! serves the requests of [`revoke`] and [`store_report`], which it recognises by their prefix.
+//! Other requests go to the [`AdminService`].
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -150,9 +152,9 @@ async fn serve(
     };
 
     let payload = if let Some(lines) = request.strip_prefix(revoke::REQUEST) {
-        Some(fabric.on_revoked(lines).await)
+        Some(fabric.on_revocation_request(lines).await)
     } else if request == store_report::REQUEST {
-        Some(fabric.on_store_report())
+        Some(fabric.on_store_report_request())
     } else if let Some(service) = fabric.admin_service() {
         Some(service(from, request.into()).await)
     } else {

@@ -57,9 +57,9 @@ impl FabricSocket {
         }
     }
 
-    /// Returns the result of an operation. If that has failed, reads the error queue instead and
-    /// returns `None`, so that the caller repeats it.
-    fn unless_failed<T>(&self, result: io::Result<T>) -> Option<io::Result<T>> {
+    /// Returns the result of an operation that has succeeded or would block. After any other error,
+    /// reads the error queue instead and returns `None`, so that the caller repeats it.
+    fn result_or_read_errors<T>(&self, result: io::Result<T>) -> Option<io::Result<T>> {
         match result {
             Err(error) if error.kind() != ErrorKind::WouldBlock => {
                 self.read_errors();
@@ -82,7 +82,7 @@ impl AsyncUdpSocket for FabricSocket {
         self.io.try_io(Interest::WRITABLE, || {
             for _ in 1..SEND_TRIES {
                 if let Some(result) =
-                    self.unless_failed(self.state.try_send((&self.io).into(), transmit))
+                    self.result_or_read_errors(self.state.try_send((&self.io).into(), transmit))
                 {
                     return result;
                 }
@@ -104,7 +104,8 @@ impl AsyncUdpSocket for FabricSocket {
         loop {
             ready!(self.io.poll_recv_ready(cx))?;
             let receive = || self.state.recv((&self.io).into(), buffers, meta);
-            if let Some(Ok(count)) = self.unless_failed(self.io.try_io(Interest::READABLE, receive))
+            if let Some(Ok(count)) =
+                self.result_or_read_errors(self.io.try_io(Interest::READABLE, receive))
             {
                 return Poll::Ready(Ok(count));
             }

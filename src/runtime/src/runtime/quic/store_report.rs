@@ -1,4 +1,8 @@
 //! The request by which a recovering node asks a member for its [`ActivityReport`].
+//!
+//! A node that restarts with records in its store must find out whether their calls went on without
+//! it. The report gives the times at which nodes were last seen to serve. It is requested over the
+//! [`Fabric`], which holds the QUIC links to other nodes.
 
 use bytes::Bytes;
 use callring_proto::base::ids::NodeId;
@@ -8,16 +12,17 @@ use super::fabric::Fabric;
 use super::rpc::FabricError;
 use crate::store::Reporter;
 
-/// The request, and the start of its response. Release 3bb3eee responds with an error in JSON.
+/// The request, and the start of its response. A release without reports, such as 3bb3eee, responds
+/// with an error in JSON, which lacks this prefix.
 pub(super) const REQUEST: &[u8] = b"\0store report\n";
 
 impl Fabric {
-    pub(crate) fn set_store_report(&self, reporter: Reporter) {
+    pub(crate) fn set_store_reporter(&self, reporter: Reporter) {
         self.reporter.get_or_init(|| reporter);
     }
 
-    /// The response. It has no report until this node has read its store.
-    pub(super) fn on_store_report(&self) -> Bytes {
+    /// Builds the response to a request. It has no report until this node has read its store.
+    pub(super) fn on_store_report_request(&self) -> Bytes {
         let report = self.reporter.get().map(|report| report());
         let response = postcard::to_extend(&report, REQUEST.to_vec());
         response.unwrap_or_default().into()
@@ -26,7 +31,7 @@ impl Fabric {
     /// Requests a member's report. Returns `None` if it runs a release without reports.
     ///
     /// A member that supports reports but has none yet gives an error, so that the caller retries.
-    pub(crate) async fn store_report(
+    pub(crate) async fn request_store_report(
         &self,
         node: NodeId,
     ) -> Result<Option<ActivityReport>, FabricError> {

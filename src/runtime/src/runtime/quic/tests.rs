@@ -17,7 +17,7 @@ use super::rpc::FabricError;
 use super::tls::{ANY_NAME, FabricTls};
 use super::*;
 use crate::pki::Pki;
-use crate::runtime::shard_loop::{FabricInput, ShardPort, ShardQueues, port};
+use crate::runtime::shard_loop::{FabricInput, ShardInbox, ShardQueues, new_inbox};
 use crate::runtime::testing::{Ca, eventually};
 use crate::util::Clock;
 
@@ -38,7 +38,7 @@ impl Node {
     }
 
     fn with_incarnation(pki: &Pki, name: &str, number: u32) -> Self {
-        let (ports, shards): (Vec<ShardPort>, Vec<_>) = (0..2).map(|_| port()).unzip();
+        let (inboxes, shards): (Vec<ShardInbox>, Vec<_>) = (0..2).map(|_| new_inbox()).unzip();
         let (events, events_end) = mpsc::channel(1_024);
         let (metadata, metadata_end) = mpsc::channel(64);
         let fabric = Fabric::start(FabricConfig {
@@ -47,7 +47,7 @@ impl Node {
             advertise: None,
             pki,
             wire_max: VERSION,
-            ports: ports.into(),
+            inboxes: inboxes.into(),
             clock: Clock::start(),
             events,
             metadata,

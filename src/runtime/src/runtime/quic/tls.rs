@@ -1,4 +1,5 @@
-//! TLS and QUIC transport configuration of the fabric: mutual TLS 1.3 under the cluster's CA.
+//! TLS and QUIC transport configuration of the *fabric*, the links between nodes: mutual TLS 1.3
+//! under the cluster's CA.
 //!
 //! A member is identified solely by the first DNS name of its certificate. The cluster ID is part
 //! of the ALPN, so that different clusters never connect.
@@ -26,7 +27,8 @@ pub(super) const ANY_NAME: &str = "member.callring.invalid";
 const IDLE_TIMEOUT_MS: u32 = 8_000;
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// A UDP payload size that every IPv6 path carries and that fits a membership datagram. It is
-/// fixed, because black-hole detection would reduce it below that.
+/// fixed, because QUIC's black-hole detection would otherwise reduce it until such a datagram no
+/// longer fits.
 pub const MTU_BYTES: u16 = 1_232;
 /// How many packets may arrive before an immediate ACK is required. Usually a response can carry
 /// the ACK instead. Gaps are acknowledged immediately.

@@ -2,7 +2,7 @@
 //!
 //! Waking a thread and sending a packet to a replica cost more than processing a SIP message. A
 //! busy shard therefore runs once per interval. All messages of that interval share the wake-up,
-//! and their records share one round trip (group commit).
+//! and the call states that they change are replicated in one round trip (group commit).
 //!
 //! The shard's thread sleeps for the rest of the interval just before its runtime would wait for
 //! IO. A shard that is not busy never sleeps this way, so light traffic gets no extra delay.

@@ -1,8 +1,10 @@
-//! The input side of a shard's loop: datagrams, connections, fabric frames and local messages.
+//! The input side of a shard's loop: datagrams, SIP connections, messages from within the node, and
+//! *frames*, which are the messages that arrive over the links to other nodes (the *fabric*).
 //!
-//! Each `take_*` method passes one source's batch to the shard. On the way, SIP messages go through
-//! admission control, tracing and the capture. A full batch suggests that more input is waiting,
-//! and a shard that stays behind in this way is overloaded.
+//! In each *turn* (one pass of the loop), each `process_*` method passes one source's batch to the
+//! shard. On the way, SIP messages go through admission control, tracing and the capture. A full
+//! batch suggests that more input is waiting, and a shard that stays behind in this way is
+//! overloaded.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -26,7 +28,8 @@ use crate::runtime::trace_tap::Direction;
 use crate::runtime::udp::Received;
 use crate::util::memory_limit::MemoryMonitor;
 
-/// Whether `session` is that of the present link to `member`, and not of one that has ended.
+/// Whether `session`, the number of a link, identifies the present link to `member` and not one
+/// that has ended.
 fn is_current_link(links: &HashMap<MemberId, MemberLink>, member: MemberId, session: u64) -> bool {
     links
         .get(&member)
@@ -40,7 +43,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         let discarded: usize = self.sockets.iter_mut().map(SipSocket::discard).sum();
         // Nothing is retransmitted over a connection, so the UA must see it close.
         for (_, writer) in self.writers.drain() {
-            writer.end();
+            writer.abort();
         }
 
         log::warn!(
@@ -52,7 +55,7 @@ impl<M: ShardMachine> ShardLoop<M> {
     }
 
     /// Processes the inputs from the node's other shards and tasks.
-    pub(super) fn take_locals(&mut self, now: Instant) {
+    pub(super) fn process_local_inputs(&mut self, now: Instant) {
         for local in self.local_inputs.drain(..) {
             match local {
                 LocalInput::Input(input) => {
@@ -108,9 +111,9 @@ impl<M: ShardMachine> ShardLoop<M> {
         }
     }
 
-    /// Processes the fabric's inputs. Returns true if there were so many submit frames that more
-    /// are probably waiting.
-    pub(super) fn take_fabric(&mut self, now: Instant) -> bool {
+    /// Processes the fabric's inputs. Returns true if so many frames passed on SIP messages
+    /// (`is_submit`) that more are probably waiting.
+    pub(super) fn process_fabric_inputs(&mut self, now: Instant) -> bool {
         let mut submits = 0;
         for fabric in self.fabric_inputs.drain(..) {
             let input = match fabric {
@@ -123,8 +126,8 @@ impl<M: ShardMachine> ShardLoop<M> {
                     if !is_current_link(&self.links, from, session) {
                         continue;
                     }
-                    // In a submit frame, an edge node or another member passes on a SIP message:
-                    // a request that may start a call, or a message that follows up on one.
+                    // In a submit frame, another node passes on a SIP message: a request that may
+                    // start a call, or a message that follows up on one.
                     submits +=
                         usize::from(wire::peek(&bytes).is_ok_and(|header| header.is_submit()));
                     Input::Frame {
@@ -166,7 +169,7 @@ impl<M: ShardMachine> ShardLoop<M> {
 
     /// Processes input from connections, ignoring those that this shard has closed. Returns true if
     /// further input may be waiting.
-    pub(super) fn take_streams(&mut self, now: Instant) -> bool {
+    pub(super) fn process_connection_inputs(&mut self, now: Instant) -> bool {
         let is_batch_full = self.stream_inputs.len() == STREAMS_PER_TURN;
         count_messages(self.stream_inputs.len());
         for stream in self.stream_inputs.drain(..) {
@@ -218,7 +221,7 @@ impl<M: ShardMachine> ShardLoop<M> {
 
     /// Reads and processes datagrams, and then updates the overload level. `has_other_backlog` is
     /// true if the links or the connections have input left.
-    pub(super) fn take_datagrams(&mut self, has_other_backlog: bool, now: Instant) {
+    pub(super) fn process_datagrams(&mut self, has_other_backlog: bool, now: Instant) {
         let mut behind = has_other_backlog;
         let max = if self.machine.has_backlog() {
             DATAGRAMS_PER_BACKLOG_TURN
@@ -294,6 +297,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         };
 
         if let Some(shard) = self.machine.shard() {
+            // While the shard is behind, it rejects the new calls of its busiest sources with 503.
             shard.set_behind(level >= OverloadLevel::RejectCalls);
         }
 

@@ -68,15 +68,15 @@ impl<M: ShardMachine> ShardLoop<M> {
                 fresh,
             } => self.forward(shard, input, fresh),
             Output::Task(run) => {
-                if let Some(port) = self.ports.get(usize::from(self.shard)) {
+                if let Some(inbox) = self.inboxes.get(usize::from(self.shard)) {
                     self.recorder.task_started(&run);
                     let lease = self.leases.add(&run);
-                    self.tasks.begin(run, lease, port);
+                    self.tasks.begin(run, lease, inbox);
                 }
             }
             Output::Resolve(query) => {
-                if let Some(port) = self.ports.get(usize::from(self.shard)) {
-                    self.dns.query(query, port);
+                if let Some(inbox) = self.inboxes.get(usize::from(self.shard)) {
+                    self.dns.query(query, inbox);
                 }
             }
             Output::Step(key, step) => {
@@ -96,7 +96,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     call_log.push(end);
                 }
             }
-            Output::Peers(reports) => self.peer_reports.put(self.shard, reports),
+            Output::Peers(reports) => self.peer_reports.set_shard_reports(self.shard, reports),
             Output::Answer { ask, answer } => {
                 if let Some(reply) = self.pending_requests.remove(&ask) {
                     // The requester may have timed out.
@@ -108,9 +108,9 @@ impl<M: ShardMachine> ShardLoop<M> {
 
     /// Passes an input to another shard of this node, or drops it if that shard's queue is full.
     fn forward(&self, shard: u16, input: Input, may_start_call: bool) {
-        let port = self.ports.get(usize::from(shard));
+        let inbox = self.inboxes.get(usize::from(shard));
         debug_assert!(
-            port.is_some() && shard != self.shard,
+            inbox.is_some() && shard != self.shard,
             "a shard of this node"
         );
 
@@ -120,9 +120,9 @@ impl<M: ShardMachine> ShardLoop<M> {
         } else {
             0
         };
-        if let Some(port) = port
-            && port.local.capacity() > reserve
-            && port.local.try_send(LocalInput::Input(input)).is_ok()
+        if let Some(inbox) = inbox
+            && inbox.local.capacity() > reserve
+            && inbox.local.try_send(LocalInput::Input(input)).is_ok()
         {
             self.counters.forwarded.increment();
         } else {
@@ -130,7 +130,8 @@ impl<M: ShardMachine> ShardLoop<M> {
         }
     }
 
-    /// Executes the shard's outputs, and passes its changes to the store.
+    /// Executes the shard's outputs, and passes its changes to the store. It repeats both if that
+    /// releases outputs which were waiting for the store.
     pub(super) fn execute_outputs(&mut self, now: Instant) {
         loop {
             while let Some(output) = self.machine.poll_output(now) {
@@ -150,7 +151,9 @@ impl<M: ShardMachine> ShardLoop<M> {
             socket.flush(&self.counters);
         }
 
-        // This follows the outputs, because the shard detects a stall when it is polled.
+        // A running task continues only while its lease is renewed here. This must follow the
+        // outputs, because the shard detects a stall of the process only when it is polled, and
+        // after a stall another member may have the task's call.
         self.leases.renew(self.clock, now, |run| {
             let shard = self.machine.shard();
             shard.map_or(TaskRight::Granted, |shard| shard.task_right(run, now))
@@ -162,8 +165,8 @@ impl<M: ShardMachine> ShardLoop<M> {
         self.store.as_mut().zip(self.machine.shard())
     }
 
-    /// Queues a message on a connection. An outbound connection is opened if it does not exist. The
-    /// shard is notified, with [`Input::Choked`], when the queue becomes congested.
+    /// Queues a message on a connection. An outbound connection (`is_ours`) is opened if it does
+    /// not exist. The shard is notified, with [`Input::Choked`], when the queue becomes congested.
     fn send_on_connection(&mut self, flow: &Flow, connection: &Connection, bytes: Bytes) {
         let number = connection.number;
         let mut writer = self.writers.get(&number);
@@ -216,7 +219,7 @@ impl<M: ShardMachine> ShardLoop<M> {
     }
 
     /// Sends a datagram from the socket of the flow's listener, or from another socket if only that
-    /// has the destination's address family.
+    /// socket has the destination's address family.
     fn send_datagram(&mut self, flow: &Flow, bytes: Bytes) {
         let listener = self.local_addresses.listener(flow.listener);
         let preferred = self
@@ -229,7 +232,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         );
 
         // If a listener advertises a host name, the shard does not know its address family.
-        let has_family = |index: &usize| self.sockets[*index].reaches(flow.remote);
+        let has_family = |index: &usize| self.sockets[*index].has_family_of(flow.remote);
         let mut candidates = preferred.into_iter().chain(0..self.sockets.len());
         let chosen = candidates.find(has_family);
         let Some(index) = chosen.or(preferred) else {
@@ -246,8 +249,9 @@ impl<M: ShardMachine> ShardLoop<M> {
         self.sockets[index].send(datagram, &self.counters);
     }
 
-    /// Queues a frame on the link to a member: on its replication stream (the *lane*), or else with
-    /// the one-way messages.
+    /// Queues a frame, which is a message for another member, on the link to that member. A frame
+    /// for which `is_lane` is true goes on the link's replication stream, and any other on its
+    /// stream of one-way messages.
     fn send_frame(&mut self, to: MemberId, bytes: Bytes) {
         let Some(MemberLink { sender, .. }) = self.links.get(&to) else {
             self.counters.frames_unrouted.increment();

@@ -16,7 +16,7 @@ const TARGET_DELAY: Duration = Duration::from_millis(5);
 const RECOVERY_TIME: Duration = Duration::from_millis(500);
 /// The delay at which rejecting calls has proved insufficient.
 const THROTTLE_DELAY: Duration = Duration::from_millis(600);
-/// The same while the shard still limits a source.
+/// Replaces [`THROTTLE_DELAY`] while the shard still limits a source.
 const RETHROTTLE_DELAY: Duration = FIRST_DELAY.checked_div(2).unwrap();
 
 /// What a shard does to catch up.
@@ -32,7 +32,7 @@ pub(super) enum OverloadLevel {
 
 #[derive(Debug, Default)]
 pub(super) struct OverloadDetector {
-    /// Since when every turn has left input unread.
+    /// Since when every turn (pass of the shard's loop) has left input unread.
     behind_since: Option<Instant>,
     /// When the level was last above `None`.
     last_overload: Option<Instant>,

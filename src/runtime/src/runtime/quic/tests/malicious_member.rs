@@ -40,7 +40,7 @@ async fn hellos_cannot_exhaust_incarnation_or_session_numbers() {
     attacker
         .fabric
         .table()
-        .learn(NodeId::of("a"), incarnation(u32::MAX - 1));
+        .record_incarnation(NodeId::of("a"), incarnation(u32::MAX - 1));
     assert!(
         a.fabric
             .query_incarnation(attacker.fabric.address())
