@@ -71,6 +71,34 @@ fn backquoted_paths_exist() {
     assert_none(&findings);
 }
 
+/// The docs cite a function or a type as `FILE.rs::NAME`, which a rename outdates.
+#[test]
+fn cited_items_exist() {
+    let mut findings = Vec::new();
+    for source in sources_ending_with(".md") {
+        for (number, line) in prose(source) {
+            for (file, item) in code_spans(line).filter_map(|span| span.split_once(".rs::")) {
+                let suffix = format!("{file}.rs");
+                if !sources_ending_with(&suffix).any(|code| defines(code, item)) {
+                    findings.push(format!("{}:{number}: no {item} in {suffix}", source.path));
+                }
+            }
+        }
+    }
+    assert_none(&findings);
+}
+
+/// Whether a Rust file defines a function, type or constant with this name.
+fn defines(code: &Source, item: &str) -> bool {
+    const KEYWORDS: [&str; 6] = ["fn ", "struct ", "enum ", "trait ", "type ", "const "];
+
+    code.text.match_indices(item).any(|(at, _)| {
+        let (before, after) = (&code.text[..at], &code.text[at + item.len()..]);
+        let is_whole_name = !after.starts_with(|c: char| c.is_alphanumeric() || c == '_');
+        is_whole_name && KEYWORDS.iter().any(|keyword| before.ends_with(keyword))
+    })
+}
+
 /// Code and scripts cite the specifications by bare names, such as PROTOCOL.md.
 #[test]
 fn cited_documents_exist() {
