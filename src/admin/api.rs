@@ -167,7 +167,7 @@ pub struct Member {
     pub intake: Option<u8>,
     /// The member's weight on the consistent hash ring, which sets its share of replicas.
     pub weight: u16,
-    /// The number of the node's current run. A restarted node has a new one.
+    /// The number of the node's current run. It rises when the node rejoins a running cluster.
     pub incarnation: u32,
     /// The address of its cluster listener; null for a standalone node.
     pub cluster_addr: Option<String>,

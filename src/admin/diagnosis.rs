@@ -80,9 +80,11 @@ pub(super) struct Observations<'a> {
     pub(crate) under_replicated: u64,
     /// Answered calls that only one live member has, over all members.
     pub(crate) uncovered: u64,
-    /// Whether this member can reach only half of the cluster or less.
+    /// Whether this member can reach only half of the cluster or less. One of two members does not
+    /// count as a minority.
     pub(crate) in_minority: bool,
-    /// Whether this member has stopped serving SIP, because it cannot reach a majority.
+    /// Whether this member has stopped serving SIP, because it can reach no other member or, with
+    /// `minority = "wait"`, no majority.
     pub(crate) is_cut_off: bool,
     /// Whether this member has no memory left for new calls.
     pub(crate) out_of_memory: bool,

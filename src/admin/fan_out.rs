@@ -517,7 +517,8 @@ impl FanOut {
         })
     }
 
-    /// Stops counting the member `name` towards the majority. Fails if it is not down.
+    /// Stops counting the member `name` towards the majority. Fails if the view lists it, but not
+    /// as down.
     async fn forget(&self, name: &str) -> MemberReply {
         match self.node_api.node() {
             Some(node) if node.forget_member(name).await => MemberReply::Done,

@@ -68,9 +68,9 @@ pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
     let has_users = settings
         .iter()
         .any(|setting| setting.table == "registrar" && setting.key == "users");
-    // An *agent* is an application with `stream` and without `url`, whose events the node handles
-    // itself. An agent has a default `fallback`, which the loop below writes out unless the table
-    // has its own.
+    // An *agent* is an application with `stream` or `conference`, and neither `url` nor
+    // `twiml_url`, whose events the node handles itself. An agent has a default `fallback`. For one
+    // with `stream`, the loop below writes that out unless the table has its own.
     let tables_with_fallback_or_url: Vec<String> = settings
         .iter()
         .filter(|setting| is_among("fallback url", setting.key.as_bytes()))

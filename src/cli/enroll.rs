@@ -15,7 +15,7 @@ use super::table::{Table, age};
 use super::{Failure, Outcome, output};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a command polls the directory for a running issuer before it gives up.
+/// How many times a command polls the directory for a running issuer before it gives up.
 const ISSUER_POLLS_MAX: u32 = 25;
 
 impl From<PkiError> for Failure {

@@ -36,8 +36,8 @@ const ADDRESS_WIDTH: usize = 25;
 const TITLE_WIDTH: usize = 28;
 /// The width of an arrow: its title, with a space and two characters at either end.
 const ARROW_WIDTH: usize = TITLE_WIDTH + 6;
-/// A wait is normal if it is shorter than this. A call waits for replication, and for other members
-/// to confirm that its INVITE has not started another call (the *duplicate INVITE check*).
+/// A wait is normal if it is shorter than this. A call waits for replication, and for another
+/// member to confirm that its INVITE has not started another call (the *duplicate INVITE check*).
 const ROUTINE_WAIT_US: u64 = 100_000;
 
 /// Which calls are meant.

@@ -48,7 +48,7 @@ pub fn span(micros: u64) -> String {
 fn describe_step(step: &Step) -> String {
     match step {
         Step::Born { app } => format!("began the call (application {app})."),
-        // Other members have confirmed that no other node has started a call for this INVITE.
+        // The call's INVITE reservation was granted, so the INVITE has no other call (SIP.md S3.1).
         Step::Stood { after_us } => {
             format!("waited {} for the duplicate INVITE check.", span(*after_us))
         }

@@ -154,8 +154,9 @@ impl fmt::Debug for ClusterConfig {
 /// Timing of the membership protocol, which trades detection time against false positives. It must
 /// be the same on all members.
 ///
-/// Most takeovers do not wait for this protocol. They start much earlier, once a member's reply on
-/// its link is overdue. The membership protocol triggers the remaining ones.
+/// A takeover need not wait for this protocol. It can start much earlier, once the owner's reply on
+/// its link is overdue and, for example, a SIP message arrives for the call or the owner's port is
+/// closed. The membership protocol triggers the remaining takeovers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MembershipPreset {
     /// A single host, for demonstrations and tests. A failure is detected in about two seconds.

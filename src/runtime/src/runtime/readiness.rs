@@ -1,4 +1,5 @@
-//! Tracks whether this node is *cut off*, meaning that most members do not respond to it.
+//! Tracks whether this node is *cut off*. By default, that means that no other member of a cluster
+//! of three or more responds to it. With `minority = "wait"`, the lack of a majority is enough.
 //!
 //! Each shard (worker thread) decides that for itself, and the node is cut off while any shard is.
 //! It then reports that it is not ready and serves no SIP, so that endpoints move to the other

@@ -19,9 +19,9 @@ use super::stats::NodeCounters;
 pub struct TraceEvent {
     /// The wall-clock time of the event.
     pub at: SystemTime,
-    /// The call's key, which consists of a `position` (a hash of the Call-ID) and a `nonce`. If the
-    /// message does not carry the encrypted key in a tag or URI, the nonce is 0 and only the
-    /// position identifies the call.
+    /// The call's key, which consists of a `position` (a hash of the first leg's Call-ID) and a
+    /// `nonce`. If the message does not carry the encrypted key in a tag or URI, the nonce is 0 and
+    /// only the position identifies the call.
     pub key: CallId,
     /// What happened.
     pub seen: TraceEventKind,

@@ -48,7 +48,7 @@ pub(crate) enum StoreInput {
     /// Gives the shard its link to the writer.
     Attach(StoreLink),
     /// Records from the store, and for how long the shard waits for the nodes that those records
-    /// name as replicas. The sender is dropped once the shard has them.
+    /// list. The sender is dropped once the shard has them.
     Load(Vec<AssessedRecord>, Duration, oneshot::Sender<()>),
     /// The number of a resynchronisation, and this shard's keys in the store.
     Resync(u64, Vec<CallId>),

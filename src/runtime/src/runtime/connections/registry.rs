@@ -31,9 +31,10 @@ use crate::util::{TimeGrid, locked};
 
 /// How often to check that local addresses are still assigned.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// If all other members die, the last one is cut off at first. It reports that it is not ready, and
-/// may lose its virtual IP. It later concludes that it is the only one left and is ready again, and
-/// the address returns. A cut-off that lasts for this many checks may be that case.
+/// If the hosts of all other members fail, the last member is cut off at first. It reports that it
+/// is not ready, and may lose its virtual IP. It later concludes that it is the only one left and
+/// is ready again, and the address returns. A cut-off that lasts for this many checks may be that
+/// case.
 const LAST_SURVIVOR_CHECKS: u32 = 8;
 /// After a cut-off of [`LAST_SURVIVOR_CHECKS`] or more has ended, the virtual IP gets this many
 /// checks to return. The connections at that address are kept meanwhile.

@@ -8,11 +8,11 @@
 //!  shards --short queue--------> writer ==unidirectional stream=> reader --> shard (waits)
 //! ```
 //!
-//! The replication stream carries the state of calls to their replicas. All other frames are
-//! *short* frames. They are one-way messages: a shard's response is a new frame in the other
-//! direction. Only the admin requests in `rpc` get a stream with a return path. Short frames share
-//! one stream because they carry SIP messages, which must stay in order: a 200 must not overtake
-//! its 180.
+//! The replication stream carries the frames of replication, of liveness and of INVITE
+//! reservations. All other frames are *short* frames. They are one-way messages: a shard's response
+//! is a new frame in the other direction. Only the requests in `rpc` get a stream with a return
+//! path. Short frames share one stream because they carry SIP messages, which must stay in order: a
+//! 200 must not overtake its 180.
 //!
 //! All queues are bounded. A full replication queue closes the link, because a gap in that stream
 //! cannot be repaired, whereas the shards resend the current state over a new link. A full short
