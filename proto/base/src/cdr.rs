@@ -133,7 +133,8 @@ pub struct Cdr {
     /// Whether a node that ran the call earlier kept no CDR data, so that fields are missing or
     /// estimated.
     pub partial: bool,
-    /// How often the call moved to another node before its end.
+    /// The call's epoch at its end, less one. The epoch rises with each change of owner, and also
+    /// if a claim has failed in between or a node has claimed its own call again.
     pub takeovers: u32,
     /// The member that owned the call at its end.
     pub node: String,

@@ -153,7 +153,7 @@ impl CallId {
         self.kind().is_some()
     }
 
-    /// The key's 16 bytes, as they are embedded in callring's tags and Via branches.
+    /// The key's 16 bytes, which callring's tags and Via branches carry in encrypted form.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 16] {
         ((u128::from(self.position) << 64) | u128::from(self.nonce)).to_be_bytes()

@@ -22,8 +22,8 @@ pub use self::port_check::PORT_CHECK_TASK;
 pub use self::port_check::TCP_PORT_CHECK_TASK;
 pub use self::report::{PeerReport, PeerReportMap, merge_reports};
 
-/// How long the calls of an unresponsive server are kept if no other server can replace it. It is 2
-/// s less than the timeout of a request to that server (64*T1).
+/// How long the calls of an unresponsive server are kept if no other server can replace it. It is
+/// 2 s less than the timeout of a request to that server (64*T1).
 #[doc(hidden)]
 pub const STALL_MAX: Duration = Duration::from_secs(30);
 

@@ -62,7 +62,8 @@ pub struct Stats {
     /// Outputs released while no replica was present or, under `ack = site`, none in another site
     /// (rule 25).
     pub degraded: u64,
-    /// Outputs, such as SIP messages, that were released after waiting for replication.
+    /// Outputs, such as SIP messages, that were released, whether or not they had to wait for
+    /// replication.
     pub released: u64,
     /// Calls taken over.
     pub takeovers: u64,

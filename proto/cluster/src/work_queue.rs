@@ -1,5 +1,5 @@
-//! The queue through which the handlers of the cluster layer pass work to each other, because they
-//! may not call each other. `Cluster::run_pending` drains it.
+//! The queue through which the handlers of the cluster layer pass work to each other, instead of
+//! calling back into each other. `Cluster::run_pending` drains it.
 //!
 //! Most items serve to get a message to the owner of its call. A *lookup* finds that owner and
 //! relays the message. If the owner has failed, a member with a replica starts a *claim*, which is

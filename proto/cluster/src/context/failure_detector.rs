@@ -33,8 +33,9 @@ use callring_base::time::{Duration, Instant};
 const SILENCE_ROUND_TRIPS: u32 = 8;
 /// The highest power of two by which repeated false alarms multiply `silence`.
 const BACKOFF_MAX: u32 = 4;
-/// False alarms raise `silence` to at most this multiple of `floor`. A shard that sends frames but
-/// no echo for as long is taken to have a one-way link.
+/// False alarms raise `silence` to at most this multiple of `floor`, or to twice the base timeout
+/// if that is more. A shard that sends frames but no echo for as long is taken to have a one-way
+/// link.
 const SILENCE_MAX_FACTOR: u32 = 24;
 /// A round trip of more than this multiple of `floor` is taken for an outage of the link.
 const OUTAGE_FACTOR: u32 = 8;

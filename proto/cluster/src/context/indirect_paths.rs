@@ -3,7 +3,7 @@
 //!
 //! A *witness* is a third member that forwards frames. A path is *proven* once the shard has
 //! *echoed* a timestamp through one, that is, has replied to a forwarded ping. A shard is *silent*
-//! if its reply on the direct link is overdue.
+//! once its reply on the direct link is overdue by the timeout `silence`.
 //!
 //! `witnesses.rs` moves a path between the variants of [`Phase`]:
 //!

@@ -224,7 +224,7 @@ impl Initiative {
 
     /// Returns whether at most half of the members responded at the last update. Unlike
     /// `ClusterContext::is_in_minority`, this is true for one of two members, unless the other's
-    /// host has refused a connection, which shows that its process has stopped.
+    /// host has refused a connection, so that its process has probably stopped.
     pub(crate) fn lacks_strict_majority(&self) -> bool {
         self.minority.is_some()
     }

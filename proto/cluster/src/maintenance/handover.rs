@@ -123,7 +123,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     }
 
     /// Handles an owner's handover request. This member claims only if its replica has the owner's
-    /// current epoch.
+    /// current ballot (epoch and owner).
     pub(crate) fn on_handover_request(&mut self, from: MemberId, request: &HandoverRequest) {
         let key = request.key;
         let own = self.cx.topology.own_info();

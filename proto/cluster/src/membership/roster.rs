@@ -405,8 +405,8 @@ impl Roster {
     fn info(&self, id: NodeId, node: &RosterEntry) -> MemberInfo {
         let incarnation = node.identity.incarnation;
         let (meta, known) = match self.metadata.get(&id) {
-            // The metadata is current if this process sent it. The same boot ID means the same
-            // process, even under a new incarnation number.
+            // The metadata is current if the node's present process sent it. The same boot ID means
+            // the same process, even under a new incarnation number.
             Some((sender, meta)) => (meta.clone(), sender.boot == incarnation.boot),
             None => (Metadata::unknown(), false),
         };

@@ -338,7 +338,8 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
     }
 
     /// Returns the record to report to the `next` owner, or `None` if that owner cannot lack any
-    /// step that endpoints have seen.
+    /// step that endpoints have seen. Only an active call is reported, and never a named record,
+    /// whose state is merged instead.
     pub(crate) fn record_to_report(&mut self, next: MemberId, now: Instant) -> Option<Record> {
         let had_absent = self
             .divergence

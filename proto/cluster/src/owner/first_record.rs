@@ -78,9 +78,9 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         let key = self.record.key;
         let has_output_of_input = !self.gate.is_empty() && !self.gate.has_by_timer();
         if is_alone && !has_output_of_input && !cx.may_act(key, now) {
-            // No replica is present, and any held outputs come from timers, which wait until this
-            // member may act on its own. The commit would release nothing, so it is postponed, and
-            // the call can still be given up.
+            // No replica is present, and the newest held output, if any, comes from a timer and
+            // must wait until this member may act on its own. The commit is postponed, so that the
+            // call can still be given up.
             cx.retry_initiative(key, now);
             return false;
         }

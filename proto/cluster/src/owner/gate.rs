@@ -16,7 +16,7 @@ struct Held<HeldOutput> {
     version: Version,
     /// When the output was held.
     since: Instant,
-    /// Only a timer caused the output. It waits while this member lacks the majority, because the
+    /// Only a timer caused the output. It waits until `ClusterContext::may_act` holds, because the
     /// other side of a partition may have taken the call over.
     by_timer: bool,
     output: HeldOutput,

@@ -105,9 +105,9 @@ pub(super) struct OwnedCall<HeldOutput> {
     /// The last version that a message from an endpoint or an operator caused. A version that is
     /// committed at once need not be noted.
     last_input: Version,
-    /// When this member got the call, or last handled a message from an endpoint for it. A message
-    /// updates this only while the member lacks the majority, or if it has regained the majority
-    /// since (rule 36).
+    /// When this member got the call, or last handled a message from an endpoint or an operator for
+    /// it. A message updates this only while the member lacks the majority, or if it has regained
+    /// the majority since (rule 36).
     pub(super) served_at: Instant,
     /// A message from an endpoint or an operator has caused the current version, or an earlier one
     /// that was still uncommitted when the current one was made.
@@ -307,7 +307,6 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         end: Ending,
         now: Instant,
     ) {
-        // `is_serving` carries over to the new version only while the current one is uncommitted.
         self.is_serving &= self.committed < self.record.version;
 
         self.set_state(state, now);

@@ -124,8 +124,8 @@ impl<HeldOutput> RecordEntry<HeldOutput> {
         }
     }
 
-    /// Returns the time before which this member must not claim the call, or `None` if no other
-    /// member is competing for it.
+    /// Returns the time before which this member must not claim the call, or `None` unless the call
+    /// has been claimed repeatedly, most recently by another member.
     ///
     /// While replies are slow, two claimants could keep superseding each other, so that neither
     /// claim completes. The wait therefore doubles with each epoch that has been claimed since the

@@ -24,10 +24,10 @@ use callring_base::time::{Duration, Instant, millis};
 
 /// A member counts as serving after this long.
 const SERVING_AFTER: Duration = Duration::from_secs(10);
-/// A record is outdated if a node that it lists has served this much later. The store's *head*, the
-/// entry from which that time is taken, is up to 5 s old. These times and [`SERVING_AFTER`]
-/// together stay below the 32 s for which the record of an ended call is kept. A call that ended
-/// within the margin is therefore still known to have ended.
+/// A record is outdated if a node that it lists has served this long after the store was last
+/// complete. The store's *head*, the entry that records that time, is up to 5 s old. These times
+/// and [`SERVING_AFTER`] together stay below the 32 s for which the record of an ended call is
+/// kept. A call that ended within the margin is therefore still known to have ended.
 const MARGIN: Duration = Duration::from_secs(15);
 /// Two clocks agree if they differ by at most this.
 const CLOCK_TOLERANCE: Duration = Duration::from_mins(1);

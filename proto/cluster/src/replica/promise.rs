@@ -242,7 +242,8 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
 
     /// Promises `ballot`, and sends the claimant all that this member knows of the call.
     fn promise(&mut self, key: CallId, ballot: Ballot, now: Instant) {
-        // This member's own claim has a lower ballot, and cannot succeed after this promise.
+        // This member must not become the owner after it has promised the call to another, so it
+        // aborts its own claim (rule 11).
         if matches!(self.records.role(key), Some(Role::Claiming(_))) {
             self.claimant().abort_claim(key, ballot, now);
         }

@@ -3,12 +3,12 @@
 //!
 //! The owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
 //! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. The
-//! owner starts to serve the call at once. The first arbiter that responds grants only the first
-//! reservation of a transaction, so two members that reach the same arbiter agree on one owner.
-//! That decision is its *verdict*, and the other arbiters reply only to *object*. A reservation
-//! carries no call state: a call without a record exists only on its owner. The *fallback response*
-//! is the failure response that an arbiter sends to the caller if the owner fails before the call
-//! has a record.
+//! owner starts to serve the call at once. The first arbiter in ring order that is responsive
+//! grants only the first reservation of a transaction, so two members that reach the same arbiter
+//! agree on one owner. That decision is its *verdict*, and the other arbiters reply only to
+//! *object*. A reservation carries no call state: a call without a record exists only on its owner.
+//! The *fallback response* is the failure response that an arbiter sends to the caller if the owner
+//! fails before the call has a record.
 //!
 //! The frames keep their released names:
 //!

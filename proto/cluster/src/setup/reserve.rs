@@ -2,10 +2,11 @@
 //! member from starting a second call (SIP.md S3).
 //!
 //! The owner sends the reservation to all *arbiters*, the members that follow the hash of the
-//! Call-ID on the ring. It asks the first that responds for a *verdict*, and the others reply only
-//! to object. If the owner is itself the first, it asks the second too, so that another member
-//! holds the reservation before the caller sees a To tag. An arbiter that objects to a granted
-//! reservation is overruled by a *dispute*, which replaces the competing reservation there.
+//! Call-ID on the ring. It asks the first responsive one in ring order for a *verdict*, and the
+//! others reply only to object. If the owner is itself the first, it asks the second too, so that
+//! another member holds the reservation before the caller sees a To tag. An arbiter that objects to
+//! a granted reservation is overruled by a *dispute*, which replaces the competing reservation
+//! there.
 //!
 //! On the wire, `ReservationResult::First` is the grant, and `Taken` names the competing call.
 //!

@@ -2,9 +2,9 @@
 //! seen (SIP.md S3.2).
 //!
 //! The owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
-//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. This
-//! module queries those arbiters. That hash is the call's *position*. Such requests cost an
-//! attacker nothing, so queries are rate-limited and their queues are bounded.
+//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. That
+//! hash is the call's *position*. This module queries those arbiters. A forged CANCEL or ACK costs
+//! an attacker nothing, so queries are rate-limited and their queues are bounded.
 //!
 //! The table in `context/mod.rs` defines `may_reply`.
 

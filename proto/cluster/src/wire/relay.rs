@@ -73,7 +73,7 @@ impl RelayPayload {
     }
 }
 
-/// The reply to a [`Relay`] from a member that does not own the call.
+/// Reports that the receiver of a [`Relay`] or of a merge request does not own the record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotOwner {
     /// The call.
