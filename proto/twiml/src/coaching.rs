@@ -5,7 +5,7 @@
 //! callring's identifier for a call. TwiML gives only a `CallSid`. The SID of a call's first leg
 //! contains the call key unchanged. The SID of any other leg has the leg's number mixed in, so that
 //! leg writes its call key and name into a *shared record*, a named value that all calls of the
-//! cluster can read. The coach reads that record.
+//! application can read. The coach reads that record.
 
 use serde_json::{Value, json};
 

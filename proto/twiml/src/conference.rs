@@ -2,9 +2,9 @@
 //!
 //! The `conference` command puts the leg into a *room*, which is callring's conference
 //! (docs/conferences.md). The participants belong to different calls, so they coordinate through
-//! *shared records*, which are named values that all calls of the cluster can read and write. The
-//! record `room ID` has the callback URLs that all participants use, and `start ID` selects the one
-//! participant that reports the start. A write with `"if_version": null` succeeds only if the
+//! *shared records*, which are named values that all calls of the application can read and write.
+//! The record `room ID` has the callback URLs that all participants use, and `start ID` selects the
+//! one participant that reports the start. A write with `"if_version": null` succeeds only if the
 //! record does not exist yet. To *report* an event is to send its callback to the application.
 //!
 //! While it is in the room, a participant can run a *side document*: the TwiML from `waitUrl`,

@@ -11,8 +11,8 @@ use crate::document::Element;
 use crate::interpreter::Settings;
 use crate::webhook::Params;
 
-/// The placeholder host in the URI of a caller ID that is only a number. The route that sends the
-/// call replaces it with the host of the route's target.
+/// The placeholder host in the URI of a caller ID that is only a number. The `dial` command
+/// replaces it with the host of its first target, whether or not that comes from a route.
 const NO_HOST: &str = "callring.invalid";
 /// The characters with which a user name could add a password, a host, parameters or headers.
 const URI_DELIMITERS: [char; 4] = [':', '@', ';', '?'];

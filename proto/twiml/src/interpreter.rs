@@ -158,7 +158,8 @@ pub(crate) struct Output {
 /// The handling of one event.
 pub struct Interpreter<'a> {
     pub(crate) settings: &'a Settings,
-    /// A hash function with the cluster's secret key. It makes the SIDs of recordings unguessable.
+    /// A hash function whose key is the application's auth token, or else the cluster's key. It
+    /// makes the SIDs of recordings unguessable.
     pub(crate) keyed_hash: &'a (dyn Fn(&str) -> u64 + Sync),
     pub(crate) event: &'a Value,
     /// The time in ms since the Unix epoch.

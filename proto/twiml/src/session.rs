@@ -170,8 +170,8 @@ pub(crate) struct Stream {
 }
 
 /// The callback URLs of a conference. The first participant that has any stores them in a *shared
-/// record*, a named value that all calls of the cluster can read. All later participants use the
-/// stored URLs.
+/// record*, a named value that all calls of the application can read. All later participants use
+/// the stored URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RoomCallbacks {
     pub(crate) status: Option<Callback>,

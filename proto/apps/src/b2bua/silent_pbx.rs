@@ -3,8 +3,8 @@
 //!
 //! A call normally skips a target that has missed an OPTIONS ping (it is *down*), and soon leaves
 //! one that does not respond. The next target of a PBX route is a spare PBX, however. The spare may
-//! lack the trunk, and a call that begins there stays there. A PBX is therefore dialled for up to 8
-//! s, or until it counts as *lost*, which means that the phones' requests have failed over too.
+//! lack the trunk, and a call that begins there stays there. A PBX is therefore dialled for up to
+//! 8 s, unless it counts as *lost* earlier. Once it is lost, the phones' requests fail over too.
 
 use std::time::Duration;
 

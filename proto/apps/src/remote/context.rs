@@ -668,8 +668,8 @@ impl EventContext<'_> {
         match events.on_result(outcome, is_ringing, &mut state.cdr, self.now) {
             Some(DeliveryOutcome::Answered(_)) if is_last => events.in_flight = None,
             Some(DeliveryOutcome::Answered(text)) => self.on_app_response(&text),
-            // The application has rejected `over`. That event carries the CDR, which must not be
-            // lost, so keep retrying.
+            // The application has rejected `over`. That event carries the CDR, so it is retried
+            // unless `retry_errors` is off.
             Some(DeliveryOutcome::Bug(reason)) if is_last && self.retries_errors => {
                 self.retry_or_skip_event(&reason);
             }

@@ -234,8 +234,8 @@ impl LegSetup<'_> {
         };
 
         // In an attended transfer, the first target is the call that has the consulted party. If
-        // that call cannot replace its dialog, the consulted party is dialled directly as the next
-        // target. Any other failure is final.
+        // that call cannot replace its dialog, the consulted party is dialled anew as the next
+        // target, without Replaces. Any other failure is final.
         let has_tried_target = !dialing.target.is_empty();
         if party.internal_target.is_some() && has_tried_target {
             match dialing.status {

@@ -51,8 +51,8 @@ const LAYOUT_MAX: usize = 512;
 const STREAMS_MAX: usize = 15;
 const FORMATS_MAX: usize = 64;
 
-/// The flags of an engine command whose SDP callring has built itself, such as the SDP of an inner
-/// end. The engine keeps its ports, sends only to that address and accepts packets only from it.
+/// The flags of an engine command with the SDP of an inner end, a hop or a prompt's copy. The
+/// engine keeps its ports, sends only to the SDP's address and accepts packets only from it.
 /// `asymmetric` cannot replace the last flag: with it, rtpengine 12.5 accepts only the first source
 /// that it ever saw. 10.5 ignores `endpoint-learning` unless it is given as a flag.
 pub(super) const INNER_FLAGS: [&str; 3] =

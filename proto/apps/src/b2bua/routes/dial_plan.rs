@@ -69,8 +69,7 @@ impl DialPlan {
         self
     }
 
-    /// Sets the failover, transfer and proxy options of the routes that have any, by their position
-    /// in the table.
+    /// Sets the [`RouteOptions`] of the routes that have any, by their position in the table.
     #[must_use]
     pub fn with_route_options(mut self, options: BTreeMap<usize, RouteOptions>) -> Self {
         Arc::make_mut(&mut self.settings).set_options(&self.table.routes, options);

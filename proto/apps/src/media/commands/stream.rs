@@ -62,6 +62,7 @@ pub enum StreamPhase {
     #[default]
     Connecting,
     /// The stream has been without a connection for so long that the leg gets the `hold` prompt.
+    /// For a stream to a room, the conference has not started.
     Waiting,
     /// A bot is connected.
     Connected,

@@ -45,7 +45,8 @@ type ParticipantId = (CallId, u32);
 pub struct Seat {
     /// Its call.
     pub call: CallId,
-    /// The leg's connection to the media engine.
+    /// The ID of its stream within the call. By default, that is the ID of the leg's connection to
+    /// the media engine.
     pub line: LineId,
     /// Orders the updates of the seat. It has the epoch of the call's owner, which rises with each
     /// change of owner, and the number of the media request that has opened or last updated the

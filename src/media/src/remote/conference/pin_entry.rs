@@ -1,9 +1,10 @@
 //! Prompts a caller for the PIN, and checks it within the limits that all calls share.
 //!
-//! The rate limits are token buckets in a *shared record*, a replicated value that the calls on all
-//! members read and write through the `shared` command. A right and a wrong PIN take the same
-//! steps: a read, a conditional write and any wait. The caller gets the result only after them, so
-//! neither parallel calls nor an early hangup yield a guess that is not counted.
+//! The rate limits are token buckets in a *shared record*, a replicated value that the
+//! application's calls on all members read and write through the `shared` command. A right and a
+//! wrong PIN take the same steps: a read, a conditional write and any wait. The caller gets the
+//! result only after them, so neither parallel calls nor an early hangup yield a guess that is not
+//! counted.
 //!
 //! Like a webhook, this module keeps no state of a call between its events. A response stores an
 //! [`EntryState`] in the call, and the next event brings it back:
