@@ -61,7 +61,6 @@ impl NodeRuntime {
             None => &self.inboxes,
         };
 
-        let mut responses = Vec::with_capacity(inboxes.len());
         let mut waiting = Vec::with_capacity(inboxes.len());
         for inbox in inboxes {
             let (reply, response) = oneshot::channel();
@@ -74,15 +73,7 @@ impl NodeRuntime {
             }
         }
 
-        let deadline = tokio::time::sleep(time_limit);
-        tokio::pin!(deadline);
-        for response in waiting {
-            tokio::select! {
-                response = response => responses.extend(response),
-                () = &mut deadline => break,
-            }
-        }
-        responses
+        responses_within(time_limit, waiting).await
     }
 
     #[cfg(feature = "server")]
@@ -154,5 +145,35 @@ impl NodeRuntime {
 
         let update = Command::UpdateMetadata(Box::new(move |meta| meta.config_hash = config_hash));
         let _ = self.commands.send(update).await;
+    }
+}
+
+/// Returns the responses that arrive within `time_limit`, in the order of `waiting`.
+async fn responses_within<T>(time_limit: Duration, waiting: Vec<oneshot::Receiver<T>>) -> Vec<T> {
+    let deadline = tokio::time::Instant::now() + time_limit;
+
+    let mut responses = Vec::with_capacity(waiting.len());
+    for response in waiting {
+        // After the deadline, `timeout_at` still returns a response that has already arrived. A
+        // shard that hangs therefore does not hide the responses of the shards after it.
+        if let Ok(Ok(response)) = tokio::time::timeout_at(deadline, response).await {
+            responses.push(response);
+        }
+    }
+    responses
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_shard_does_not_hide_the_responses_of_later_shards() {
+        let (_hung, first) = oneshot::channel();
+        let (reply, second) = oneshot::channel();
+        reply.send("second").unwrap();
+
+        let responses = responses_within(QUERY_TIMEOUT, vec![first, second]).await;
+        assert_eq!(responses, ["second"]);
     }
 }
