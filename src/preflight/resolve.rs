@@ -84,13 +84,13 @@ fn uris_to_resolve(config: &Config) -> BTreeSet<String> {
         .filter(|target| !target.starts_with(REGISTERED))
         .map(|target| without_user(target));
 
-    let is_resolvable = |uri: &String| {
+    let should_resolve = |uri: &String| {
         let parsed = Uri::parse(uri);
         let needs_lookup =
             |uri: Uri<'_>| uri.host.ip().is_none() || uri.param("transport").is_some();
         !uri.contains('$') && parsed.is_ok_and(needs_lookup)
     };
-    peers.chain(targets).filter(is_resolvable).collect()
+    peers.chain(targets).filter(should_resolve).collect()
 }
 
 /// Returns the URI of a target's next hop. The user is removed, because it may be a placeholder.
