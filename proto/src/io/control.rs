@@ -304,8 +304,8 @@ pub struct Summary {
     pub missing_registrations: Vec<MissingRegistration>,
     /// Whether another member could take over the owned records.
     pub has_heirs: bool,
-    /// Records of bindings that gained entries in a merge, because two members had accepted
-    /// REGISTERs for one user.
+    /// Merges that added another member's state to a record other than a call's, as when two
+    /// members had accepted REGISTERs for one user.
     #[serde(default)]
     pub names_merged_total: u64,
     /// REGISTER responses sent by the owner of the user's bindings, by status.
@@ -345,7 +345,8 @@ pub struct Summary {
     /// response.
     #[serde(default)]
     pub births_ended_total: u64,
-    /// Times that this shard gave up a record because another member had become its owner.
+    /// Times that this shard gave up a record because another member had claimed it or become its
+    /// owner.
     pub fenced_total: u64,
     /// SIP messages in, by method or status class.
     pub sip_in: Vec<(String, u64)>,

@@ -42,8 +42,8 @@ pub enum Step {
         /// The call's application.
         app: String,
     },
-    /// The INVITE reservation was granted: no other member has a call for the same INVITE, so this
-    /// call may send. Reported for traced calls only.
+    /// The INVITE reservation was granted: this call serves the INVITE and may send, even if
+    /// another member has also started a call for it. Reported for traced calls only.
     Stood {
         /// Microseconds since the call started.
         after_us: u64,

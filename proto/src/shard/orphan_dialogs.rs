@@ -272,8 +272,9 @@ impl OrphanDialogs {
         })
     }
 
-    /// Ends a dialog that only a superseded owner of the call had (PROTOCOL.md rule 29). The BYE is
-    /// repeated once with a higher CSeq if the UA rejects it as out of order.
+    /// Ends a dialog that a superseded owner of the call has created or failed to end (PROTOCOL.md
+    /// rules 22 and 29). The BYE is repeated once with a higher CSeq if the UA rejects it as out of
+    /// order.
     pub(crate) fn end_dialog(
         &mut self,
         cx: &mut ShardContext,

@@ -1,7 +1,7 @@
 //! Passes a server's digest challenges to an endpoint, and the endpoint's credentials back (SIP.md
 //! S14).
 //!
-//! callring acts as a proxy here, and the endpoint's retry may arrive at any member of the cluster.
+//! Both the proxy and the B2BUA do this. The endpoint's retry may arrive at any cluster member.
 //! Each challenge therefore gets a *mark*, an authenticated prefix in its `opaque` parameter, which
 //! the endpoint echoes (RFC 7616 3.3). From the mark, any member learns which server has issued the
 //! nonce, and that the sender has received the challenge at its source address. The digest does not

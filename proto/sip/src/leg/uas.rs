@@ -386,8 +386,8 @@ impl RequestHandler<'_> {
 
         let is_open = invite_key.is_some_and(|key| self.uas.servers.is_open(&key));
         let ends_leg = is_open && self.uas.dialog.stage == DialogState::Early;
-        // The 200 to a CANCEL that ends the leg waits for replication, because a member that takes
-        // the call over must know that it was cancelled.
+        // If the call is replicated, the 200 to a CANCEL that ends the leg waits for the replicas,
+        // because a member that takes the call over must know that it was cancelled.
         let class = if ends_leg { Class::End } else { Class::Refusal };
         self.respond_statelessly(&cancel, 200, class);
 

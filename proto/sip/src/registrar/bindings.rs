@@ -90,7 +90,7 @@ pub struct Binding {
     /// this one replaced are listed too, in their [`superseded`] form.
     #[serde(rename = "before")]
     previous_flows: Vec<u64>,
-    /// Whether the contact is reachable, as far as the member that runs the call knows.
+    /// Whether the contact is reachable, as far as this member knows.
     pub is_there: bool,
     /// The task that sends a push notification for this call, so that the user agent registers
     /// again (RFC 8599). `None` if it did not request push or push is not configured.

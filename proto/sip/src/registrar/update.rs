@@ -77,8 +77,9 @@ pub struct RegisterPolicy {
     /// Whether the request came from a proxy or trunk that a `[[peer]]` table configures, whose
     /// Path is trusted.
     pub by_peer: bool,
-    /// Whether the credentials were verified. They are not if the lookup in the user directory has
-    /// failed. The request then cannot shorten a binding or advance its CSeq.
+    /// Whether the credentials were verified. This is false if the lookup in the user directory has
+    /// failed, or if only a PBX's spare server has received the request. The request then cannot
+    /// shorten a binding or advance its CSeq.
     pub proven: bool,
 }
 

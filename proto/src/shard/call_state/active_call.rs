@@ -70,8 +70,8 @@ pub(crate) struct ActiveCall {
     /// Timer-driven actions are deferred until then, because this member is cut off from the
     /// majority.
     pub(crate) postponed: Option<Instant>,
-    /// Set until the INVITE's reservation is granted, which confirms that no other member has a
-    /// call for the same INVITE (SIP.md S3.1).
+    /// Set until the INVITE's reservation is granted, which selects this call among any that other
+    /// members have started for the same INVITE (SIP.md S3.1).
     pub(crate) pending_setup: Option<Box<PendingSetup>>,
     /// The anti-amplification budget, until the caller's address is validated.
     pub(crate) send_budget: Option<Box<SendBudget>>,

@@ -100,7 +100,7 @@ fn admit_request(
 fn on_early_ack(cx: &mut ShardContext, key: CallId, call: &mut ActiveCall, now: Instant) {
     cx.cluster.on_early_ack(key, now);
 
-    // This owner has sent no final response, so the ACK must be for the 500 that the other side of
+    // If this owner has sent no final response, the ACK must be for the 500 that the other side of
     // a partition sends when it takes the owner for failed (SIP.md S3.3). The caller has then left.
     // `is_early` means that the call has no replicated record, a case that `Cluster::on_early_ack`
     // has handled.

@@ -137,7 +137,7 @@ impl CallsHandler<'_> {
             let mut must_repeat = has_faulted;
             if let Some(setup) = &mut runner.call.pending_setup {
                 // Another member's call may yet win the reservation. The caller must see the To tag
-                // of only one call, so nothing is sent until then (SIP.md S3.1).
+                // of only one call, so the outputs are held until that is decided (SIP.md S3.1).
                 setup.hold(outputs, trigger);
             } else {
                 for output in outputs {

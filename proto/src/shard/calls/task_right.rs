@@ -40,7 +40,7 @@ impl CallsHandler<'_> {
         }
 
         // This member has been cut off. Its tasks would normally wait until the call receives
-        // another message here, which shows that no other member has taken it over. A caller that
+        // another message here, as evidence that no other member has taken it over. A caller that
         // waits for its answer sends nothing more, however. If this member serves again as the last
         // survivor of a cluster with a virtual IP, a message from any endpoint is therefore enough
         // (PROTOCOL.md rule 39).

@@ -26,8 +26,8 @@ impl IngressHandler<'_> {
     ) -> bool {
         let locator = self.cx.ids.locator_of(message);
         if locator.is_some_and(|locator| is_position_key(locator.call)) {
-            // A key without a call marks the response to our own probe, ping or trunk REGISTER. It
-            // changes no call, so it is handled as usual.
+            // A key without a call marks the response to a request of our own, such as a probe, a
+            // ping or a trunk REGISTER. It changes no call, so it is handled as usual.
             return false;
         }
 

@@ -1,6 +1,6 @@
-//! Forwards a response to the member that sent its request, if that request belongs to no call. A
-//! response to a virtual IP arrives at the member that has the address, which need not be the
-//! sender (SIP.md S6).
+//! Forwards a response to the member that sent its request, if that request belongs to no
+//! replicated record, whose owner would get the response instead. A response to a virtual IP
+//! arrives at the member that has the address, which need not be the sender (SIP.md S6).
 //!
 //! The response travels in a `Submit` frame, which otherwise carries requests between members. An
 //! *owner hint* is a short hash of a node's ID, which the sender has put in its Via.

@@ -1,7 +1,7 @@
 //! Repairs the dialogs of a call whose two states have been reconciled (PROTOCOL.md rule 22).
 //!
-//! The repair travels to the call as a *signal* (a message from outside SIP). It therefore runs
-//! only after the owner has claimed the call again with the reconciled state.
+//! The repair travels to the call as a *signal* (a message from outside SIP). If the owner claims
+//! the call again with a reconciled state, the repair therefore runs only after that claim.
 //!
 //! The call continues from the `kept` state, but endpoints have also exchanged messages with the
 //! `lost` one. Legs that only the lost state has dialled are cancelled or hung up, hang-ups that

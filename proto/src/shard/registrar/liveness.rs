@@ -1,5 +1,5 @@
 //! Probes the endpoints for which a PBX's returned server waits, so that an unplugged endpoint does
-//! not keep the calls on the standby server (NAMES.md N27).
+//! not keep the calls on a spare (NAMES.md N27).
 //!
 //! A server that returns after an outage gets the calls back only when the endpoints have
 //! registered there again. Each endpoint that is still missing is sent OPTIONS requests, and is no

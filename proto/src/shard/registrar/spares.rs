@@ -2,10 +2,11 @@
 //! server gets the calls, and the others are *spares*. All state here is derived from the users'
 //! records.
 //!
-//! A server *knows* an endpoint if it has a valid registration of it. A *gap* is an endpoint that
-//! one server lacks or refuses. While a preferred server waits for an endpoint that a later server
-//! knows, the later one *substitutes* for it and keeps the calls. A *review* recomputes one user's
-//! gaps from the record, and updates the counts of substitutions in the peer table.
+//! A server *knows* an endpoint if its registration is not in doubt and lasts until the next
+//! refresh. A *gap* is an endpoint that one server lacks or refuses. While a preferred server waits
+//! for an endpoint that a later server knows, the later one *substitutes* for it and keeps the
+//! calls. A *review* recomputes one user's gaps from the record, and updates the counts of
+//! substitutions in the peer table.
 //!
 //! A server that has been down may have lost its registrations, so they are marked as *in doubt*
 //! until it uses or accepts them again. A server *qualifies* its endpoints if it pings them with

@@ -12,7 +12,8 @@
 //! Before a server's challenge is forwarded to the endpoint, it is *marked* with the ID of that
 //! server, so that any member can send the retry with credentials there.
 //!
-//! A PBX may have several servers. The *active* one gets the calls, and the others are *spares*.
+//! A PBX may have several servers. Unless the route spreads its calls, the *active* one gets them
+//! all, and the others are *spares*.
 
 mod deactivated;
 mod register;

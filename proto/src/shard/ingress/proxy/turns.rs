@@ -168,8 +168,8 @@ impl Endpoint {
         }
 
         // An endpoint may refresh after half of its grant, so a spare is due somewhat before that.
-        // A spare is also due while the active server has the registration of an endpoint that the
-        // spare lacks.
+        // A preferred server that has been out of service is also due while the active one
+        // substitutes for it (NAMES.md N27).
         let interval = duration(expiry_per_server(self.expiry_s(), targets)) * 3 / 8;
         let last_completed =
             |target: &String| self.outcome_at(target).and_then(LastOutcome::completed_at);
