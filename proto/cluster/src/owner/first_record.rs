@@ -76,8 +76,8 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         now: Instant,
     ) -> bool {
         let key = self.record.key;
-        let has_output_of_input = !self.gate.is_empty() && !self.gate.has_by_timer();
-        if is_alone && !has_output_of_input && !cx.may_act(key, now) {
+        let holds_only_outputs_of_inputs = !self.gate.is_empty() && !self.gate.has_by_timer();
+        if is_alone && !holds_only_outputs_of_inputs && !cx.may_act(key, now) {
             // No replica is present, and the newest held output, if any, comes from a timer and
             // must wait until this member may act on its own. The commit is postponed, so that the
             // call can still be given up.
