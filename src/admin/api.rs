@@ -5,9 +5,7 @@
 //! request. It queries the others, and lists those whose data is missing as `unreachable`. A call's
 //! *record* is its replicated state. One member owns it, and others hold replicas.
 //!
-//! A *peer* is a trunk or another SIP endpoint that a `[[peer]]` table names, and never a node. A
-//! *shard* is a worker thread of a node. An *edge* node receives SIP for the members, and owns no
-//! calls.
+//! A *peer* is a trunk or another SIP endpoint that a `[[peer]]` table names, and never a node.
 
 use std::collections::BTreeMap;
 
@@ -151,7 +149,7 @@ pub struct Member {
     pub state: State,
     /// Whether the member is handing its calls over and accepts no new ones.
     pub draining: bool,
-    /// `member` or `edge`.
+    /// `member` or `edge`. An edge node receives SIP for the members, and owns no calls.
     pub role: String,
     /// Failure domain; may be empty.
     pub zone: String,
@@ -471,7 +469,7 @@ pub struct Draining {
     /// The audio streams that it hosts. They are not handed over.
     #[serde(default)]
     pub streams_left: usize,
-    /// Unresponsive shards, whose calls are not counted.
+    /// Unresponsive shards (worker threads), whose calls are not counted.
     #[serde(flatten, with = "unresponsive_shards")]
     pub shards_mute: usize,
     /// The longest time that the node spends on handover when it leaves, in seconds.
@@ -623,7 +621,7 @@ pub struct DetailedStatus {
     #[serde(default)]
     pub subscriptions: u64,
     /// The users that a running server of their PBX has no registration for, up to 100 for each
-    /// shard.
+    /// shard (worker thread).
     #[serde(default)]
     pub missing_registrations: Vec<MissingRegistration>,
     /// Whether the totals may be wrong, because members are missing or records are changing owners.

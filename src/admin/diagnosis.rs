@@ -383,8 +383,8 @@ fn check_packet_loss(observed: &Observations<'_>, report: &mut Report) {
 }
 
 fn check_stores(observed: &Observations<'_>, report: &mut Report) {
-    let can_hold_calls = |member: &&Member| is_live(member) && member.role == "member";
-    let member_count = observed.members.iter().filter(can_hold_calls).count();
+    let can_own_calls = |member: &&Member| is_live(member) && member.role == "member";
+    let member_count = observed.members.iter().filter(can_own_calls).count();
 
     // If as many stores fail as a call has copies, all copies of some call may be on members whose
     // store fails.
@@ -506,9 +506,9 @@ fn check_admission_weights(observed: &Observations<'_>, report: &mut Report) {
 /// calls and messages that lack replicas.
 fn check_replication(observed: &Observations<'_>, report: &mut Report) {
     // Draining members count too: they hold replicas if the others are too few.
-    let may_hold =
+    let can_hold_replicas =
         |member: &&Member| is_live(member) && member.role == "member" && member.weight > 0;
-    let holders = observed.members.iter().filter(may_hold).count();
+    let holders = observed.members.iter().filter(can_hold_replicas).count();
     if holders <= 1 && observed.copies > 1 {
         let text = match observed.is_cut_off {
             true => "no other member is available; run `callring preflight` to check the network",

@@ -50,7 +50,7 @@ pub(crate) struct MetricsSnapshot {
     /// The counters of the shard threads.
     pub(crate) node: NodeStats,
     /// The counters of TCP, TLS and WebSocket connections.
-    pub(crate) streams: StreamStats,
+    pub(crate) connections: StreamStats,
     /// The statistics of remote applications.
     pub(crate) apps: Vec<remote::AppStats>,
     /// The number of errors of each kind of service.
@@ -63,7 +63,8 @@ pub(crate) struct MetricsSnapshot {
     pub(crate) cluster_certificates: Vec<(String, i64)>,
 }
 
-/// The metrics that are also exported under the name that they had in release 46a28dd8.
+/// The metrics that are also exported under the name that they had in the last release of 0.1.0,
+/// each with that name.
 const FORMER_NAMES: [(&str, &str); 10] = [
     ("shards_unresponsive", "shards_mute"),
     ("invite_reservations", "births"),
@@ -112,7 +113,7 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
     render_peers(&mut text, &metrics.summary);
     render_members(&mut text, metrics);
     render_runtime(&mut text, metrics);
-    render_connections(&mut text, &metrics.streams, &metrics.summary.flows);
+    render_connections(&mut text, &metrics.connections, &metrics.summary.flows);
 
     let help = "Failed webhook requests, prompts, uploads, exports and tasks, by service.";
     text.labelled(
@@ -418,29 +419,29 @@ fn render_duties(text: &mut MetricsWriter, summary: &Summary) {
 }
 
 /// Renders the metrics of TCP, TLS and WebSocket connections, and of their certificates.
-fn render_connections(text: &mut MetricsWriter, streams: &StreamStats, flows: &FlowSummary) {
+fn render_connections(text: &mut MetricsWriter, stats: &StreamStats, flows: &FlowSummary) {
     render_disconnected_legs(text, flows);
 
     let help = "Open TCP, TLS and WebSocket connections; proven: has registered or had a call.";
     text.metric("connections", help);
-    for counts in &streams.connections {
+    for counts in &stats.connections {
         let proven = if counts.proven { "true" } else { "false" };
         let labels = [("transport", counts.transport), ("proven", proven)];
         text.sample(&labels, counts.count);
     }
 
     let help = "Connection attempts, by result.";
-    text.labelled("handshakes_total", help, "result", &streams.handshakes);
+    text.labelled("handshakes_total", help, "result", &stats.handshakes);
     let help = "Duration of successful handshakes, excluding time in the queue.";
-    text.histogram("handshake_seconds", help, &streams.handshake_us, micros);
+    text.histogram("handshake_seconds", help, &stats.handshake_us, micros);
 
     let help = "Connections closed, by reason.";
-    text.labelled("flows_lost_total", help, "why", &streams.lost);
+    text.labelled("flows_lost_total", help, "why", &stats.lost);
     let help = "Endpoints prompted to reconnect after the node with their connection failed.";
-    text.single("reconnects_prompted_total", help, streams.woken);
+    text.single("reconnects_prompted_total", help, stats.woken);
 
     let help = "Time until a SIP certificate expires; negative once it has expired.";
-    let expiries = &streams.certificates;
+    let expiries = &stats.certificates;
     text.labelled("certificate_expiry_seconds", help, "name", expiries);
 }
 

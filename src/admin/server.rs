@@ -71,6 +71,7 @@ pub(crate) async fn serve_on(
     access: Access,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
+    // This fails if a listener beyond loopback lacks TLS or tokens.
     access
         .suffices(listener.local_addr()?)
         .map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;

@@ -9,8 +9,7 @@
 //!
 //! A *shard* is a worker thread of a node. A *record* is the replicated state of a call or a
 //! registration. Its *epoch* rises with each change of owner, and its *version* with each change of
-//! state. The *view* is the list of members as this node sees it. The *ring* is the consistent hash
-//! ring that selects the members for a call's replicas.
+//! state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,8 +56,8 @@ use crate::util::{JoinSetExt as _, locked};
 /// The maximum number of calls in one list, which keeps the JSON below the size limit for replies
 /// between members.
 pub(crate) const CALLS_MAX: usize = 10_000;
-/// The number of evenly spaced points at which the ring is sampled, to estimate each member's
-/// share. 1 in 4096 is precise enough for display.
+/// The number of evenly spaced points at which the consistent hash ring is sampled, to estimate
+/// each member's share. 1 in 4096 is precise enough for display.
 const RING_SAMPLES: u64 = 4_096;
 /// How long a health check is cached. `/healthz` and `/readyz` need no token, so this limits the
 /// load that they can put on the shards.
@@ -406,12 +405,13 @@ impl AdminHandler {
         let view = replies.view;
 
         let is_any_list_full = replies.by_node.values().any(|calls| calls.len() >= limit);
-        let found = replies
+        // Members of earlier releases may ignore some fields of the filter, so it is applied again.
+        let matching = replies
             .by_node
             .into_values()
             .flatten()
             .filter(|call| filter.takes(call));
-        let mut calls = newest(found, |call| (call.key, (call.epoch, call.version)));
+        let mut calls = newest(matching, |call| (call.key, (call.epoch, call.version)));
 
         // A member that has filled its list may have more calls than it has sent.
         let may_lack_calls = is_any_list_full && calls.len() >= limit;
@@ -512,7 +512,8 @@ impl AdminHandler {
         })
     }
 
-    /// Returns this node's view of the ring, and the placement of `key`.
+    /// Returns each member's share of the consistent hash ring, which selects the members for a
+    /// call's replicas, and the members that it selects for `key`.
     #[must_use]
     pub fn ring(&self, key: Option<CallId>) -> RingResponse {
         let view = self.fan_out.node_api.view();
@@ -686,7 +687,7 @@ impl AdminHandler {
             link_losses: own.link_losses,
             fabric: fabric.totals,
             node: node.map(Node::node_stats).unwrap_or_default(),
-            streams: node.map(Node::stream_stats).unwrap_or_default(),
+            connections: node.map(Node::stream_stats).unwrap_or_default(),
             store_failing: own.store_problem.is_some(),
             log_lines_dropped: crate::util::log_queue::lines_dropped(),
             summary: own.summary,
@@ -724,7 +725,8 @@ impl AdminHandler {
             .is_some_and(|member| member.meta.draining)
     }
 
-    /// Returns a row for each member in the view of `replies`, sorted by name.
+    /// Returns a row for each member that this node knew of when it collected `replies`, sorted by
+    /// name.
     pub(super) fn members_of(&self, replies: &Summaries) -> Vec<Member> {
         let links = self.fan_out.node_api.fabric_stats().links;
         let clustered = !self.info.cluster.is_empty();

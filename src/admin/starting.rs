@@ -57,6 +57,7 @@ impl Starting {
         spawn(async move {
             // Also completes when the sender is dropped.
             let stop = Box::pin(async move { drop(receiver.changed().await) });
+            // The membership is not known yet, so `|_| false` classifies no client as a member.
             accept(
                 "admin",
                 listener,

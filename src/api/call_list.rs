@@ -23,7 +23,10 @@ pub(super) async fn calls_of(api: &Api, app: &str) -> Result<CallsResponse, Stri
         limit: usize::MAX,
         ..CallFilter::default()
     };
-    let found = api.calls.calls_where(filter, |call| call.app == app).await;
+    let found = api
+        .call_finder
+        .calls_where(filter, |call| call.app == app)
+        .await;
     coverage::check(&api.node, &found.unreachable)
         .await
         .map_err(|error| error.to_string())?;

@@ -70,7 +70,7 @@ pub(super) async fn get(
     let key = parse_path_key(key)?;
 
     let is_allowed = |name: &str| apps.iter().any(|app| app.config.settings.name == name);
-    let found = match api.calls.find_call(key, &[]).await {
+    let found = match api.call_finder.find_call(key, &[]).await {
         Ok(found) if is_allowed(&found.call.app) => found,
         // A member that did not respond may have the call.
         Err(unreachable) if !unreachable.is_empty() => {

@@ -39,7 +39,7 @@ struct Api {
     apps: Arc<RemoteApps>,
     streams: Arc<Streams>,
     /// Finds and lists the calls of the whole cluster.
-    calls: AdminHandler,
+    call_finder: AdminHandler,
     /// Whether the listener is reachable from other machines.
     is_exposed: bool,
 }
@@ -77,7 +77,7 @@ async fn serve(
         node: node.clone(),
         apps: streams.apps.clone(),
         streams,
-        calls: call_status::call_finder(&node),
+        call_finder: call_status::call_finder(&node),
         is_exposed,
     };
 

@@ -75,7 +75,8 @@ impl Collector {
         }
     }
 
-    /// Returns the next poll to send to the members.
+    /// Returns the next poll to send to the members. It acknowledges each member's latest batch. If
+    /// `last` is true, it also ends the recording.
     #[must_use]
     pub fn poll(&self, last: bool) -> Poll {
         let have = self
@@ -191,7 +192,7 @@ impl Collector {
             _ => None,
         });
         let mut mask = Mask::new(key, mask_config::patterns(members.flatten()));
-        if mask.has_patterns() {
+        if mask.has_uri_patterns() {
             // A user's pseudonym must be the same in all events, and depends on all URIs with that
             // user. This first pass over copies of the events only collects those URIs.
             for event in &self.events {
@@ -227,7 +228,7 @@ fn mask_event(mask: &mut Mask, kind: &mut CaptureEventKind) {
             function, outcome, ..
         } => mask_json::mask_outcome(mask, function, outcome),
         CaptureEventKind::Signal { body, .. } | CaptureEventKind::Order { body, .. } => {
-            mask_json::mask_text(mask, body);
+            mask_json::mask_payload(mask, body);
         }
         CaptureEventKind::Says(_)
         | CaptureEventKind::Stood(_)

@@ -149,7 +149,7 @@ impl Mask {
     }
 
     /// Returns whether there are patterns on URIs. Otherwise the learning pass can be skipped.
-    pub(super) fn has_patterns(&self) -> bool {
+    pub(super) fn has_uri_patterns(&self) -> bool {
         !self.uris.is_empty()
     }
 
@@ -257,11 +257,11 @@ impl Mask {
         let is_match =
             |regex: &Regex, value: &[u8]| regex.is_match(String::from_utf8_lossy(value).trim());
 
-        let wanted: Vec<bool> = patterns
+        let original_results: Vec<bool> = patterns
             .clone()
             .map(|pattern| is_match(&pattern.original, &plain))
             .collect();
-        preserve_matches(&plain, &wanted, value, |value| {
+        preserve_matches(&plain, &original_results, value, |value| {
             patterns
                 .clone()
                 .map(|pattern| is_match(&pattern.masked, value))
@@ -310,12 +310,12 @@ impl Mask {
     /// Masks a word unless it is a safe keyword. A branch keeps its magic cookie.
     fn mask_word(&self, word: &mut [u8]) {
         if !is_among(SAFE_WORDS, word) {
-            let kept = if word.starts_with(BRANCH_COOKIE) {
+            let kept_length = if word.starts_with(BRANCH_COOKIE) {
                 BRANCH_COOKIE.len()
             } else {
                 0
             };
-            self.shuffle(word.len(), &mut word[kept..]);
+            self.shuffle(word.len(), &mut word[kept_length..]);
         }
     }
 
@@ -354,8 +354,8 @@ impl Mask {
         };
 
         if name.eq_ignore_ascii_case(b"username") {
-            let user = prefix_len(value, |byte| byte != b'@');
-            self.mask_user(&mut value[..user]);
+            let user_length = prefix_len(value, |byte| byte != b'@');
+            self.mask_user(&mut value[..user_length]);
         } else if is_among("response rspauth", name) {
             value.fill(b'0'); // It would allow offline password guessing.
         } else if !is_among(SAFE_PARAMETERS, name) {
@@ -365,21 +365,21 @@ impl Mask {
         Some(name.len() + consumed)
     }
 
-    /// Masks the URI at the start of `text`, whose scheme and colon are `scheme` bytes long.
+    /// Masks the URI at the start of `text`, whose scheme and colon are `scheme_length` bytes long.
     /// Returns the number of bytes consumed, which excludes the parameters.
-    fn mask_uri(&mut self, text: &mut [u8], scheme: usize) -> usize {
+    fn mask_uri(&mut self, text: &mut [u8], scheme_length: usize) -> usize {
         let length = prefix_len(text, |byte| byte > b' ' && !b"<>\"".contains(&byte));
         let uri = &mut text[..length];
         let UriLayout {
             userinfo_length,
             consumed,
-        } = UriLayout::of(uri, scheme);
+        } = UriLayout::of(uri, scheme_length);
         let Some(userinfo_length) = userinfo_length else {
             return consumed;
         };
 
         // A colon in the user information starts the password.
-        let (before, rest) = uri.split_at_mut(scheme);
+        let (before, rest) = uri.split_at_mut(scheme_length);
         let (user, after) =
             rest.split_at_mut(prefix_len(&rest[..userinfo_length], |byte| byte != b':'));
         if let Some(password) = after.get_mut(1..userinfo_length - user.len()) {
@@ -411,12 +411,13 @@ struct UriLayout {
 }
 
 impl UriLayout {
-    /// Splits a URI whose scheme and colon are `scheme` bytes long.
-    fn of(uri: &[u8], scheme: usize) -> Self {
-        let before_at = prefix_len(&uri[scheme..], |byte| byte != b'@' && byte != b'?');
-        let has_at_sign = uri.get(scheme + before_at) == Some(&b'@');
+    /// Splits a URI whose scheme and colon are `scheme_length` bytes long.
+    fn of(uri: &[u8], scheme_length: usize) -> Self {
+        let length_before_at =
+            prefix_len(&uri[scheme_length..], |byte| byte != b'@' && byte != b'?');
+        let has_at_sign = uri.get(scheme_length + length_before_at) == Some(&b'@');
 
-        let host_start = scheme + if has_at_sign { before_at + 1 } else { 0 };
+        let host_start = scheme_length + if has_at_sign { length_before_at + 1 } else { 0 };
         let host_length = prefix_len(&uri[host_start..], |byte| !b";?,".contains(&byte));
         let host_end = host_start + host_length;
         let looks_like_host = is_host(&uri[host_start..host_end]);
@@ -424,7 +425,7 @@ impl UriLayout {
         if has_at_sign {
             // A host is kept. Anything else after the `@` is left to be masked as ordinary text.
             return Self {
-                userinfo_length: Some(before_at),
+                userinfo_length: Some(length_before_at),
                 consumed: if looks_like_host {
                     host_end
                 } else {
@@ -488,17 +489,18 @@ fn permute(mut item: u8, count: u8, mut random: u128) -> u8 {
     item
 }
 
-/// Unmasks as few bytes as possible so that the patterns give the `wanted` results. Unmasks nothing
-/// if even the plain text would not give them. `match_results` applies all patterns to a text.
+/// Unmasks as few bytes as possible so that the patterns give the `original_results`. Unmasks
+/// nothing if even the plain text would not give them. `match_results` applies all patterns to a
+/// text.
 fn preserve_matches(
     plain: &[u8],
-    wanted: &[bool],
+    original_results: &[bool],
     masked: &mut [u8],
     match_results: impl Fn(&[u8]) -> Vec<bool>,
 ) {
     if plain.len() > MATCH_PRESERVING_BYTES_MAX
-        || match_results(masked) == wanted
-        || match_results(plain) != wanted
+        || match_results(masked) == original_results
+        || match_results(plain) != original_results
     {
         return;
     }
@@ -508,7 +510,7 @@ fn preserve_matches(
     let mut candidate = plain.to_vec();
     for at in (0..plain.len()).rev() {
         candidate[at] = masked[at];
-        if candidate[at] != plain[at] && match_results(&candidate) != wanted {
+        if candidate[at] != plain[at] && match_results(&candidate) != original_results {
             candidate[at] = plain[at];
         }
     }

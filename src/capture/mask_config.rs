@@ -10,7 +10,7 @@ use regex_lite::Regex;
 use serde_json::{Value, json};
 
 use super::mask::{Mask, Patterns, is_among, prefix_len};
-use super::mask_json::{self, edit};
+use super::mask_json::{self, edit_bytes};
 use crate::config_reader::Setting;
 
 /// The placeholder for the users file. A replay generates its own.
@@ -52,14 +52,14 @@ pub(super) fn patterns<'a>(settings: impl Iterator<Item = &'a Setting>) -> Patte
         patterns.dedup();
     }
 
-    let address = |text: Option<&str>| Regex::new(text?).ok();
-    let field = |text: Option<&str>| {
+    let uri_pattern = |text: Option<&str>| Regex::new(text?).ok();
+    let field_pattern = |text: Option<&str>| {
         let (name, pattern) = text?.split_once(':')?;
         Some((name.trim().to_owned(), pattern.trim().to_owned()))
     };
     Patterns {
-        uris: uris.into_iter().filter_map(address).collect(),
-        fields: fields.into_iter().filter_map(field).collect(),
+        uris: uris.into_iter().filter_map(uri_pattern).collect(),
+        fields: fields.into_iter().filter_map(field_pattern).collect(),
     }
 }
 
@@ -145,9 +145,9 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
         // a secret token.
         _ if key_is("match") => {
             if let Some(Value::String(text)) = value.get_mut("header") {
-                edit(text, |text| {
-                    let name = prefix_len(text, |byte| byte != b':');
-                    mask.mask_pattern(&mut text[name..]);
+                edit_bytes(text, |text| {
+                    let name_length = prefix_len(text, |byte| byte != b':');
+                    mask.mask_pattern(&mut text[name_length..]);
                 });
             }
         }
@@ -165,14 +165,14 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
         Value::String(_) if key_is("hold") => *value = json!("masked.wav"),
         Value::String(_) if key_is("users") => *value = json!(USERS_FILE),
         Value::String(_) if key_is("password_file") => *value = json!(PASSWORD_FILE),
-        Value::String(text) if key_is("user login") => edit(text, |text| {
-            let user = prefix_len(text, |byte| byte != b'@');
-            mask.mask_user(&mut text[..user]);
+        Value::String(text) if key_is("user login") => edit_bytes(text, |text| {
+            let user_length = prefix_len(text, |byte| byte != b'@');
+            mask.mask_user(&mut text[..user_length]);
         }),
         Value::String(text)
             if key_is("to register address add from to_header") && text.contains(':') =>
         {
-            edit(text, |text| mask_template(mask, text, key));
+            edit_bytes(text, |text| mask_template(mask, text, key));
         }
         // A new setting with a path or URL is hidden even if the lists above lack it.
         Value::String(text) if text.starts_with('/') => *value = json!("masked"),
@@ -187,12 +187,12 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
 /// `${source}`.
 fn mask_template(mask: &mut Mask, text: &mut [u8], key: &str) {
     let plain = text.to_vec();
-    let name = prefix_len(text, |byte| byte != b':');
+    let name_length = prefix_len(text, |byte| byte != b':');
     if key == "add" {
         // An added header keeps its name.
-        mask.mask_sip(&mut text[name..]);
+        mask.mask_sip(&mut text[name_length..]);
     } else if matches!(key, "from" | "to_header")
-        || is_among("sip sips tel registered", &text[..name])
+        || is_among("sip sips tel registered", &text[..name_length])
     {
         mask.mask_sip(text);
     }

@@ -54,10 +54,11 @@ pub(super) fn mask_message(mask: &mut Mask, text: &mut Text) {
 
 /// Returns the offset of the colon, if the line starts with a header name.
 fn colon_offset(line: &[u8]) -> Option<usize> {
-    let name = prefix_len(line, |byte| {
+    let name_length = prefix_len(line, |byte| {
         byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)
     });
-    let colon = name + prefix_len(&line[name..], |byte| byte == b' ' || byte == b'\t');
+    let colon =
+        name_length + prefix_len(&line[name_length..], |byte| byte == b' ' || byte == b'\t');
     let is_name = line.first()?.is_ascii_alphabetic() && line.get(colon) == Some(&b':');
     is_name.then_some(colon)
 }
@@ -76,21 +77,21 @@ fn mask_start_line(mask: &mut Mask, line: &mut [u8]) {
     }
 
     // Mask the Request-URI, which lies between the method and the version. Either may be missing.
-    let method = prefix_len(line, |byte| byte.is_ascii_uppercase());
-    let method = if line.get(method) == Some(&b' ') {
-        method
+    let method_length = prefix_len(line, |byte| byte.is_ascii_uppercase());
+    let method_length = if line.get(method_length) == Some(&b' ') {
+        method_length
     } else {
         0
     };
 
     let end = line.trim_ascii_end().len();
-    let has_version = line[method.min(end)..end].ends_with(VERSION);
+    let has_version = line[method_length.min(end)..end].ends_with(VERSION);
     let end = if has_version {
         end - VERSION.len()
     } else {
         line.len()
     };
-    mask.mask_sip(&mut line[method..end]);
+    mask.mask_sip(&mut line[method_length..end]);
 }
 
 /// Masks the value of the header field `name`.
@@ -114,17 +115,17 @@ fn mask_field(mask: &mut Mask, name: &[u8], value: &mut [u8]) {
 
 /// Masks parameters and comments.
 fn mask_parameters(mask: &mut Mask, value: &mut [u8]) {
-    let head = prefix_len(value, |byte| !b";(\"".contains(&byte));
-    mask.mask_sip(&mut value[head..]);
+    let kept_length = prefix_len(value, |byte| !b";(\"".contains(&byte));
+    mask.mask_sip(&mut value[kept_length..]);
 }
 
 /// Keeps the make, model and version. Many phones follow them with a MAC address or the owner's
 /// name.
 fn mask_user_agent(value: &mut [u8]) {
-    let head = prefix_len(value, |byte| byte != b'(');
-    blank(&mut value[head..]);
+    let comment_at = prefix_len(value, |byte| byte != b'(');
+    blank(&mut value[comment_at..]);
 
-    let words = value[..head].split_mut(u8::is_ascii_whitespace);
+    let words = value[..comment_at].split_mut(u8::is_ascii_whitespace);
     for (index, word) in words.filter(|word| !word.is_empty()).enumerate() {
         let is_version = word.contains(&b'.') && !word[1..].iter().any(u8::is_ascii_alphabetic);
         // A run of more than six hexadecimal digits may be a MAC address or a serial number.
@@ -155,8 +156,8 @@ fn mask_body_line(line: &mut [u8], content_type: &mut Vec<u8>) {
         } else if lower.starts_with("content-type:") && part.is_empty() {
             // This header gives the part's type. Only its parameters are overwritten.
             content_type.extend(lower.bytes());
-            let head = prefix_len(line, |byte| !b";(".contains(&byte));
-            blank(line.get_mut(head + 1..).unwrap_or_default());
+            let parameters_at = prefix_len(line, |byte| !b";(".contains(&byte));
+            blank(line.get_mut(parameters_at + 1..).unwrap_or_default());
             return;
         }
     }
@@ -166,8 +167,8 @@ fn mask_body_line(line: &mut [u8], content_type: &mut Vec<u8>) {
     } else if part.contains("/dtmf") {
         mask_dtmf_line(line, &lower);
     } else if part.contains("/sipfrag") && line.starts_with(b"SIP/2.0 ") {
-        let status = line.len().min("SIP/2.0 200".len());
-        blank(&mut line[status..]);
+        let reason_at = line.len().min("SIP/2.0 200".len());
+        blank(&mut line[reason_at..]);
     } else {
         blank(line);
     }

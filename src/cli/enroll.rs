@@ -103,6 +103,7 @@ pub(super) fn init(InitArgs { cluster, name, dir }: &InitArgs) -> Outcome {
     pki::check_name(dir, name)?;
     pki::init(dir, cluster, now)?;
     pki::issue(dir, name, &[], now)?;
+    // This makes the node that runs with `dir` the issuer.
     tokens::open(dir)?;
 
     let dir = dir.display();

@@ -59,7 +59,8 @@ fn fetch(query: &Query, env: &Env) -> Result<Page, Failure> {
         // During an upgrade the hashes can differ although the settings do not, which needs no
         // report.
         let are_settings_equal = lines.as_deref() == Some("");
-        let is_only_hash_different = are_settings_equal && is_upgrading(&response.members);
+        let is_only_hash_different =
+            are_settings_equal && hashes_agree_per_release(&response.members);
         if !is_only_hash_different {
             page.text += &outliers;
             page.text += &lines.unwrap_or_default();
@@ -70,7 +71,7 @@ fn fetch(query: &Query, env: &Env) -> Result<Page, Failure> {
 
 /// Returns whether all members of each release have the same configuration hash. A difference
 /// between releases proves nothing, because they may compute the hash differently.
-fn is_upgrading(members: &[Member]) -> bool {
+fn hashes_agree_per_release(members: &[Member]) -> bool {
     let mut hash_by_version = BTreeMap::new();
     for member in members.iter().filter(|member| has_live_metadata(member)) {
         let first_hash = hash_by_version

@@ -119,9 +119,9 @@ impl AppConfig {
 
     /// Returns the settings that all members should share, as text for hashing.
     ///
-    /// During an upgrade, nodes of release 46a28dd8 compare this node's hash with their own. The
-    /// text for the settings which that release has must therefore not change, and later settings
-    /// are appended only if they are set.
+    /// During an upgrade, nodes of the last release of 0.1.0 (commit 46a28dd8) compare this node's
+    /// hash with their own. The text for the settings which that release has must therefore not
+    /// change, and later settings are appended only if they are set.
     pub(super) fn text_to_hash(&self) -> String {
         let mut text = format!("{} {:?}", self.kind.name(), self.session_expires);
         if self.serves(AppKind::Answer) {
@@ -276,7 +276,7 @@ impl AppConfig {
 
         let answer = Answer::new(options).with_peers(peers);
         let b2bua = B2bua::new(routes);
-        let relay = Relay(b2bua.clone());
+        let relaying_b2bua = Relay(b2bua.clone());
 
         let router = Arc::new(dial_plan.clone());
         let remote = |config: &RemoteConfig| {
@@ -302,7 +302,7 @@ impl AppConfig {
         for task in &self.tasks {
             apps = TaskConfig::add(apps, task);
         }
-        apps.with(relay)
+        apps.with(relaying_b2bua)
     }
 
     /// Whether the dial plan must select the application of each call. Otherwise the default

@@ -3,6 +3,10 @@
 //! The tables refer to each other: routes name applications and peers, peers name users, and the
 //! permitted callers depend on the listeners. Each table is therefore validated on its own first,
 //! and the references afterwards.
+//!
+//! `check` collects the errors and warnings. The arguments of `check.number` are the given value,
+//! its minimum, its maximum and its default. The last argument of `check.choice` is the default
+//! too.
 
 use std::time::Duration;
 

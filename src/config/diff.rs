@@ -63,7 +63,7 @@ fn names(settings: &[&Setting]) -> Vec<String> {
 }
 
 /// Returns the settings of both lists that the other list lacks, or has with another value.
-fn differences<'a>(running: &'a [Setting], written: &'a [Setting]) -> Vec<&'a Setting> {
+fn differences<'a>(running: &'a [Setting], reloaded: &'a [Setting]) -> Vec<&'a Setting> {
     let path = |setting: &Setting| (setting.table.clone(), setting.item, setting.key.clone());
     let entries = |settings: &[Setting]| -> BTreeSet<_> {
         settings
@@ -73,7 +73,7 @@ fn differences<'a>(running: &'a [Setting], written: &'a [Setting]) -> Vec<&'a Se
     };
 
     let before = entries(running);
-    let after = entries(written);
+    let after = entries(reloaded);
     let changed: BTreeSet<_> = before
         .symmetric_difference(&after)
         .map(|(path, _)| path)
@@ -81,23 +81,28 @@ fn differences<'a>(running: &'a [Setting], written: &'a [Setting]) -> Vec<&'a Se
 
     running
         .iter()
-        .chain(written)
+        .chain(reloaded)
         .filter(|setting| changed.contains(&path(setting)))
         .collect()
 }
 
 impl ConfigDiff {
-    /// Compares the `current` configuration with the `reloaded` one. `has_rules` is false if the
-    /// program embeds its own application, in which case a reload changes neither the rules nor
-    /// `[cdr]`.
-    pub(crate) fn between(current: &ListedConfig, reloaded: ListedConfig, has_rules: bool) -> Self {
+    /// Compares the `running` configuration with the `reloaded` one. `has_configured_apps` is false
+    /// if the program embeds its own application, in which case a reload changes neither the rules
+    /// nor `[cdr]`.
+    pub(crate) fn between(
+        running: &ListedConfig,
+        reloaded: ListedConfig,
+        has_configured_apps: bool,
+    ) -> Self {
         let ListedConfig {
             config: reloaded,
-            settings: written,
+            settings: reloaded_settings,
         } = reloaded;
-        let differing = differences(&current.settings, &written);
+        let differing = differences(&running.settings, &reloaded_settings);
 
-        let applies_rules = has_rules && !differing.iter().any(|setting| rules_depend_on(setting));
+        let applies_rules =
+            has_configured_apps && !differing.iter().any(|setting| rules_depend_on(setting));
         // If the listeners have changed, the running ones stay until the restart. They may need
         // certificates that the new file no longer lists, so the certificates stay too.
         let applies_certs = differing
@@ -105,7 +110,7 @@ impl ConfigDiff {
             .all(|setting| setting.table != "sip.listener");
         let is_applied = |setting: &Setting| match (&*setting.table, &*setting.key) {
             ("sip", "certificates") => applies_certs,
-            ("cdr", _) => has_rules,
+            ("cdr", _) => has_configured_apps,
             _ => is_independently_reloadable(setting) || (applies_rules && is_rule(setting)),
         };
 
@@ -114,9 +119,9 @@ impl ConfigDiff {
             log_level: reloaded.log_level,
             trace: reloaded.trace,
             http: reloaded.http,
-            ..current.config.clone()
+            ..running.config.clone()
         };
-        if has_rules {
+        if has_configured_apps {
             config.cdr = reloaded.cdr;
         }
         if applies_certs {
@@ -132,11 +137,13 @@ impl ConfigDiff {
         }
 
         // The list of settings is merged in the same way.
-        let kept = current
+        let kept = running
             .settings
             .iter()
             .filter(|setting| !is_applied(setting));
-        let applied = written.iter().filter(|setting| is_applied(setting));
+        let applied = reloaded_settings
+            .iter()
+            .filter(|setting| is_applied(setting));
         let mut settings: Vec<Setting> = kept.chain(applied).cloned().collect();
         settings.dyn_sort_by_key(super::show::sort_key);
 
@@ -170,11 +177,11 @@ mod tests {
             }
         };
         let edit = |text: String, (old, new): &(&str, &str)| text.replace(old, new);
-        let (current, reloaded) = (
+        let (running, reloaded) = (
             load(RUNNING),
             load(&edits.iter().fold(RUNNING.into(), edit)),
         );
-        ConfigDiff::between(&current, reloaded, true)
+        ConfigDiff::between(&running, reloaded, true)
     }
 
     #[test]

@@ -16,6 +16,7 @@ const CALLS_MAX: u64 = 100_000_000;
 
 pub(super) fn quotas(check: &mut Validator, raw: &RawConfig) -> Quotas {
     let limits = &raw.quotas;
+    // Each quota is validated against the minimum and the maximum that follow it below.
     let mut number = |given: &Option<Sourced<u64>>, min, max| -> Option<u32> {
         Some(check.number(Some(given.as_ref()?), min, max, min))
     };

@@ -59,6 +59,7 @@ pub(super) fn validate(check: &mut Validator, config: &RawConfig) -> Placement {
     }
 
     let flag = |given: &Option<Sourced<bool>>| given.as_ref().map(|given| given.value);
+    // The minimum and the default are both 0.
     let ramp_up_s = check.number(keys.ramp_up_s.as_ref(), 0, RAMP_UP_S_MAX, 0);
 
     let mut placement = Placement::default();

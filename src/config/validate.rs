@@ -3,7 +3,8 @@
 //! [`validate`] calls the validation of every table. This file has those of `[node]`, the SIP
 //! listeners, `[cluster]` and `[replication]`. Each records its errors and warnings in a shared
 //! [`Validator`], named `check`, and continues with a default, so that one run finds them all. A
-//! variable named `given` holds a value as the user wrote it, together with its origin.
+//! variable named `given` holds a value as the user wrote it, together with its origin. The
+//! arguments of `check.number` are the given value, its minimum, its maximum and its default.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};

@@ -37,10 +37,12 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoE
         "[app]\nkind = \"agent\"\n\
          [app.agent]\nstream = [\"ws://{first_address}/\", \"ws://{second_address}/\"]\n"
     );
+    // This sets the configuration of the nodes that are started next.
     cluster.serve(app + &engines[0].table() + &engines[1].table());
     for _ in 0..3 {
         cluster.add()?;
     }
+    // Wait until the cluster has formed.
     cluster.meet()?;
 
     printer.print(
@@ -75,7 +77,8 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoE
 impl AgentCluster {
     /// Returns the index of the node that has the WebSocket.
     fn stream_host(&self) -> Result<usize, DemoError> {
-        // Retry, because a list omits the streams of members that respond slowly.
+        // The three nodes are queried in turn, because a list omits the streams of members that
+        // respond slowly.
         (0..9)
             .flat_map(|attempt| self.cluster.calls(attempt % 3, 1).unwrap_or_default())
             .flat_map(|call| call.streams)

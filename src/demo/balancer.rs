@@ -28,6 +28,7 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoE
     cluster.role("edge");
     cluster.listen(vec![BALANCER.into()]);
     let edge = cluster.add()?;
+    // Wait until the cluster has formed.
     cluster.meet()?;
 
     let balancer = cluster.node(edge).sip();

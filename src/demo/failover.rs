@@ -85,13 +85,13 @@ fn set_up(
     phone: &Phone,
     printer: &Printer,
 ) -> Result<(Vec<AnsweredCall>, BatchResult), DemoError> {
-    let first = cluster.node(0);
+    let first_node = cluster.node(0);
     let start = Instant::now();
     let mut invites = Vec::new();
     for count in 1..=args.calls {
         wait_for_window(phone, &invites);
         printer.progress(&format!("call {count} of {}", args.calls));
-        let (_, invite) = phone.invite(first.sip(), AckRule::Same);
+        let (_, invite) = phone.invite(first_node.sip(), AckRule::Same);
         invites.push(invite);
     }
     let batch = wait_for_batch("INVITE to a node", phone, &invites);
@@ -111,7 +111,7 @@ fn set_up(
         "{} of {} answered by {} in {}",
         calls.len(),
         args.calls,
-        first.name(),
+        first_node.name(),
         ms(start.elapsed())
     );
     printer.print("calls", &text);
@@ -196,6 +196,7 @@ fn await_listed_calls(
 
     let until = Instant::now() + Duration::from_secs(5);
     loop {
+        // The node with the index 1 lists up to 10,000 calls of the whole cluster.
         let listed_calls: BTreeMap<CallNo, ListedCall> = cluster
             .calls(1, 10_000)?
             .into_iter()
@@ -246,9 +247,10 @@ fn continue_calls(
     };
 
     let label = "re-INVITE to a node without the call's state";
-    let (invites, reinvite) = send_all(label, Method::Invite, &continued);
-    let first = steps::first_response_at(phone, &invites);
-    let since_kill = first.map(|at| (phone.epoch() + at).saturating_duration_since(killed));
+    let (invites, reinvite_batch) = send_all(label, Method::Invite, &continued);
+    let first_response_at = steps::first_response_at(phone, &invites);
+    let since_kill =
+        first_response_at.map(|at| (phone.epoch() + at).saturating_duration_since(killed));
     let text = format!(
         "{} re-INVITEs sent to other nodes; the first 200 arrives {} after the kill",
         invites.len(),
@@ -263,7 +265,7 @@ fn continue_calls(
         Some((response.call.owner, response.call.epoch))
     });
 
-    let (byes, ended) = send_all("BYE to the same node", Method::Bye, &continued);
+    let (byes, bye_batch) = send_all("BYE to the same node", Method::Bye, &continued);
     let history = continued.first().and_then(|demo_call| {
         Some(CallHistory {
             owner: demo_call.listed.owner.clone(),
@@ -282,7 +284,7 @@ fn continue_calls(
             .iter()
             .all(|request| phone.exchange(**request).status() == Some(200));
     }
-    (vec![reinvite, ended], history)
+    (vec![reinvite_batch, bye_batch], history)
 }
 
 /// Returns the times of a request and of its final response.

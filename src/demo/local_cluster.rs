@@ -35,11 +35,13 @@ impl LocalCluster {
         let menu = start_menu(&cluster, menu_address)?;
 
         let app = menu::install(cluster.dir(), menu_address)?;
+        // This sets the configuration of the nodes that are started next.
         cluster.serve(app + &engines[0].table() + &engines[1].table());
 
         for _ in 0..3 {
             cluster.add()?;
         }
+        // Wait until the cluster has formed.
         cluster.meet()?;
 
         let took = ms(start.elapsed());
@@ -69,7 +71,8 @@ impl LocalCluster {
     fn owner(&self, rehearsal: &Rehearsal<'_>) -> Result<usize, DemoError> {
         let id = rehearsal.callers[0].phone().call(CALL).call_id;
 
-        // Retry, because a list omits the calls of members that respond slowly.
+        // The three nodes are queried in turn, because a list omits the calls of members that
+        // respond slowly.
         (0..9)
             .flat_map(|attempt| self.cluster.calls(attempt % 3, 1_000).unwrap_or_default())
             .find(|call| call.call_id == id)

@@ -92,7 +92,7 @@ impl RegisteredUa {
     }
 
     /// Returns the user agent of the latest registration.
-    pub(super) fn phone(&self) -> &Phone {
+    pub(super) fn latest_ua(&self) -> &Phone {
         &self.registrations[self.registrations.len() - 1].phone
     }
 
@@ -103,7 +103,7 @@ impl RegisteredUa {
         is_wanted: impl Fn(&Call) -> bool,
     ) -> Option<Call> {
         let timeout = until.saturating_duration_since(Instant::now());
-        self.phone().wait(timeout, |agent| {
+        self.latest_ua().wait(timeout, |agent| {
             agent
                 .calls()
                 .iter()
@@ -149,7 +149,7 @@ impl RegisteredUa {
                 .and_then(|call| call.answered)
                 .map(|(at, _)| at);
             let text = format!("{} rings and answers", self.user);
-            events.note(self.phone(), answered, text);
+            events.note(self.latest_ua(), answered, text);
             if let Some(bye) = called.bye {
                 events.note_request(caller, bye, "the caller hangs up".into(), "the caller");
             }

@@ -1,5 +1,5 @@
-//! `demo --phones`: user agents register with one node, that node is killed, and each user is
-//! called via the other nodes. TCP clients lose their connection, so their calls wait until they
+//! `demo --phones`: phones register with one node, that node is killed, and each phone is called
+//! via the other nodes. The phones over TCP lose their connection, so their calls wait until they
 //! register again.
 //!
 //! 1. [`register`]: all phones register with the first node. Those over UDP share one socket.
@@ -25,12 +25,12 @@ use crate::proto::sip::Method;
 
 /// The node that all phones register with.
 const FIRST_REGISTRAR: usize = 0;
-/// One in this many user agents uses TCP.
+/// One in this many phones uses TCP.
 const TCP_EVERY: usize = 5;
-/// The maximum number of TCP user agents, each of which needs a connection and a thread.
+/// The maximum number of phones over TCP, each of which needs a connection and a thread.
 const TCP_MAX: usize = 50;
 
-/// Runs the scenario. Returns true if every user was reached.
+/// Runs the scenario. Returns true if every phone was reached.
 pub(super) fn run(
     args: &DemoArgs,
     mut cluster: Cluster,
@@ -42,7 +42,7 @@ pub(super) fn run(
     steps::start_cluster(args, &mut cluster, copies, printer)?;
 
     let caller = Phone::bind(([127, 0, 0, 1], 0).into())?;
-    let (mut uas, registered) = register(users, &cluster, printer)?;
+    let (mut phones, registered) = register(users, &cluster, printer)?;
 
     let listed = cluster.registrations(FIRST_REGISTRAR, args.calls)?;
     let owners = count_names(listed.iter().map(|user| user.owner.clone()));
@@ -54,35 +54,35 @@ pub(super) fn run(
     );
     printer.print("", &text);
 
-    let tcp = tcp_count(uas.len());
-    let first = format!("registrations {}", uas[0].user);
+    let over_tcp = tcp_count(phones.len());
+    let first = format!("registrations {}", phones[0].user);
     let commands = ["registrations --limit 5", &first];
     steps::pause(args, &cluster, FIRST_REGISTRAR, &commands, printer);
 
-    let killed = kill(&mut cluster, &uas[..tcp], printer)?;
+    let killed = kill(&mut cluster, &phones[..over_tcp], printer)?;
     steps::pause(args, &cluster, FIRST_REGISTRAR, &commands, printer);
 
-    let called = call(&cluster, &caller, &mut uas, killed, printer);
+    let called = call(&cluster, &caller, &mut phones, killed, printer);
     let Reconnection {
         reregistered,
         rings,
-    } = reconnect(&cluster, &caller, &mut uas[..tcp], printer)?;
-    let ended = hang_up(&cluster, &caller, &mut uas, printer);
+    } = reconnect(&cluster, &caller, &mut phones[..over_tcp], printer)?;
+    let ended = hang_up(&cluster, &caller, &mut phones, printer);
 
     let mut batches = vec![registered, called, reregistered, rings, ended];
     batches.retain(|batch| batch.sent > 0);
     steps::table(&batches, printer);
 
-    let first = &uas[0];
+    let first = &phones[0];
     let title = format!("{}, over TCP, in milliseconds from the kill:", first.user);
     let timeline = first.timeline(&cluster, &caller, FIRST_REGISTRAR, killed);
     steps::timeline(&title, &timeline, printer);
-    Ok(print_result(&caller, &uas, printer))
+    Ok(print_result(&caller, &phones, printer))
 }
 
-/// Returns how many of the user agents use TCP. They are the first in the list.
-fn tcp_count(phones: usize) -> usize {
-    phones.div_ceil(TCP_EVERY).min(TCP_MAX)
+/// Returns how many of the phones use TCP. They are the first in the list.
+fn tcp_count(phone_count: usize) -> usize {
+    phone_count.div_ceil(TCP_EVERY).min(TCP_MAX)
 }
 
 /// Configures the nodes to authenticate `users` and to route calls to their bindings.
@@ -101,32 +101,36 @@ fn configure_users(users: &[String], cluster: &mut Cluster) -> Result<(), DemoEr
     Ok(())
 }
 
-/// Registers all users with one node.
+/// Registers a phone for each user, all with one node.
 fn register(
     users: Vec<String>,
     cluster: &Cluster,
     printer: &Printer,
 ) -> Result<(Vec<RegisteredUa>, BatchResult), DemoError> {
     let start = Instant::now();
-    let shared = Arc::new(Phone::bind(([127, 0, 0, 1], 0).into())?);
+    let udp_agent = Arc::new(Phone::bind(([127, 0, 0, 1], 0).into())?);
     let total = users.len();
-    let tcp = tcp_count(total);
+    let over_tcp = tcp_count(total);
 
-    let mut uas: Vec<RegisteredUa> = Vec::new();
+    let mut phones: Vec<RegisteredUa> = Vec::new();
     let mut requests = Vec::new();
     for user in users {
-        let count = uas.len();
+        let count = phones.len();
         printer.progress(&format!("phone {} of {total}", count + 1));
-        wait_for_window(&shared, &requests);
+        wait_for_window(&udp_agent, &requests);
 
-        let uses_udp = count >= tcp;
-        let registration =
-            UaRegistration::begin(&user, cluster, FIRST_REGISTRAR, uses_udp.then_some(&shared))?;
+        let uses_udp = count >= over_tcp;
+        let registration = UaRegistration::begin(
+            &user,
+            cluster,
+            FIRST_REGISTRAR,
+            uses_udp.then_some(&udp_agent),
+        )?;
         if uses_udp {
             requests.push(registration.register);
         }
 
-        uas.push(RegisteredUa {
+        phones.push(RegisteredUa {
             user,
             registrations: vec![registration],
             called: None,
@@ -134,9 +138,9 @@ fn register(
         });
     }
 
-    let responses: Vec<ClientTransaction> = uas
+    let responses: Vec<ClientTransaction> = phones
         .iter()
-        .map(|ua| ua.registrations[0].await_response())
+        .map(|phone| phone.registrations[0].await_response())
         .collect();
     let batch = summarise(
         "REGISTER to a node, with digest authentication",
@@ -144,7 +148,7 @@ fn register(
     );
 
     let text = format!(
-        "{total}, {tcp} of them over TCP; {} have registered with {} in {}",
+        "{total}, {over_tcp} of them over TCP; {} have registered with {} in {}",
         batch.succeeded,
         cluster.node(FIRST_REGISTRAR).name(),
         ms(start.elapsed())
@@ -154,51 +158,50 @@ fn register(
     if batch.succeeded == 0 {
         return Err(DemoError("no phone has registered".into()));
     }
-    Ok((uas, batch))
+    Ok((phones, batch))
 }
 
-/// Kills the node that the users registered with, and returns the time of the kill.
+/// Kills the node that the phones registered with, and returns the time of the kill.
 fn kill(
     cluster: &mut Cluster,
-    connected: &[RegisteredUa],
+    tcp_phones: &[RegisteredUa],
     printer: &Printer,
 ) -> Result<Instant, DemoError> {
     let node = cluster.node_mut(FIRST_REGISTRAR);
     let killed = node.kill()?;
 
-    let has_lost = |ua: &&RegisteredUa| ua.phone().wait(TIMEOUT, Agent::lost).is_some();
+    let has_lost = |phone: &&RegisteredUa| phone.latest_ua().wait(TIMEOUT, Agent::lost).is_some();
     let text = format!(
         "SIGKILL to {}, pid {}; {} TCP connections are lost",
         node.name(),
         node.pid(),
-        connected.iter().filter(has_lost).count()
+        tcp_phones.iter().filter(has_lost).count()
     );
     printer.print("kill", &text);
     Ok(killed)
 }
 
-/// Calls every user via the surviving nodes. The UDP clients answer, and the calls to TCP clients
-/// wait.
+/// Calls every phone via the surviving nodes. Those over UDP answer, and the other calls wait.
 fn call(
     cluster: &Cluster,
     caller: &Phone,
-    uas: &mut [RegisteredUa],
+    phones: &mut [RegisteredUa],
     killed: Instant,
     printer: &Printer,
 ) -> BatchResult {
-    let total = uas.len();
-    let tcp = tcp_count(total);
+    let total = phones.len();
+    let over_tcp = tcp_count(total);
     let live_nodes = cluster.running();
 
     let mut requests: Vec<TransactionNo> = Vec::new();
-    for (count, ua) in uas.iter_mut().enumerate() {
+    for (count, phone) in phones.iter_mut().enumerate() {
         // The calls to phones over TCP stay pending, so they do not count as outstanding requests.
-        wait_for_window(caller, requests.get(tcp..).unwrap_or_default());
+        wait_for_window(caller, requests.get(over_tcp..).unwrap_or_default());
         printer.progress(&format!("call {} of {total}", count + 1));
         let node = live_nodes[count % live_nodes.len()];
         let to = cluster.node(node).sip();
-        let (call, invite) = caller.invite_uri(&ua.uri(), to, AckRule::Same);
-        ua.called = Some(PlacedCall {
+        let (call, invite) = caller.invite_uri(&phone.uri(), to, AckRule::Same);
+        phone.called = Some(PlacedCall {
             call,
             invite,
             bye: None,
@@ -207,15 +210,15 @@ fn call(
         requests.push(invite);
     }
 
-    let (waiting, others) = requests.split_at(tcp);
+    let (tcp_invites, udp_invites) = requests.split_at(over_tcp);
     let answered = wait_for_batch(
         "INVITE to another node, for phones over UDP",
         caller,
-        others,
+        udp_invites,
     );
 
     let mut text = String::from("every phone is called through the other nodes");
-    if let Some(first) = steps::first_response_at(caller, others) {
+    if let Some(first) = steps::first_response_at(caller, udp_invites) {
         let since_kill = ms((caller.epoch() + first).saturating_duration_since(killed));
         text += &format!(
             "; {} answer, the first {since_kill} after the kill",
@@ -228,14 +231,14 @@ fn call(
     let is_waiting =
         |invite: &ClientTransaction| invite.outcome.is_none() && !invite.provisional.is_empty();
     let _ = caller.wait(TIMEOUT, |agent| {
-        waiting
+        tcp_invites
             .iter()
             .map(|invite| agent.exchange(*invite))
             .all(|invite| invite.outcome.is_some() || is_waiting(invite))
             .then_some(())
     });
     let count = caller.look(|agent| {
-        waiting
+        tcp_invites
             .iter()
             .filter(|invite| is_waiting(agent.exchange(**invite)))
             .count()
@@ -246,37 +249,37 @@ fn call(
     answered
 }
 
-/// The results for the TCP clients that register again.
+/// The results for the phones over TCP that register again.
 struct Reconnection {
     reregistered: BatchResult,
     /// The waiting calls, timed from the REGISTER until they ring.
     rings: BatchResult,
 }
 
-/// Registers the disconnected TCP clients with other nodes, so that their waiting calls ring.
+/// Registers the disconnected phones with other nodes, so that their waiting calls ring.
 fn reconnect(
     cluster: &Cluster,
     caller: &Phone,
-    uas: &mut [RegisteredUa],
+    phones: &mut [RegisteredUa],
     printer: &Printer,
 ) -> Result<Reconnection, DemoError> {
     let live_nodes = cluster.running();
-    for (count, ua) in uas.iter_mut().enumerate() {
+    for (count, phone) in phones.iter_mut().enumerate() {
         // Use a different node from the caller's.
         let node = live_nodes[(count + 1) % live_nodes.len()];
-        let registration = UaRegistration::begin(&ua.user, cluster, node, None)?;
-        ua.registrations.push(registration);
+        let registration = UaRegistration::begin(&phone.user, cluster, node, None)?;
+        phone.registrations.push(registration);
     }
 
-    let responses: Vec<ClientTransaction> = uas
+    let responses: Vec<ClientTransaction> = phones
         .iter()
-        .map(|ua| ua.registrations[1].await_response())
+        .map(|phone| phone.registrations[1].await_response())
         .collect();
     let reregistered = summarise("REGISTER to another node, over TCP", responses.iter());
 
-    let invites: Vec<TransactionNo> = uas
+    let invites: Vec<TransactionNo> = phones
         .iter()
-        .filter_map(|ua| ua.called.as_ref())
+        .filter_map(|phone| phone.called.as_ref())
         .map(|called| called.invite)
         .collect();
     let answered = wait_for_batch(
@@ -286,10 +289,13 @@ fn reconnect(
     );
 
     let until = Instant::now() + TIMEOUT;
-    let rings = uas.iter().zip(&responses).filter_map(|(ua, register)| {
-        let (at, _) = ua.answered_call(until, |_| true)?.answered?;
-        Some(at.saturating_sub(register.sent_at))
-    });
+    let rings = phones
+        .iter()
+        .zip(&responses)
+        .filter_map(|(phone, register)| {
+            let (at, _) = phone.answered_call(until, |_| true)?.answered?;
+            Some(at.saturating_sub(register.sent_at))
+        });
     let rings = BatchResult {
         latencies: rings.collect(),
         ..answered
@@ -310,11 +316,11 @@ fn reconnect(
 fn hang_up(
     cluster: &Cluster,
     caller: &Phone,
-    uas: &mut [RegisteredUa],
+    phones: &mut [RegisteredUa],
     printer: &Printer,
 ) -> BatchResult {
     let mut byes = Vec::new();
-    for called in uas.iter_mut().filter_map(|ua| ua.called.as_mut()) {
+    for called in phones.iter_mut().filter_map(|phone| phone.called.as_mut()) {
         if caller.call(called.call).was_answered() {
             wait_for_window(caller, &byes);
             printer.progress(&format!("BYE {}", byes.len() + 1));
@@ -333,13 +339,13 @@ fn hang_up(
 
     let until = Instant::now() + TIMEOUT;
     let mut times = Vec::new();
-    for ua in uas {
-        let Some(bye) = ua.called.as_ref().and_then(|called| called.bye) else {
+    for phone in phones {
+        let Some(bye) = phone.called.as_ref().and_then(|called| called.bye) else {
             continue;
         };
 
         let has_ended = |call: &Call| call.state == CallState::Ended(End::Remote);
-        let received = ua
+        let received = phone
             .answered_call(until, has_ended)
             .and_then(|call| Some(call.incoming_with(&Method::Bye).next()?.at));
 
@@ -348,9 +354,9 @@ fn hang_up(
             && bye.status() == Some(200)
         {
             let sent_at = caller.epoch() + bye.sent_at;
-            let received_at = ua.phone().epoch() + received;
+            let received_at = phone.latest_ua().epoch() + received;
             times.push(received_at.saturating_duration_since(sent_at));
-            ua.reached = true;
+            phone.reached = true;
         }
     }
 
@@ -361,15 +367,15 @@ fn hang_up(
     }
 }
 
-/// Prints the result. Returns true if every user was reached.
-fn print_result(caller: &Phone, uas: &[RegisteredUa], printer: &Printer) -> bool {
+/// Prints the result. Returns true if every phone was reached.
+fn print_result(caller: &Phone, phones: &[RegisteredUa], printer: &Printer) -> bool {
     let is_registered =
-        |ua: &&RegisteredUa| ua.registrations[0].await_response().status() == Some(200);
-    let (registered, unregistered): (Vec<_>, Vec<_>) = uas.iter().partition(is_registered);
-    let reached = registered.iter().filter(|ua| ua.reached).count();
-    let others = uas.iter().filter(|ua| !ua.reached);
-    let statuses = count_names(others.map(|ua| {
-        let called = ua.called.as_ref();
+        |phone: &&RegisteredUa| phone.registrations[0].await_response().status() == Some(200);
+    let (registered, unregistered): (Vec<_>, Vec<_>) = phones.iter().partition(is_registered);
+    let reached = registered.iter().filter(|phone| phone.reached).count();
+    let unreached = phones.iter().filter(|phone| !phone.reached);
+    let statuses = count_names(unreached.map(|phone| {
+        let called = phone.called.as_ref();
         let status = called.and_then(|called| caller.exchange(called.invite).status());
         status.map_or_else(|| "no response".into(), |status| status.to_string())
     }));
@@ -387,5 +393,5 @@ fn print_result(caller: &Phone, uas: &[RegisteredUa], printer: &Printer) -> bool
         text.push_str(&format!("; {} could not register", unregistered.len()));
     }
     printer.print("result", &text);
-    reached == uas.len()
+    reached == phones.len()
 }

@@ -232,11 +232,11 @@ impl Rehearsal<'_> {
     /// `None`. Returns which callers do.
     pub(super) fn wait_for_audio(&self, tone: Option<u32>) -> Vec<bool> {
         let since = Instant::now();
-        let wanted =
+        let is_expected =
             |class: AudioClass| tone.map_or(class.is_audible(), |hz| class == AudioClass::Note(hz));
         // A tone must last longer than other audio. In the IVR menu, each digit selects the next
         // tone, so a tone that soon changes again means that a digit was processed twice.
-        let packets = if tone.is_some() {
+        let packets_needed = if tone.is_some() {
             5 * AUDIO_PACKETS_MIN
         } else {
             AUDIO_PACKETS_MIN
@@ -246,9 +246,10 @@ impl Rehearsal<'_> {
         while states.contains(&AudioWait::Pending) && since.elapsed() < self.script.timeout {
             std::thread::sleep(Duration::from_millis(10));
             for (caller, wait) in self.callers.iter().zip(&mut states) {
-                match state(caller) {
+                match call_state(caller) {
                     CallState::Ended(_) => *wait = AudioWait::CallEnded,
-                    CallState::Answered if caller.hears(since, wanted) >= packets => {
+                    // `hears` counts the latest consecutive packets with the expected audio.
+                    CallState::Answered if caller.hears(since, is_expected) >= packets_needed => {
                         *wait = AudioWait::Received;
                     }
                     _ => {}
@@ -269,7 +270,7 @@ impl Rehearsal<'_> {
         let audio = self.wait_for_audio(tone);
         for (index, (caller, has_audio)) in self.callers.iter().zip(audio).enumerate() {
             let spans = caller.heard(since);
-            let fault = match state(caller) {
+            let fault = match call_state(caller) {
                 CallState::Ended(End::Refused(status)) => Some(format!("rejected with {status}")),
                 CallState::Calling | CallState::Ringing | CallState::Ended(End::Unreachable) => {
                     Some("no answer".to_owned())
@@ -332,7 +333,7 @@ impl Rehearsal<'_> {
         let bye = phone.request(CALL, Method::Bye, to);
 
         for next in via.iter().rev().cycle() {
-            let sent = phone.exchange(bye).transmissions;
+            let transmissions_before = phone.exchange(bye).transmissions;
             phone.reroute(to, *next);
             to = *next;
 
@@ -342,7 +343,7 @@ impl Rehearsal<'_> {
                 let bye = agent.exchange(bye);
                 if bye.outcome.is_some() {
                     Some(ByeProgress::Completed)
-                } else if bye.transmissions > sent {
+                } else if bye.transmissions > transmissions_before {
                     Some(ByeProgress::Retransmitted)
                 } else {
                     None
@@ -353,11 +354,11 @@ impl Rehearsal<'_> {
             }
         }
 
-        state(caller) == CallState::Ended(End::Local)
+        call_state(caller) == CallState::Ended(End::Local)
     }
 }
 
-fn state(caller: &Caller) -> CallState {
+fn call_state(caller: &Caller) -> CallState {
     caller.phone().look(|agent| agent.call(CALL).state)
 }
 

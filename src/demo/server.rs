@@ -51,9 +51,10 @@ fn wait_for_calls(server: SocketAddr, count: usize) -> Result<bool, DemoError> {
 
 /// Runs the scenario. Returns true if every call survived.
 pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoError> {
-    let (first, a) = start_server(&cluster, "a")?;
-    let (_second, b) = start_server(&cluster, "b")?;
+    let (server_a, a) = start_server(&cluster, "a")?;
+    let (_server_b, b) = start_server(&cluster, "b")?;
 
+    // This sets the configuration of the nodes that are started next.
     cluster.serve(format!(
         "[app]\nkind = \"b2bua\"\n\
          [[peer]]\nname = \"phones\"\nsources = [\"127.0.0.1\"]\n\
@@ -66,6 +67,7 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoE
     for _ in 0..3 {
         cluster.add()?;
     }
+    // Wait until the cluster has formed.
     cluster.meet()?;
 
     printer.print(
@@ -92,8 +94,8 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoE
     }
     printer.print("calls", &format!("{CALLS} callers are connected to A"));
 
-    let killed = first.kill();
-    printer.print("kill", &format!("SIGKILL to A, pid {}", first.pid()));
+    let killed = server_a.kill();
+    printer.print("kill", &format!("SIGKILL to A, pid {}", server_a.pid()));
     let have_moved = wait_for_calls(b, CALLS)?;
     if have_moved {
         let took = ms(killed.elapsed());

@@ -1,4 +1,4 @@
-//! SDP offers and answers with one inactive audio stream, as in release caf3a55.
+//! SDP offers and answers with one inactive audio stream, as in the first release of 0.1.0.
 //!
 //! This is a frozen copy. It cannot forward to `Media`, which chooses the `o=` line itself.
 

@@ -29,6 +29,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
 
     for listener in &config.sip {
         if listener.transport.is_stream() {
+            // `false` disables `IP_FREEBIND`, so the bind fails if this host lacks the address.
             let bound = open_tcp(listener.listen, false).map(drop);
             let address = format!("tcp {}", listener.listen);
             findings.push(assess(SIP_PORT, &address, bound, running_node));

@@ -44,7 +44,7 @@ pub(crate) const MESSAGES: &str = "/v1/trace";
 const CALLS_MAX: usize = 100;
 /// The maximum number of entries that wait to be copied to another member.
 const COPIES_MAX: usize = 2_048;
-/// The size at which no more entries are added to one replication request.
+/// The size at which no more entries are added to one request with copies.
 const COPY_BYTES: usize = 96 << 10;
 const COPY_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -109,13 +109,14 @@ pub(crate) fn routes<C: TraceCluster>() -> Router<C> {
         .route("/v1/trace/follow", post(follow::<C>))
 }
 
-/// Records the node's trace events and replicates them, until the returned set is dropped.
+/// Records the node's trace events and copies them to another member, until the returned set is
+/// dropped.
 pub(crate) fn spawn(cluster: impl TraceCluster, node: Node, tracer: Arc<Tracer>) -> JoinSet<()> {
     let (copies, waiting) = mpsc::channel(COPIES_MAX);
 
     let mut tasks = JoinSet::new();
     tasks.spawn_boxed(async move { tracer.run(&node, copies).await });
-    tasks.spawn_boxed(replicate_entries(cluster, waiting));
+    tasks.spawn_boxed(copy_entries(cluster, waiting));
     tasks
 }
 
@@ -146,8 +147,8 @@ fn parse_selection(params: &mut Params) -> Result<Selection, HttpError> {
         limit: params.limit(CALLS_MAX)?,
     };
 
-    let has_exactly_one = key.is_some() != filter.names_any();
-    if !has_exactly_one {
+    let has_either_key_or_filter = key.is_some() != filter.names_any();
+    if !has_either_key_or_filter {
         let text = "select a call with either key, or any of from, to and call_id";
         return Err(bad_request(text));
     }
@@ -422,7 +423,7 @@ fn with_down_members(mut unreachable: Vec<String>, view: &View) -> Vec<String> {
 }
 
 /// Sends the queued entries to another member in batches, until the queue is closed.
-async fn replicate_entries(cluster: impl TraceCluster, mut waiting: mpsc::Receiver<Entry>) {
+async fn copy_entries(cluster: impl TraceCluster, mut waiting: mpsc::Receiver<Entry>) {
     while let Some(first) = waiting.recv().await {
         let mut bytes = first.weight();
         let mut entries = vec![first];

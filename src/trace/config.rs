@@ -92,6 +92,9 @@ impl RawTrace {
     }
 
     /// Validates the table. `peers` are the names of all peers.
+    ///
+    /// The arguments of `check.number` are the given value, its minimum, its maximum and its
+    /// default.
     pub(crate) fn validate(&self, check: &mut Validator, peers: &[&str]) -> TraceConfig {
         let is_unknown = |peer: &&Sourced<String>| !peers.contains(&&*peer.value);
         for peer in self.peers.iter().filter(is_unknown) {

@@ -185,7 +185,7 @@ impl Tracer {
         (rules, next_expiry)
     }
 
-    /// Stores entries replicated from another member, so that they outlive it.
+    /// Stores copies of another member's entries, so that they outlive that member.
     pub fn keep(&self, entries: Vec<Entry>) {
         let mut state = locked(&self.state);
         for entry in entries {

@@ -90,7 +90,7 @@ fn snapshot() -> MetricsSnapshot {
         }],
         fabric: FabricTotals::default(),
         node: NodeStats::default(),
-        streams: streams(),
+        connections: streams(),
         problems: vec![Finding {
             verdict: Verdict::Degraded,
             problem: "member_down",

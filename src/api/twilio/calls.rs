@@ -5,9 +5,10 @@
 //! that has a `CallSid`. A "resource" is the JSON object that the API returns for a leg.
 //!
 //! While a call exists, its resources are derived from its TwiML session ([`CallState`]), which is
-//! queried from the members. Afterwards they are only in the application's storage (the *archive*),
-//! if it has one. A leg may end during a request, so fetches and lists consult both sources. An
-//! update is sent to the call as a signal, which the call queues and applies later.
+//! queried from the members. [`CallState::calls`] returns one resource for each leg. After the
+//! call's end, the resources are only in the application's storage (the *archive*), if it has one.
+//! A leg may end during a request, so fetches and lists consult both sources. An update is sent to
+//! the call as a signal, which the call queues and applies later.
 
 use std::time::Duration;
 
@@ -122,7 +123,8 @@ fn sid_digits(sid: &str) -> &str {
     &sid["CA".len()..]
 }
 
-/// Returns the key of the call in which the leg with this number would have this `CallSid`.
+/// Returns the key of the call in which the leg with this number would have this `CallSid`. The
+/// first leg has the number 0.
 ///
 /// The digits of a `CallSid` are the call's key XOR the leg's number, so applying [`call_sid`] to
 /// them again restores the key.
@@ -149,11 +151,11 @@ impl AccountRequest<'_> {
         let id = key.parse().map_err(|_| self.not_found())?;
 
         let skipped = self.unreachable_members();
-        let found = match self.api.calls.find_call(id, &skipped).await {
+        let found = match self.api.call_finder.find_call(id, &skipped).await {
             Ok(found) if found.call.app == self.app.config.settings.name => found,
             Ok(_) => return Ok(None),
             Err(unreachable) => {
-                self.api.calls.check_coverage(&unreachable).await?;
+                self.api.call_finder.check_coverage(&unreachable).await?;
                 self.skip_from_now_on(unreachable);
                 return Ok(None);
             }
@@ -267,8 +269,8 @@ impl AccountRequest<'_> {
                 .ok_or_else(|| self.not_found());
         };
 
-        let running = tokio::select! {
-            running = Box::pin(self.find_leg_in_cluster(sid)) => running,
+        let in_cluster = tokio::select! {
+            in_cluster = Box::pin(self.find_leg_in_cluster(sid)) => in_cluster,
             Ok(Some(resource)) = async {
                 // Most requests concern a call in progress, and need no storage.
                 sleep(POLL_INTERVAL).await;
@@ -276,7 +278,7 @@ impl AccountRequest<'_> {
             } => return Ok(FoundLeg::ended(resource)),
         };
 
-        if let Ok(Some(found)) = running {
+        if let Ok(Some(found)) = in_cluster {
             return Ok(found);
         }
 
@@ -284,30 +286,31 @@ impl AccountRequest<'_> {
         // only if the storage lacks the leg too.
         match archive.resource(sid).await? {
             Some(resource) => Ok(FoundLeg::ended(resource)),
-            None => running?.ok_or_else(|| self.not_found()),
+            None => in_cluster?.ok_or_else(|| self.not_found()),
         }
     }
 
-    /// Originates a call from `order`, the JSON payload for the application, and returns its state.
-    pub(super) async fn originate(&self, mut order: Value) -> Result<CallState, TwilioError> {
+    /// Originates a call with this JSON payload for the application, and returns its state.
+    pub(super) async fn originate(&self, mut payload: Value) -> Result<CallState, TwilioError> {
         check_dial_to(self.api, self.app)?;
         let app = self.app.config.settings.name;
         let id = idempotency_key(self.headers)?;
 
-        let placed = self
+        let originated = self
             .api
             .node
-            .originate_once(app, &id, order.to_string())
+            .originate_once(app, &id, payload.to_string())
             .await;
-        let (key, is_new) = match placed {
+        let (key, is_new) = match originated {
             Ok((key, is_new)) => (key.to_string(), is_new),
+            // The application has rejected the payload.
             Err(OriginateError::Order(reason)) => {
                 return Err(TwilioError::invalid(CALL_NOT_PERMITTED, reason));
             }
             Err(error) => return Err(TwilioError::unavailable(error.to_string())),
         };
 
-        let initial = CallState::new(&self.settings().account_sid, &key, &order["state"].take());
+        let initial = CallState::new(&self.settings().account_sid, &key, &payload["state"].take());
         if is_new {
             return Ok(initial);
         }
@@ -319,11 +322,14 @@ impl AccountRequest<'_> {
     }
 
     pub(super) async fn create_call(&self) -> RestResult {
-        let order = new_call(self.settings(), &self.form, now_ms())?;
-        let state = self.originate(order).await?;
+        let payload = new_call(self.settings(), &self.form, now_ms())?;
+        let state = self.originate(payload).await?;
 
-        let sid = call_sid(state.key(), 0);
-        let resource = state.calls().into_iter().find(|leg| leg["sid"] == sid);
+        let first_leg_sid = call_sid(state.key(), 0);
+        let resource = state
+            .calls()
+            .into_iter()
+            .find(|leg| leg["sid"] == first_leg_sid);
         Ok(self.respond_created(resource.unwrap_or_default()))
     }
 

@@ -52,6 +52,7 @@ impl AccountRequest<'_> {
         RoomQuery {
             app: Some(self.app.config.settings.name.to_owned()),
             name: name.map(str::to_owned),
+            // Legs that are still ringing are listed as participants too.
             has_ringing: true,
         }
     }

@@ -94,10 +94,10 @@ impl AccountRequest<'_> {
     /// up to [`JOIN_TIMEOUT`]. Returns the room's ID, or `None` if the room was never found.
     async fn await_join(&self, name: &str, key: &str) -> Option<String> {
         let deadline = Instant::now() + JOIN_TIMEOUT;
-        let mut id = None;
+        let mut room_id = None;
         while Instant::now() < deadline {
             if let Ok(room) = self.find_room(name).await {
-                id = Some(room.id);
+                room_id = Some(room.id);
                 if room.participants.iter().any(|listed| listed.call == key) {
                     break;
                 }
@@ -106,17 +106,17 @@ impl AccountRequest<'_> {
             let Ok(Some(call)) = self.query_call(key).await else {
                 break;
             };
-            let have_all_ended = call
+            let have_all_legs_ended = call
                 .state
                 .calls()
                 .iter()
                 .all(|leg| !leg["end_time"].is_null());
-            if have_all_ended {
+            if have_all_legs_ended {
                 break;
             }
             sleep(POLL_INTERVAL).await;
         }
-        id
+        room_id
     }
 
     /// Rejects a `Label` that is in use. A request with an `Idempotency-Key` is exempt, because it
@@ -150,8 +150,8 @@ impl AccountRequest<'_> {
             self.check_label(room).await?;
         }
 
-        let order = new_participant(self.settings(), &name, &self.form, now_ms())?;
-        let state = self.originate(order).await?;
+        let payload = new_participant(self.settings(), &name, &self.form, now_ms())?;
+        let state = self.originate(payload).await?;
 
         // If the call fails at once, no room ever exists. The response still needs a conference
         // SID, so an ID is built from the current time.
@@ -161,6 +161,7 @@ impl AccountRequest<'_> {
             self.store_unanswered(&name, &id);
         }
 
+        // The participant is the new call's first leg, which has the number 0.
         let resource = state.participant(&leg_name(0), &name, &id);
         Ok(self.respond_created(resource.ok_or_else(|| self.not_found())?))
     }
@@ -169,14 +170,14 @@ impl AccountRequest<'_> {
     pub(super) async fn serve_participant(
         &self,
         method: &str,
-        sid_or_name: &str,
-        wanted: &str,
+        room_sid_or_name: &str,
+        sid_or_label: &str,
     ) -> RestResult {
-        let room = self.find_room(sid_or_name).await?;
-        let leg_sid = is_sid(wanted, "CA").then_some(wanted);
+        let room = self.find_room(room_sid_or_name).await?;
+        let leg_sid = is_sid(sid_or_label, "CA").then_some(sid_or_label);
         let calls = self.calls_in(&room, leg_sid).await?;
         let found = participants(&room, &calls).find(|Participant { resource, .. }| {
-            resource["call_sid"] == wanted || resource["label"] == wanted
+            resource["call_sid"] == sid_or_label || resource["label"] == sid_or_label
         });
         let participant = found.ok_or_else(|| self.not_found())?;
 

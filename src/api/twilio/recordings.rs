@@ -104,8 +104,12 @@ impl AccountRequest<'_> {
     async fn owner_of(&self, sid: &str) -> Result<Option<String>, TwilioError> {
         let is_owner = |owner: &String| sid.starts_with(&recording_prefix(owner));
         let keys = self.call_keys().await?;
-        for leg in 0..=LEGS_MAX {
-            if let Some(owner) = keys.iter().map(|key| call_sid(key, leg)).find(is_owner) {
+        for leg_number in 0..=LEGS_MAX {
+            if let Some(owner) = keys
+                .iter()
+                .map(|key| call_sid(key, leg_number))
+                .find(is_owner)
+            {
                 return Ok(Some(owner));
             }
         }
@@ -276,9 +280,9 @@ impl AccountRequest<'_> {
         } = found.active.ok_or_else(not_eligible)?;
 
         // A request that is repeated with its Idempotency-Key gets the same SID.
-        let secret = format!("{leg_sid} {}", idempotency_key(self.headers)?);
+        let hash_input = format!("{leg_sid} {}", idempotency_key(self.headers)?);
         let hasher = self.app.sid_hasher(&self.api.apps).await;
-        let sid = recording_sid(leg_sid, hasher(&secret));
+        let sid = recording_sid(leg_sid, hasher(&hash_input));
         let update = self.recording_update(&leg, &sid);
         let resource = new_recording(self.settings(), state.key(), &update, now_ms())?;
         if !self.send_update(state.key(), &update).await? {

@@ -77,22 +77,23 @@ impl<'a> CallAttempt<'a> {
         loop {
             let call = self.poll();
             if let Some((at, _)) = call.answered {
-                let agreed = self.caller.media().agreed(&call.description);
-                agreed.map_err(|error| Failed(format!("the answer has no usable SDP: {error}")))?;
+                let negotiated = self.caller.media().agreed(&call.description);
+                negotiated
+                    .map_err(|error| Failed(format!("the answer has no usable SDP: {error}")))?;
                 return Ok(self.phone().epoch() + at);
             }
             self.test.check_interrupt()?;
 
             let invite = self.phone().exchange(self.invite);
             let is_overdue = self.test.is_answer_overdue();
-            let is_slow = has_next && self.phone().epoch().elapsed() > TARGET_TIMEOUT;
+            let should_try_next = has_next && self.phone().epoch().elapsed() > TARGET_TIMEOUT;
             match &invite.outcome {
                 // The call is reported as answered at the next poll.
                 Some(Outcome::Answered(response)) if response.status < 300 => {}
                 Some(Outcome::Answered(response)) => return Err(self.rejection(response)),
                 Some(Outcome::TimedOut(_)) => return Err(Unavailable(self.transport_failure())),
                 None if self.is_disconnected() => return Err(Failed(self.transport_failure())),
-                None if invite.provisional.is_empty() && (is_overdue || is_slow) => {
+                None if invite.provisional.is_empty() && (is_overdue || should_try_next) => {
                     return Err(Unavailable(self.transport_failure()));
                 }
                 None if is_overdue => {
@@ -324,9 +325,9 @@ impl<'a> CallAttempt<'a> {
     /// Returns the address of the first route, or else of the Contact (RFC 3261 12.2.1.1). If the
     /// socket cannot send there, the request goes where the INVITE went.
     fn next_hop(&self, call: &Call) -> SocketAddr {
-        let first = self.target;
-        if first.transport != Transport::Udp {
-            return first.address;
+        let invite_target = self.target;
+        if invite_target.transport != Transport::Udp {
+            return invite_target.address;
         }
 
         let route = call
@@ -336,17 +337,20 @@ impl<'a> CallAttempt<'a> {
         let uri = route.map_or(call.target.as_str(), |route| route.uri.as_str());
         let mut targets = addressing::resolve(uri).unwrap_or_default();
         targets.retain(|target| {
-            target.transport == first.transport
-                && target.address.is_ipv4() == first.address.is_ipv4()
+            target.transport == invite_target.transport
+                && target.address.is_ipv4() == invite_target.address.is_ipv4()
         });
 
         // Of several servers with one name, prefer the one that sent the latest request or answer.
         let latest = call
             .incoming
             .last()
-            .map_or(first.address, |request| request.source);
+            .map_or(invite_target.address, |request| request.source);
         let preferred = targets.iter().find(|target| target.address == latest);
-        preferred.or(targets.first()).unwrap_or(&first).address
+        preferred
+            .or(targets.first())
+            .unwrap_or(&invite_target)
+            .address
     }
 
     fn is_disconnected(&self) -> bool {

@@ -74,13 +74,13 @@ impl CallScript {
         let files = sort_disjoint("--play", files?)?;
 
         // A callee may hang up as soon as the last digit begins.
-        let sent = digits
+        let all_sent_at = digits
             .last()
             .map(|step| step.at)
             .max(files.last().map(Step::end));
         let earliest_end = match args.duration {
             Some(duration) if !args.expect_hangup => duration,
-            _ => sent.unwrap_or_default(),
+            _ => all_sent_at.unwrap_or_default(),
         };
 
         let mut steps: Vec<Step> = digits.into_iter().chain(files).collect();
