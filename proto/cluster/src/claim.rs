@@ -12,12 +12,8 @@
 //! changes the member's role when the claim starts, succeeds or fails.
 //!
 //! A *ballot* is an epoch number and its owner's ID, and records *rank* by ballot and then version.
-//! Two kinds of record are created by a claim if no member has them: a named record (`is_name`,
-//! NAMES.md), and a call that an external client asks the cluster to *originate* (rule 30).
 //!
-//! An owner is *fenced* once it has learnt of a higher ballot. In a *handover*, a live owner asks
-//! its successor to claim. A *release mark* is the rank up to which an owner has allowed a replica
-//! to be dropped.
+//! `cx.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use crate::context::{ClusterContext, ENDED, MemberShard, ReleaseMark};
 use crate::message_queue::{MessageQueue, WAIT_MAX};
@@ -32,8 +28,8 @@ use callring_base::time::{Duration, Instant};
 
 /// The delay before a former owner retries a rejected claim.
 const CLAIM_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// After a handover, a former owner waits this many times as long as a fenced one, provided that
-/// its successor responds (rule 16).
+/// After a handover, in which a live owner asks its successor to claim, the former owner waits this
+/// many times `fenced_wait`, provided that its successor responds (rule 16).
 const HANDOVER_WAIT_FACTOR: u32 = 10;
 
 /// Handles this member's claims, with access to the context and the record table.
@@ -95,7 +91,7 @@ impl<HeldOutput> ClaimHandler<'_, HeldOutput> {
     /// Starts a claim if something permits it (rule 36): a message from outside the cluster in
     /// `queue`, the owner's request for a handover, or `may_claim`, which normally requires the
     /// majority. A member that is cut off would otherwise take over calls that the others are still
-    /// serving. A named record needs no permission.
+    /// serving. A named record, such as a user's registrations, needs no permission.
     ///
     /// Otherwise the call is evaluated again later, and `queue` is dropped except for the signals
     /// that their senders do not repeat.
@@ -115,7 +111,7 @@ impl<HeldOutput> ClaimHandler<'_, HeldOutput> {
             return self.start_claim(key, queue, handover_from, now);
         }
 
-        self.cx.retry_initiative(key, now);
+        self.cx.recheck_call_later(key, now);
 
         // No claim starts, so SIP messages and repeated reports are left to their senders.
         let mut reports = queue.take();
@@ -129,9 +125,10 @@ impl<HeldOutput> ClaimHandler<'_, HeldOutput> {
         }
     }
 
-    /// Starts a claim above every epoch seen (rule 10). It needs a local replica, except for a
-    /// named record or an originated call. A live owner's call is claimed only in a handover, and
-    /// the owner, `handover_from`, is then asked first.
+    /// Starts a claim above every epoch seen (rule 10). It needs a local replica, except for two
+    /// kinds of record that a claim can create: a named record (`is_name`, NAMES.md), and a call
+    /// that an external client asks the cluster to originate (rule 30). A live owner's call is
+    /// claimed only in a handover, and the owner, `handover_from`, is then asked first.
     pub(super) fn start_claim(
         &mut self,
         key: CallId,
@@ -355,7 +352,7 @@ impl<HeldOutput> ClaimHandler<'_, HeldOutput> {
         // A replica of a named record stays until the owner has its state (NAMES.md N5).
         let may_drop = !key.is_name() || replica.is_placeholder();
         match entry.release_mark.as_deref().copied() {
-            // The replica was released during the claim.
+            // During the claim, the owner has allowed replicas up to `mark` to be dropped.
             Some(mark) if may_drop && replica.record.rank() <= mark => {
                 let (released_ballot, _) = mark;
                 self.cx.report_superseded(&replica.record, released_ballot);
@@ -419,9 +416,9 @@ impl<HeldOutput> ClaimHandler<'_, HeldOutput> {
         }
     }
 
-    /// Reclaims a call that this node was fenced from, if no record of the higher ballot has
-    /// arrived (rule 15). Also removes the entry of `key` if it has no record and has expired.
-    pub(super) fn advance_orphan(&mut self, key: CallId, now: Instant) {
+    /// Reclaims a call that this node has yielded to a higher ballot, if no record of that ballot
+    /// has arrived (rule 15). Also removes the entry of `key` if it has no record and has expired.
+    pub(super) fn reclaim_or_expire(&mut self, key: CallId, now: Instant) {
         self.drop_expired_entry(key, now);
 
         let Some(entry) = self.records.get(key) else {
@@ -469,7 +466,7 @@ impl<HeldOutput> ClaimHandler<'_, HeldOutput> {
             return false;
         }
 
-        claim.resume();
+        claim.revert_to_replica_ballot();
         self.activate(key, now);
         if let Some(owned) = self.records.owned_mut(key) {
             owned.resume_fenced(self.cx, now);

@@ -76,7 +76,8 @@ impl LastMembership {
         }
     }
 
-    /// Decides whether to restore or drop a whole store, as release 3bb3eee does.
+    /// Decides whether to restore or drop a whole store, as releases without per-record recovery
+    /// do.
     #[doc(hidden)]
     #[deprecated(note = "use `recovery::Evidence`, which decides per record")]
     #[must_use]

@@ -2,24 +2,16 @@
 //!
 //! It makes no protocol decisions. It passes each input to a handler, along with the tables that
 //! the handler may use. `run_pending` then runs the work that handlers have queued for each other.
+//! Rule numbers refer to PROTOCOL.md.
 //!
 //! The variants of [`Frame`] keep their released names, and several of those are not the usual
-//! term. `Deaf` reports isolation, `Invite` requests a handover, and `Offer` and `Taken` request
-//! and acknowledge the merge of a named record.
+//! term. `Deaf` reports that its sender receives from no member, `Invite` requests a handover, and
+//! `Offer` and `Taken` request and acknowledge the merge of a named record.
 //!
-//! A *stall* is a time in which this process did not run. Its timeouts prove nothing then, so a
-//! long one is followed by a *grace period*, in which the other members get time to respond before
-//! they count as silent (PROTOCOL.md rule 26).
+//! A member is *silent* if its reply to this member is overdue. A member *claims* a call to become
+//! its owner, under a *ballot*: a higher epoch and its own ID.
 //!
-//! A member is *silent* if its reply to this member is overdue. It is *isolated* if it receives
-//! nothing although several others owe it a reply. A *witness* is a third member that forwards
-//! frames to a member whose direct link has failed.
-//!
-//! A member *claims* a call to become its owner, under a *ballot*: a higher epoch and its own ID.
-//! The owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
-//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. A *named
-//! record* (`is_name`, NAMES.md), such as a user's registrations, has a key that any member can
-//! compute.
+//! `cx.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use std::sync::Arc;
 
@@ -74,7 +66,8 @@ pub struct Cluster<HeldOutput> {
     pub(super) lookups: Lookups,
     /// Other members' claims that wait for local evidence about the owner.
     pub(super) deferred_claims: DeferredClaims,
-    /// The merge requests for named records that await an ack.
+    /// The merge requests that await an ack. They concern named records (`is_name`, NAMES.md), such
+    /// as a user's registrations.
     merges: PendingMerges,
     pub(super) setup: SetupState,
     maintenance: Maintenance,
@@ -203,7 +196,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
 
         for member in gone {
             self.cx.forget(member);
-            self.maintenance().clear_abandoned(member);
+            self.maintenance().clear_failure_hint(member);
             self.wake_member_waiters(member, now);
         }
         for member in self.cx.topology.revived() {
@@ -214,7 +207,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
 
         self.cx.streams.redirect_releases(&self.cx.topology, now);
         self.cx.settle_view();
-        self.cx.update_initiative(now);
+        self.cx.recount_majority(now);
         self.maintenance().note_draining(now);
 
         if moved {
@@ -245,7 +238,8 @@ impl<HeldOutput> Cluster<HeldOutput> {
                 continue;
             };
 
-            let is_new = |owned: &OwnedCall<HeldOutput>| owned.is_early() || owned.is_tentative();
+            let is_new =
+                |owned: &OwnedCall<HeldOutput>| owned.is_local_only() || owned.is_tentative();
             if self.records.owned(key).is_some_and(is_new) || self.setup.is_undecided(key) {
                 // Nothing depends on its record yet, so it simply moves to the new incarnation.
                 if let Some(entry) = self.records.get_mut(key) {
@@ -297,7 +291,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         for shard in self.cx.on_port_closed(member, now) {
             self.on_silent(shard, now);
         }
-        self.maintenance().on_abandoned(member, None, now);
+        self.maintenance().on_failure_hint(member, None, now);
         self.run_pending(now);
     }
 
@@ -341,7 +335,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         // If this member has stopped serving SIP because it was cut off, the echo may let it resume
         // at once, without waiting for the next check.
         if is_echo && self.cx.readiness.on_echo(from) && self.cx.readiness.is_aside() {
-            self.cx.complete_round(now);
+            self.cx.try_complete_readiness_round(now);
         }
         if was_silent {
             self.on_responding_again(shard, now);
@@ -385,7 +379,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.cx.detector.is_overdue(from, STALE_EGRESS + rtt, now)
     }
 
-    /// Handles a frame that has arrived on the direct link or through a witness.
+    /// Handles a frame that has arrived on the direct link or through a third member.
     fn handle_frame(&mut self, shard: MemberShard, session: u64, frame: Frame, now: Instant) {
         let from = shard.member;
         match frame {
@@ -404,7 +398,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
             | Frame::Missed(_) => self.on_session_frame(shard, session, frame, now),
             Frame::Deserted(abandoned) => {
                 self.maintenance()
-                    .on_abandoned(abandoned.member, Some(from), now);
+                    .on_failure_hint(abandoned.member, Some(from), now);
             }
             Frame::Release(release) => self.replicas().on_release(shard, release, now),
             Frame::Locate(locate) => self.replicas().on_locate(shard, locate.key, now),
@@ -452,7 +446,8 @@ impl<HeldOutput> Cluster<HeldOutput> {
         }
     }
 
-    /// Handles a frame that travels through a witness (rule 35).
+    /// Handles a frame that a third member, the *witness*, forwards because the direct link has
+    /// failed (rule 35).
     fn on_forwarded(&mut self, sender: MemberShard, session: u64, relay: &Relay, now: Instant) {
         match self.cx.witnesses().on_forwarded(sender, relay, now) {
             Some((origin, Frame::Pong(_))) => self.wake_waiters(origin, now),
@@ -473,7 +468,9 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.claimant().on_promise(from, promise, now);
     }
 
-    /// Handles a frame of call setup (SIP.md S3).
+    /// Handles a frame of call setup (SIP.md S3). The owner of a new call *reserves* its INVITE
+    /// with the *arbiters*, the members that follow the hash of the Call-ID on the ring, so that
+    /// only one member answers it.
     fn on_setup_frame(&mut self, from: MemberShard, frame: Frame, now: Instant) {
         // Maintenance sends the same queries about silent members, to decide when to take their
         // calls over.
@@ -500,7 +497,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     /// Handles the first frame from a shard that was silent.
     fn on_responding_again(&mut self, shard: MemberShard, now: Instant) {
         tracing::debug!(?shard, "member is responding again");
-        self.maintenance().clear_abandoned(shard.member);
+        self.maintenance().clear_failure_hint(shard.member);
         self.wake_waiters(shard, now);
         self.resend_reservations(shard, now);
         // It can hold replicas of under-replicated calls again.
@@ -548,7 +545,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.cx.initiative.on_address_arrived(now);
         let member = self.cx.view().node(node).map(|info| info.id);
         if let Some(member) = member {
-            self.maintenance().on_abandoned(member, None, now);
+            self.maintenance().on_failure_hint(member, None, now);
         }
     }
 
@@ -559,7 +556,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.on_failure_hint(node, now);
         let member = self.cx.view().node(node).map(|info| info.id);
         if let Some(member) = member.filter(|member| *member != self.cx.me()) {
-            self.maintenance().report_abandoned(member, None);
+            self.maintenance().send_failure_hint(member, None);
         }
     }
 
@@ -646,12 +643,16 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     fn tick_setup(&mut self, now: Instant) {
-        let is_early = |key| self.records.owned(key).is_some_and(OwnedCall::is_early);
+        let is_local_only = |key| {
+            self.records
+                .owned(key)
+                .is_some_and(OwnedCall::is_local_only)
+        };
         SetupHandler {
             cx: &mut self.cx,
             setup: &mut self.setup,
         }
-        .tick(is_early, now);
+        .tick(is_local_only, now);
     }
 
     /// Removes the record of an ended call if that is due (rule 20).
@@ -707,7 +708,9 @@ impl<HeldOutput> Cluster<HeldOutput> {
         stalled
     }
 
-    /// Starts a grace period, in which the state of all other members is unknown (rules 26 and 27).
+    /// Starts a *grace period*, in which the other members get time to respond before they count as
+    /// silent (rules 26 and 27). It follows a time in which this process did not run or received
+    /// from no member, so that its timeouts prove nothing.
     fn start_grace_period(&mut self, grace: GracePeriod, now: Instant) {
         if self.cx.breaks(Break::WakeKnowsAll) {
             return self.cx.detector.assume_alone();
@@ -715,16 +718,20 @@ impl<HeldOutput> Cluster<HeldOutput> {
 
         self.cx.links().start_grace_period(grace, now);
         self.cx.paths.start_grace_period(now);
-        self.cx.update_initiative(now);
+        self.cx.recount_majority(now);
         self.setup().give_up_backlog(&grace, now);
 
-        let is_early = |key| self.records.owned(key).is_some_and(OwnedCall::is_early);
+        let is_local_only = |key| {
+            self.records
+                .owned(key)
+                .is_some_and(OwnedCall::is_local_only)
+        };
         let has_outlasted_transactions = grace.follows_stall_of(T1_X64);
         SetupHandler {
             cx: &mut self.cx,
             setup: &mut self.setup,
         }
-        .reopen_reservations(has_outlasted_transactions, is_early, now);
+        .reopen_reservations(has_outlasted_transactions, is_local_only, now);
 
         if has_outlasted_transactions {
             // The senders of the queued messages have timed out. A REGISTER that is served so late
@@ -763,9 +770,10 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.cx.witnesses().log_path(shard);
         self.cx.streams.send_missed(shard);
 
-        self.cx.update_initiative(now);
+        self.cx.recount_majority(now);
         self.maintenance().suspect(shard, now);
-        self.maintenance().check_abandoned(shard.member, now);
+        self.maintenance()
+            .confirm_failure_if_silent(shard.member, now);
         self.wake_waiters(shard, now);
         self.maintenance().start_repair_scan(now);
         self.setup().resubmit_requests(now);
@@ -845,7 +853,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
                 // rejected ballot.
                 if let Some(ballot) = owned.ballot_to_supersede(now) {
                     if !key.is_name() && !self.cx.may_act(key, now) {
-                        return self.cx.retry_initiative(key, now);
+                        return self.cx.recheck_call_later(key, now);
                     }
                     self.owner().yield_to(key, ballot, now);
                     self.claimant()
@@ -860,7 +868,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         // A former owner of a named record that is still sending its state to the new owner does
         // not claim the record back. It claims only if those merge requests find no owner.
         if !self.merges.has(key) {
-            self.claimant().advance_orphan(key, now);
+            self.claimant().reclaim_or_expire(key, now);
         }
         self.lookups().advance_lookup(key, now);
         self.setup().advance_reservation(key, now);
@@ -878,7 +886,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     /// Wakes the calls that wait for an echo. After an outage, a link delivers many old echoes
     /// together, which share one wakeup.
     fn wake_on_echo(&mut self, shard: MemberShard, now: Instant) {
-        if self.cx.detector.is_fresh(shard, now) || !self.cx.detector.owes_reply(shard) {
+        if self.cx.detector.has_recent_echo(shard, now) || !self.cx.detector.owes_reply(shard) {
             return self.wake_waiters(shard, now);
         }
         self.cx.waiters.wake_later(shard);

@@ -1,16 +1,13 @@
 //! Handles acks for owned calls, and ends their ownership.
 //!
-//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
-//! owner, and the owner's ID. On any proof of a higher ballot, the owner becomes a replica in one
-//! step (PROTOCOL.md rule 8).
+//! A *ballot* is an epoch, which rises with each change of owner, and the owner's ID. On any proof
+//! of a higher ballot, the owner becomes a replica in one step (PROTOCOL.md rule 8).
 //!
-//! That is called *fencing*: a replica that has promised a higher ballot rejects the owner's
-//! records, and the owner then drops its held outputs and keeps only the record. If no record of
-//! the higher ballot follows, the former owner claims the call again (rule 15).
+//! That is fencing: a replica that has promised a higher ballot rejects the owner's records, and
+//! the owner then drops its held outputs and keeps only the record. If no record of the higher
+//! ballot follows, the former owner claims the call again (rule 15).
 //!
-//! A new call is *tentative* until its first record is committed. It can still lose its INVITE to
-//! another member's call then, and is withdrawn (SIP.md S3.9). A *named record* (`is_name`,
-//! NAMES.md), such as a user's registrations, is removed when its state expires.
+//! `cx.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use crate::context::{ClusterContext, MemberShard};
 use crate::effect::Effect;
@@ -103,14 +100,15 @@ impl<HeldOutput> OwnerHandler<'_, HeldOutput> {
         entry.role = Role::Replica(Box::new(Replica { record, at: now }));
         self.records.yielded_at = Some(now);
 
-        // The new owner of a named record may lack this member's state, and is asked to merge it.
-        // After a handover it has that state already (NAMES.md N4).
+        // The new owner of a named record (`is_name`) may lack this member's state, and is asked to
+        // merge it. After a handover it has that state already (NAMES.md N4).
         if key.is_name() && cause != YieldCause::Handover {
             self.cx.work.add(Work::RequestMerge(key, ballot.owner));
         }
     }
 
-    /// Continues a tentative call whose right to its INVITE has been confirmed (SIP.md S3.9).
+    /// Continues a *tentative* call, whose first record is not committed yet, once it is confirmed
+    /// that no other member's call has replaced it (SIP.md S3.9).
     pub(crate) fn on_granted(&mut self, key: CallId, now: Instant) {
         if let Some(owned) = self.records.owned_mut(key) {
             owned.on_granted(self.cx, now);
@@ -136,7 +134,8 @@ impl<HeldOutput> OwnerHandler<'_, HeldOutput> {
         self.cx.release_listed(&record, record.rank(), now);
     }
 
-    /// Removes a named record whose state has expired (NAMES.md N7). The next write recreates it.
+    /// Removes a named record, such as a user's registrations, whose state has expired (NAMES.md
+    /// N7). The next write recreates it.
     pub(crate) fn expire(&mut self, key: CallId, now: Instant) {
         let Some(entry) = self.records.get_mut(key) else {
             return;

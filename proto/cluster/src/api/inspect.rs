@@ -237,9 +237,9 @@ impl<HeldOutput> Cluster<HeldOutput> {
         // its loss could contradict.
         let is_blank = record.key.is_name() && record.state.is_empty();
         let is_uncommitted = is_blank || (owned.is_active() && owned.committed() == 0);
-        let is_early = owned.is_early() && !owned.awaits_replica_target();
-        gauges.in_setup += u64::from(is_uncommitted || is_early);
-        if is_early {
+        let needs_no_replicas_yet = owned.is_local_only() && !owned.awaits_replica_target();
+        gauges.in_setup += u64::from(is_uncommitted || needs_no_replicas_yet);
+        if needs_no_replicas_yet {
             return;
         }
 

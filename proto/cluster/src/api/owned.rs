@@ -5,12 +5,6 @@
 //! until enough replicas have acknowledged that state, and then return as [`Effect::Release`]
 //! (output commit, PROTOCOL.md rule 6).
 //!
-//! A call is *early* until its state is first replicated. A *tombstone* is the record of a call
-//! that has ended.
-//!
-//! A *handover* is a planned change of owner. A *ballot* is an epoch, which rises with each change
-//! of owner, and the owner's ID.
-//!
 //! The table in `context/mod.rs` defines `may_act` and `is_absent`.
 
 use bytes::Bytes;
@@ -89,14 +83,15 @@ impl<HeldOutput> Cluster<HeldOutput> {
         }
     }
 
-    /// Sets whether the call has an open request or task. A handover waits briefly for those.
+    /// Sets whether the call has an open request or task. A planned change of owner (handover)
+    /// waits briefly for those.
     pub fn set_busy(&mut self, key: CallId, busy: bool) {
         if let Some(owned) = self.records.owned_mut(key) {
             owned.set_busy(busy);
         }
     }
 
-    /// Enables or disables [`Effect::Outbid`], which reports a record that a higher ballot has
+    /// Enables or disables [`Effect::Outbid`], which reports a record that a later owner has
     /// superseded.
     pub fn report_superseded(&mut self, wanted: bool) {
         self.cx.reports_superseded = wanted;
@@ -104,7 +99,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
 
     /// Removes a call that ended without ever being replicated.
     pub fn forget(&mut self, key: CallId) {
-        debug_assert!(self.records.owned(key).is_none_or(OwnedCall::is_early));
+        debug_assert!(self.records.owned(key).is_none_or(OwnedCall::is_local_only));
         self.records.remove(key);
     }
 
@@ -134,9 +129,9 @@ impl<HeldOutput> Cluster<HeldOutput> {
     /// Returns whether the call's current version is committed, or the call is not replicated yet.
     #[must_use]
     pub fn is_committed(&self, key: CallId) -> bool {
-        self.records
-            .owned(key)
-            .is_some_and(|owned| owned.is_early() || owned.committed() >= owned.record().version)
+        self.records.owned(key).is_some_and(|owned| {
+            owned.is_local_only() || owned.committed() >= owned.record().version
+        })
     }
 
     /// Returns the committed version, and the replicas that have acknowledged it.
@@ -168,7 +163,9 @@ impl<HeldOutput> Cluster<HeldOutput> {
     /// Returns whether the call is owned here and has never been replicated.
     #[must_use]
     pub fn is_early(&self, key: CallId) -> bool {
-        self.records.owned(key).is_some_and(OwnedCall::is_early)
+        self.records
+            .owned(key)
+            .is_some_and(OwnedCall::is_local_only)
     }
 
     /// Returns whether the call is unreplicated only because no other member was available.
@@ -237,7 +234,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     // above all that may have been sent.
 
     /// Returns the highest local CSeq number that may be used, and whether all live listed members
-    /// have acknowledged a record of this ballot that contains it.
+    /// have acknowledged a record of the current epoch that contains it.
     #[must_use]
     pub fn lease(&self, key: CallId) -> (u32, bool) {
         let Some(owned) = self.records.owned(key) else {

@@ -3,24 +3,15 @@
 //!
 //! A member that has lost the others cannot tell their failure from the loss of its own network. It
 //! has *contact* if an endpoint has reached it since. A member *serves* a call when it handles a
-//! message from an endpoint or an operator for it, and *steps aside* when it is cut off and leaves
-//! the endpoints to the others (rule 39).
+//! message from an endpoint or an operator for it.
 //!
-//! The word *returned* has two meanings in the names here. In `has_returned_alone`, this member has
-//! stopped stepping aside, and serves again without the majority. In `has_returned_since`, it has
-//! regained the majority, whether or not it had stepped aside.
-//!
-//! After a partition, two records of one call can each have *steps*, or versions, that the other
-//! lacks. That is a *fork*. A record's *lineage* lists the last version that it contains of each
-//! earlier ballot, from which `fork` finds the served steps that either record lacks. The shard
-//! then selects a state, and passes it to `reconcile`.
-//!
-//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
-//! owner, and the owner's ID. An *absent* member is one that is down or does not respond. A
-//! member's *port is closed* if its host has refused a connection, so that its process has probably
-//! stopped.
+//! After a partition, two records of one call can each have versions (*steps*) that the other
+//! lacks. `fork` finds the served steps that either record lacks. The shard then selects a state,
+//! and passes it to `reconcile`.
 //!
 //! The table in `context/mod.rs` defines the predicates about members and the majority.
+//!
+//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
 
 use crate::context::ClusterTimer;
 use crate::dispatch::Cluster;
@@ -64,7 +55,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         let alone_since = minority_since.max(cx.readiness.returned_at());
         match alone_since {
             // Without the majority, the call must have been served since this member lost it or
-            // returned from stepping aside.
+            // resumed serving SIP.
             Some(since) => served_at >= since && !cx.detector.is_in_grace_period(),
             // The majority is back, but the other side may have taken the call over before.
             None => cx.holds_majority(key) && !cx.initiative.has_regained_since(served_at),
@@ -128,7 +119,8 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Returns whether at most half of the members responded at the last count. Unlike
-    /// `is_in_minority`, this is true for one of two members, unless the other's port is closed.
+    /// `is_in_minority`, this is true for one of two members, unless the other's host has refused a
+    /// connection.
     #[must_use]
     pub fn may_be_split(&self) -> bool {
         self.cx.initiative.lacks_strict_majority()
@@ -142,13 +134,14 @@ impl<HeldOutput> Cluster<HeldOutput> {
     pub fn has_overdue_member(&self, key: CallId, now: Instant) -> bool {
         let topology = &self.cx.topology;
         topology
-            .others()
+            .live_others()
             .map(|member| topology.shard_of(member, key))
             .any(|shard| self.cx.detector.is_overdue(shard, T1 / 2, now))
     }
 
-    /// Sets whether this member, once it has stepped aside, waits for the majority. Otherwise it
-    /// serves again alone when the others have had time to reconnect (rule 39).
+    /// A member that is cut off *steps aside*: it stops serving SIP. This sets whether it then
+    /// waits for the majority. Otherwise it serves again alone when the others have had time to
+    /// reconnect (rule 39).
     pub fn require_majority(&mut self, is_required: bool) {
         self.cx.readiness.needs_majority = is_required;
     }
@@ -165,8 +158,8 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.cx.readiness.is_aside()
     }
 
-    /// Returns whether this member is stepping aside, or has returned alone and has since had no
-    /// contact with members or endpoints.
+    /// Returns whether this member is stepping aside, or serves again without the majority and has
+    /// since had no contact with members or endpoints.
     pub fn is_out_of_service(&mut self) -> bool {
         let is_falling_silent = false;
         self.is_aside()
@@ -175,7 +168,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Returns whether this member's endpoints may have moved to other members: it is stepping
-    /// aside, or has returned alone and no endpoint has reached it since.
+    /// aside, or serves again without the majority and no endpoint has reached it since.
     #[must_use]
     pub fn may_be_deserted(&self) -> bool {
         self.cx.readiness.may_have_lost_endpoints()
@@ -194,7 +187,8 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Returns whether this member has regained the majority after `since`, that is, whether a
-    /// period in which `may_be_split` held has ended since then.
+    /// period in which `may_be_split` held has ended since then. Unlike `has_returned_alone`, this
+    /// is unrelated to stepping aside.
     #[must_use]
     pub fn has_returned_since(&self, since: Instant) -> bool {
         self.cx.initiative.has_regained_since(since)
@@ -239,8 +233,8 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.cx.initiative.poll_probe(now)
     }
 
-    /// Removes a new call that has lost the right to answer its INVITE, if no output has depended
-    /// on its record (SIP.md S3.9). Returns whether it did.
+    /// Removes a new call that must not answer its INVITE after all, if no output has depended on
+    /// its record (SIP.md S3.9). Returns whether it did.
     pub fn withdraw(&mut self, key: CallId, now: Instant) -> bool {
         let is_tentative = self.records.owned(key).is_some_and(OwnedCall::is_tentative);
         if is_tentative {
@@ -284,7 +278,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Returns a record that this member has given up although the next owner may lack steps of it,
-    /// and the lowest ballot that this owner can have.
+    /// and the lowest ballot (epoch and owner) that the next owner can have.
     pub fn poll_discarded(&mut self) -> Option<(Record, Ballot)> {
         let discarded = self.cx.discarded.pop_front()?;
         Some((discarded.record, discarded.next_ballot))
@@ -328,8 +322,9 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.run_pending(now);
     }
 
-    /// Returns whether the call has ended, and is remembered only for an absent member (rule 20).
-    /// That member may still be running the call, and would resurrect it if no tombstone were left.
+    /// Returns whether the call has ended, and is remembered only for a member that is out of
+    /// contact (rule 20). That member may still be running the call, and would resurrect it if no
+    /// tombstone were left.
     #[must_use]
     pub fn is_kept_for_absent(&self, key: CallId, now: Instant) -> bool {
         self.records

@@ -51,8 +51,9 @@ impl<HeldOutput> Cluster<HeldOutput> {
     /// Returns the key with the record to write, or with no record if the key must be deleted.
     /// Returns `None` if the store needs no change. A change counts as written from now on.
     fn take_change(&mut self, key: CallId, now: Instant) -> Option<(CallId, Option<Record>)> {
-        // A call whose first record is not committed may still lose its INVITE to another member's
-        // call. A restart would forget that, so the record is not stored yet (SIP.md S3.9).
+        // Until a new call's first record is committed, another member may start a call for the
+        // same INVITE and replace it. A restart would forget that, so the record is not stored yet
+        // (SIP.md S3.9).
         let is_tentative = self.records.owned(key).is_some_and(OwnedCall::is_tentative);
         let record = match self.records.get(key) {
             Some(entry) if !is_tentative => entry.record_to_persist(now),

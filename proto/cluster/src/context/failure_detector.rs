@@ -14,10 +14,9 @@
 //! shard received from this member after that time. While such echoes follow each other closely,
 //! the shard cannot have found this member silent.
 //!
-//! This member *stalls* if its process does not run for a while, and is *isolated* if it receives
-//! nothing although two or more members owe it a reply. After either, its timeouts prove nothing.
-//! In the [`GracePeriod`] that follows, each shard is *unconfirmed* until it echoes a new
-//! timestamp.
+//! After a stall of this process, or while it receives from no member at all (*isolation*), its
+//! timeouts prove nothing. In the [`GracePeriod`] that follows, each shard is *unconfirmed* until
+//! it echoes a new timestamp.
 //!
 //! The table in `context/mod.rs` defines the predicates that combine silence with other evidence.
 
@@ -587,7 +586,7 @@ impl FailureDetector {
     /// Returns whether the latest echo is younger than half of `silence` (rule 6). Local back-off
     /// does not count, because the other shard uses its own timeout.
     #[must_use]
-    pub(crate) fn is_fresh(&self, shard: MemberShard, now: Instant) -> bool {
+    pub(crate) fn has_recent_echo(&self, shard: MemberShard, now: Instant) -> bool {
         self.contacts.get(&shard).is_some_and(|contact| {
             contact
                 .echo
@@ -600,7 +599,8 @@ impl FailureDetector {
     #[must_use]
     pub(crate) fn is_ack_valid(&self, shard: MemberShard, stamp: Instant, now: Instant) -> bool {
         let contact = self.contacts.get(&shard);
-        self.is_fresh(shard, now) && contact.is_some_and(|contact| stamp >= contact.unbroken_since)
+        self.has_recent_echo(shard, now)
+            && contact.is_some_and(|contact| stamp >= contact.unbroken_since)
     }
 
     /// Returns when `shard` was last pinged.

@@ -49,7 +49,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         }
 
         self.settle_view();
-        self.update_initiative(now);
+        self.recount_majority(now);
         self.timers
             .set_unless_pending(now + interval, ClusterTimer::Heartbeats);
     }

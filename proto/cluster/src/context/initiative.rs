@@ -1,20 +1,17 @@
 //! Decides whether this member may act for a call on its own initiative: run its timers, take it
-//! over without a message for it (*adopt* it) or move it (PROTOCOL.md rule 36).
+//! over while it is idle, or move it (PROTOCOL.md rule 36).
 //!
 //! That needs the majority. A period in which at most half of the members respond is a *minority*.
-//! One of two members cannot tell a failed peer from its own lost network, so *contact* decides: a
-//! message from an endpoint since the minority began. To obtain one, the shard *probes* a few
-//! endpoints with OPTIONS.
+//! In a cluster of two, a member cannot tell a failed peer from its own lost network, so *contact*
+//! decides: a message from an endpoint since the minority began. To obtain one, the shard probes a
+//! few endpoints with OPTIONS.
 //!
 //! Contact that begins late suggests that this member's network was down, and that the others have
 //! taken its calls over. It therefore counts only after a *probation*, in which their links return
-//! and they can *fence* this member: show it that its calls have new owners.
+//! and they can fence this member by showing it that its calls have new owners.
 //!
 //! [`Initiative::check_contact`] and the queries that use it take `&mut self`, because they request
 //! a probe if there has been no contact. [`Initiative::poll_probe`] passes that on to the shard.
-//!
-//! A member that is cut off in a larger cluster *steps aside*: it stops serving SIP, so that the
-//! endpoints move to the others (rule 39). Contact does not count while it does.
 //!
 //! The table in `context/mod.rs` defines the predicates that combine this state with the majority.
 
@@ -48,7 +45,7 @@ const JOIN_TIME: Duration = Duration::from_secs(5);
 const ADDRESS_FAILOVER: Duration = Duration::from_secs(5);
 /// A virtual IP that no other node has taken is back this soon after its node is ready again.
 const ADDRESS_RETURN: Duration = Duration::from_secs(8);
-/// After a longer time without the majority, others may have adopted this member's calls.
+/// After a longer time without the majority, others may have taken over this member's idle calls.
 const ADOPTION_AFTER: Duration = Duration::from_millis(800);
 /// A message that arrives this soon after the loss of the majority may have entered the cluster
 /// before it, at another member.
@@ -80,7 +77,8 @@ struct Minority {
     contact_from: Option<Instant>,
     /// `contact_from` has been reached.
     has_contact: bool,
-    /// Set when this member returns from stepping aside during this minority (rule 39).
+    /// Set when this member resumes serving SIP during this minority, after it had stopped (rule
+    /// 39).
     after_step_aside: Option<AfterStepAside>,
 }
 
@@ -105,7 +103,7 @@ struct ProbeSchedule {
     next: Instant,
 }
 
-/// What a member that has stepped aside knows about its network.
+/// What a member that has stepped aside (stopped serving SIP) knows about its network.
 #[derive(Clone, Copy, Debug)]
 enum AfterStepAside {
     /// Endpoints had reached it, so the next contact counts at once.
@@ -131,7 +129,7 @@ pub(crate) struct Initiative {
     first_contact_at: Option<Instant>,
     /// The shard polls for probes. Without them, the lack of contact proves nothing.
     can_probe: bool,
-    /// This member has stepped aside, so contact does not count.
+    /// This member has stepped aside (stopped serving SIP), so contact does not count.
     is_aside: bool,
 }
 
@@ -179,7 +177,7 @@ impl Initiative {
         minority.has_contact = minority.contact_from.is_some_and(|at| at <= now);
     }
 
-    /// Ends the current minority, if there is one. If the others may have adopted this member's
+    /// Ends the current minority, if there is one. If the others may have taken over this member's
     /// calls meanwhile, it waits for them to fence it before it acts again.
     fn end_minority(&mut self, responding: usize, total: usize, now: Instant) {
         let Some(past) = self.minority.take() else {
@@ -189,7 +187,7 @@ impl Initiative {
 
         // The majority can also return because a lost member no longer counts, which is no heal.
         let is_healed = responding > past.responding;
-        // One of two members that had contact has gone on serving its calls.
+        // In a cluster of two, a member that had contact has gone on serving its calls.
         let has_acted = past.has_contact && total == 2;
         if is_healed && now.since(past.since) >= ADOPTION_AFTER && !has_acted {
             self.resumes_at = Some(now + RECONNECT_TIME);
@@ -198,6 +196,9 @@ impl Initiative {
         }
     }
 
+    /// Notes that this member *steps aside*: it is cut off, and stops serving SIP so that the
+    /// endpoints move to the others (rule 39).
+    ///
     /// Stops counting contact, and probes while a virtual IP that the nodes share may still be on
     /// this node.
     pub(super) fn step_aside(&mut self) {

@@ -58,7 +58,7 @@ fn may_replace(live: &BTreeSet<NodeId>, previous: &BTreeSet<NodeId>) -> bool {
 impl Majority {
     /// Notes that a stored record names another node.
     pub(crate) fn expect_others(&mut self, topology: &Topology) {
-        self.expects_others = topology.others().next().is_none() && self.settled.len() <= 1;
+        self.expects_others = topology.live_others().next().is_none() && self.settled.len() <= 1;
     }
 
     /// Adopts the current view as settled if all its members respond, and they are more than half
@@ -88,7 +88,7 @@ impl Majority {
         // member is suspect.
         let may_lose_more = !previous.is_subset(&live)
             && view.live().any(|info| info.state == MemberState::Suspect);
-        let settles = are_enough && !may_lose_more && topology.others().all(&responds);
+        let settles = are_enough && !may_lose_more && topology.live_others().all(&responds);
         self.settled = if settles { live } else { previous };
         self.expects_others &= self.settled.len() <= 1;
 

@@ -4,12 +4,6 @@
 //! operations that need several of them. It knows a call only by its key, which includes the call's
 //! *position* on the hash ring.
 //!
-//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
-//! owner, and the owner's ID. A record's *rank* is its ballot and version. An owner is *fenced*
-//! when it learns of a higher ballot. To *release* a replica is to let its member drop it. A *named
-//! record* (`is_name`, NAMES.md), such as a user's registrations, has a key that any member can
-//! compute.
-//!
 //! # Predicates about members and the majority
 //!
 //! The predicates combine the following evidence about another member. Those that take a key
@@ -147,7 +141,7 @@ const CONGESTED_WAITERS: usize = 1_024;
 /// How many members are pinged at once to check that this one is not isolated.
 const ISOLATION_PROBES: usize = 4;
 /// How often a call is re-evaluated while this member may not act for it, in nanoseconds.
-const INITIATIVE_RETRY_NS: u64 = 500_000_000;
+const RECHECK_INTERVAL_NS: u64 = 500_000_000;
 /// The interval between scans for replicas whose owner is gone and has not been replaced. The
 /// member that should take over may have died too, or the majority may be back.
 pub(crate) const RESCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -173,11 +167,13 @@ pub(crate) struct DiscardedRecord {
 #[derive(Debug)]
 pub(crate) struct ClusterContext<HeldOutput> {
     pub(crate) policy: Replication,
-    /// How each kind of named record is merged.
+    /// How each kind of named record is merged. A *named record* (`is_name`, NAMES.md), such as a
+    /// user's registrations, has a key that any member can compute.
     pub(crate) kinds: RecordKinds,
     pub(crate) sabotage: Sabotage,
     pub(crate) topology: Topology,
     pub(crate) majority: Majority,
+    /// Whether this member has lost the majority, and whether endpoints still reach it (rule 36).
     pub(crate) initiative: Initiative,
     /// Whether this member has stepped aside (rule 39).
     pub(crate) readiness: Readiness,
@@ -272,13 +268,14 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         WitnessHandler { cx: self }
     }
 
-    /// Returns whether a test has sabotaged this rule.
+    /// Returns whether a test breaks this rule on purpose. Like `sabotage.reverts`, this is fault
+    /// injection, and is always false in a release.
     pub(crate) fn breaks(&self, rule: Break) -> bool {
         self.sabotage.breaks(rule)
     }
 
-    /// Returns whether `rank` is above `baseline`. Ranks compare by ballot, then by version (rule
-    /// 2).
+    /// Returns whether `rank` is above `baseline`. Ranks compare by ballot (epoch and owner), then
+    /// by version (rule 2).
     pub(crate) fn is_newer(&self, rank: (Ballot, Version), baseline: (Ballot, Version)) -> bool {
         if self.breaks(Break::VersionBeforeBallot) {
             let (ballot, version) = rank;
@@ -303,8 +300,8 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         rtt.unwrap_or_default() * 8
     }
 
-    /// Returns how long a fenced owner waits for a record of the higher ballot before it claims the
-    /// call again (rule 15).
+    /// Returns how long an owner that has learnt of a higher ballot waits for a record of that
+    /// ballot before it claims the call again (rule 15).
     pub(crate) fn fenced_wait(&self) -> Duration {
         self.policy.silence * 2
     }
@@ -384,7 +381,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         self.majority.port_closed.insert(member);
         self.majority.port_closed_at = Some(now);
         self.settle_view();
-        self.update_initiative(now);
+        self.recount_majority(now);
         self.detector.on_port_closed(member, now)
     }
 
@@ -485,7 +482,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         // reported that it found this member silent.
         let is_valid = |session| self.streams.ack_validity.is_valid(shard, session, stamp);
         key.is_name()
-            && self.detector.is_fresh(shard, now)
+            && self.detector.has_recent_echo(shard, now)
             && self.streams.session(shard).is_some_and(is_valid)
     }
 
@@ -568,8 +565,8 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
 
     // ---- initiative (rule 36) ----
 
-    /// Notes whether more than half of the settled view responds.
-    pub(crate) fn update_initiative(&mut self, now: Instant) {
+    /// Counts the responding members of the settled view, and passes the result to `initiative`.
+    pub(crate) fn recount_majority(&mut self, now: Instant) {
         let responds = |member| self.responds(member);
         let count = self.majority.count(&self.topology, responds);
         self.initiative.update(count, self.majority.total(), now);
@@ -585,7 +582,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         // One of two members always holds the majority, so only contact with endpoints shows that
         // it is not the one that is cut off.
         if self.majority.is_of_two() {
-            self.update_initiative(now);
+            self.recount_majority(now);
         }
         if self.initiative.lacks_strict_majority() && self.majority.is_of_two() {
             self.initiative.check_contact()
@@ -598,7 +595,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
     /// Returns whether this is one of two members, and acts for calls although the other is lost.
     pub(crate) fn continues_without_other(&mut self, key: CallId, now: Instant) -> bool {
         let is_lost = |member| self.is_unreachable(member, key);
-        let is_alone = self.majority.total() <= 2 && self.topology.others().all(is_lost);
+        let is_alone = self.majority.total() <= 2 && self.topology.live_others().all(is_lost);
         is_alone && !key.is_name() && self.may_act(key, now)
     }
 
@@ -609,7 +606,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
 
     /// Returns whether no other node responds, and no endpoint has since they stopped.
     pub(crate) fn seems_disconnected(&mut self, now: Instant) -> bool {
-        self.update_initiative(now);
+        self.recount_majority(now);
         let is_falling_silent =
             !self.initiative.lacks_strict_majority() && self.detector.is_falling_silent(now);
         self.initiative.seems_disconnected(is_falling_silent)
@@ -646,7 +643,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
     /// Returns whether a claim that lacks the promise of a running member must wait, because most
     /// members may be serving the call.
     pub(crate) fn must_await_majority(&mut self, now: Instant) -> bool {
-        self.update_initiative(now);
+        self.recount_majority(now);
         self.initiative.is_briefly_outnumbered(now)
             && !self.sabotage.reverts(Revert::ActsWhileCutOff)
     }
@@ -661,8 +658,8 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
 
     /// Schedules another evaluation of a call for which this member could not act. The time is
     /// rounded up to a multiple of the interval, so that repeated attempts set only one timer.
-    pub(crate) fn retry_initiative(&mut self, key: CallId, now: Instant) {
-        let next = (now.as_nanos() / INITIATIVE_RETRY_NS + 1) * INITIATIVE_RETRY_NS;
+    pub(crate) fn recheck_call_later(&mut self, key: CallId, now: Instant) {
+        let next = (now.as_nanos() / RECHECK_INTERVAL_NS + 1) * RECHECK_INTERVAL_NS;
         self.timers.revisit(Instant::from_nanos(next), key);
     }
 
@@ -733,7 +730,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
     ) -> bool {
         let others: Vec<_> = self
             .topology
-            .others()
+            .live_others()
             .filter(|member| !self.is_absent(*member, key))
             .collect();
         let has_echoed = |member: &MemberId| {
@@ -887,7 +884,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         }
     }
 
-    /// Allows `member` to drop its replica of `key`, up to `mark`.
+    /// *Releases* a replica: allows `member` to drop its replica of `key`, up to `mark`.
     pub(crate) fn release_replica(
         &mut self,
         member: MemberId,

@@ -13,6 +13,8 @@
 //! probably stopped.
 //!
 //! The table in `context/mod.rs` defines `is_in_minority` and the related predicates.
+//!
+//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
 
 use super::{ClusterContext, ClusterTimer, MemberShard};
 use crate::sabotage::Revert;
@@ -88,7 +90,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
     pub(crate) fn check_readiness(&mut self, now: Instant) -> bool {
         self.timers
             .set_unless_pending(now + CHECK_INTERVAL, ClusterTimer::Readiness);
-        if self.complete_round(now) {
+        if self.try_complete_readiness_round(now) {
             return false;
         }
 
@@ -130,7 +132,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
     }
 
     /// Starts the next round, unless too many members have yet to echo. Returns whether it did.
-    pub(crate) fn complete_round(&mut self, now: Instant) -> bool {
+    pub(crate) fn try_complete_readiness_round(&mut self, now: Instant) -> bool {
         if self.may_be_replaced() || self.awaits_first_member() {
             return false;
         }

@@ -75,7 +75,7 @@ impl Topology {
     pub(super) fn set_view(&mut self, view: Arc<View>, now: Instant) -> ViewChange {
         self.previous_view = std::mem::replace(&mut self.view, view);
 
-        let is_alone = self.others().next().is_none();
+        let is_alone = self.live_others().next().is_none();
         self.alone_since = is_alone.then(|| self.alone_since.unwrap_or(now));
 
         let was_live = |info: &MemberInfo| self.previous_view.is_live(info.id);
@@ -90,11 +90,11 @@ impl Topology {
     /// (rule 37).
     pub(crate) fn revived(&self) -> Vec<MemberId> {
         let was_gone = |member: &MemberId| self.previous_view.is_gone(*member);
-        self.others().filter(was_gone).collect()
+        self.live_others().filter(was_gone).collect()
     }
 
     /// Returns the live members except this one.
-    pub(crate) fn others(&self) -> impl Iterator<Item = MemberId> + '_ {
+    pub(crate) fn live_others(&self) -> impl Iterator<Item = MemberId> + '_ {
         self.view
             .live()
             .map(|info| info.id)

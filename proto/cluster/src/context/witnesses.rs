@@ -10,6 +10,8 @@
 //! two most likely witnesses, then through all, and then retries with a growing interval. The
 //! witness that returns the first echo is used, and is checked periodically. [`Phase`] lists the
 //! steps, and this module also has the witness's side, which keeps no state.
+//!
+//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
 
 use super::indirect_paths::{Path, Phase};
 use super::{ClusterContext, MemberShard};

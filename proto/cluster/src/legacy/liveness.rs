@@ -77,7 +77,7 @@ impl Liveness {
 
     #[must_use]
     pub fn is_fresh(&self, peer: Peer, now: Instant) -> bool {
-        self.0.is_fresh(peer.id(), now)
+        self.0.has_recent_echo(peer.id(), now)
     }
 
     #[must_use]

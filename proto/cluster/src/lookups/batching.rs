@@ -42,6 +42,7 @@ pub(super) struct QueryBatcher {
 impl Default for QueryBatcher {
     fn default() -> Self {
         Self {
+            // The rate per second, and the burst size.
             misses: TokenBucket::new(25, 50),
             broadcasts: TokenBucket::new(4_096, 4_096),
             retransmissions: TokenBucket::new(2_000, 8_000),

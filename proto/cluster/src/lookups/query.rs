@@ -1,7 +1,7 @@
 //! Queries other members for a call that is unknown here, and decides when it does not exist.
 //!
-//! Queries are rate-limited, and only requests with an authentic *locator* cause them. That is the
-//! call key in one of callring's own tags or branches.
+//! Queries are rate-limited, and only requests with an authentic call key in one of callring's own
+//! tags or branches cause them.
 //!
 //! A lookup first queries the members that the hash ring assigns to the call, and then all members.
 //! Concluding that a call does not exist is the delicate step, because the resulting 481 makes an
@@ -161,7 +161,7 @@ impl<HeldOutput> LookupHandler<'_, HeldOutput> {
             return Denial::None;
         };
 
-        let others = self.cx.topology.others();
+        let others = self.cx.topology.live_others();
         let (answered, unanswered): (MemberList, MemberList) =
             others.partition(|member| lookup.answered.contains(member));
 

@@ -13,10 +13,7 @@
 //! A relayed message has no ack of its own. It is sent with a ping, and stays in the lookup until
 //! the reply (the *echo*) arrives, so that it can be sent again if the link or the receiver fails.
 //!
-//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
-//! owner, and the owner's ID. A former owner is *fenced* once it has learnt of a higher ballot. A
-//! *named record* (`is_name`, NAMES.md), such as a user's registrations, has a key that any member
-//! can compute.
+//! A *ballot* is an epoch, which rises with each change of owner, and the owner's ID.
 
 use std::ops::Range;
 
@@ -155,8 +152,8 @@ impl<HeldOutput> LookupHandler<'_, HeldOutput> {
         }
         lookup.used_at = now;
 
-        // Many calls can query one named record at the same time. Messages that have been relayed
-        // already then make room in a full queue.
+        // Many calls can query one named record (`is_name`), such as a user's registrations, at the
+        // same time. Messages that have been relayed already then make room in a full queue.
         let is_sent = key.is_name() && matches!(lookup.phase, LookupPhase::Relayed(..));
         let is_queued = if is_sent {
             lookup.queue.push_sent(routed.clone())
@@ -297,7 +294,8 @@ impl<HeldOutput> LookupHandler<'_, HeldOutput> {
 
         let has_replica = self.records.replica(key).is_some();
         let owner = known_owner.ballot.owner;
-        // A replica that names this member as the owner is left from a handover or from fencing.
+        // A replica that names this member as the owner remains after this member has yielded the
+        // call.
         if has_replica && owner == self.cx.me() {
             match self.handed_to(key) {
                 Some(successor) if !lookup.excluded.contains(&successor) => {
@@ -347,8 +345,8 @@ impl<HeldOutput> LookupHandler<'_, HeldOutput> {
         (!self.cx.is_unreachable(successor, key)).then_some(successor)
     }
 
-    /// Reclaims a call that this member was fenced from, once the new owner's record is overdue
-    /// (rule 15).
+    /// Reclaims a call that this member has yielded to a higher ballot, once the new owner's record
+    /// is overdue (rule 15).
     fn reclaim(&mut self, key: CallId, now: Instant) {
         let since = self.records.get(key).map_or(now, |entry| entry.changed_at);
         let until = since + self.cx.fenced_wait();

@@ -8,8 +8,8 @@
 //! This module decides only when the replicas try to take over. As in any takeover, each of the
 //! other replicas checks the owner for itself before it agrees.
 //!
-//! A member with such a hint is called *abandoned*. The hint alone proves nothing, so the member is
-//! pinged, and its calls are taken over only if it then becomes silent.
+//! The hint alone proves nothing, so the member is pinged, and its calls are taken over only if it
+//! then becomes silent.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ const HINT_LIFETIME: Duration = Duration::from_secs(2);
 
 /// The evidence that a live member has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Abandonment {
+enum FailureEvidence {
     /// A hint has arrived.
     Hinted {
         at: Instant,
@@ -38,11 +38,11 @@ enum Abandonment {
 
 /// The live members that appear to have failed.
 #[derive(Debug, Default)]
-pub(super) struct Abandonments(BTreeMap<MemberId, Abandonment>);
+pub(super) struct MemberFailures(BTreeMap<MemberId, FailureEvidence>);
 
-impl Abandonments {
+impl MemberFailures {
     pub(super) fn is_confirmed(&self, member: MemberId) -> bool {
-        self.0.get(&member) == Some(&Abandonment::Confirmed)
+        self.0.get(&member) == Some(&FailureEvidence::Confirmed)
     }
 
     /// Returns whether this call of `owner` is taken over without waiting for a message for it.
@@ -52,28 +52,28 @@ impl Abandonments {
         owner: MemberId,
         key: CallId,
     ) -> bool {
-        let is_abandoned = !key.is_name() && self.is_confirmed(owner);
-        cx.view().is_gone(owner) || (is_abandoned && cx.is_unreachable(owner, key))
+        let has_failed = !key.is_name() && self.is_confirmed(owner);
+        cx.view().is_gone(owner) || (has_failed && cx.is_unreachable(owner, key))
     }
 }
 
 impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// Handles a hint that `member` has failed, from `reporter` or, if `None`, from this member.
     /// Pings all its shards, because only their silence confirms the hint.
-    pub(crate) fn on_abandoned(
+    pub(crate) fn on_failure_hint(
         &mut self,
         member: MemberId,
         reporter: Option<MemberId>,
         now: Instant,
     ) {
         let is_live_other = member != self.cx.me() && self.cx.view().is_live(member);
-        if !is_live_other || self.jobs.abandonments.is_confirmed(member) {
+        if !is_live_other || self.jobs.failures.is_confirmed(member) {
             return;
         }
         self.jobs
-            .abandonments
+            .failures
             .0
-            .insert(member, Abandonment::Hinted { at: now, reporter });
+            .insert(member, FailureEvidence::Hinted { at: now, reporter });
 
         // The first shard is pinged even without a link, so that its timeout starts.
         let first = MemberShard::first(member);
@@ -88,16 +88,16 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
             self.cx.links().ping(to, now);
         }
 
-        self.check_abandoned(member, now);
+        self.confirm_failure_if_silent(member, now);
     }
 
     /// Confirms a hint if a shard of `member` is silent. Each call still depends on the silence of
     /// its own shard.
-    pub(crate) fn check_abandoned(&mut self, member: MemberId, now: Instant) {
-        let abandonments = &mut self.jobs.abandonments.0;
-        let (hinted_at, reporter) = match abandonments.get(&member) {
-            Some(&Abandonment::Hinted { at, reporter }) => (at, reporter),
-            Some(Abandonment::Confirmed) => return self.handle_abandoned(now),
+    pub(crate) fn confirm_failure_if_silent(&mut self, member: MemberId, now: Instant) {
+        let failures = &mut self.jobs.failures.0;
+        let (hinted_at, reporter) = match failures.get(&member) {
+            Some(&FailureEvidence::Hinted { at, reporter }) => (at, reporter),
+            Some(FailureEvidence::Confirmed) => return self.on_failure_confirmed(now),
             None => return,
         };
 
@@ -111,15 +111,15 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
             return;
         }
 
-        abandonments.insert(member, Abandonment::Confirmed);
+        failures.insert(member, FailureEvidence::Confirmed);
         // If the hint came from a reporter, that has notified all other members already. Only its
         // own other shards are left.
-        self.report_abandoned(member, reporter);
-        self.handle_abandoned(now);
+        self.send_failure_hint(member, reporter);
+        self.on_failure_confirmed(now);
     }
 
     /// Asks the shards of all other members, or `only` of one, to check whether `member` is silent.
-    pub(crate) fn report_abandoned(&mut self, member: MemberId, only: Option<MemberId>) {
+    pub(crate) fn send_failure_hint(&mut self, member: MemberId, only: Option<MemberId>) {
         let receivers: Vec<MemberShard> = self
             .cx
             .streams
@@ -133,15 +133,15 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
         }
     }
 
-    /// Starts a scan for the calls of abandoned members, and notifies the shard, whose calls may
-    /// have had connections on them.
-    fn handle_abandoned(&mut self, now: Instant) {
+    /// Starts a scan for the calls of failed members, and notifies the shard, whose calls may have
+    /// had connections on those members.
+    fn on_failure_confirmed(&mut self, now: Instant) {
         self.scan_for_orphans(now);
         self.cx.effects.push(Effect::Deserted);
     }
 
     /// Clears the hint for a member that is responding again or is gone.
-    pub(crate) fn clear_abandoned(&mut self, member: MemberId) {
-        self.jobs.abandonments.0.remove(&member);
+    pub(crate) fn clear_failure_hint(&mut self, member: MemberId) {
+        self.jobs.failures.0.remove(&member);
     }
 }

@@ -97,7 +97,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
         let Some(owned) = self.records.owned_mut(key) else {
             return;
         };
-        if owned.is_early() {
+        if owned.is_local_only() {
             // Only a call with a record can be claimed. It will have one on the next pass.
             return self.cx.effects.push(Effect::Expose { key });
         }

@@ -2,10 +2,8 @@
 //! membership reports it Down (PROTOCOL.md rule 34).
 //!
 //! A shard is *silent* if its reply is overdue by the timeout `silence`. While that lasts, this
-//! member asks the others in rounds whether it is silent to them too. Those that confirm it are the
-//! *witnesses* of that round. They forward no frames, unlike the witnesses of
-//! `context/witnesses.rs`. The replies of different rounds are not added up, so the majority must
-//! find the shard silent at about the same time.
+//! member asks the others in rounds whether it is silent to them too. The replies of different
+//! rounds are not added up, so the majority must find the shard silent at about the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -27,7 +25,7 @@ const ROUND: u32 = 2;
 pub(super) struct Suspicion {
     since: Instant,
     /// The members that have confirmed the silence in this round.
-    witnesses: BTreeSet<MemberId>,
+    confirmed_by: BTreeSet<MemberId>,
 }
 
 impl Suspicion {
@@ -41,7 +39,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     pub(crate) fn suspect(&mut self, shard: MemberShard, now: Instant) {
         let suspicion = Suspicion {
             since: now,
-            witnesses: BTreeSet::new(),
+            confirmed_by: BTreeSet::new(),
         };
         self.jobs.suspicions.insert(shard, suspicion);
         self.schedule_round(now);
@@ -63,15 +61,14 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
 
         let mut subjects = BTreeMap::new();
         for (shard, suspicion) in &mut self.jobs.suspicions {
-            suspicion.witnesses.clear();
-            if suspicion.is_due(silence, now) && !self.jobs.abandonments.is_confirmed(shard.member)
-            {
+            suspicion.confirmed_by.clear();
+            if suspicion.is_due(silence, now) && !self.jobs.failures.is_confirmed(shard.member) {
                 subjects.insert(shard.member, shard.shard);
             }
         }
 
         for (member, shard) in subjects {
-            let witnesses: Vec<MemberShard> = self
+            let receivers: Vec<MemberShard> = self
                 .cx
                 .streams
                 .linked()
@@ -79,7 +76,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
                 .filter(|to| self.cx.detector.is_responsive(*to))
                 .filter(|to| to.shard == 0 && to.member != member)
                 .collect();
-            for to in witnesses {
+            for to in receivers {
                 let query = SilenceQuery { member, shard };
                 self.cx.send_shard(to, Frame::Vouch(query));
             }
@@ -101,10 +98,10 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
 
         let is_silent = !reply.heard && self.cx.detector.is_silent(subject);
         if is_silent && suspicion.is_due(self.cx.policy.silence, now) {
-            suspicion.witnesses.insert(from);
-            let confirms = |witness| suspicion.witnesses.contains(&witness);
+            suspicion.confirmed_by.insert(from);
+            let confirms = |other| suspicion.confirmed_by.contains(&other);
             if self.cx.majority.is_held(&self.cx.topology, confirms) {
-                self.on_abandoned(member, None, now);
+                self.on_failure_hint(member, None, now);
             }
         }
     }

@@ -32,7 +32,7 @@ pub(super) struct Maintenance {
     resends: BTreeMap<MemberId, ring_cursor::RingCursor>,
     adoption: orphans::Adoption,
     /// The live members that appear to have failed.
-    abandonments: early_takeover::Abandonments,
+    failures: early_takeover::MemberFailures,
     /// The unresponsive shards about which the other members are being asked.
     suspicions: BTreeMap<MemberShard, majority_silence::Suspicion>,
     replica_rebalance: rebalance_replicas::ReplicaRebalance,

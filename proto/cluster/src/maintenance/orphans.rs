@@ -111,9 +111,9 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
 
     /// Continues the scan. Returns whether orphans await handling.
     fn continue_scan(&mut self) -> bool {
-        let abandonments = &self.jobs.abandonments;
+        let failures = &self.jobs.failures;
         let is_orphan =
-            |record: &Record| abandonments.is_orphaned(self.cx, record.ballot.owner, record.key);
+            |record: &Record| failures.is_orphaned(self.cx, record.ballot.owner, record.key);
 
         let adoption = &mut self.jobs.adoption;
         adoption.cursor.resume();
@@ -163,7 +163,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
         };
 
         let owner = replica.record.ballot.owner;
-        if !self.jobs.abandonments.is_orphaned(self.cx, owner, key) {
+        if !self.jobs.failures.is_orphaned(self.cx, owner, key) {
             return false;
         }
 

@@ -7,6 +7,8 @@
 //! The job waits for the replicas to move, counts the calls that can be handed over, and derives a
 //! quota for each member that lacks calls. It then requests handovers in rounds until it has tried
 //! every such call.
+//!
+//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
 
 use super::MaintenanceHandler;
 use super::ring_cursor::{RingCursor, STEP_INTERVAL};
@@ -160,6 +162,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
 /// weights. Only a member that lacks over a quarter of its share gets any, because loads are not
 /// advertised more precisely.
 fn handover_shares(view: &View, me: MemberId) -> Vec<(MemberId, Fraction)> {
+    // A member whose admission weight (`intake`) is 0 is a standby.
     let members: Vec<&MemberInfo> = view
         .live()
         .filter(|info| info.takes_calls() && info.meta.weight > 0 && info.meta.intake > 0)

@@ -34,7 +34,8 @@ impl Membership {
         self.ceiling = ceiling;
     }
 
-    /// Like [`Membership::set_heard`], for a link that this incarnation of the member established.
+    /// Notes a frame from a member, like [`Membership::set_heard`], on a link that this incarnation
+    /// of the member established.
     pub fn set_heard_as(&mut self, member: MemberId, at: Instant) {
         self.roster.set_received(member.node, at);
         let listed = self.roster.identity(member.node);

@@ -5,6 +5,8 @@
 //! fewer may itself be the one that is cut off. Its verdicts are *revocable*: foca, the SWIM
 //! library, keeps the member as a suspect and goes on probing it, so no other member learns of them
 //! and the suspect keeps its incarnation.
+//!
+//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
 
 use foca::{Member, State};
 

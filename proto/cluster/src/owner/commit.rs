@@ -1,29 +1,27 @@
 //! The commit condition: which replicas must acknowledge a version before its outputs are released
 //! (PROTOCOL.md rules 5, 6 and 7).
 //!
-//! An *output*, such as a SIP response, waits in the call's *gate* until the version of the record
-//! that caused it is *committed*. A successor then has all the state that an endpoint has seen.
-//! Time alone never releases an output. A timeout only makes a replica *absent*, and absent
-//! replicas are not waited for.
+//! An output, such as a SIP response, waits in the call's *gate* until the version of the record
+//! that caused it is committed. A successor then has all the state that an endpoint has seen. Time
+//! alone never releases an output. A timeout only makes a replica *absent*, and absent replicas are
+//! not waited for.
 //!
 //! [`OwnedCall::commit`] takes these steps:
 //!
 //! 1. It finds the highest version that one, or all, of the other replicas have acknowledged,
-//!    depending on the policy. During a change of replicas, that must hold in both the new and the
-//!    old list. An ack counts only while it is *fresh*: contact has been unbroken since, so its
-//!    sender cannot have promised the call to a member that wants to take it over.
-//! 2. It *withholds* the commit if this member may be cut off from both the other members and the
+//!    depending on the policy. During a change of replicas, that must hold in both the new list
+//!    (`members`) and the previous one (`old`). An ack counts only if contact with its sender has
+//!    been unbroken since. Otherwise it is *stale*, because the sender may have agreed to a
+//!    takeover meanwhile.
+//! 2. It withholds the commit if this member may be cut off from both the other members and the
 //!    endpoints (rule 36).
 //! 3. Under `ack = disk`, it limits the commit to what the local store has written.
 //! 4. It requests new acks in place of stale ones, and releases the committed outputs.
 //!
-//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
-//! owner, and the owner's ID. A *named record* (`is_name`, NAMES.md), such as a user's
-//! registrations, has a key that any member can compute. A record lists its replicas in `members`
-//! and, during a change of replicas, the previous ones in `old`.
-//!
 //! The table in `context/mod.rs` defines `is_absent`, `may_act`, `is_connected` and
 //! `seems_disconnected`.
+//!
+//! `cx.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use smallvec::SmallVec;
 
@@ -86,7 +84,7 @@ struct CommitPoint {
     is_alone: bool,
 }
 
-/// The latest version of the current ballot that a member has acknowledged.
+/// The latest version that a member has acknowledged under the current ballot (epoch and owner).
 #[derive(Clone, Copy, Debug)]
 struct MemberAck {
     member: MemberId,
@@ -220,7 +218,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
 
     /// Returns whether the current version must yet become durable (rule 31h).
     pub(crate) fn awaits_write(&self, cx: &ClusterContext<HeldOutput>) -> bool {
-        cx.writes.is_enabled && !self.is_early() && self.stored < self.record.version
+        cx.writes.is_enabled && !self.is_local_only() && self.stored < self.record.version
     }
 
     /// Returns the version that meets the commit condition now. Adds members whose ack is too old
@@ -264,14 +262,14 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
     /// again.
     ///
     /// Every reply wakes all calls that wait for the member. If each call then sent another
-    /// request, the replies would queue up until none was fresh. While a reply is due, this
+    /// request, the replies would queue up until all were stale. While a reply is due, this
     /// therefore sends no ping, and repeats the record only once per ack.
     fn refresh_ack(&mut self, cx: &mut ClusterContext<HeldOutput>, member: MemberId, now: Instant) {
         let key = self.record.key;
         let shard = cx.topology.shard_of(member, key);
         let owes_reply = cx.detector.owes_reply(shard);
 
-        if !cx.detector.is_fresh(shard, now) {
+        if !cx.detector.has_recent_echo(shard, now) {
             if !owes_reply {
                 cx.ping_and_watch(member, key, now);
             }
@@ -286,10 +284,11 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         self.is_withheld
     }
 
-    /// Returns whether this member holds the outputs of a message from before it was cut off and
-    /// stopped serving SIP (*stepped aside*). Another member may have served a retransmission of
-    /// that message meanwhile. The outputs therefore wait until the call gets a further message
-    /// here (rule 39).
+    /// Returns whether the held outputs must wait until the call gets a further message here (rule
+    /// 39).
+    ///
+    /// This member received a message, and was then cut off and stopped serving SIP. It has resumed
+    /// since, but another member may have served a retransmission of that message meanwhile.
     fn awaits_retransmission(&self, cx: &ClusterContext<HeldOutput>) -> bool {
         let returned_at = cx.readiness.returned_at();
         let is_unserved_since_return = returned_at.is_some_and(|at| self.served_at < at);
@@ -310,7 +309,8 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         let is_disconnected = may_be_cut_off && !key.is_name() && cx.seems_disconnected(now);
 
         // Once withheld, commits stay so until contact returns. An ack is not enough: after the
-        // heal, a new replica may acknowledge before the next owner has fenced this one.
+        // heal, a new replica may acknowledge before this member learns that the call has a new
+        // owner.
         self.is_withheld = is_disconnected
             || (self.is_withheld && !cx.is_connected(key, now))
             || self.awaits_retransmission(cx);
@@ -320,7 +320,8 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
     /// whether it is approved. `is_alone` means that no replica is present to acknowledge it.
     ///
     /// The commit is refused while commits are withheld, in which case a retry is scheduled, and
-    /// while the call's first record may still lose to another call of the same INVITE.
+    /// while it is in doubt whether another member has started a call for the same INVITE; see
+    /// `first_record.rs`.
     fn approve_commit(
         &mut self,
         cx: &mut ClusterContext<HeldOutput>,
@@ -329,11 +330,11 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
     ) -> bool {
         self.update_withheld(cx, is_alone, now);
         if self.is_withheld {
-            cx.retry_initiative(self.record.key, now);
+            cx.recheck_call_later(self.record.key, now);
             return false;
         }
 
-        let is_approved = !self.is_tentative() || self.settle_first_record(cx, is_alone, now);
+        let is_approved = !self.is_tentative() || self.try_confirm_first_record(cx, is_alone, now);
         self.has_committed_alone |= is_approved && is_alone;
         is_approved
     }
@@ -343,28 +344,31 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
     pub(super) fn commit(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
         let mut stale = Members::new();
         let CommitPoint {
-            version: mut committed,
+            version: mut committable,
             is_alone,
         } = self.commit_point(cx, now, &mut stale);
-        if committed > self.committed && !self.approve_commit(cx, is_alone, now) {
-            committed = self.committed;
+        if committable > self.committed && !self.approve_commit(cx, is_alone, now) {
+            committable = self.committed;
         }
 
         if self.awaits_write(cx) {
-            committed = committed.min(self.stored);
-            // A call that may still lose its INVITE to another must not reach the store (SIP.md
-            // S3.9).
+            committable = committable.min(self.stored);
+            // Until a new call's first record is committed (`is_tentative`), another member may
+            // start a call for the same INVITE and replace this one. A restart would forget that,
+            // so the record is not stored yet (SIP.md S3.9).
             if !self.is_tentative() {
                 cx.writes.request(self.record.key);
             }
         }
 
-        // A committed version stays committed when its acks age. Replies about a named record need
-        // fresh acks, however, because the reader may also query other members (NAMES.md N9).
-        self.committed = self.committed.max(committed);
+        // `self.committed` never falls, whereas `committable` does when acks become stale. A call's
+        // outputs need only the former. Replies about a named record (`is_name`), such as a user's
+        // registrations, need the latter, because the reader may also query other members (NAMES.md
+        // N9).
+        self.committed = self.committed.max(committable);
         let has_held_reply = self.record.key.is_name() && !self.gate.is_empty();
         let releasable = if has_held_reply {
-            committed
+            committable
         } else {
             self.committed
         };
@@ -443,7 +447,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         let key = self.record.key;
         let holds_timer_outputs = self.gate.has_by_timer() && !cx.may_act(key, now);
         if holds_timer_outputs {
-            cx.retry_initiative(key, now);
+            cx.recheck_call_later(key, now);
         }
 
         while let Some((output, since)) = self.gate.release(committed, holds_timer_outputs) {

@@ -1,28 +1,16 @@
 //! Tracks what an owner does while another member may be running the same call, and brings the two
 //! together when that member returns (PROTOCOL.md rules 20 and 22).
 //!
-//! In a partition, each side can own the call under a *ballot* of its own: an epoch that rises with
-//! each change of owner, and the owner's ID. Records are ordered by *rank*, which is the ballot and
-//! then the version. At the heal the lower ballot yields, but its record may be the one that the
-//! endpoints have followed. Each owner therefore tracks its last *served step*, the last version
-//! that an endpoint caused or saw. [`OwnedCall::compare_with`] shows which side has served steps
-//! that the other lacks, and the shard selects the state with which [`OwnedCall::reconcile`]
-//! continues.
+//! In a partition, each side can own the call under its own ballot (epoch and owner). At the heal
+//! the lower ballot yields, but its record may be the one that the endpoints have followed. Each
+//! owner therefore tracks its last *served step*, the last version that an endpoint caused or saw.
+//! [`OwnedCall::compare_with`] shows which side has served steps that the other lacks, and the
+//! shard selects the state with which [`OwnedCall::reconcile`] continues.
 //!
-//! A *holder* is a current or former owner or replica of the call. It can be:
-//!
-//! | term | meaning |
-//! |---|---|
-//! | gone | Membership has it as down or left, or knows a newer incarnation of its node. |
-//! | absent | It is gone, or does not respond to this member. |
-//! | stopped | Its node has left, or is down with its port closed, so it cannot run the call. |
-//! | returned | It was absent, and the current incarnation of its node responds. |
-//!
-//! The call's `Lineage` has the last version that the record contains of each earlier ballot. Two
-//! records form a *fork* if the owner's does not contain the other. The lineage also lists the
-//! absent holders that may still be running. The owner keeps even a tombstone until each has
-//! returned or stopped, for at most a day, because such a holder could otherwise resurrect the
-//! call. Named records, whose keys satisfy `is_name`, list no absent holders: their states are
+//! A *holder* is a current or former owner or replica of the call. The call's `Lineage` lists the
+//! holders that are out of contact and may still be running. The owner keeps even a tombstone until
+//! each has returned or stopped, for at most a day, because such a holder could otherwise resurrect
+//! the call. Named records (`is_name`), such as a user's registrations, list none: their states are
 //! merged instead (NAMES.md N3).
 //!
 //! The table in `context/mod.rs` defines `may_run_unseen` and `has_stopped`.
@@ -45,16 +33,16 @@ const REPORT_TIME: Duration = Duration::from_secs(5);
 /// What has become of a holder that the lineage lists as absent.
 #[derive(Clone, Copy, Debug)]
 enum HolderStatus {
-    /// It has neither returned nor stopped.
+    /// It does not respond, and may still be running.
     Absent,
-    /// It has returned, but has yet to acknowledge the record or cannot be released yet.
+    /// Its node responds again, but it has yet to acknowledge the record or cannot be released yet.
     Returning,
     /// It has returned as a replica, and has acknowledged the current version.
     UpToDate,
     /// It has returned as this incarnation, which the record does not list. It can be *released*,
     /// that is, allowed to drop its replica.
     Releasable(MemberId),
-    /// It has stopped, and will report nothing.
+    /// Its node has left, or is down and refuses connections, so it will report nothing.
     Stopped,
 }
 
@@ -107,7 +95,7 @@ impl Divergence {
     }
 }
 
-/// How a discarded record of a call differs from the owner's.
+/// How a discarded record of a call differs from the owner's, which does not contain it.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct Fork {
@@ -279,8 +267,12 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
     /// a lower ballot yields.
     ///
     /// A member that yields then reports its own state, so a tombstone is kept for that report.
-    pub(super) fn settle_holders(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
-        // Iterate backwards, because settled holders are removed.
+    pub(super) fn remove_resolved_holders(
+        &mut self,
+        cx: &mut ClusterContext<HeldOutput>,
+        now: Instant,
+    ) {
+        // Iterate backwards, because entries are removed.
         for index in (0..self.absent_holders().len()).rev() {
             match self.holder_status(cx, self.absent_holders()[index]) {
                 HolderStatus::Absent | HolderStatus::Returning => continue,
@@ -329,7 +321,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             self.note_if_absent(cx, member);
         }
 
-        self.settle_holders(cx, now);
+        self.remove_resolved_holders(cx, now);
     }
 
     /// Returns whether the lineage lists an absent holder.
@@ -362,12 +354,12 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             return None;
         }
 
-        Some(self.abandoned_record(now))
+        Some(self.record_without_held_outputs(now))
     }
 
     /// Returns the record of an owner that drops its held outputs. Steps that are not committed do
     /// not count as served in it, because no endpoint has seen them.
-    pub(super) fn abandoned_record(&mut self, now: Instant) -> Record {
+    pub(super) fn record_without_held_outputs(&mut self, now: Instant) -> Record {
         let mut record = self.record_with_age(now);
         let committed = self.committed;
 

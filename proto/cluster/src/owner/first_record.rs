@@ -6,11 +6,13 @@
 //!
 //! Until another member has the call's first record, the others can start the call again or respond
 //! to its caller, and nothing would stop this owner. The call is *tentative* until that record is
-//! committed. If the commit comes so late that the others may have taken this member for failed
+//! committed. If the commit comes so late that the others may have found this member unresponsive
 //! (*silent*), it needs a new verdict. All outputs are held meanwhile, so a call that loses has had
 //! no effect.
 //!
 //! The table in `context/mod.rs` defines `may_act`.
+//!
+//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
 
 use super::OwnedCall;
 use crate::context::ClusterContext;
@@ -23,7 +25,7 @@ use callring_base::time::{Duration, Instant};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FirstRecord {
     /// It is committed, or the call needs no guard.
-    Settled,
+    Confirmed,
     /// The record is not committed yet. `OwnedCall::released_at` is when it was written.
     Written,
     /// The arbiters are being asked again.
@@ -35,7 +37,7 @@ pub(super) enum FirstRecord {
 impl<HeldOutput> OwnedCall<HeldOutput> {
     /// Returns whether the call has a first record, and no output has depended on it yet.
     pub(crate) fn is_tentative(&self) -> bool {
-        self.first_record != FirstRecord::Settled
+        self.first_record != FirstRecord::Confirmed
     }
 
     /// Returns whether the others may have found this member silent while the call was tentative.
@@ -46,7 +48,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
     ) -> bool {
         let waited = now.since(self.released_at);
         match self.first_record {
-            FirstRecord::Settled => false,
+            FirstRecord::Confirmed => false,
             FirstRecord::Written => {
                 waited >= cx.policy.silence
                     && waited >= self.replica_silence_timeout(cx).min(T1 / 2)
@@ -67,9 +69,9 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             .unwrap_or_default()
     }
 
-    /// Settles a tentative call so that it may commit, and returns whether it did. Otherwise
+    /// Ends the tentative state so that the call may commit, and returns whether it did. Otherwise
     /// schedules a retry or requests a new verdict. `is_alone` means that no replica is present.
-    pub(super) fn settle_first_record(
+    pub(super) fn try_confirm_first_record(
         &mut self,
         cx: &mut ClusterContext<HeldOutput>,
         is_alone: bool,
@@ -81,12 +83,12 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             // No replica is present, and the newest held output, if any, comes from a timer and
             // must wait until this member may act on its own. The commit is postponed, so that the
             // call can still be given up.
-            cx.retry_initiative(key, now);
+            cx.recheck_call_later(key, now);
             return false;
         }
 
         if !self.is_first_record_overdue(cx, now) || cx.sabotage.reverts(Revert::HeldInviteServed) {
-            self.first_record = FirstRecord::Settled;
+            self.first_record = FirstRecord::Confirmed;
         } else if self.first_record != FirstRecord::InDoubt {
             self.first_record = FirstRecord::InDoubt;
             cx.work.add(Work::ArbitrateAgain(key, self.released_at));

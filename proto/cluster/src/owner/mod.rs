@@ -4,24 +4,18 @@
 //! An [`OwnedCall`] uses only the context. It knows no other call, and does not decide when
 //! ownership is gained or lost.
 //!
-//! A new call starts in [`Stage::Early`] without replicas, and a claimed one in
+//! A new call starts in [`Stage::LocalOnly`] without replicas, and a claimed one in
 //! [`Stage::Activating`]. Every change increments the version and queues the record for the listed
 //! replicas. [`OwnedCall::advance`] runs after each change and each ack: it commits what the acks
 //! cover, releases the outputs up to there, and replaces absent replicas.
 //!
-//! Outputs wait in the call's [`Gate`] until their version is committed (`commit`). A *lease* is
-//! the block of local CSeq numbers that the record reserves for this owner. The record of an ended
-//! call is a *tombstone*, which is *purged* once no retransmission can need it. A key for which
-//! `is_name` holds belongs to a named record (NAMES.md), such as a user's registrations.
+//! Outputs, such as SIP messages, wait in the call's [`Gate`] until their version is committed
+//! (`commit`). A *ballot* is an epoch, which rises with each change of owner, and the owner's ID. A
+//! member becomes the owner by *claiming* a higher ballot. A member is *absent* if its reply is
+//! overdue, or if membership reports it as down, left or replaced (`is_gone`).
 //!
-//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
-//! owner, and the owner's ID. A member becomes the owner by *claiming* a higher ballot, and the
-//! former owner is *fenced* when it learns of that ballot.
-//!
-//! A member is *gone* if membership reports it as down or left, or knows a later incarnation of its
-//! node. It is *absent* if it is gone or its reply is overdue. An *absent holder* is a former owner
-//! or replica that may be running the call across a partition; the call's *lineage* lists those
-//! (`divergence`).
+//! `cx.breaks(..)` and `cx.sabotage.reverts(..)` are fault injection by tests, and are always false
+//! in a release.
 
 mod commit;
 mod divergence;
@@ -69,7 +63,7 @@ const ABSENCE_MAX: Duration = Duration::from_hours(24);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// Created here and not replicated yet.
-    Early,
+    LocalOnly,
     /// Just claimed. No output is released until all live listed members have the new ballot (rule
     /// 14).
     Activating,
@@ -86,16 +80,18 @@ pub(super) enum YieldCause {
     Superseded,
 }
 
-/// A call or named record that this member owns.
+/// A call that this member owns, or a named record (`is_name`, NAMES.md), such as a user's
+/// registrations.
 #[derive(Debug)]
 pub(super) struct OwnedCall<HeldOutput> {
     record: Record,
     /// When `record.state` was written.
     written_at: Instant,
     stage: Stage,
-    /// The call needs replicas but no member is available. It stays [`Stage::Early`] until one is.
+    /// The call needs replicas but no member is available. It stays [`Stage::LocalOnly`] until one
+    /// is.
     awaits_replica_target: bool,
-    /// Whether the first record may still lose to another call of the same INVITE.
+    /// Whether a call that another member starts for the same INVITE can still replace this one.
     first_record: FirstRecord,
     /// Commits are suspended, because this member may be cut off from the other members and the
     /// endpoints (rule 36).
@@ -119,17 +115,20 @@ pub(super) struct OwnedCall<HeldOutput> {
     committed: Version,
     /// The latest version that the store has confirmed. It matters only under `ack = disk`.
     stored: Version,
-    /// The first version that contains the latest extension of the lease, or 0 (rule 23).
+    /// The *lease* is the block of local CSeq numbers that the record reserves for this owner. This
+    /// is the first version that contains its latest extension, or 0 (rule 23).
     lease_version: Version,
     gate: Gate<HeldOutput>,
     transient: LazyTransient,
-    /// Set once the call has changed owner or has had an absent holder. The lineage is kept here,
-    /// and is added to `record` only when that is sent or stored.
+    /// Set once the call has changed owner, or has had an *absent holder*: a former owner or
+    /// replica that may be running it across a partition. The call's `Lineage`, which lists those,
+    /// is kept here, and is added to `record` only when that is sent or stored.
     divergence: Option<Box<Divergence>>,
     /// When an output was last released. Until the first record is committed, it is instead the
     /// time from which that commit is timed; see [`FirstRecord`].
     released_at: Instant,
-    /// When the tombstone may be purged: 64*T1 after the call ended, unless that was postponed.
+    /// When the tombstone may be removed (*purged*): 64*T1 after the call ended, unless that was
+    /// postponed.
     pub(super) purge_at: Option<Instant>,
 }
 
@@ -156,7 +155,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             written_at: now,
             stage,
             awaits_replica_target: false,
-            first_record: FirstRecord::Settled,
+            first_record: FirstRecord::Confirmed,
             is_withheld: false,
             has_committed_alone: false,
             last_input: 0,
@@ -182,7 +181,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             lease: CSEQ_LEASE,
             ..Record::empty(key)
         };
-        Self::new(record, Stage::Early, now)
+        Self::new(record, Stage::LocalOnly, now)
     }
 
     /// Creates a call from a successful claim.
@@ -249,8 +248,8 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
     }
 
     /// Returns whether the call was created here and is not replicated yet.
-    pub(super) fn is_early(&self) -> bool {
-        self.stage == Stage::Early
+    pub(super) fn is_local_only(&self) -> bool {
+        self.stage == Stage::LocalOnly
     }
 
     /// Returns whether the call is unreplicated only because no other member was available.
@@ -320,7 +319,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         // This is the first record, and its commit is timed from now. If that is late, another
         // member may have started the call again, so the members that arbitrate its INVITE must be
         // asked again (SIP.md S3.9).
-        if self.stage == Stage::Early && !self.awaits_replica_target {
+        if self.stage == Stage::LocalOnly && !self.awaits_replica_target {
             self.first_record = FirstRecord::Written;
             self.released_at = now;
         }
@@ -358,7 +357,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
 
     /// Chooses the replicas of a call that has none yet, and makes it active. It sends nothing.
     pub(super) fn start_replication(&mut self, cx: &ClusterContext<HeldOutput>) {
-        if self.stage == Stage::Early {
+        if self.stage == Stage::LocalOnly {
             self.stage = Stage::Active;
             self.awaits_replica_target = false;
             self.record.members = cx.propose_replicas(self.record.key, &Members::new());
@@ -412,8 +411,9 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
 
     /// Releases committed outputs, and advances any reconfiguration.
     pub(super) fn advance(&mut self, cx: &mut ClusterContext<HeldOutput>, now: Instant) {
-        if self.stage == Stage::Early {
+        if self.stage == Stage::LocalOnly {
             let is_degraded = self.awaits_replica_target && cx.policy.copies > 1;
+            // Without a record, the call is still at version 0.
             return self.release_outputs(cx, 0, is_degraded, now);
         }
 
@@ -436,7 +436,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             self.repair(cx, now);
         }
 
-        self.settle_holders(cx, now);
+        self.remove_resolved_holders(cx, now);
     }
 
     /// Drops the matching messages that wait for the activation, and returns their number.
@@ -524,7 +524,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         // have seen the end.
         let is_end_uncommitted = self.record.has_ended() && self.committed < self.record.version;
         let record = if is_end_uncommitted && !is_handover && !key.is_name() {
-            self.abandoned_record(now)
+            self.record_without_held_outputs(now)
         } else {
             self.record_with_age(now)
         };
@@ -588,7 +588,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             }
         }
 
-        // Settling the absent holders may have postponed the purge.
+        // Updating the absent holders may have postponed the purge.
         let purge_at = self.purge_at?;
 
         // A replica that is only silent is still waited for. If it has missed the tombstone, it

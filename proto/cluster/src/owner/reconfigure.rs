@@ -10,6 +10,8 @@
 //! committed, the second empties `old`, and the members that have left are *released*: they may
 //! drop their replicas. *Stray* members, which have a replica without being listed, are released
 //! with them.
+//!
+//! `cx.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use std::collections::BTreeSet;
 
@@ -52,7 +54,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         let awaits_member = self.awaits_replica_target
             && !record.has_ended()
             && cx.topology.alone_since().is_none();
-        if self.stage == Stage::Early && !awaits_member {
+        if self.stage == Stage::LocalOnly && !awaits_member {
             return false;
         }
 

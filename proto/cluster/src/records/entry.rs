@@ -4,10 +4,6 @@
 //! state of the old role (PROTOCOL.md rule 8). The promise outlasts the roles. It is a *ballot*, an
 //! epoch number and an owner, below which this member accepts no record. A *release mark* is the
 //! ballot and version up to which an owner has allowed this member to drop its replica.
-//!
-//! Two kinds of record are never written to the store. A *placeholder* is the empty record from
-//! which a claim starts if the record may not exist yet. An *early* call is one that was created
-//! here and has not been replicated.
 
 use super::pending_claim::PendingClaim;
 use super::replica::Replica;
@@ -67,7 +63,8 @@ impl<HeldOutput> RecordEntry<HeldOutput> {
     }
 
     /// Returns the latest record known here, in any role. During a claim, that may be one from
-    /// another member's promise. A placeholder is not returned.
+    /// another member's promise. It omits a *placeholder*, the empty record from which a claim
+    /// starts if the record may not exist yet.
     pub(crate) fn record(&self) -> Option<&Record> {
         match &self.role {
             Role::None => None,
@@ -84,7 +81,7 @@ impl<HeldOutput> RecordEntry<HeldOutput> {
     }
 
     /// Returns the record to write to the store, with its current age. Unlike `record`, it returns
-    /// the local replica during a claim, and nothing for an early call.
+    /// the local replica during a claim, and nothing for a call that has never been replicated.
     pub(crate) fn record_to_persist(&self, now: Instant) -> Option<Record> {
         match &self.role {
             Role::None => None,
@@ -92,7 +89,7 @@ impl<HeldOutput> RecordEntry<HeldOutput> {
             Role::Claiming(claim) => {
                 Some(claim.replica().record_with_age(now)).filter(|record| !record.is_placeholder())
             }
-            Role::Owned(owned) => (!owned.is_early()).then(|| owned.record_with_age(now)),
+            Role::Owned(owned) => (!owned.is_local_only()).then(|| owned.record_with_age(now)),
         }
     }
 

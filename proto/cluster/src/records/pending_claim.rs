@@ -11,9 +11,8 @@
 //! holding a replica. The *best* record is the one with the highest rank: ballot first, and then
 //! version.
 //!
-//! The claim for a record that may not exist starts from an empty *placeholder*, and creates the
-//! record if no member has it. That applies to a named record (`is_name`, NAMES.md), whose promised
-//! states are merged, and to a call that an external client originates (rule 30).
+//! `cx.breaks(..)` and `cx.sabotage.reverts(..)` are fault injection by tests, and are always false
+//! in a release.
 
 use smallvec::SmallVec;
 
@@ -62,6 +61,10 @@ struct ReleasedReplica {
 pub(crate) struct PendingClaim {
     ballot: Ballot,
     /// The local replica when the claim began. It is restored if the claim fails.
+    ///
+    /// If the record may not exist, this is an empty *placeholder*, and the claim creates the
+    /// record unless a member has it. That applies to a named record (`is_name`, NAMES.md), whose
+    /// promised states are merged, and to a call that an external client originates (rule 30).
     replica: Replica,
     /// The highest-ranked record received.
     best: Replica,
@@ -175,7 +178,7 @@ impl PendingClaim {
     }
 
     /// Reverts to the ballot of the local replica, for [`Break::ResumeFenced`].
-    pub(crate) fn resume(&mut self) {
+    pub(crate) fn revert_to_replica_ballot(&mut self) {
         self.ballot = self.replica.record.ballot;
     }
 
@@ -373,7 +376,7 @@ impl PendingClaim {
             return ClaimStatus::Obsolete(mark);
         }
 
-        let missing = self.missing(cx);
+        let missing = self.missing_promises(cx);
         let has_promise = !self.promised_by.is_empty();
         let wins_by_sabotage = cx.breaks(Break::FirstPromiseWins) && has_promise;
         // Without any promise, this member may be the one that is isolated. An echo from any other
@@ -508,7 +511,7 @@ impl PendingClaim {
     /// Returns the members whose promise is missing. These include all that were asked, not only
     /// those listed: a stale replica lists the wrong members, and only the ring leads to the right
     /// ones.
-    fn missing<HeldOutput>(&self, cx: &ClusterContext<HeldOutput>) -> Members {
+    fn missing_promises<HeldOutput>(&self, cx: &ClusterContext<HeldOutput>) -> Members {
         let best = &self.best.record;
         let listed = best.listed().filter(|_| !cx.breaks(Break::AskTheRing));
 

@@ -59,8 +59,8 @@ impl Activity {
         let trusted = evidence
             .reports
             .values()
-            .filter(|received| received.has_clock && received.clocks_agree());
-        for Received { report, .. } in trusted {
+            .filter(|received| received.has_remote_clock && received.clocks_agree());
+        for ReceivedReport { report, .. } in trusted {
             for (node, at) in report.served.iter().filter(|(_, at)| **at <= report.wall) {
                 let known = self.served.entry(*node).or_default();
                 *known = (*known).max(*at);
@@ -115,15 +115,15 @@ pub struct ActivityReport {
 
 /// A report, as the recovering node holds it.
 #[derive(Clone, Debug)]
-struct Received {
+struct ReceivedReport {
     report: ActivityReport,
     /// This node's wall clock on receipt.
     at: Duration,
     /// The report carries another node's clock.
-    has_clock: bool,
+    has_remote_clock: bool,
 }
 
-impl Received {
+impl ReceivedReport {
     fn clocks_agree(&self) -> bool {
         self.report.wall.abs_diff(self.at) <= CLOCK_TOLERANCE
     }
@@ -174,26 +174,26 @@ struct Downtime {
 /// The reports that a recovering node has collected.
 #[derive(Clone, Debug, Default)]
 pub struct Evidence {
-    reports: BTreeMap<NodeId, Received>,
+    reports: BTreeMap<NodeId, ReceivedReport>,
 }
 
 impl Evidence {
     /// Adds another member's report, which arrived at `wall`.
     pub fn add(&mut self, from: NodeId, report: ActivityReport, wall: Duration) {
-        let received = Received {
+        let received = ReceivedReport {
             report,
             at: wall,
-            has_clock: true,
+            has_remote_clock: true,
         };
         self.reports.insert(from, received);
     }
 
     /// Adds this node's own report.
     pub fn add_own(&mut self, me: NodeId, report: ActivityReport) {
-        let received = Received {
+        let received = ReceivedReport {
             at: report.wall,
             report,
-            has_clock: false,
+            has_remote_clock: false,
         };
         self.reports.insert(me, received);
     }
@@ -210,10 +210,10 @@ impl Evidence {
             served.insert(member.id.node, wall);
         }
 
-        let received = Received {
+        let received = ReceivedReport {
             report: ActivityReport { wall, served },
             at: wall,
-            has_clock: false,
+            has_remote_clock: false,
         };
         self.reports.insert(member.id.node, received);
     }
@@ -242,7 +242,7 @@ impl Evidence {
         let readings = || {
             self.reports
                 .values()
-                .filter(|received| received.has_clock)
+                .filter(|received| received.has_remote_clock)
                 .map(|received| received.report.wall + wall.saturating_sub(received.at))
                 .chain([wall])
                 .filter_map(|clock| clock.checked_sub(current_at))

@@ -2,8 +2,8 @@
 //!
 //! A value is the format number, a wall-clock time, and a head or a record, all in postcard. A
 //! section may follow: for a record whether it is pinned, and for the head when each node last
-//! served. Release 3bb3eee neither writes nor reads it. Extension fields follow that section, and
-//! release 46a28dd8 ignores them.
+//! served. Extension fields follow that section. The earliest readers of this format know neither,
+//! and later ones know the section but ignore the extension fields.
 //!
 //! The *head* is the one entry that describes the store. It is rewritten periodically, and its time
 //! shows that all records were still current then, so unchanged records need not be rewritten. A
@@ -43,8 +43,9 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<(Duration, T, Suffix<'_>)
     Some((time, value, suffix))
 }
 
-/// The section after a record, which states whether it is pinned. Release 46a28dd8 reads it as a
-/// `bool`, and takes any other value for a record that is not pinned.
+/// The section after a record, which states whether it is pinned. Releases that know this section
+/// but no extension fields read it as a `bool`, and take any other value for a record that is not
+/// pinned.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Pin {
     /// Pinned, and not known to be outdated.

@@ -7,13 +7,8 @@
 //! member has a replica. Otherwise it is restored as a replica of a placeholder owner
 //! ([`PLACEHOLDER_OWNER`]), which counts as gone, so that the ordinary takeover follows. A record
 //! is *outdated* if its call may have changed since it was written. It is then restored only if an
-//! endpoint confirms the call in a probe. Messages for the call are *parked* here until the
-//! decision (PROTOCOL.md rule 31, c to f).
-//!
-//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
-//! owner, and the owner's ID. A *tombstone* is the record of an ended call, and a *release mark* is
-//! what a member remembers of a replica that it has dropped. A *named record* (`is_name`,
-//! NAMES.md), such as a user's registrations, has a key that any member can compute.
+//! endpoint confirms the call in a probe. Messages for the call wait here until the decision
+//! (PROTOCOL.md rule 31, c to f).
 //!
 //! The table in `context/mod.rs` defines `is_absent` and `may_act`.
 
@@ -86,7 +81,8 @@ struct PendingRecord {
 pub(crate) enum RecoveryReply {
     /// The member knows nothing of the call.
     Unknown,
-    /// The member has purged the call's tombstone at this ballot.
+    /// The member has dropped its record of the call at this ballot (epoch and owner), for example
+    /// because the call has ended.
     Ended(Ballot),
     /// The member owns the call under this ballot.
     Owner(Ballot),
@@ -307,7 +303,7 @@ impl<HeldOutput> RecoveryHandler<'_, HeldOutput> {
         // it acts for the call (rule 36).
         if holders(&record).any(|holder| holder.node != self.cx.me().node) {
             self.cx.majority.expect_others(&self.cx.topology);
-            self.cx.update_initiative(now);
+            self.cx.recount_majority(now);
         }
 
         let pending = PendingRecord {
@@ -355,7 +351,7 @@ impl<HeldOutput> RecoveryHandler<'_, HeldOutput> {
                 break;
             };
             self.recovering.schedule(key, now + RETRANSMIT_INTERVAL);
-            if self.offer_to_local_record(key, now) {
+            if self.try_supersede_locally(key, now) {
                 self.resolve(key, Outcome::Superseded, now);
                 continue;
             }
@@ -389,7 +385,7 @@ impl<HeldOutput> RecoveryHandler<'_, HeldOutput> {
     /// that the owner lacks. It is then reported to the owner, and that report must precede the
     /// messages that are relayed from now on.
     pub(crate) fn on_replicated(&mut self, key: CallId, now: Instant) {
-        if self.offer_to_local_record(key, now) {
+        if self.try_supersede_locally(key, now) {
             self.resolve(key, Outcome::Superseded, now);
         }
     }
@@ -397,10 +393,11 @@ impl<HeldOutput> RecoveryHandler<'_, HeldOutput> {
     /// Compares a pending record with this member's record table, and returns whether the pending
     /// one is no longer needed.
     ///
-    /// For a call, a record or a release mark in the table is enough. A named record is needed
+    /// For a call, it is enough that the table has a record, or a *release mark*, which remains of
+    /// a dropped replica. A named record (`is_name`), such as a user's registrations, is needed
     /// until it expires or the table has all of its state. If this member owns it, the state is
     /// merged in.
-    fn offer_to_local_record(&mut self, key: CallId, now: Instant) -> bool {
+    fn try_supersede_locally(&mut self, key: CallId, now: Instant) -> bool {
         let Some(pending) = self.recovering.records.get(&key) else {
             return true;
         };
@@ -434,7 +431,7 @@ impl<HeldOutput> RecoveryHandler<'_, HeldOutput> {
         let awaits_absent = now < pending.wait_until;
         self.cx
             .topology
-            .others()
+            .live_others()
             .filter(|member| !pending.answered.contains(member))
             .filter(|member| awaits_absent || !self.cx.is_absent(*member, key))
             .collect()

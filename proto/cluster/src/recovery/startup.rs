@@ -19,7 +19,8 @@ use callring_base::time::{Duration, Instant};
 /// answered with 503 instead of 481.
 pub const LATE_JOIN: Duration = Duration::from_mins(5);
 
-/// The nodes with a store that were members at the last write, and have not rejoined.
+/// The nodes with a store that were members at the last write (`last.lives`), and have not
+/// rejoined.
 #[must_use]
 pub fn missing_nodes(last: &LastMembership, view: &View) -> Vec<NodeId> {
     let is_back = |node: NodeId| view.live().any(|info| info.known && info.id.node == node);

@@ -12,6 +12,9 @@
 //!
 //! A key for which `is_name` holds belongs to a *named record* (NAMES.md), such as a user's
 //! registrations, which `named_merge` handles.
+//!
+//! `cx.breaks(..)` and `cx.sabotage.reverts(..)` are fault injection by tests, and are always false
+//! in a release.
 
 use super::ReplicaHandler;
 use crate::context::{ENDED, MemberShard};

@@ -9,9 +9,8 @@
 //! (`Frame::Taken`). A released replica is dropped only then, or once its state has expired. A lost
 //! or late release therefore loses no data.
 //!
-//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
-//! owner, and the owner's ID. Records *rank* by ballot and then version, and a *release mark* is
-//! the rank up to which a replica is released.
+//! Records *rank* by ballot (epoch and owner) and then version. A *release mark* is the rank up to
+//! which a replica is released.
 
 use std::collections::BTreeMap;
 

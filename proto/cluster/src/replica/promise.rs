@@ -16,7 +16,7 @@
 //! 3. Otherwise it *defers* the claim, and asks the owner whether it still owns the call. It
 //!    rejects the claim if so, and promises if the owner has yielded or becomes unreachable.
 //!
-//! Conditions with [`Break`] disable a rule in tests, and are irrelevant in production.
+//! `cx.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use super::{DeferredClaim, OwnerReply, ReplicaHandler};
 use crate::owner::OwnedCall;

@@ -9,8 +9,7 @@
 //! therefore also sends *objections* to owners that expect no verdict from it. After a stall it
 //! *abstains*: it may object, but leaves a grant to the next arbiter (PROTOCOL.md rule 27).
 //!
-//! `ReservationResult::First` is the grant. A reservation's *fallback response* is the failure
-//! response that an arbiter sends if the owner fails before the call has a record (S3.3).
+//! `ReservationResult::First` is the grant.
 //!
 //! The table in `context/mod.rs` defines `may_reply` and `is_unreachable`.
 
@@ -139,7 +138,8 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         // After a stall this member may have missed a competing reservation. It may therefore
         // object to this one, but not grant it (rule 27).
         let must_abstain = wants_verdict && self.cx.detector.must_abstain(now);
-        // A request that has waited in the link may be from a member that has skipped this one.
+        // The request may have waited in the link for so long that its sender has skipped this
+        // arbiter.
         let silence = self.cx.policy.silence;
         let is_late = wants_verdict && self.cx.detector.is_overdue(from, silence, now);
 
@@ -150,8 +150,9 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             let has_undecided_own_call =
                 existing.is_some_and(|existing| self.setup.is_undecided(existing.key));
 
-            // A sender that has skipped this member would not see a rejection. An undecided call of
-            // this member must therefore not win against it here.
+            // If the request is late, its sender may have moved on to the next arbiter, and would
+            // not act on a rejection from here. This member therefore abstains rather than let its
+            // own undecided call win.
             let result = if must_abstain || (is_late && has_undecided_own_call) {
                 let Some(objection) = self.objection_while_abstaining(&reservation) else {
                     abstained.push(key);
@@ -187,9 +188,9 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     fn note_if_lost_to_own_call(&mut self, loser: CallId, result: ReservationResult) {
         if let ReservationResult::Taken { key: winner, .. } = result
             && let Some(own) = self.setup.own.get_mut(&winner)
-            && !own.rejected.contains(&loser)
+            && !own.rejected_rivals.contains(&loser)
         {
-            own.rejected.push(loser);
+            own.rejected_rivals.push(loser);
         }
     }
 
@@ -279,8 +280,10 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         })
     }
 
-    /// Returns the objection that follows from the entry for the same transaction. Sends that
-    /// entry's fallback response again if another call tries to reserve it.
+    /// Returns the objection that follows from the entry for the same transaction. An entry's
+    /// *fallback response* is the failure response that an arbiter sends if the owner fails before
+    /// the call has a record (S3.3). If that has been sent, it is sent again when another call
+    /// tries to reserve the transaction.
     fn transaction_objection(&mut self, reservation: &Reservation) -> Option<ReservationResult> {
         let existing = self.setup.table.get(reservation.transaction)?;
 

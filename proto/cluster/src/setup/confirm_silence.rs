@@ -137,7 +137,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         let mut present: Vec<_> = self
             .cx
             .topology
-            .others()
+            .live_others()
             .filter(|member| self.cx.is_present(*member, key))
             .collect();
         present.dyn_sort_by_key(|member| (*member < owner.member, *member));

@@ -16,17 +16,10 @@
 //!    `await_retransmission` has the exceptions, in which it keeps the call for longer.
 //! 3. It reads the INVITE within T1 after a stall of `HOLD_MAX` or more, so the INVITE may have
 //!    waited in a buffer throughout (`give_up_backlog`).
-//! 4. It has forwarded the INVITE, was isolated T1 or more later, and is now in a minority
-//!    (`may_be_served_across_partition`).
+//! 4. It has forwarded the INVITE, received from no other member T1 or more later, and is now in a
+//!    minority (`may_be_served_across_partition`).
 //! 5. It relayed the INVITE to a call at least `HOLD_MAX` ago, and is now in a minority that does
 //!    not find that call (`is_relayed_too_long_ago`).
-//!
-//! The *fallback response* is the failure response that the owner puts in its reservation, for the
-//! arbiters to send if the owner is lost. A reservation is *tentative* if its call's first record
-//! is overdue, so that another call of the same INVITE may have replaced it (S3.9).
-//!
-//! This member is *isolated* if it receives from no other. In the *grace period* after that or
-//! after a stall, it *abstains*: it grants no reservation as an arbiter.
 //!
 //! The table in `context/mod.rs` defines the predicates about members and the majority.
 
@@ -52,7 +45,8 @@ use callring_base::time::{Duration, Instant};
 const HOLD_MAX: Duration = Duration::from_secs(4);
 
 impl<HeldOutput> SetupHandler<'_, HeldOutput> {
-    /// Returns whether a test has reverted the rule that this module implements.
+    /// Returns whether a test has disabled the rule that this module implements. This is fault
+    /// injection, and is always false in a release.
     fn is_rule_reverted(&self) -> bool {
         self.cx.sabotage.reverts(Revert::HeldInviteServed)
     }
@@ -64,20 +58,26 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         };
 
         let has_others = own.arbiters.iter().any(|arbiter| *arbiter != self.cx.me());
-        let is_held = has_others && own.in_doubt && !own.was_granted;
+        let is_held = has_others && own.may_have_been_cut_off && !own.was_granted;
         is_held && now.since(own.open_since) >= HOLD_MAX && !self.is_rule_reverted()
     }
 
-    /// Returns whether a tentative call must wait for a verdict after a partition, however long it
-    /// has been held. Another call may have replaced it on the other side, and giving it up would
-    /// then send that call's caller the fallback response (SIP.md S3.9).
+    /// Returns whether a call must wait for a verdict after a partition, however long it has been
+    /// held (SIP.md S3.9).
+    ///
+    /// That applies to a *tentative* call, whose first record is overdue, because another call may
+    /// have replaced it on the other side. Giving it up would then send the caller the *fallback
+    /// response*, the failure response that the owner has put in its reservation.
     pub(super) fn needs_verdict_after_partition(&self, key: CallId, own: &OwnReservation) -> bool {
         let cx = &*self.cx;
 
         // Unlike `ClusterContext::is_in_minority`, these tests also cover one of two members.
         let was_cut_off = cx.initiative.lacks_strict_majority()
             || cx.initiative.has_regained_since(own.open_since);
-        let is_healed = cx.topology.others().any(|other| cx.is_present(other, key));
+        let is_healed = cx
+            .topology
+            .live_others()
+            .any(|other| cx.is_present(other, key));
         own.is_tentative && was_cut_off && is_healed
     }
 
@@ -121,11 +121,13 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         // partition, so it does not count as skipped.
         let is_skipped =
             |arbiter: MemberId| !cx.may_reply(arbiter, key) && cx.may_be_partitioned(arbiter);
+        // An arbiter that has abstained has declined to decide, so it does not count either.
         let is_alone = !others()
             .any(|arbiter| cx.is_present(arbiter, key) && !own.abstained.contains(&arbiter));
 
-        // In a grace period, members count towards the majority only once they have responded.
-        // Lacking the majority is therefore no evidence of a partition yet.
+        // In the grace period after a stall or isolation of this member, the others count towards
+        // the majority only once they have responded. Lacking the majority is therefore no evidence
+        // of a partition yet.
         let in_minority = !cx.detector.is_in_grace_period() && !cx.holds_majority(key);
 
         others().any(is_skipped) && (is_alone || in_minority) && !self.is_rule_reverted()
@@ -169,7 +171,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// have been cut off for so long are ended.
     pub(super) fn reopen_after_partition(
         &mut self,
-        is_early: impl Fn(CallId) -> bool,
+        is_local_only: impl Fn(CallId) -> bool,
         now: Instant,
     ) {
         if self.cx.initiative.lacks_strict_majority() {
@@ -200,7 +202,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             .map(|(key, _)| *key)
             .collect();
 
-        for key in self.setup.reopen(is_early, now) {
+        for key in self.setup.reopen(is_local_only, now) {
             self.cx.effects.push(Effect::Unsure { key });
             if forgotten.contains(&key) {
                 self.conclude(key, ReservationResult::Ended, now);

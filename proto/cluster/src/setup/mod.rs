@@ -7,8 +7,6 @@
 //! grants only the first reservation of a transaction, so two members that reach the same arbiter
 //! agree on one owner. That decision is its *verdict*, and the other arbiters reply only to
 //! *object*. A reservation carries no call state: a call without a record exists only on its owner.
-//! The *fallback response* is the failure response that an arbiter sends to the caller if the owner
-//! fails before the call has a record.
 //!
 //! The frames keep their released names:
 //!
@@ -119,7 +117,7 @@ pub(super) struct SetupState {
     /// When the reservations of this member's ringing calls are next sent again.
     refreshes: Refreshes,
     /// The time of the next tick.
-    due: Option<Instant>,
+    next_tick: Option<Instant>,
 }
 
 impl SetupState {
@@ -140,10 +138,11 @@ impl SetupState {
             ticked_at: None,
             minority_since: None,
             isolated_at: None,
+            // The rate per second, and the burst size.
             retransmissions: TokenBucket::new(250, 2_000),
             backlog_until: None,
             refreshes: Refreshes::default(),
-            due: None,
+            next_tick: None,
         }
     }
 
@@ -164,12 +163,12 @@ impl SetupState {
 
     /// Makes the reservations of ringing calls without a record undecided again, and returns their
     /// keys. Those that are undecided already start their arbitration again.
-    fn reopen(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) -> Vec<CallId> {
+    fn reopen(&mut self, is_local_only: impl Fn(CallId) -> bool, now: Instant) -> Vec<CallId> {
         let mut reopened = Vec::new();
         for (key, own) in self.own.iter_mut() {
             if !own.is_granted {
                 own.forget_verdicts();
-            } else if own.awaits_final_response() && is_early(*key) {
+            } else if own.awaits_final_response() && is_local_only(*key) {
                 own.reopen(now);
                 reopened.push(*key);
             }
@@ -310,30 +309,32 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
 
     /// Makes sure that a tick runs at `at` or earlier.
     fn tick_by(&mut self, at: Instant) {
-        if self.setup.due.is_none_or(|due| due > at) {
-            self.setup.due = Some(at);
+        if self.setup.next_tick.is_none_or(|due| due > at) {
+            self.setup.next_tick = Some(at);
             self.cx.timers.set(at, ClusterTimer::Setup);
         }
     }
 
-    /// Runs the periodic work. `is_early` returns whether this member owns a call without a record.
-    pub(crate) fn tick(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) {
-        if self.setup.due.is_none_or(|due| due > now) {
+    /// Runs the periodic work. `is_local_only` returns whether this member owns a call without a
+    /// record.
+    pub(crate) fn tick(&mut self, is_local_only: impl Fn(CallId) -> bool, now: Instant) {
+        if self.setup.next_tick.is_none_or(|due| due > now) {
             return; // The tick was rescheduled.
         }
-        self.setup.due = None;
+        self.setup.next_tick = None;
 
         if self.cx.detector.is_isolated() {
             self.setup.isolated_at = Some(now);
         }
         // Outcomes that owners send in this time may be missed. The gap is noted, so that this
-        // member sends no fallback response for a call that was answered meanwhile (S3.3).
+        // member, if an owner then fails, sends no failure response for a call that was answered
+        // meanwhile (S3.3).
         if self.cx.detector.is_in_grace_period() || self.cx.is_in_minority() {
             let from = self.setup.ticked_at.unwrap_or(now);
             self.setup.gaps.add(from, now);
         }
 
-        self.reopen_after_partition(&is_early, now);
+        self.reopen_after_partition(&is_local_only, now);
         self.setup.table.expire(now);
         self.flush_outcomes();
 
@@ -343,7 +344,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         }
         self.advance_queries(now);
         self.resubmit_requests(now);
-        self.refresh_reservations(is_early, now);
+        self.refresh_reservations(is_local_only, now);
         self.check_owners(now);
 
         if self.setup.is_idle() {

@@ -3,18 +3,16 @@
 //! The owner of a new call reserves its INVITE with the *arbiters*, the members that follow the
 //! hash of the Call-ID on the ring. Each reservation carries a *fallback response*, a complete 500.
 //! If no member has a record of the call, an arbiter sends that response, so that the caller does
-//! not wait for ever. If there is a record, the *lookup* that finds it makes one of its replicas
-//! take over. The arbiters act one after another, in ring order.
+//! not wait for ever. If there is a record, the lookup that finds it makes one of its replicas take
+//! over. The arbiters act one after another, in ring order.
 //!
 //! A caller without any response retransmits, and a retransmission starts the call again on another
 //! member. The fallback response waits for that unless the owner has *refreshed* the reservation by
 //! sending it again, which it does only after a provisional response.
 //!
-//! An owner is *silent* if its reply is overdue, and *gone* if membership reports it as down, left
-//! or replaced. The *outcome* of a reservation is the final response, which the owner reports to
-//! the arbiters.
-//!
 //! The table in `context/mod.rs` defines `is_cut_off`, `is_reachable` and `is_in_minority`.
+//!
+//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
 
 use std::collections::VecDeque;
 
@@ -108,20 +106,24 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Sends the reservations of ringing calls to their arbiters again. Only this shows an arbiter
     /// that the caller has had a provisional response, and that no outcome has been missed.
     ///
-    /// `is_early` returns whether this member owns a call that has no record. Other calls are not
-    /// refreshed, because another member may have taken them over and answered them.
-    pub(super) fn refresh_reservations(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) {
+    /// `is_local_only` returns whether this member owns a call that has no record. Other calls are
+    /// not refreshed, because another member may have taken them over and answered them.
+    pub(super) fn refresh_reservations(
+        &mut self,
+        is_local_only: impl Fn(CallId) -> bool,
+        now: Instant,
+    ) {
         while let Some(key) = self.setup.refreshes.pop_due(now) {
             let Some(own) = self
                 .setup
                 .own
                 .get(&key)
-                .filter(|own| own.is_ringing() && is_early(key))
+                .filter(|own| own.is_ringing() && is_local_only(key))
             else {
                 continue;
             };
 
-            // A reservation that replaces itself is a refresh.
+            // `instead` names the call whose reservation is replaced. Its own key marks a refresh.
             let refresh = Reservation {
                 instead: Some(key),
                 ..own.reservation.clone()
@@ -144,7 +146,8 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         owner.is_none_or(|info| !WIRE_WITHOUT_REFRESH.contains(&info.meta.wire))
     }
 
-    /// Returns whether the call may have been answered, ended and forgotten unnoticed.
+    /// Returns whether this arbiter may have missed the call's *outcome*, the owner's report of its
+    /// final response. The call may then have been answered, ended and forgotten unnoticed.
     fn may_have_missed_outcome(&self, entry: &ReservationEntry, now: Instant) -> bool {
         let hides = |gaps: &ContactGaps| gaps.may_hide_outcome(entry.confirmed_at, now);
         let not_found_at = entry
@@ -162,7 +165,8 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         is_unconfirmed || was_cut_off || had_lost_owner
     }
 
-    /// Checks the owners of the reservations held here for failure.
+    /// Checks the owners of the reservations held here for failure. An owner is *silent* if its
+    /// reply is overdue, and *gone* if membership reports it as down, left or replaced.
     pub(super) fn check_owners(&mut self, now: Instant) {
         let owners: Vec<MemberShard> = self.setup.table.owners().collect();
         self.setup.absent.retain(|shard, _| owners.contains(shard));
@@ -238,7 +242,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     }
 
     /// Returns the reservations of an absent owner that may need a fallback response. A busy owner
-    /// leaves very many settled ones, so they are scanned only once per `LOOKUP_INTERVAL`.
+    /// leaves very many that have an outcome, so they are scanned only once per `LOOKUP_INTERVAL`.
     fn unsettled_transactions(&mut self, owner: MemberShard, now: Instant) -> Vec<TransactionKey> {
         let Some(absence) = self.setup.absent.get_mut(&owner) else {
             return Vec::new();
@@ -321,8 +325,11 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Returns from when the fallback response may be sent. Until then the caller may still be
     /// retransmitting.
     fn fallback_due(&self, entry: &ReservationEntry) -> Instant {
-        let has_sent_provisional = entry.has_sent_provisional || !self.owner_sends_refreshes(entry);
-        if has_sent_provisional || self.cx.sabotage.reverts(Revert::FallbackAtOnce) {
+        // A refresh shows that the caller has had a provisional response, and no longer
+        // retransmits. An owner of an earlier release sends no refreshes, and is treated as if it
+        // had sent one.
+        let is_due_at_once = entry.is_refreshed || !self.owner_sends_refreshes(entry);
+        if is_due_at_once || self.cx.sabotage.reverts(Revert::FallbackAtOnce) {
             return entry.since;
         }
 

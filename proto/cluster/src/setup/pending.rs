@@ -17,20 +17,6 @@
 //!    then asks the second. It does not overrule a competing call that the second arbiter holds,
 //!    because that call's owner may have skipped this member.
 //! 3. A grant sets `is_granted`. Any other final result ends the call.
-//!
-//! Two flags each limit a delay in those steps to one occurrence. `has_asked_again` is set when a
-//! grant is discarded because it may have waited in the link. `postponed` is set when a grant just
-//! after a stall of this member waits for objections, or an apparent merged request waits for the
-//! rejection of the earlier attempt.
-//!
-//! Three flags determine how an undecided reservation is treated after a fault:
-//!
-//! - With `in_doubt`, a new INVITE is given up once it has been held for 4 s (`held_invite.rs`).
-//! - With `was_granted`, the call is not new, and that limit does not apply. If the call is given
-//!   up, the local table records a rejection, because the caller gets the *fallback response*, a
-//!   failure response that the reservation carries.
-//! - With `is_tentative`, the call gives way to a competing one. When it is arbitrated again
-//!   because of its overdue first record, `was_granted` is cleared, so that it counts as new.
 
 use smallvec::SmallVec;
 
@@ -69,13 +55,19 @@ pub(super) struct OwnReservation {
     /// The reservation is granted.
     pub(super) is_granted: bool,
     /// The reservation was granted once and then reopened, so the caller may have seen its To tag.
+    /// The limit for holding a new INVITE does not apply. If the call is given up, the local table
+    /// records a rejection, because the caller gets the failure response that the reservation
+    /// carries (the *fallback response*).
     pub(super) was_granted: bool,
     /// When the reservation was made or reopened.
     pub(super) open_since: Instant,
     /// The reservation was made or has been undecided while this member may have been cut off, so
-    /// another member may have served the INVITE.
-    pub(super) in_doubt: bool,
-    /// The call's first record is overdue, so another call of the INVITE takes precedence.
+    /// another member may have served the INVITE. A new INVITE is then given up once it has been
+    /// held for 4 s (`held_invite.rs`).
+    pub(super) may_have_been_cut_off: bool,
+    /// The call's first record is overdue, so another call of the INVITE takes precedence. When the
+    /// call is arbitrated again for that reason, `was_granted` is cleared, so that it counts as
+    /// new.
     pub(super) is_tentative: bool,
     /// Arbiters that have declined to decide, because they may have missed reservations (rule 27).
     pub(super) abstained: Vec<MemberId>,
@@ -85,15 +77,18 @@ pub(super) struct OwnReservation {
     /// the second arbiter, which must hold it too.
     pub(super) granted_locally: bool,
     /// Competing calls that this member rejected in favour of this one.
-    pub(super) rejected: Vec<CallId>,
+    pub(super) rejected_rivals: Vec<CallId>,
     /// How often the second arbiter has objected with one of those calls.
     withdrawal_waits: u8,
     /// The reservation is not arbitrated again before this time.
     pub(super) not_before: Instant,
-    /// The decision has been postponed once, to let objections arrive.
-    pub(super) postponed: bool,
-    /// A late grant has been discarded. Under overload every grant is late, so that happens once.
-    pub(super) has_asked_again: bool,
+    /// The decision has been postponed, which happens only once. A grant just after a stall of this
+    /// member waits for objections, and an apparent merged request waits for the rejection of the
+    /// earlier attempt.
+    pub(super) has_postponed_decision: bool,
+    /// A grant has been discarded because it may have waited in the link. Under overload every
+    /// grant is late, so that happens once.
+    pub(super) has_discarded_late_grant: bool,
     /// The objections of arbiters that were not asked for the verdict. Once the reservation is
     /// granted, each is asked to replace the rival's reservation with this one.
     pub(super) disputes: Vec<Dispute>,
@@ -110,16 +105,16 @@ impl OwnReservation {
             is_granted: false,
             was_granted: false,
             open_since: now,
-            in_doubt: false,
+            may_have_been_cut_off: false,
             is_tentative: false,
             abstained: Vec::new(),
             asked: None,
             granted_locally: false,
-            rejected: Vec::new(),
+            rejected_rivals: Vec::new(),
             withdrawal_waits: 0,
             not_before: now,
-            postponed: false,
-            has_asked_again: false,
+            has_postponed_decision: false,
+            has_discarded_late_grant: false,
             disputes: Vec::new(),
             sent_disputes: Vec::new(),
         }
@@ -163,9 +158,9 @@ impl OwnReservation {
     pub(super) fn forget_verdicts(&mut self) {
         self.granted_locally = false;
         self.asked = None;
-        self.in_doubt = true;
+        self.may_have_been_cut_off = true;
         self.abstained.clear();
-        self.rejected.clear();
+        self.rejected_rivals.clear();
         self.withdrawal_waits = 0;
     }
 
@@ -186,7 +181,8 @@ impl OwnReservation {
             // This member has rejected the competing call, whose owner should withdraw it soon. If
             // it does not, it may have skipped this member, and the objection stands.
             ReservationResult::Taken { key, .. }
-                if self.rejected.contains(&key) && self.withdrawal_waits < WITHDRAWAL_WAITS_MAX =>
+                if self.rejected_rivals.contains(&key)
+                    && self.withdrawal_waits < WITHDRAWAL_WAITS_MAX =>
             {
                 self.withdrawal_waits += 1;
                 None

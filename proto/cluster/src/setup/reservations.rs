@@ -61,9 +61,9 @@ pub(crate) struct ReservationEntry {
     pub(super) since: Instant,
     /// When the owner last sent the reservation.
     pub(super) confirmed_at: Instant,
-    /// The owner has sent it again as a *refresh*, which shows that the caller has had a
-    /// provisional response.
-    pub(super) has_sent_provisional: bool,
+    /// The owner has sent the reservation again as a *refresh*, which shows that the caller has had
+    /// a provisional response.
+    pub(super) is_refreshed: bool,
     /// The transaction has ended. The entry stops a duplicate of the request, in flight or queued
     /// at another member, from starting a new call.
     pub(super) terminated: bool,
@@ -213,7 +213,7 @@ impl ReservationTable {
             if existing.outcome.is_none() {
                 existing.set_fallback(fallback_response);
                 existing.confirmed_at = now;
-                existing.has_sent_provisional |= is_refresh;
+                existing.is_refreshed |= is_refresh;
             }
             return;
         }
@@ -240,7 +240,7 @@ impl ReservationTable {
             outcome: None,
             since: now,
             confirmed_at: now,
-            has_sent_provisional: is_refresh,
+            is_refreshed: is_refresh,
             terminated: false,
             sequence,
         };

@@ -4,9 +4,7 @@
 //! The owner sends the reservation to all *arbiters*, the members that follow the hash of the
 //! Call-ID on the ring. It asks the first responsive one in ring order for a *verdict*, and the
 //! others reply only to object. If the owner is itself the first, it asks the second too, so that
-//! another member holds the reservation before the caller sees a To tag. An arbiter that objects to
-//! a granted reservation is overruled by a *dispute*, which replaces the competing reservation
-//! there.
+//! another member holds the reservation before the caller sees a To tag.
 //!
 //! On the wire, `ReservationResult::First` is the grant, and `Taken` names the competing call.
 //!
@@ -51,7 +49,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         }
 
         let mut own = OwnReservation::new(reservation, arbiters, now);
-        own.in_doubt = self.cx.detector.is_in_grace_period();
+        own.may_have_been_cut_off = self.cx.detector.is_in_grace_period();
         let reservation = own.reservation.clone();
         let is_arbiter = own.arbiters.contains(&self.cx.me());
         self.setup.own.insert(key, own);
@@ -260,8 +258,8 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         // arbiters, so a grant waits for objections (rule 27). An apparent merged request waits in
         // case the earlier attempt has just been rejected.
         let after_stall = in_grace && !own.was_granted && result == ReservationResult::First;
-        if !own.postponed && (after_stall || result == ReservationResult::Merged) {
-            own.postponed = true;
+        if !own.has_postponed_decision && (after_stall || result == ReservationResult::Merged) {
+            own.has_postponed_decision = true;
             return self.retry_later(key, now);
         }
 
@@ -295,7 +293,8 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         });
     }
 
-    /// Requests that an overruled arbiter replace the rival's reservation with that of `key`.
+    /// Sends a *dispute*. An arbiter has objected to the granted reservation of `key`, and is asked
+    /// to replace the rival's reservation with it.
     fn send_dispute(&mut self, key: CallId, dispute: Dispute) {
         if let Some(own) = self.setup.own.get_mut(&key)
             && !own.sent_disputes.contains(&dispute)
@@ -338,12 +337,14 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             // After a stall this member may ask the wrong arbiters (rule 27). A call whose first
             // record is overdue gives way to any other (S3.9).
             ReservationResult::Taken { .. } if in_grace || own.is_tentative => true,
-            // An unreachable owner cannot resend its reservation to an arbiter that has restarted.
-            // A call that is meant to replace that owner's call ignores the objection (S3.2).
+            // The asked arbiter may have restarted and lost the competing reservation, which an
+            // unreachable owner cannot resend. A call that is meant to replace that owner's call
+            // (`instead`) ignores the objection (S3.2).
             ReservationResult::Taken { owner, .. } => {
                 own.reservation.instead.is_none() && self.cx.is_unreachable(owner, key)
             }
-            // No owner sends the reservation of an ended call to an arbiter that joins.
+            // The asked arbiter may have joined after the competing call ended, and no owner sends
+            // it the reservation of an ended call.
             ReservationResult::Ended => true,
             ReservationResult::First | ReservationResult::Merged => false,
         };
@@ -359,8 +360,8 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         // A grant that has waited in the link may predate the replacement of this call (S3.2).
         let is_late_grant =
             result == ReservationResult::First && has_waited_in_link && !own.is_granted;
-        if is_late_grant && !own.has_asked_again {
-            own.has_asked_again = true;
+        if is_late_grant && !own.has_discarded_late_grant {
+            own.has_discarded_late_grant = true;
             own.asked = None;
             return;
         }
@@ -425,7 +426,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             Some(own) => {
                 is_urgent |=
                     outcome == InviteOutcome::Answered && own.reservation.target == AUTHENTICATED;
-                // The arbiters no longer need a response to send if this member fails.
+                // Clear the failure response that the arbiters would send if this member failed.
                 own.reservation.end = Bytes::new();
                 own.arbiters.clone()
             }
@@ -454,14 +455,14 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// 27).
     ///
     /// If `expired`, the stall outlasted the other members' reservations, and the calls are ended
-    /// (SIP.md S3.3). `is_early` returns whether this member owns a call that has no record.
+    /// (SIP.md S3.3). `is_local_only` returns whether this member owns a call that has no record.
     pub(crate) fn reopen_reservations(
         &mut self,
         expired: bool,
-        is_early: impl Fn(CallId) -> bool,
+        is_local_only: impl Fn(CallId) -> bool,
         now: Instant,
     ) {
-        for key in self.setup.reopen(is_early, now) {
+        for key in self.setup.reopen(is_local_only, now) {
             self.cx.effects.push(Effect::Unsure { key });
             if expired {
                 self.conclude(key, ReservationResult::Ended, now);

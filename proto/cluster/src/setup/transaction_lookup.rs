@@ -56,6 +56,7 @@ impl TransactionLookups {
     pub(super) fn new(hasher: KeyedState) -> Self {
         Self {
             open: Map::with_hasher(hasher),
+            // The rate per second, and the burst size.
             tokens: TokenBucket::new(1_000, 2_000),
             retransmissions: TokenBucket::new(50, 500),
         }

@@ -64,7 +64,7 @@ impl Forwarded {
         })
     }
 
-    /// Builds the `Relay` that carries it.
+    /// Builds the `Relay` that carries it. `hops`, `shard` and `ask` are not used.
     pub(crate) fn to_frame(&self) -> Frame {
         let head = postcard::to_stdvec(&(self.to, self.is_silent));
         let mut body = head.expect("writing to a Vec cannot fail");

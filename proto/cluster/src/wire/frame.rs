@@ -3,14 +3,12 @@
 //! *Ordered* frames travel on the replication stream, and keep their order within a session. All
 //! others may be reordered, duplicated or lost with a connection.
 //!
-//! A *session* lasts from the establishment of a link to its loss. An *echo* is a timestamp that a
-//! reply returns. A member is *silent* if its reply to this member is overdue.
+//! A *session* lasts from the establishment of a link to its loss. A member is *silent* if its
+//! reply to this member is overdue.
 //!
-//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
-//! owner, and the owner's ID. A member *claims* a higher ballot to become the owner, and the others
-//! grant it with a *promise*. The *successor* is the replica that should claim next. The owner of a
-//! new call *reserves* its INVITE transaction with the *arbiters*, the members that follow the hash
-//! of the Call-ID on the ring, so that only one member answers the INVITE.
+//! A *ballot* is an epoch, which rises with each change of owner, and the owner's ID. A member
+//! becomes the owner by claiming a higher ballot and collecting promises, as in the first phase of
+//! Paxos.
 //!
 //! The names of variants and fields are part of the released API. Where a variant's name is not the
 //! usual term, the type of its payload has that term, as in `Births(ReservationBatch)`.
@@ -34,7 +32,7 @@ pub enum Frame {
     Batch(Batch),
     /// Ordered: acknowledges applied records and lists rejected ones.
     Ack(ReplicationAck),
-    /// Ordered: requests a fresh echo.
+    /// Ordered: requests an echo of a new timestamp.
     Ping(Ping),
     /// Ordered: the reply to a ping. The shard itself sends it, so a hung shard is silent.
     Pong(Pong),
@@ -60,7 +58,8 @@ pub enum Frame {
     Unknown(Keys),
     /// Ordered: sources that are banned or unbanned.
     Bans(Bans),
-    /// Asks the successor to take over a call whose owner is silent.
+    /// Asks the *successor*, the first replica in the record's list that is not silent, to take
+    /// over a call whose owner is silent.
     TakeOver(TakeOver),
     /// Claims ownership of a call.
     Claim(Claim),
@@ -83,7 +82,8 @@ pub enum Frame {
     Egress(Egress),
     /// The result of a signal.
     SignalAnswer(SignalAnswer),
-    /// Ordered: reservations of initial INVITEs.
+    /// Ordered: reservations of initial INVITEs, which ensure that only one member answers each.
+    /// They go to the *arbiters*, the members that follow the hash of the Call-ID on the ring.
     Births(ReservationBatch),
     /// Ordered: an arbiter's verdicts on reservations.
     Verdicts(Verdicts),

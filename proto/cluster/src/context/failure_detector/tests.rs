@@ -126,7 +126,7 @@ fn gap_in_contact_invalidates_earlier_acks() {
     assert!(detector.is_ack_valid(target(), at(0), at(50)));
     detector.expect_reply(target(), at(90));
     detector.on_echo(target(), at(90), at(91));
-    assert!(detector.is_fresh(target(), at(92)));
+    assert!(detector.has_recent_echo(target(), at(92)));
     assert!(!detector.is_ack_valid(target(), at(40), at(92)));
     assert!(detector.is_ack_valid(target(), at(90), at(92)));
 }
@@ -136,8 +136,8 @@ fn an_echo_is_fresh_for_half_of_silence() {
     let mut detector = FailureDetector::new(MS * 50);
     detector.expect_reply(target(), at(0));
     detector.on_echo(target(), at(0), at(1));
-    assert!(detector.is_fresh(target(), at(24)));
-    assert!(!detector.is_fresh(target(), at(25)));
+    assert!(detector.has_recent_echo(target(), at(24)));
+    assert!(!detector.has_recent_echo(target(), at(25)));
 }
 
 /// Returns a detector and `count` members that have just responded.
