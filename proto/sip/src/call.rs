@@ -1,9 +1,8 @@
 //! `SipCall`: all legs of a call as one value.
 //!
-//! A *leg* is one dialog with its transactions, and its *peer* is the user agent at the other end.
-//! One cluster member runs the call, and replicates snapshots of the legs in the call's *record*,
-//! from which another member can take over. To *dial* is to send the initial INVITE of an outgoing
-//! leg.
+//! A *leg* is one dialog with its transactions. One cluster member runs the call, and replicates
+//! snapshots of the legs in the call's *record*, from which another member can take over. To *dial*
+//! is to send the initial INVITE of an outgoing leg.
 //!
 //! The call matches each message to a leg by transaction, tags and branch; the leg processes it. A
 //! forked outgoing INVITE may create several dialogs, each a leg (RFC 3261 12.1.2), and the first
@@ -141,13 +140,20 @@ impl SipCall {
         Self::with_first_leg(Leg::incoming(invite, flow, local_tag, now))
     }
 
-    /// Creates a call by sending an INVITE; see [`Leg::outgoing`]. `names` are the Call-ID and our
-    /// tag, here and in the other methods that create an outgoing leg.
+    /// Creates a call by sending an INVITE; see [`Leg::outgoing`].
     ///
     /// # Errors
     /// [`CallError::Write`] if the INVITE cannot be built.
-    pub fn outgoing(dial: &Dial, names: [&str; 2], egress: Egress) -> Result<Self, CallError> {
-        Ok(Self::with_first_leg(Leg::outgoing(dial, names, egress)?))
+    pub fn outgoing(
+        dial: &Dial,
+        call_id_and_tag: [&str; 2],
+        egress: Egress,
+    ) -> Result<Self, CallError> {
+        Ok(Self::with_first_leg(Leg::outgoing(
+            dial,
+            call_id_and_tag,
+            egress,
+        )?))
     }
 
     /// Creates an outgoing call whose next hop must first be resolved; see
@@ -155,9 +161,15 @@ impl SipCall {
     ///
     /// # Errors
     /// [`CallError::Write`] if the target is invalid.
-    pub fn seeking(dial: &Dial, names: [&str; 2], flow: &Flow) -> Result<Self, CallError> {
+    pub fn seeking(
+        dial: &Dial,
+        call_id_and_tag: [&str; 2],
+        flow: &Flow,
+    ) -> Result<Self, CallError> {
         Ok(Self::with_first_leg(Leg::outgoing_unresolved(
-            dial, names, flow,
+            dial,
+            call_id_and_tag,
+            flow,
         )?))
     }
 
@@ -202,10 +214,10 @@ impl SipCall {
         &mut self,
         id: LegId,
         dial: &Dial,
-        names: [&str; 2],
+        call_id_and_tag: [&str; 2],
         egress: Egress,
     ) -> Result<(), CallError> {
-        self.add(id, || Leg::outgoing(dial, names, egress))
+        self.add(id, || Leg::outgoing(dial, call_id_and_tag, egress))
     }
 
     /// Adds an outgoing leg whose INVITE waits until DNS has resolved its next hop; see
@@ -217,10 +229,10 @@ impl SipCall {
         &mut self,
         id: LegId,
         dial: &Dial,
-        names: [&str; 2],
+        call_id_and_tag: [&str; 2],
         flow: &Flow,
     ) -> Result<(), CallError> {
-        self.add(id, || Leg::outgoing_unresolved(dial, names, flow))
+        self.add(id, || Leg::outgoing_unresolved(dial, call_id_and_tag, flow))
     }
 
     /// Adds the incoming leg of a further initial INVITE.
@@ -390,6 +402,7 @@ impl SipCall {
 
     /// Hangs up all legs.
     pub fn hang_up_all(&mut self) {
+        // `names` returns a copy of the legs' IDs.
         for id in self.names() {
             self.hang_up(id, HangupOptions::default());
         }
@@ -648,23 +661,23 @@ impl SipCall {
         }
     }
 
-    /// Restores a call. `written` is the time of the snapshots on this node's clock.
+    /// Restores a call. `snapshot_at` is the time of the snapshots on this node's clock.
     #[must_use]
     pub fn restore(
         snapshot: LegSnapshot,
         extra: LegSnapshotExt,
         legs: OtherLegsSnapshot,
-        written: Instant,
+        snapshot_at: Instant,
     ) -> Self {
         let first = LegEntry {
             id: legs.first.id,
             root: legs.first.root,
-            leg: Leg::restore(snapshot, extra, written),
+            leg: Leg::restore(snapshot, extra, snapshot_at),
         };
         let others = legs.others.into_iter().map(|other| LegEntry {
             id: other.id,
             root: other.root,
-            leg: Leg::restore(other.core, other.extra, written),
+            leg: Leg::restore(other.core, other.extra, snapshot_at),
         });
 
         Self {

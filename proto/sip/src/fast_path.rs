@@ -153,6 +153,8 @@ impl<'a> FastParser<'a> {
             self.rest = rest;
         }
 
+        // `scan::scanned` counts the examined bytes for the tests of linear running time, and does
+        // nothing outside tests.
         scan::scanned(length);
         (1..10).contains(&length).then_some(sum)
     }

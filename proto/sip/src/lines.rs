@@ -182,6 +182,8 @@ pub(super) fn normalise_head(bytes: Bytes) -> Normalised {
         None => (scope.len(), Some(bad_request("the head does not end"))),
     };
 
+    // `scan::scanned` counts the examined bytes for the tests of linear running time, and does
+    // nothing outside tests.
     scan::scanned(head_len);
 
     let (bytes, control_fault) = normalise(bytes, head_len);

@@ -3,13 +3,13 @@
 //! Any node of the cluster may receive a message, and must find its call. Every local tag and
 //! branch is therefore a *sealed* token: it is encrypted and authenticated with the cluster key,
 //! and bound to the Call-ID of its dialog (*leg*). It contains the *call key*, which is the
-//! cluster's own ID for the call ([`CallId`], "call id" below, not the SIP Call-ID), and a hint at
-//! the *owner*, the node that runs the call. Any member can open a token without a lookup. An
-//! observer can neither identify a node nor correlate the two legs of a B2BUA call. A token that is
-//! forged, or was made for another dialog or purpose, fails to open.
+//! cluster's own ID for the call ([`CallId`], not the SIP Call-ID), and a hint at the *owner*, the
+//! node that runs the call. Any member can open a token without a lookup. An observer can neither
+//! identify a node nor correlate the two legs of a B2BUA call. A token that is forged, or was made
+//! for another dialog or purpose, fails to open.
 //!
 //! ```text
-//! plaintext   call id 16 | owner hint 2 | nonce 5                  big-endian, 23 bytes
+//! plaintext   call key 16 | owner hint 2 | random 5                big-endian, 23 bytes
 //! AES-SIV     associated data: [purpose, head], leg's Call-ID      RFC 5297, 32-byte key
 //! token       head 1 | SIV 16 | ciphertext 23                      40 bytes
 //!             head = format version << 4 | key id
@@ -18,7 +18,7 @@
 //! branch      "z9hG4bK" text                                       71 characters
 //! ```
 //!
-//! A digest nonce uses the same format, with the two fields of [`Nonce`] in place of the call id.
+//! A digest nonce uses the same format, with the two fields of [`Nonce`] in place of the call key.
 //! No Call-ID is in its associated data, so it is still recognised as ours in another call.
 //!
 //! [`Sealer::seal_secret`] encrypts data of any length with the same key, in a layout of its own.
@@ -52,8 +52,8 @@ const FORMAT: u8 = 1;
 const KEY_ID_MAX: u8 = 0x0f;
 const CALL_BYTES: usize = 16;
 const HINT_BYTES: usize = 2;
-const NONCE_BYTES: usize = 5;
-const PLAIN_BYTES: usize = CALL_BYTES + HINT_BYTES + NONCE_BYTES;
+const RANDOM_BYTES: usize = 5;
+const PLAIN_BYTES: usize = CALL_BYTES + HINT_BYTES + RANDOM_BYTES;
 const SIV_BYTES: usize = 16;
 const TOKEN_BYTES: usize = 1 + SIV_BYTES + PLAIN_BYTES;
 /// The prefix of a stateless tag. It is not in the base32 alphabet, so no sealed tag starts with
@@ -65,7 +65,7 @@ const NO_CALL_ID: &[u8] = b"";
 
 /// The purpose byte that distinguishes sealed data from tags and branches.
 const SECRET_PURPOSE: u8 = b's';
-/// The length of the random nonce in sealed data.
+/// The length of the random salt in sealed data.
 pub const SALT_BYTES: usize = 16;
 
 /// The contents of a sealed tag or branch.
@@ -295,7 +295,7 @@ impl Sealer {
         is_stateless_tag(tag) && self.stateless_tag(parts).eq_ignore_ascii_case(tag)
     }
 
-    /// Builds the text of a token with the current key. The random nonce makes two tokens for the
+    /// Builds the text of a token with the current key. The random bytes make two tokens for the
     /// same locator look unrelated.
     fn seal(
         &self,
@@ -304,8 +304,8 @@ impl Sealer {
         locator: Locator,
         rng: &mut Rng,
     ) -> String {
-        let mut nonce = [0; NONCE_BYTES];
-        rng.fill_bytes(&mut nonce);
+        let mut random = [0; RANDOM_BYTES];
+        rng.fill_bytes(&mut random);
 
         let mut body = [0; PLAIN_BYTES];
         let plain = locator
@@ -313,7 +313,7 @@ impl Sealer {
             .to_bytes()
             .into_iter()
             .chain(locator.hint.to_be_bytes());
-        for (slot, byte) in body.iter_mut().zip(plain.chain(nonce)) {
+        for (slot, byte) in body.iter_mut().zip(plain.chain(random)) {
             *slot = byte;
         }
 
@@ -356,7 +356,7 @@ impl Sealer {
             .ok()?;
 
         let (call, rest) = body.split_first_chunk::<CALL_BYTES>()?;
-        let (hint, _nonce) = rest.split_first_chunk::<HINT_BYTES>()?;
+        let (hint, _random) = rest.split_first_chunk::<HINT_BYTES>()?;
         Some(Locator {
             call: CallId::from_bytes(*call),
             hint: u16::from_be_bytes(*hint),

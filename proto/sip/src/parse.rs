@@ -331,7 +331,7 @@ fn read_head<'a, L: Iterator<Item = Line>>(
         &mut message.method,
         &mut message.core_fields,
     );
-    let mut seen_headers = validator.initial_mask();
+    let mut check_mask = validator.initial_mask();
 
     // The inline elements are overwritten in order, and the unused ones are cut off at the end.
     // Further fields collect in `overflow`.
@@ -354,7 +354,7 @@ fn read_head<'a, L: Iterator<Item = Line>>(
 
                 return Ok(HeadSummary {
                     syntax_fault,
-                    field_fault: validator.fault(seen_headers).map(Fault::from),
+                    field_fault: validator.fault(check_mask).map(Fault::from),
                     content_length: validator.content_length,
                 });
             }
@@ -389,7 +389,7 @@ fn read_head<'a, L: Iterator<Item = Line>>(
             }
         }
 
-        seen_headers.visit(field.name, field.value, &mut validator);
+        check_mask.visit(field.name, field.value, &mut validator);
     }
     Err(Abandoned::Unterminated)
 }
@@ -442,6 +442,8 @@ fn parse_field(head: &str, at: usize, end: usize) -> Result<FieldSpan, &'static 
 )]
 fn fast_field(head: &[u8], at: usize, end: usize) -> Option<FieldSpan> {
     let (name, length) = HeaderName::match_canonical(head.get(at..)?)?;
+    // `scan::scanned` counts the examined bytes for the tests of linear running time, and does
+    // nothing outside tests.
     scan::scanned(length);
 
     let colon = at.wrapping_add(length);

@@ -83,7 +83,8 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
         return ScreenResult::with(420, "Unsupported", unknown);
     }
 
-    // Without a Contact, there would be no remote target for a BYE (RFC 3261 8.1.1.8).
+    // An INVITE or SUBSCRIBE creates a dialog. Without a Contact, it would have no remote target
+    // (RFC 3261 8.1.1.8).
     if request.method().may_begin() && request.contact().is_none() {
         return ScreenResult::status(400);
     }
@@ -129,6 +130,7 @@ fn screen_subscribe(request: &Message, events: &[&str]) -> ScreenResult {
         return ScreenResult::Call;
     }
 
+    // `EVENTS` is "refer", the package that is available within calls.
     let allowed: Vec<&str> = [EVENTS].iter().chain(events).copied().collect();
     ScreenResult::with(489, "Allow-Events", allowed.join(", "))
 }

@@ -23,6 +23,8 @@ pub(super) enum MessageText {
 impl MessageText {
     /// Wraps `bytes`, replacing invalid UTF-8 in the head with `?`.
     pub(super) fn new(bytes: Bytes) -> Self {
+        // `scan::scanned` counts the examined bytes for the tests of linear running time, and does
+        // nothing outside tests.
         scan::scanned(bytes.len());
         match ByteString::from_utf8(bytes) {
             Ok(text) => Self::Whole(text),

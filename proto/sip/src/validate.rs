@@ -3,10 +3,13 @@
 //!
 //! The parser decides with one bit test per field whether to call the [`Validator`]. Each header
 //! has constant flags: its own bit if it is single-valued, and a bit for whether its value is
-//! validated. The parser keeps a mask, [`SeenHeaders`], which starts with the validation bits and
+//! validated. The parser keeps a mask, [`CheckMask`], which starts with the validation bits and
 //! gains each single-valued header's bit at its first occurrence. A field whose flags intersect the
 //! mask is thus either one to validate or a duplicate. At the end, the mask shows which
 //! single-valued fields are missing.
+//!
+//! Most values are first tried with [`FastParser`], which matches only their common form. A
+//! mismatch is no error: the general parser then decides.
 
 use super::fast_path::{FastParser, MatchedAddress};
 use super::header::{CSeq, HeaderName, NameAddr, Via};
@@ -88,14 +91,14 @@ fn header_flags(name: HeaderName) -> u32 {
     HEADER_FLAGS.get(name as usize).copied().unwrap_or_default()
 }
 
-/// The single-valued headers that have occurred in a message so far.
+/// The flags for which a field must be checked: the validation flags that apply to this message,
+/// and the bits of the single-valued headers that have occurred in it so far.
 ///
-/// The mask also holds the validation flags that apply to the message, so that one test finds both
-/// duplicates and values to validate.
+/// One test thus finds both duplicates and values to validate.
 #[derive(Clone, Copy)]
-pub(super) struct SeenHeaders(u32);
+pub(super) struct CheckMask(u32);
 
-impl SeenHeaders {
+impl CheckMask {
     /// Passes a field to `validator` if it needs a check, and records that its header has occurred.
     #[inline(always)]
     pub(super) fn visit(&mut self, name: HeaderName, value: Span, validator: &mut Validator<'_>) {
@@ -135,8 +138,8 @@ impl<'a> Validator<'a> {
     }
 
     /// The mask before the first field, with the validation flags for this kind of message.
-    pub(super) const fn initial_mask(&self) -> SeenHeaders {
-        SeenHeaders(if self.is_request() { !SINGLE } else { VALIDATE })
+    pub(super) const fn initial_mask(&self) -> CheckMask {
+        CheckMask(if self.is_request() { !SINGLE } else { VALIDATE })
     }
 
     /// Validates a field that `flags` marks as a duplicate or as needing validation.
@@ -153,16 +156,16 @@ impl<'a> Validator<'a> {
         }
     }
 
-    /// The first fault, once `seen` has visited all fields.
-    pub(super) fn fault(&self, seen: SeenHeaders) -> Option<SyntaxError> {
+    /// The first fault, once `mask` has visited all fields.
+    pub(super) fn fault(&self, mask: CheckMask) -> Option<SyntaxError> {
         self.fault
-            .or(self.missing(seen))
+            .or(self.missing(mask))
             .or_else(|| self.check_request_uri().err())
     }
 
     /// The first missing mandatory field (RFC 3261 8.1.1).
-    fn missing(&self, seen: SeenHeaders) -> Option<SyntaxError> {
-        let has = |name| seen.contains(name);
+    fn missing(&self, mask: CheckMask) -> Option<SyntaxError> {
+        let has = |name| mask.contains(name);
         if self.vias == 0 {
             Some(SyntaxError::new("Via is missing"))
         } else if !has(HeaderName::CallId) {
@@ -259,6 +262,7 @@ impl<'a> Validator<'a> {
             }
 
             if !well_formed {
+                // "Torn" means that a parameter is empty or malformed.
                 return Err(SyntaxError::new("a Via's parameters are torn"));
             }
             if via

@@ -186,7 +186,9 @@ impl Dialog {
         };
 
         let reachability = Reachability::of(&contact, Some(&via), self.flow.remote);
-        // A GRUU does not name the UA's location, so the flow is used for it too.
+        // Behind a NAT, requests must use the dialog's flow instead of the Contact, which
+        // `go_as_before` arranges. The same holds for a GRUU, which does not name the peer's
+        // location.
         if reachability == Reachability::Nat || target::is_gruu(&contact) {
             return self.go_as_before();
         }

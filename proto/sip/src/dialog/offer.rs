@@ -5,10 +5,10 @@
 //! which message, identified by CSeq, and decides whether another may follow. It builds no
 //! messages.
 //!
-//! It also keeps our last SDP until that is agreed. A rejected offer has still used its `o=`
-//! version, which a different offer must not reuse. If the cluster member that sent an offer dies
-//! before the response arrives, the member that takes the call over must repeat that offer
-//! unchanged.
+//! It also keeps the last SDP that we sent until its exchange completes, which makes it the
+//! *agreed* local SDP. A rejected offer has still used its `o=` version, which a different offer
+//! must not reuse. If the cluster member that sent an offer dies before the response arrives, the
+//! member that takes the call over must repeat that offer unchanged.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -43,10 +43,10 @@ pub enum OfferAdmission {
 pub struct Negotiation {
     /// The unanswered offer, if any.
     open: Option<PendingOffer>,
-    /// The CSeq of the peer's INVITE whose offer/answer exchange is complete. Its 2xx carries no
-    /// SDP.
+    /// The CSeq of the latest INVITE of the peer whose offer/answer exchange is complete. Later
+    /// responses to that INVITE carry no SDP.
     done: Option<u32>,
-    /// An offer/answer exchange has completed.
+    /// Whether any offer/answer exchange has completed in this dialog.
     agreed: bool,
     /// The SDP that we last sent, if it differs from the agreed one.
     sent: Bytes,
@@ -67,10 +67,10 @@ impl Negotiation {
         &self.sent
     }
 
-    /// Records SDP that is about to be sent. `agreed` is the currently agreed local SDP.
-    pub fn sends(&mut self, sdp: &Bytes, agreed: &Bytes) {
+    /// Records SDP that is about to be sent.
+    pub fn sends(&mut self, sdp: &Bytes, agreed_sdp: &Bytes) {
         self.unsettled = false;
-        self.sent = if sdp == agreed {
+        self.sent = if sdp == agreed_sdp {
             Bytes::new()
         } else {
             sdp.clone()
@@ -114,7 +114,8 @@ impl Negotiation {
     /// Records SDP (an answer or an offer) in our reliable 1xx or 2xx to the INVITE `cseq`. Returns
     /// false if the SDP must be omitted because it was already sent.
     pub fn on_our_response(&mut self, cseq: u32) -> bool {
-        // An INVITE has only one offer/answer exchange (RFC 3261 13.2.1).
+        // An INVITE has only one offer/answer exchange (RFC 3261 13.2.1), so only our first SDP
+        // counts, whether it was an answer or an offer.
         if self.has_answered(cseq) {
             return false;
         }
@@ -127,7 +128,8 @@ impl Negotiation {
         true
     }
 
-    /// Whether we have sent SDP in a reliable response to the peer's INVITE `cseq`.
+    /// Whether we have sent SDP in a reliable response to the peer's INVITE `cseq`. Despite the
+    /// name, that SDP may have been an offer.
     #[must_use]
     pub fn has_answered(&self, cseq: u32) -> bool {
         self.done == Some(cseq) || self.open == Some(PendingOffer::OursInResponse(cseq))
@@ -170,11 +172,11 @@ impl Negotiation {
         self.open = Some(PendingOffer::Ours(cseq));
     }
 
-    /// Closes the offer in our request `cseq`. `agreed` is true if it was answered.
-    pub fn on_our_request_done(&mut self, cseq: u32, agreed: bool) {
+    /// Closes the offer in our request `cseq`.
+    pub fn on_our_request_done(&mut self, cseq: u32, was_answered: bool) {
         if self.open == Some(PendingOffer::Ours(cseq)) {
             self.open = None;
-            self.agreed |= agreed;
+            self.agreed |= was_answered;
         }
     }
 
@@ -212,12 +214,12 @@ impl Negotiation {
         needs_answer
     }
 
-    /// Completes the pending exchange. `invite` is the CSeq of the peer's INVITE, if the exchange
+    /// Completes the pending exchange. `invite_cseq` is that of the peer's INVITE, if the exchange
     /// belonged to one.
-    fn close(&mut self, invite: Option<u32>) {
+    fn close(&mut self, invite_cseq: Option<u32>) {
         self.open = None;
         self.agreed = true;
-        self.done = invite.or(self.done);
+        self.done = invite_cseq.or(self.done);
     }
 }
 

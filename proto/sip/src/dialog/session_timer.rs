@@ -3,6 +3,15 @@
 //! The leg sends the refreshes and the BYE. If the peer requests a timer, we accept it and, given
 //! the choice, let the peer refresh. If only we want one, we refresh, whether or not the peer
 //! supports timers.
+//!
+//! The constructors of [`SessionTimer`] differ in where the interval comes from:
+//!
+//! | Constructor | Source of the interval |
+//! |---|---|
+//! | `answer` | the peer's request |
+//! | `wanted` | our own preference |
+//! | `asked` | our request |
+//! | `accepted` | the peer's 2xx to our request |
 
 use serde::{Deserialize, Serialize};
 

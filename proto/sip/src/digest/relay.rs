@@ -177,7 +177,8 @@ struct ChallengeOrigin<'a> {
 /// Marks the challenges to one request, and reads the marks in its credentials.
 #[derive(Clone, Copy, Debug)]
 pub struct DigestRelay<'a> {
-    /// The cluster's keys.
+    /// The cluster's keys. Its `fingerprint` is a 128-bit keyed hash that is the same on all
+    /// members.
     pub sealer: &'a Sealer,
     /// The shard's recent challenges.
     pub recent: &'a RecentChallenges,

@@ -1,14 +1,15 @@
 //! Retransmits our 2xx to an INVITE until its ACK arrives, allowing for ACKs sent to a dead member.
 //!
-//! A UA sends its ACK to the Contact in our 2xx. If that is the address of a cluster member that
-//! has since died (SIP.md S1.1), the ACK is lost, and RFC 3261 13.3.1.4 would end a working call
-//! after 64*T1. The *successor*, which is the member that takes the call over, therefore puts its
-//! own Contact in each retransmission, and probes the UA before it ends the call. Dead addresses
-//! are detected outside this file. Whether the ACK may have been misrouted is not replicated: the
-//! next successor determines it again.
+//! The peer sends its ACK to the Contact in our 2xx. If that is the address of a cluster member
+//! that has since died (SIP.md S1.1), the ACK is lost, and RFC 3261 13.3.1.4 would end a working
+//! call after 64*T1. The *successor*, which is the member that takes the call over, therefore puts
+//! its own Contact in each retransmission, and probes the peer before it ends the call. Dead
+//! addresses are detected outside this file. Whether the ACK may have been misrouted is not
+//! replicated: the next successor determines it again.
 //!
-//! A *probe* is an UPDATE or re-INVITE whose outcome shows whether the UA has the session. A UA is
-//! also probed if it has reconnected, or if the call was not running when the ACK was due.
+//! A *probe* is an UPDATE or re-INVITE whose outcome shows whether the peer has the session. The
+//! peer is also probed if it has reconnected, or if no member was running the call when the ACK was
+//! due.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -23,23 +24,25 @@ use crate::transaction::{Action, Failure};
 use callring_base::flow::Flow;
 use callring_base::time::{Duration, Instant};
 
-/// How long to wait for the ACK of a reconnected UA before probing it. Some UAs have given up, and
-/// linphone does not retransmit an ACK on a connection.
+/// How long to wait for the ACK of a reconnected peer before probing it. Some UAs have given up,
+/// and linphone does not retransmit an ACK on a connection.
 const PROBE_AFTER: Duration = Duration::from_secs(2);
 
-/// The next step for a UA that has reconnected, and when it is due.
+/// The next step for a peer that has reconnected, and when it is due.
 #[derive(Clone, Copy, Debug)]
 enum ReconnectStep {
     Retransmit(Instant),
     Probe(Instant),
 }
 
-/// Whether a missing ACK may have gone to a dead member, and so proves nothing about the peer.
+/// Whether a missing ACK may have been sent without reaching us, and so proves nothing about the
+/// peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AckMisrouted {
     /// The ACK is on its way to us, or the peer has not received the 2xx.
     No,
-    /// The ACK may have been sent to a dead member.
+    /// The ACK may have been sent to a dead member, on a lost connection, or while no member was
+    /// running the call.
     Maybe,
     /// As for `Maybe`, but a later message shows that the peer has the session.
     SessionConfirmed,
@@ -327,13 +330,13 @@ impl AckWait {
         })
     }
 
-    /// Restores the wait. `written` is the time of the snapshot on this node's clock.
-    pub(super) fn restore(snapshot: Option<UnackedTxSnapshot>, written: Instant) -> Self {
+    /// Restores the wait. `snapshot_at` is the time of the snapshot on this node's clock.
+    pub(super) fn restore(snapshot: Option<UnackedTxSnapshot>, snapshot_at: Instant) -> Self {
         snapshot.map_or(Self::Idle, |snapshot| {
             Self::Waiting(Pending2xx {
                 cseq: snapshot.cseq,
                 flow: snapshot.flow,
-                machine: UnackedSuccess::restore(&snapshot.machine, written),
+                machine: UnackedSuccess::restore(&snapshot.machine, snapshot_at),
                 misrouted: AckMisrouted::No,
                 reconnect: None,
                 is_inherited: true,

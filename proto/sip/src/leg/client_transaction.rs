@@ -3,18 +3,14 @@
 //!
 //! A transaction exists before its request is sent, because the request must first be *released* by
 //! the [gate](crate::effect), which can hold it until the call's state is replicated. Only then
-//! does its RFC 3261 state machine start. The queries distinguish these stages:
+//! does its RFC 3261 state machine start. Two queries are easily confused:
 //!
-//! - *sent*: the request has been released.
 //! - *unanswered*: there is no final response yet, whether or not the request has been sent.
 //! - *open*: it is unanswered, and the leg has not given up on its outcome.
-//! - *complete*: it has a final response, and no ACK or CANCEL remains to be built.
 //!
-//! Only `ClientTransactions` modifies these transactions. The leg interprets their outcomes.
-//!
-//! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end. A *record*
-//! is the call's replicated state, from which another cluster member, the *successor*, can take the
-//! call over.
+//! Only `ClientTransactions` modifies these transactions. The leg, which is one dialog of a call,
+//! interprets their outcomes. Fields that are "not replicated" are lost when another cluster member
+//! takes the call over.
 
 use std::hash::Hasher as _;
 use std::sync::Arc;
@@ -121,8 +117,8 @@ pub(super) struct ClientTx {
     pub(super) request: Bytes,
     pub(super) purpose: RequestPurpose,
     /// The application's label for the request, which the events about it repeat; 0 if it has none.
-    pub(super) mark: u32,
-    /// Digest authentication state. Not replicated: a successor starts without it (SIP.md S4).
+    pub(super) label: u32,
+    /// Digest authentication state. Not replicated (SIP.md S4).
     pub(super) digest: Option<Box<DigestClient>>,
     /// The request did not reach the peer because there was no connection. Not replicated.
     pub(super) undelivered: bool,
@@ -133,7 +129,7 @@ pub(super) struct ClientTx {
     pub(super) kind: ClientKind,
 }
 
-/// A non-INVITE [`ClientTx`] in a record. The format is frozen.
+/// A non-INVITE [`ClientTx`] in the call's replicated state. The format is frozen.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct ClientTxSnapshot {
     pub(super) key: ClientKey,
@@ -143,7 +139,7 @@ pub(super) struct ClientTxSnapshot {
     machine: Option<ClientNonInviteSnapshot>,
 }
 
-/// An INVITE [`ClientTx`] in a record. The format is frozen.
+/// An INVITE [`ClientTx`] in the call's replicated state. The format is frozen.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct InviteTxSnapshot {
     key: ClientKey,
@@ -209,7 +205,7 @@ impl ClientTx {
             flow,
             request,
             purpose,
-            mark: 0,
+            label: 0,
             digest: None,
             undelivered: false,
             retransmits: 0,
@@ -231,7 +227,7 @@ impl ClientTx {
 
     /// Whether the request may wait for the replacement of a lost connection instead of timing out.
     /// If the leg has `ended`, only the BYE waits, for a limited time.
-    pub(super) fn may_wait(&self, ended: bool) -> bool {
+    pub(super) fn may_await_reconnect(&self, ended: bool) -> bool {
         match self.method {
             Method::Bye => self.retransmits < BYE_RETRANSMITS_MAX,
             _ => !ended && self.may_resend(),
@@ -384,7 +380,7 @@ impl ClientTx {
     }
 
     /// Whether this in-dialog request was sent over UDP and has had no response at all.
-    pub(super) fn is_unanswered_udp(&self) -> bool {
+    pub(super) fn lacks_udp_response(&self) -> bool {
         let has_no_response = match &self.kind {
             ClientKind::Invite(_) => self.is_retransmitting(),
             ClientKind::NonInvite(machine) => machine
@@ -397,7 +393,7 @@ impl ClientTx {
 
     /// Whether the server has left too many UDP retransmissions unanswered.
     pub(super) fn is_unresponsive(&self) -> bool {
-        self.retransmits >= RETRANSMITS_MAX && self.is_unanswered_udp()
+        self.retransmits >= RETRANSMITS_MAX && self.lacks_udp_response()
     }
 
     /// Whether the final response has arrived and, if necessary, been acknowledged.
@@ -446,21 +442,22 @@ impl ClientTx {
         self.flow = flow.clone();
     }
 
-    /// Processes the challenge in a 401 or 407. Returns `None` if `login` has no credentials for
-    /// the request's flow.
+    /// Processes the challenge in a 401 or 407. Returns `None` if `login_for` has no credentials
+    /// for the request's flow.
     pub(super) fn on_challenge(
         &mut self,
         rejection: &Message,
-        login: &dyn Fn(&Flow) -> Option<Arc<Login>>,
+        login_for: &dyn Fn(&Flow) -> Option<Arc<Login>>,
     ) -> Option<ChallengeOutcome> {
         if self.digest.is_none() {
-            self.digest = Some(Box::new(DigestClient::new(login(&self.flow)?)));
+            self.digest = Some(Box::new(DigestClient::new(login_for(&self.flow)?)));
         }
         // `hear` stores the challenge and decides whether the request is retried.
         Some(self.digest.as_mut()?.hear(rejection))
     }
 
-    /// Sends the request and starts the state machine.
+    /// Sends the request and starts the state machine. [`RELIABLE`] is false, so the machine runs
+    /// as over UDP on every transport.
     pub(super) fn start(&mut self, now: Instant, actions: &mut Vec<Action>) {
         let request = self.request.clone();
         match &mut self.kind {
@@ -549,16 +546,17 @@ impl ClientTx {
         })
     }
 
-    /// Restores a non-INVITE transaction. `written` is the snapshot's time on this node's clock.
+    /// Restores a non-INVITE transaction. `snapshot_at` is the snapshot's time on this node's
+    /// clock.
     pub(super) fn restore(
         purpose: RequestPurpose,
         snapshot: ClientTxSnapshot,
-        written: Instant,
+        snapshot_at: Instant,
     ) -> Self {
         let machine = snapshot
             .machine
             .as_ref()
-            .map(|machine| ClientNonInvite::restore(machine, written));
+            .map(|machine| ClientNonInvite::restore(machine, snapshot_at));
         let kind = ClientKind::NonInvite(machine);
         Self::with_kind(
             snapshot.key,
@@ -571,8 +569,8 @@ impl ClientTx {
     }
 
     /// Restores an INVITE transaction. A stored ACK counts as sent.
-    pub(super) fn restore_invite(snapshot: InviteTxSnapshot, written: Instant) -> Self {
-        let machine = ClientInvite::restore(&snapshot.machine, written);
+    pub(super) fn restore_invite(snapshot: InviteTxSnapshot, snapshot_at: Instant) -> Self {
+        let machine = ClientInvite::restore(&snapshot.machine, snapshot_at);
 
         // A terminated transaction is in a snapshot only if it has had a 2xx whose ACK is still
         // due.

@@ -2,13 +2,12 @@
 //!
 //! A request is *queued* at the [gate](crate::effect) when its transaction begins. The gate can
 //! hold it until the call's state is replicated, and it is sent when the gate *releases* it. It is
-//! *open* while the leg awaits its final response. A *dial* is the initial INVITE of an outgoing
-//! leg, and a *mark* is the application's label for one of its requests.
+//! *open* while the leg awaits its final response.
 //!
 //! The list also stores the ACK for each 2xx, and moves requests to another flow (transport path)
-//! when a connection is lost, or when another cluster member, the *successor*, takes the call over
-//! from its previous *owner*. The methods change only the list and the outbox. They return outcomes
-//! for the leg to interpret.
+//! when a connection is lost, or when another cluster member takes the call over from its previous
+//! *owner*, the member that ran it. The methods change only the list and the outbox. They return
+//! outcomes for the leg to interpret.
 
 use bytes::Bytes;
 
@@ -46,7 +45,7 @@ pub(super) struct MatchedResponse {
 /// A previous owner's re-INVITE whose outcome is no longer awaited.
 pub(super) struct AbandonedReinvite {
     /// The application's label, if the application sent it.
-    pub(super) app_mark: Option<u32>,
+    pub(super) app_label: Option<u32>,
 }
 
 impl ClientTransactions {
@@ -91,9 +90,9 @@ impl ClientTransactions {
         let is_success = matches!(response.status(), Some(200..=299));
 
         self.iter().any(|client| {
-            // When a rejected initial INVITE is retried, `retire_dial` gives its old transaction
-            // the purpose `Cancel`. A proxy may still forward a 2xx for that attempt (RFC 3261
-            // 16.7), which does not belong to this leg.
+            // When a rejected initial INVITE is retried, `retire_initial_invite` gives its old
+            // transaction the purpose `Cancel`. A proxy may still forward a 2xx for that attempt
+            // (RFC 3261 16.7), which does not belong to this leg.
             let is_retired =
                 client.method == Method::Invite && client.purpose == RequestPurpose::Cancel;
             client.key == key && !(is_success && is_retired)
@@ -110,27 +109,27 @@ impl ClientTransactions {
     }
 
     /// The leg's initial INVITE.
-    pub(super) fn dial(&self) -> Option<&ClientTx> {
+    pub(super) fn initial_invite(&self) -> Option<&ClientTx> {
         self.iter().find(|client| client.is_initial_invite())
     }
 
     /// The initial INVITE, while it has no final response.
-    pub(super) fn open_dial(&self) -> Option<&ClientTx> {
+    pub(super) fn unanswered_initial_invite(&self) -> Option<&ClientTx> {
         self.iter()
             .find(|client| client.is_initial_invite() && client.is_unanswered())
     }
 
     /// Whether the initial INVITE has this branch.
-    pub(super) fn has_dial_with(&self, branch: &str) -> bool {
+    pub(super) fn has_initial_invite_with(&self, branch: &str) -> bool {
         let key = ClientKey::new(branch, "INVITE");
         self.iter()
             .any(|client| client.is_initial_invite() && client.key == key)
     }
 
     /// The flow of the pending initial INVITE, if `response` belongs to it.
-    pub(super) fn dial_flow_of(&self, response: &Message) -> Option<&Flow> {
+    pub(super) fn initial_invite_flow_of(&self, response: &Message) -> Option<&Flow> {
         let key = ClientKey::new(response.branch()?, response.method().as_str());
-        let invite = self.open_dial()?;
+        let invite = self.unanswered_initial_invite()?;
         (invite.key == key).then_some(&invite.flow)
     }
 
@@ -146,8 +145,8 @@ impl ClientTransactions {
     }
 
     /// Whether a transaction has this application label.
-    pub(super) fn has_mark(&self, mark: u32) -> bool {
-        self.iter().any(|client| client.mark == mark)
+    pub(super) fn has_label(&self, label: u32) -> bool {
+        self.iter().any(|client| client.label == label)
     }
 
     /// Whether every final response has arrived and, if necessary, been acknowledged.
@@ -196,9 +195,9 @@ impl ClientTransactions {
     }
 
     /// Sets the application's label for a request.
-    pub(super) fn set_mark(&mut self, id: ClientRequestId, mark: u32) {
+    pub(super) fn set_label(&mut self, id: ClientRequestId, label: u32) {
         if let Some(client) = self.find_mut(id) {
-            client.mark = mark;
+            client.label = label;
         }
     }
 
@@ -287,7 +286,7 @@ impl ClientTransactions {
             if has_failed {
                 let is_on_lost_flow = lost_flow.is_some() && client.flow.id() == lost_flow;
                 // Restarting the state machine also restarts the transaction's timeout.
-                if is_on_lost_flow && client.may_wait(leg_ended) {
+                if is_on_lost_flow && client.may_await_reconnect(leg_ended) {
                     client.start(now, &mut actions);
                 } else {
                     timed_out.push(client.id);
@@ -310,14 +309,14 @@ impl ClientTransactions {
 
     /// Moves the in-dialog requests that have had no response over UDP to another server, and
     /// re-sends them. Returns false if there are none.
-    pub(super) fn resend_unanswered_udp(&mut self, flow: &Flow, out: &mut Outbox) -> bool {
-        if !self.iter().any(ClientTx::is_unanswered_udp) {
+    pub(super) fn resend_to_other_server(&mut self, flow: &Flow, out: &mut Outbox) -> bool {
+        if !self.iter().any(ClientTx::lacks_udp_response) {
             return false;
         }
 
-        self.reset_digests(ClientTx::is_unanswered_udp);
-        self.set_flow(flow, ClientTx::is_unanswered_udp);
-        for client in self.iter().filter(|client| client.is_unanswered_udp()) {
+        self.reset_digests(ClientTx::lacks_udp_response);
+        self.set_flow(flow, ClientTx::lacks_udp_response);
+        for client in self.iter().filter(|client| client.lacks_udp_response()) {
             out.send(flow.clone(), client.request.clone());
         }
         true
@@ -480,7 +479,7 @@ impl ClientTransactions {
     // ---- INVITEs ----
 
     /// Stops retransmitting the cancelled initial INVITE on a stream.
-    pub(super) fn stop_dial_on_stream(&mut self) {
+    pub(super) fn stop_initial_invite_on_stream(&mut self) {
         for invite in self
             .list
             .iter_mut()
@@ -578,11 +577,11 @@ impl ClientTransactions {
 
     /// Records that the INVITE with this application label is to be cancelled. The CANCEL itself is
     /// queued by [`Self::queue_wanted_cancel`].
-    pub(super) fn request_cancel(&mut self, mark: u32) {
+    pub(super) fn request_cancel(&mut self, label: u32) {
         let found = self
             .list
             .iter_mut()
-            .find(|client| client.mark == mark && client.is_open_invite());
+            .find(|client| client.label == label && client.is_open_invite());
         if let Some(invite) = found.and_then(ClientTx::invite_mut) {
             invite.cancel_wanted = true;
         }
@@ -634,8 +633,8 @@ impl ClientTransactions {
         true
     }
 
-    /// Whether a successor has sent a newer offer since this INVITE of the previous owner. The
-    /// newer offer's answer wins, even if it arrived first.
+    /// Whether we have sent a newer offer since this INVITE of the previous owner. The newer
+    /// offer's answer wins, even if it arrived first.
     pub(super) fn is_superseded(&self, id: ClientRequestId) -> bool {
         let offer_cseq = |client: &ClientTx| {
             let request = client.message()?;
@@ -651,7 +650,7 @@ impl ClientTransactions {
 
     /// Retires the initial INVITE before a retry. It gets the purpose `Cancel`, whose outcome is
     /// ignored, and then only absorbs retransmissions of its rejection.
-    pub(super) fn retire_dial(&mut self) {
+    pub(super) fn retire_initial_invite(&mut self) {
         for client in self
             .list
             .iter_mut()
@@ -663,7 +662,7 @@ impl ClientTransactions {
 
     /// Copies the initial INVITE for a new fork, without its RSeq and ACK state.
     pub(super) fn fork(&self) -> Self {
-        let mut list: Vec<_> = self.dial().cloned().into_iter().collect();
+        let mut list: Vec<_> = self.initial_invite().cloned().into_iter().collect();
         for invite in list.iter_mut().filter_map(ClientTx::invite_mut) {
             invite.rseq = None;
             invite.ack = AckState::Absent;
@@ -693,7 +692,7 @@ impl ClientTransactions {
         }
     }
 
-    /// Removes and returns the requests that a successor must re-issue with new CSeq numbers.
+    /// Removes and returns the requests that the new owner must re-issue with new CSeq numbers.
     pub(super) fn take_unanswered(&mut self) -> Vec<ClientTx> {
         let mut pending = Vec::new();
         for client in std::mem::take(&mut self.list) {
@@ -703,7 +702,7 @@ impl ClientTransactions {
                 Method::Invite | Method::Cancel => self.list.push(client),
                 Method::Bye if client.is_open() => self.list.push(client),
                 // These are dropped. A completed transaction only absorbs retransmitted responses,
-                // and the successor schedules its own refresh.
+                // and the new owner schedules its own refresh.
                 _ if !client.is_open() || client.purpose == RequestPurpose::Refresh => {}
                 _ => pending.push(client),
             }
@@ -755,7 +754,7 @@ impl ClientTransactions {
                 invite.given_up = true;
             }
             abandoned.push(AbandonedReinvite {
-                app_mark: (client.purpose == RequestPurpose::App).then_some(client.mark),
+                app_label: (client.purpose == RequestPurpose::App).then_some(client.label),
             });
         }
 

@@ -64,8 +64,8 @@ impl Dial {
     /// An INVITE to a registered binding.
     #[must_use]
     pub fn to_phone(binding: &Binding, from: &str) -> Self {
-        // Without a Path, the INVITE must use the flow of the REGISTER. The pseudo route makes the
-        // dialog ignore the address in the Contact.
+        // Without a Path, the INVITE must use the flow of the REGISTER. `NAT_ROUTE` is never sent:
+        // it is a marker that makes the dialog ignore the address in the Contact.
         let direct = binding.routes.is_empty();
         Self {
             routes: if direct {

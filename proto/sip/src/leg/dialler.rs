@@ -11,8 +11,7 @@
 //!
 //! An outgoing message is *queued* at the [gate](crate::effect), which can hold it until the state
 //! that it depends on is replicated. It is sent when the gate *releases* it. A *record* is the
-//! call's replicated state, from which another cluster member, the *successor*, can take the call
-//! over.
+//! call's replicated state.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -40,7 +39,8 @@ enum CancelState<T> {
     No,
     /// Waiting for a provisional response (RFC 3261 9.1).
     Wanted,
-    /// Queued or sent. Once sent, holds the deadline for the INVITE's final response.
+    /// The CANCEL is queued (`None`), or has been sent and this is the deadline for the INVITE's
+    /// final response.
     Sent(Option<T>),
 }
 
@@ -87,8 +87,8 @@ struct UnsentInvite {
 /// A due time that has always passed.
 const AT_ONCE: Instant = Instant::START;
 
-/// The unsent INVITE and its ordered targets, stored beside a leg's snapshot. A successor keeps
-/// this order and does not repeat the random selection.
+/// The unsent INVITE and its ordered targets, stored beside a leg's snapshot. A member that takes
+/// the call over keeps this order and does not repeat the random selection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingInviteSnapshot {
     unsent: Option<PendingRequest>,
@@ -200,7 +200,7 @@ impl DialState {
                 let can_fail_over = has_next || self.has_alternative;
                 self.silent_until = can_fail_over.then(|| after(now, TARGET_SILENCE));
             }
-            // This CANCEL is for a re-INVITE.
+            // The initial INVITE is not cancelled, so this CANCEL is for a re-INVITE.
             RequestPurpose::Cancel if !self.is_cancelled() => {}
             RequestPurpose::Cancel => self.cancel = CancelState::Sent(Some(after(now, T1_X64))),
             RequestPurpose::App
@@ -255,7 +255,10 @@ impl DialState {
     /// When [`Dialler::on_timeout`] or the unsent INVITE is due.
     pub(super) fn next_deadline(&self, clients: &ClientTransactions) -> Option<Instant> {
         let timer = |invite| earliest(self.deadline(), self.silence_deadline(invite));
-        clients.open_dial().and_then(timer).or(self.retries_at())
+        clients
+            .unanswered_initial_invite()
+            .and_then(timer)
+            .or(self.retries_at())
     }
 
     // ---- retries ----
@@ -400,8 +403,8 @@ impl DialState {
         })
     }
 
-    pub(super) fn restore(snapshot: &DialState<Remaining>, written: Instant) -> Self {
-        snapshot.map(|remaining, _| remaining.map(|remaining| remaining.from(written)))
+    pub(super) fn restore(snapshot: &DialState<Remaining>, snapshot_at: Instant) -> Self {
+        snapshot.map(|remaining, _| remaining.map(|remaining| remaining.from(snapshot_at)))
     }
 }
 
@@ -459,6 +462,8 @@ impl Dialler<'_> {
         // BYE.
         let crossed_cancel = accepted && self.state.is_cancelled();
         if !is_reported && !crossed_cancel {
+            // `mark` is the application's label for a request. The initial INVITE has none, so it
+            // is 0.
             self.out.report(Event::Response {
                 mark: 0,
                 method: Method::Invite,
@@ -514,18 +519,18 @@ impl Dialler<'_> {
 
         self.state.cancel = CancelState::Wanted;
         self.out.mark_changed();
-        if self.clients.open_dial().is_none() {
+        if self.clients.unanswered_initial_invite().is_none() {
             return Some(EndCause::Rejected);
         }
 
-        self.clients.stop_dial_on_stream();
+        self.clients.stop_initial_invite_on_stream();
         self.send_wanted_cancel();
         None
     }
 
     /// Queues the CANCEL that waits for a provisional response, if there has been one.
     pub(super) fn send_wanted_cancel(&mut self) {
-        let invite = self.clients.open_dial();
+        let invite = self.clients.unanswered_initial_invite();
         if invite.is_some_and(ClientTx::is_proceeding) && self.state.cancel == CancelState::Wanted {
             self.force_cancel();
         }
@@ -537,7 +542,11 @@ impl Dialler<'_> {
         if matches!(self.state.cancel, CancelState::Sent(_)) {
             return;
         }
-        let Some(id) = self.clients.open_dial().map(|invite| invite.id) else {
+        let Some(id) = self
+            .clients
+            .unanswered_initial_invite()
+            .map(|invite| invite.id)
+        else {
             return;
         };
 
@@ -553,7 +562,7 @@ impl Dialler<'_> {
     /// A silent target is replaced by the next one. Without another target, the INVITE is given up
     /// so that the application can try its alternative.
     pub(super) fn on_timeout(mut self, now: Instant) -> Option<ClientRequestId> {
-        let invite = self.clients.open_dial()?;
+        let invite = self.clients.unanswered_initial_invite()?;
         let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         let id = invite.id;
 
@@ -576,7 +585,7 @@ impl Dialler<'_> {
 
         let was_awaited = self.clients.give_up(id);
         if was_awaited {
-            self.out.report_timeout(0, Method::Invite);
+            self.out.report_timeout(0, Method::Invite); // 0: the INVITE has no label
         }
         self.cancel(); // the INVITE is pending, so the leg does not end yet
         None

@@ -37,7 +37,7 @@ struct FlowLost {
     /// An outbound connection that reaches the peer.
     outbound: Option<Flow>,
     /// The outbound connection for our responses (RFC 3261 18.2.2), unless it has failed.
-    responses: Option<Flow>,
+    response_flow: Option<Flow>,
     /// When to make the next attempt to find a flow.
     retry_at: Instant,
     /// The number of attempts so far.
@@ -76,7 +76,7 @@ impl FlowRecovery {
                 caller_deadline: after(now, CALLER_WAIT),
                 since: now,
                 outbound: None,
-                responses: None,
+                response_flow: None,
                 retry_at: now,
                 attempts: 0,
                 grace_used: false,
@@ -121,7 +121,7 @@ impl FlowRecovery {
     /// responses can reach it over a new connection.
     pub(super) fn caller_deadline(&self) -> Option<Instant> {
         let lost = self.lost.as_ref()?;
-        lost.responses.is_none().then_some(lost.caller_deadline)
+        lost.response_flow.is_none().then_some(lost.caller_deadline)
     }
 
     /// Grants an expiring session one grace period, because the peer may be reconnecting. Returns
@@ -155,18 +155,18 @@ impl FlowRecovery {
             return false;
         };
 
-        let previous = lost.responses.replace(flow.clone());
+        let previous = lost.response_flow.replace(flow.clone());
         previous.as_ref() != Some(flow)
     }
 
     pub(super) fn response_flow(&self) -> Option<&Flow> {
-        self.lost.as_ref()?.responses.as_ref()
+        self.lost.as_ref()?.response_flow.as_ref()
     }
 
     /// Records that an outbound connection could not be opened.
     pub(super) fn on_connect_failed(&mut self, failed: FlowId) {
         if let Some(lost) = &mut self.lost {
-            lost.responses.take_if(|flow| flow.id() == Some(failed));
+            lost.response_flow.take_if(|flow| flow.id() == Some(failed));
         }
     }
 

@@ -6,22 +6,15 @@
 //! hold it until that change is replicated. It is sent when the gate *releases* it through
 //! [`Leg::emit`].
 //!
-//! A [`Leg`] dispatches each input to its *parts*, which are the values in its fields. A part keeps
-//! its state private, changes only that and what it borrows, and returns results instead of calling
-//! back into the leg. Logic that spans several parts is in handlers that borrow them:
-//! `RequestHandler` and `Responder` on the UAS side, `RequestWriter`, `ResponseHandler` and
-//! `Dialler` on the UAC side, and `FlowSwitcher` for both. Only the leg ends itself.
+//! A [`Leg`] dispatches each input to its fields. Each keeps its state private, changes only that
+//! and what it borrows, and returns results instead of calling back into the leg. Logic that spans
+//! several fields is in handlers that borrow them: `RequestHandler` and `Responder` on the UAS
+//! side, `RequestWriter`, `ResponseHandler` and `Dialler` on the UAC side, and `FlowSwitcher` for
+//! both. Only the leg ends itself.
 //!
-//! These terms are used throughout the module:
-//!
-//! - The *shard* is the worker thread that runs the call. It drives the leg, and supplies flows,
-//!   branches and DNS results.
-//! - A *record* is the call's replicated state, and the *owner* is the cluster member that runs the
-//!   call. A *successor* is a member that takes the call over from its record.
-//! - The *peer* is the other user agent of the dialog, and a *flow* is the transport path to it: a
-//!   connection, or a pair of UDP addresses.
-//! - A *dial* is the initial INVITE of an outgoing leg.
-//! - A *mark* is the application's label for one of its requests, or 0 if it has none.
+//! The *shard* is the worker thread that runs the call. It drives the leg, and supplies branches,
+//! DNS results and *flows*. A flow is the transport path to the peer: a connection, or a pair of
+//! UDP addresses. "Dial" in a name refers to the initial INVITE of an outgoing leg.
 //!
 //! This file creates a leg and dispatches its inputs. The commands and queries that it offers to
 //! the shard and the application are in `methods`.
@@ -122,7 +115,7 @@ pub struct Leg {
     /// The offer/answer state.
     negotiation: Negotiation,
     /// The application's answer to an offer in a response.
-    answer: HeldAnswer,
+    sdp_answer: HeldAnswer,
     /// The standalone subscription that this leg is, or the REFER subscriptions in its dialog.
     subscriptions: Subscriptions,
     /// Requests to retry with credentials. The queue is also used after the leg has ended, because
@@ -148,7 +141,7 @@ impl Leg {
             clients: ClientTransactions::default(),
             provisionals: Provisionals::default(),
             negotiation: Negotiation::default(),
-            answer: HeldAnswer::default(),
+            sdp_answer: HeldAnswer::default(),
             subscriptions: Subscriptions::default(),
             auth_retries: AuthRetries::default(),
             recovery: FlowRecovery::default(),
@@ -173,13 +166,17 @@ impl Leg {
     }
 
     /// Creates a leg and queues its INVITE for the gate. The remote address of the `egress` flow is
-    /// the destination if neither Route nor Request-URI has an IP address. `names` are the Call-ID
-    /// and the local tag, which we generate.
+    /// the destination if neither Route nor Request-URI has an IP address. We generate both the
+    /// Call-ID and the tag.
     ///
     /// # Errors
     /// [`CallError::Write`] if the INVITE cannot be built.
-    pub fn outgoing(dial: &Dial, names: [&str; 2], egress: Egress) -> Result<Self, CallError> {
-        let mut leg = Self::unsent(dial, names, &egress.flow)?;
+    pub fn outgoing(
+        dial: &Dial,
+        call_id_and_tag: [&str; 2],
+        egress: Egress,
+    ) -> Result<Self, CallError> {
+        let mut leg = Self::unsent(dial, call_id_and_tag, &egress.flow)?;
         leg.writer().write(
             Method::Invite,
             RequestPurpose::Dial,
@@ -197,10 +194,10 @@ impl Leg {
     /// [`CallError::Write`] if the target is invalid.
     pub fn outgoing_unresolved(
         dial: &Dial,
-        names: [&str; 2],
+        call_id_and_tag: [&str; 2],
         flow: &Flow,
     ) -> Result<Self, CallError> {
-        let mut leg = Self::unsent(dial, names, flow)?;
+        let mut leg = Self::unsent(dial, call_id_and_tag, flow)?;
         if let Some(dialing) = &mut leg.dialing {
             dialing.await_resolution(PendingRequest::first(dial));
         }
@@ -210,7 +207,7 @@ impl Leg {
     }
 
     /// Creates an outgoing leg without building its INVITE.
-    fn unsent(dial: &Dial, names: [&str; 2], flow: &Flow) -> Result<Self, CallError> {
+    fn unsent(dial: &Dial, call_id_and_tag: [&str; 2], flow: &Flow) -> Result<Self, CallError> {
         if Uri::parse(&dial.target).is_ok_and(|uri| uri.has_headers()) {
             return Err(BuildError::NotAUri.into()); // a Request-URI may not have headers
         }
@@ -218,7 +215,7 @@ impl Leg {
         let from = without_tag(&dial.from);
         let to = without_tag(&dial.to);
         let uris = [from.as_ref(), to.as_ref(), dial.target.as_str()];
-        let dialog = Dialog::outgoing(uris, &dial.routes, names, flow);
+        let dialog = Dialog::outgoing(uris, &dial.routes, call_id_and_tag, flow);
         Ok(Self::new(dialog, Some(DialState::new(dial))))
     }
 
@@ -239,7 +236,8 @@ impl Leg {
         fork.clients = self.clients.fork();
 
         if let Some(dialing) = &fork.dialing {
-            fork.negotiation = dialing.reset_dialog(&mut fork.dialog, fork.clients.dial());
+            fork.negotiation =
+                dialing.reset_dialog(&mut fork.dialog, fork.clients.initial_invite());
         }
         fork
     }
@@ -254,7 +252,7 @@ impl Leg {
             is_dialing: self.is_dialing(),
             has_open_invite: self.clients.has_open(&Method::Invite),
             has_open_refer: self.clients.has_open(&Method::Refer),
-            uas: self.responder(),
+            responder: self.responder(),
             flow,
             now,
         };
@@ -330,7 +328,7 @@ impl Leg {
             self.servers.next_deadline(),
             self.clients.next_deadline(),
             self.provisionals.next_deadline(),
-            up.and_then(|up| up.next_deadline(self.answer.is_awaited())),
+            up.and_then(|up| up.next_deadline(self.sdp_answer.is_awaited())),
             dialing.and_then(|dialing| dialing.next_deadline(&self.clients)),
             self.subscriptions.next_deadline(self.lifecycle.is_ended()),
             self.auth_retries.next_deadline(),
@@ -451,7 +449,7 @@ impl Leg {
         }
     }
 
-    /// Dispatches the final outcome of our request to the responsible part or to the application.
+    /// Dispatches the final outcome of our request to the responsible field or to the application.
     /// `message` is `None` on a timeout.
     fn on_request_done(&mut self, id: ClientRequestId, mut message: Option<Message>, now: Instant) {
         let status = message.as_ref().and_then(Message::status).unwrap_or(408);
@@ -459,14 +457,14 @@ impl Leg {
             return;
         };
         let purpose = client.purpose;
-        let mark = client.mark;
+        let mark = client.label;
         let method = client.method.clone();
 
         if let Some(cseq) = client.cseq() {
             // An SDP answer would already have closed our offer. An offer that is still open at the
             // end of its transaction has therefore failed.
-            let agreed = false;
-            self.negotiation.on_our_request_done(cseq, agreed);
+            let was_answered = false;
+            self.negotiation.on_our_request_done(cseq, was_answered);
         }
         self.out.mark_changed();
         // The leg no longer awaits the outcome of an abandoned re-INVITE.
@@ -551,7 +549,7 @@ impl Leg {
         }
     }
 
-    /// Reports the outcome of the application's request.
+    /// Reports the outcome of the application's request. `mark` is its label for that request.
     fn on_app_outcome(&mut self, outcome: &ClientOutcome<'_>, mark: u32, method: Method) {
         let status = outcome.status;
         if method == Method::Refer {
@@ -560,6 +558,7 @@ impl Leg {
         if matches!(status, 405 | 501)
             && let Some(response) = outcome.response
         {
+            // The peer does not support the method, so remove it from the peer's Allow list.
             self.dialog.on_unknown(&method, response);
         }
 
@@ -644,7 +643,7 @@ impl Leg {
             dialog: &mut self.dialog,
             clients: &mut self.clients,
             negotiation: &mut self.negotiation,
-            answer: &mut self.answer,
+            sdp_answer: &mut self.sdp_answer,
             out: &mut self.out,
             digest: None,
         };

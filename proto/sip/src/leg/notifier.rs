@@ -1,13 +1,13 @@
 //! The notifier side of a standalone subscription, created by an out-of-dialog SUBSCRIBE (RFC 6665
 //! 4.2).
 //!
-//! The application supplies the state. Each NOTIFY carries the full state (RFC 6665 4.2.2) and only
-//! one is in flight at a time, so the next one covers any changes in between. [`Notifier`] returns
-//! a rejection for a request that it cannot accept.
+//! The application supplies the state of the resource, which is the NOTIFY's body. Each NOTIFY
+//! carries the full state (RFC 6665 4.2.2) and only one is in flight at a time, so the next one
+//! covers any changes in between. [`Notifier`] returns a rejection for a request that it cannot
+//! accept.
 //!
 //! A 2xx to a SUBSCRIBE takes effect when it is sent. Before that, it is *queued* at the
-//! [gate](crate::effect) until the gate *releases* it. A *record* is the call's replicated state,
-//! from which another cluster member, the *successor*, can take the call over.
+//! [gate](crate::effect) until the gate *releases* it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -34,7 +34,7 @@ pub(super) struct NotifyContent {
     /// The value of Event.
     pub(super) event: String,
     /// The value of Subscription-State.
-    pub(super) state: String,
+    pub(super) subscription_state: String,
     /// Content-Type and body.
     pub(super) body: Option<(String, Bytes)>,
 }
@@ -68,7 +68,7 @@ impl Termination {
     }
 }
 
-/// A standalone subscription. `T` is [`Instant`] in memory and [`Remaining`] in a record.
+/// A standalone subscription. `T` is [`Instant`] in memory and [`Remaining`] in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Notifier<T = Instant> {
     /// The subscriber's Event value.
@@ -77,7 +77,7 @@ pub(super) struct Notifier<T = Instant> {
     granted: u32,
     /// The expiry time; `None` until the 2xx is released.
     ends: Option<T>,
-    /// The current state as Content-Type and body.
+    /// The current state of the resource, as Content-Type and body.
     state: Option<(String, Bytes)>,
     /// A NOTIFY is to be sent.
     owed: bool,
@@ -99,32 +99,34 @@ impl Notifier {
         }
     }
 
-    /// Takes a snapshot. A queued 2xx is stored as sent, so a successor owes the first NOTIFY.
-    pub(super) fn snapshot(&self, accepted: bool, now: Instant) -> Notifier<Remaining> {
-        let starts = accepted && self.ends.is_none();
-        let ends = if starts {
+    /// Takes a snapshot. `has_2xx` is true if the initial SUBSCRIBE has a 2xx, queued or sent. A
+    /// queued 2xx is stored as sent, so a member that restores the snapshot owes the first NOTIFY.
+    pub(super) fn snapshot(&self, has_2xx: bool, now: Instant) -> Notifier<Remaining> {
+        let is_2xx_queued = has_2xx && self.ends.is_none();
+        let ends = if is_2xx_queued {
             Some(expiry(now, self.granted))
         } else {
             self.ends
         };
         // A duration of 0 is a fetch, whose first NOTIFY is also its last.
-        let fetched = (starts && self.granted == 0).then_some(Termination::Unsubscribed);
+        let end_of_fetch =
+            (is_2xx_queued && self.granted == 0).then_some(Termination::Unsubscribed);
 
         Notifier {
             event: self.event.clone(),
             granted: self.granted,
             ends: ends.map(|ends| Remaining::until(ends, now)),
             state: self.state.clone(),
-            owed: self.owed || starts,
-            termination: self.termination.or(fetched),
+            owed: self.owed || is_2xx_queued,
+            termination: self.termination.or(end_of_fetch),
         }
     }
 
-    pub(super) fn restore(snapshot: &Notifier<Remaining>, written: Instant) -> Self {
+    pub(super) fn restore(snapshot: &Notifier<Remaining>, snapshot_at: Instant) -> Self {
         Self {
             event: snapshot.event.clone(),
             granted: snapshot.granted,
-            ends: snapshot.ends.map(|remaining| remaining.from(written)),
+            ends: snapshot.ends.map(|remaining| remaining.from(snapshot_at)),
             state: snapshot.state.clone(),
             owed: snapshot.owed,
             termination: snapshot.termination,
@@ -160,16 +162,17 @@ impl Notifier {
         }
     }
 
-    /// Sets the granted Expires in the application's 2xx to a SUBSCRIBE (RFC 6665 4.2.1.1).
+    /// Sets the granted Expires in the application's 2xx to a SUBSCRIBE (RFC 6665 4.2.1.1). An
+    /// Expires that the application has set can only shorten the duration.
     pub(super) fn accept(&mut self, subscribe: &Message, reply: &mut Reply) {
         let is_expires = |(name, _): &&(String, String)| name.eq_ignore_ascii_case("Expires");
-        let requested = reply
+        let app_seconds = reply
             .headers
             .iter()
             .find(is_expires)
             .and_then(|(_, value)| value.trim().parse().ok());
         let limit = grantable_seconds(subscribe);
-        self.granted = requested.map_or(limit, |requested: u32| requested.min(limit));
+        self.granted = app_seconds.map_or(limit, |seconds: u32| seconds.min(limit));
 
         reply.headers.retain(|field| !is_expires(&field));
         let granted = self.granted.to_string();
@@ -193,14 +196,14 @@ impl Notifier {
 
     /// Refreshes or ends the subscription (RFC 6665 4.2.1). Returns the granted seconds.
     pub(super) fn refresh(&mut self, subscribe: &Message, now: Instant) -> Result<u32, Reply> {
-        let requested = subscribe.header(HeaderName::Event).unwrap_or_default();
-        if !package(requested).eq_ignore_ascii_case(package(&self.event)) {
+        let event = subscribe.header(HeaderName::Event).unwrap_or_default();
+        if !package(event).eq_ignore_ascii_case(package(&self.event)) {
             return Err(Reply::new(489).header("Allow-Events", package(&self.event)));
         }
 
         // The id must match too (RFC 6665 4.5.2). A terminating subscription has its last NOTIFY
         // under way.
-        if event_id(requested) != event_id(&self.event) || self.termination.is_some() {
+        if event_id(event) != event_id(&self.event) || self.termination.is_some() {
             return Err(Reply::new(481));
         }
 
@@ -256,7 +259,7 @@ impl Notifier {
     /// Returns the content of the next NOTIFY and clears `owed`.
     pub(super) fn next_notify(&mut self, now: Instant) -> NotifyContent {
         self.owed = false;
-        let state = match (self.termination, self.ends) {
+        let subscription_state = match (self.termination, self.ends) {
             (Some(termination), _) => format!("terminated;reason={}", termination.reason()),
             (None, ends) => {
                 let remaining = ends.map_or(0, |ends| ends.since(now).as_secs());
@@ -266,7 +269,7 @@ impl Notifier {
 
         NotifyContent {
             event: self.event.clone(),
-            state,
+            subscription_state,
             body: self.state.clone(),
         }
     }

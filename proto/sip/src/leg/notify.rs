@@ -45,7 +45,7 @@ pub(super) struct Subscriptions {
     /// The earliest send time, if the NOTIFY is delayed.
     notify_at: Option<Instant>,
     /// The number of consecutive transient failures.
-    tries: u8,
+    transient_failures: u8,
     /// Whether the application receives NOTIFY and SUBSCRIBE of packages other than `refer`; see
     /// [`super::Leg::forward_events`]. Not replicated.
     forwards_events: bool,
@@ -264,19 +264,24 @@ impl Subscriptions {
         leg_ended: bool,
         now: Instant,
     ) -> Result<(), CallError> {
-        let retrying = self.tries > 0;
+        let retrying = self.transient_failures > 0;
         let content = match &mut self.standalone {
             Some(notifier) if !leg_ended => Some(notifier.next_notify(now)),
             _ => self.referrals.next_notify(retrying, now),
         };
-        let Some(NotifyContent { event, state, body }) = content else {
+        let Some(NotifyContent {
+            event,
+            subscription_state,
+            body,
+        }) = content
+        else {
             return Ok(());
         };
 
         self.notify_at = None;
         let fields = [
             ("Event".to_owned(), event),
-            ("Subscription-State".to_owned(), state),
+            ("Subscription-State".to_owned(), subscription_state),
         ];
         let body = as_body(&body);
         writer.write(
@@ -323,9 +328,10 @@ impl Subscriptions {
             }
             Method::Notify if status >= 300 => self.referrals.end(&request),
             Method::Refer => {
-                let accepted = status < 300 && !outcome.response.is_some_and(declines_subscription);
+                let is_subscribed =
+                    status < 300 && !outcome.response.is_some_and(declines_subscription);
                 self.referrals
-                    .on_refer_outcome(&request, accepted, outcome.now);
+                    .on_refer_outcome(&request, is_subscribed, outcome.now);
             }
             _ => {}
         }
@@ -340,25 +346,25 @@ impl Subscriptions {
         let is_transient = outcome.status == 491
             || (outcome.status >= 500 && outcome.response.is_some_and(has_retry_after));
         if !is_transient {
-            self.tries = 0;
+            self.transient_failures = 0;
             return None;
         }
 
-        self.tries = self.tries.saturating_add(1);
-        (self.tries <= TRIES_MAX).then(|| after(outcome.now, RETRY_DELAY))
+        self.transient_failures = self.transient_failures.saturating_add(1);
+        (self.transient_failures <= TRIES_MAX).then(|| after(outcome.now, RETRY_DELAY))
     }
 
     // ---- snapshots ----
 
     pub(super) fn snapshot(&self, dialog: &Dialog, now: Instant) -> SubscriptionsSnapshot {
-        let accepted = dialog.stage == DialogState::Confirmed;
+        let has_2xx = dialog.stage == DialogState::Confirmed;
         let (referrals, notifies) = self.referrals.snapshot(now);
 
         SubscriptionsSnapshot {
             standalone: self
                 .standalone
                 .as_ref()
-                .map(|notifier| notifier.snapshot(accepted, now)),
+                .map(|notifier| notifier.snapshot(has_2xx, now)),
             referrals,
             notifies,
         }
@@ -368,16 +374,21 @@ impl Subscriptions {
     pub(super) fn restore(
         snapshot: SubscriptionsSnapshot,
         leg_ended: bool,
-        written: Instant,
+        snapshot_at: Instant,
     ) -> Self {
         let standalone = snapshot.standalone.as_ref();
         let standalone_owes = !leg_ended && standalone.is_some_and(Notifier::is_owed);
         let owes_notify = standalone_owes || !snapshot.notifies.is_empty();
 
         Self {
-            standalone: standalone.map(|notifier| Box::new(Notifier::restore(notifier, written))),
-            referrals: ReferSubscriptions::restore(&snapshot.referrals, snapshot.notifies, written),
-            notify_at: owes_notify.then_some(written),
+            standalone: standalone
+                .map(|notifier| Box::new(Notifier::restore(notifier, snapshot_at))),
+            referrals: ReferSubscriptions::restore(
+                &snapshot.referrals,
+                snapshot.notifies,
+                snapshot_at,
+            ),
+            notify_at: owes_notify.then_some(snapshot_at),
             ..Self::default()
         }
     }

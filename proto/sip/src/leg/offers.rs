@@ -14,6 +14,7 @@ use crate::dialog::{Session, with_next_version};
 /// Sets the `o=` version of outgoing SDP and records it as sent (RFC 3264 8).
 pub(super) fn version_sdp(negotiation: &mut Negotiation, session: &Session, body: &[u8]) -> Bytes {
     let agreed = &session.local;
+    // `sent` is empty unless we have sent SDP that differs from the agreed one.
     let sent = negotiation.sent();
     let last = if sent.is_empty() { agreed } else { sent };
 
@@ -89,6 +90,7 @@ impl HeldAnswer {
         session: &mut Session,
     ) -> Option<Bytes> {
         let given = self.sdp.take();
+        // `on_our_ack` is true if the response carried an offer, and then completes the exchange.
         if !negotiation.on_our_ack(cseq) {
             return None;
         }

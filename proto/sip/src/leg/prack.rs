@@ -72,7 +72,7 @@ impl Pracks {
         let fields = [("RAck".to_owned(), format!("{rseq} {cseq} INVITE"))];
 
         let session = &mut writer.dialog.session;
-        let answer = writer.answer.take(cseq, writer.negotiation, session);
+        let answer = writer.sdp_answer.take(cseq, writer.negotiation, session);
         let body = answer.as_ref().map(|sdp| ("application/sdp", sdp.as_ref()));
 
         writer.write(Method::Prack, RequestPurpose::Prack, &fields, body, egress)?;

@@ -87,11 +87,11 @@ impl ReliableResponse {
         }
     }
 
-    fn restore(snapshot: ReliableSnapshot, written: Instant) -> Self {
+    fn restore(snapshot: ReliableSnapshot, snapshot_at: Instant) -> Self {
         let progress = match &snapshot.progress {
             ProgressSnapshot::Waiting => ReliableState::Waiting,
             ProgressSnapshot::Sent(machine) => {
-                ReliableState::Sent(UnackedProvisional::restore(machine, written))
+                ReliableState::Sent(UnackedProvisional::restore(machine, snapshot_at))
             }
             ProgressSnapshot::Late => ReliableState::Late,
         };
@@ -343,8 +343,10 @@ impl Provisionals {
     /// Whether the 2xx to this INVITE must wait: for our answer to an offer in another request of
     /// the peer, or for the PRACK of a response with SDP.
     pub(super) fn must_wait(&self, cseq: u32, negotiation: &Negotiation) -> bool {
-        let has_other_offer =
-            matches!(negotiation.open(), Some(PendingOffer::Theirs(open)) if open != cseq);
+        let has_other_offer = matches!(
+            negotiation.open(),
+            Some(PendingOffer::Theirs(offer_cseq)) if offer_cseq != cseq
+        );
         has_other_offer || self.has_unacked_sdp()
     }
 
@@ -412,9 +414,9 @@ impl Provisionals {
         snapshots: Vec<ReliableSnapshot>,
         last: Option<LastRseq>,
         held: Option<HeldSuccess>,
-        written: Instant,
+        snapshot_at: Instant,
     ) -> Self {
-        let restored = |snapshot| ReliableResponse::restore(snapshot, written);
+        let restored = |snapshot| ReliableResponse::restore(snapshot, snapshot_at);
         Self {
             last,
             list: snapshots.into_iter().map(restored).collect(),

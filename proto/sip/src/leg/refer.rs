@@ -126,6 +126,7 @@ fn refer_id(message: &Message) -> Option<u32> {
     let id = Params::new(params).value("id").and_then(scan::number);
     let id = id.and_then(|id| u32::try_from(id).ok()).unwrap_or(ANY_ID);
 
+    // `EVENTS` is "refer".
     scan::trim(package)
         .eq_ignore_ascii_case(EVENTS)
         .then_some(id)
@@ -263,10 +264,11 @@ impl ReferSubscriptions {
 
     // ---- outcomes of our requests ----
 
-    /// Creates the subscription if the peer has `accepted` it and has not terminated it yet.
-    pub(super) fn on_refer_outcome(&mut self, refer: &Message, accepted: bool, now: Instant) {
+    /// Creates the subscription for our REFER, unless the peer has already terminated it.
+    /// `is_subscribed` is true if the REFER got a 2xx without `Refer-Sub: false`.
+    pub(super) fn on_refer_outcome(&mut self, refer: &Message, is_subscribed: bool, now: Instant) {
         let terminated_early = std::mem::take(&mut self.terminated_early);
-        if terminated_early || !accepted {
+        if terminated_early || !is_subscribed {
             return;
         }
 
@@ -408,7 +410,7 @@ impl ReferSubscriptions {
         let body = Bytes::from(format!("{line}\r\n"));
         Some(NotifyContent {
             event: format!("refer;id={id}"),
-            state,
+            subscription_state: state,
             body: Some(("message/sipfrag;version=2.0".to_owned(), body)),
         })
     }
@@ -436,11 +438,11 @@ impl ReferSubscriptions {
     pub(super) fn restore(
         list: &[Subscription<Remaining>],
         notifies: Vec<OwedNotify>,
-        written: Instant,
+        snapshot_at: Instant,
     ) -> Self {
         let list = list
             .iter()
-            .map(|subscription| Subscription::restore(subscription, written));
+            .map(|subscription| Subscription::restore(subscription, snapshot_at));
         Self {
             list: list.collect(),
             notifies,

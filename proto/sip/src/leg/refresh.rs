@@ -198,10 +198,11 @@ impl Refresher {
         let agreed = &writer.dialog.session.local;
         let local_sdp = writer.negotiation.unsettled().unwrap_or(agreed).clone();
 
-        // The peer may have sent its 2xx to a previous owner's re-INVITE on a connection that is
-        // now lost. A new re-INVITE reveals when that transaction is over: unlike an UPDATE, it is
-        // rejected until the peer has responded to the earlier one (SIP.md S4). Some peers also
-        // ignore the Contact of an UPDATE, which `is_moved_by_update` reports.
+        // A re-INVITE is preferred in two cases. First, the peer may ignore the Contact of an
+        // UPDATE (`is_moved_by_update` is false). Second, a previous owner may have sent a
+        // re-INVITE on a connection that is now lost, so that we never see its 2xx. A new re-INVITE
+        // reveals when that transaction is over: unlike an UPDATE, it is rejected until the peer
+        // has responded to the earlier one (SIP.md S4).
         let may_miss_2xx =
             |client: &ClientTx| client.is_abandoned_reinvite() && client.flow.is_stream();
         let prefers_reinvite =
@@ -361,7 +362,8 @@ impl Refresher {
         RefreshOutcome::Retry
     }
 
-    /// When to end the session if it is not refreshed (RFC 4028 10).
+    /// When to send BYE if the session is not refreshed, which is shortly before it expires (RFC
+    /// 4028 10).
     pub(super) fn expires_at(&self) -> Option<Instant> {
         self.session.timer().and_then(|timer| timer.gives_up())
     }
@@ -404,10 +406,10 @@ impl Refresher {
     }
 }
 
-/// The delay after a 491: 2.1 to 4 s for the Call-ID's owner, otherwise 0 to 2 s, in steps of 10 ms
-/// (RFC 3261 14.1).
-pub(super) fn glare_backoff(orientation: DialogRole, random: u64) -> Duration {
-    let steps = match orientation {
+/// The delay after a 491: 2.1 to 4 s for the side that generated the Call-ID, otherwise 0 to 2 s,
+/// in steps of 10 ms (RFC 3261 14.1).
+pub(super) fn glare_backoff(role: DialogRole, random: u64) -> Duration {
+    let steps = match role {
         DialogRole::Uac => (random % 191).saturating_add(210),
         DialogRole::Uas => random % 201,
     };

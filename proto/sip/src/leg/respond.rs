@@ -6,6 +6,10 @@
 //! be replicated first. [`Responder::emit_final`] sends it once the gate releases it, and only then
 //! starts the wait for the ACK, the session timer and any subscription.
 //!
+//! The gate decides by a final response's [`Class`] whether it must wait: `Answer` if the dialog's
+//! state depends on it, `End` if it ends an unanswered call or confirms a call's end, and `Refusal`
+//! if no state must survive a failover.
+//!
 //! A 2xx to an INVITE may be *held* before the first step, until a reliable provisional response
 //! with SDP has its PRACK (RFC 3262 3).
 
@@ -129,6 +133,7 @@ impl Responder<'_> {
     /// ends, if it does.
     pub(super) fn decline_initial(&mut self) -> Option<EndCause> {
         self.provisionals.drop_all_held();
+        // `may_begin` selects the methods that create a dialog: INVITE and SUBSCRIBE.
         let id = self
             .servers
             .open()
@@ -154,7 +159,7 @@ impl Responder<'_> {
         }
 
         let request = Message::clone(open.request);
-        let flow = open.reply.clone();
+        let flow = open.response_flow.clone();
         let is_invite = *request.method() == Method::Invite;
 
         if reply.status < 200 {
@@ -297,7 +302,7 @@ impl Responder<'_> {
             local_tag: &self.dialog.local_tag,
             ..ResponseContext::default()
         };
-        let Ok(bytes) = write_reply(&request, reply, open.reply, context) else {
+        let Ok(bytes) = write_reply(&request, reply, open.response_flow, context) else {
             return;
         };
 
@@ -337,7 +342,8 @@ impl Responder<'_> {
         let cseq = request.cseq_number();
 
         // After an offerless INVITE, the first reliable response must carry an offer (RFC 3261
-        // 13.2.1).
+        // 13.2.1). `is_described` tests this reply for SDP, and `has_answered` the earlier reliable
+        // ones.
         let lacks_offer =
             !has_sdp(request) && !reply.is_described() && !self.negotiation.has_answered(cseq);
         if may_be_reliable && required && lacks_offer {
@@ -402,6 +408,7 @@ impl Responder<'_> {
         }
 
         let cseq = request.cseq_number();
+        // `on_our_response` records this SDP as the INVITE's answer or offer, if it is the first.
         let may_carry_sdp = !is_invite || self.negotiation.on_our_response(cseq);
         if !may_carry_sdp {
             // The SDP was already sent reliably (RFC 3261 13.2.1), but the other body parts were

@@ -84,8 +84,9 @@ impl ResponseHandler<'_> {
             }
         }
 
+        // `mark` is the application's label for the request, or 0 if it has none.
         self.out.report(Event::Progress {
-            mark: self.client().map_or(0, |client| client.mark),
+            mark: self.client().map_or(0, |client| client.label),
             message: response.clone(),
         });
     }
@@ -201,9 +202,11 @@ impl ResponseHandler<'_> {
 
     /// Completes the exchange when the offer in our request is answered.
     fn on_answer(&mut self, cseq: u32) {
+        // `true` means that the offer was answered.
         self.negotiation.on_our_request_done(cseq, true);
         if let Some(offer) = self.client().and_then(ClientTx::offer) {
-            // The offer becomes the agreed local SDP (RFC 3264 8).
+            // The offer becomes the agreed local SDP (RFC 3264 8). Passing it as both the sent and
+            // the agreed SDP clears the copy that `negotiation` has kept.
             self.negotiation.sends(&offer, &offer);
             self.dialog.session.local = offer;
         }

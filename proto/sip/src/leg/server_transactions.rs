@@ -55,7 +55,7 @@ struct ServerTx {
     method: Method,
     cseq: u32,
     /// The flow for responses, with the remote address of RFC 3261 18.2.2.
-    reply: Flow,
+    response_flow: Flow,
     machine: ServerMachine,
     response: ResponseState,
 }
@@ -222,7 +222,7 @@ impl ServerTransactions {
             {
                 Some(QueuedSuccess {
                     cseq: server.cseq,
-                    flow: &server.reply,
+                    flow: &server.response_flow,
                     response,
                 })
             }
@@ -249,7 +249,7 @@ impl ServerTransactions {
         self.list
             .iter()
             .find(|server| server.method == Method::Invite && server.cseq == cseq)
-            .map(|server| (server.id, &server.reply))
+            .map(|server| (server.id, &server.response_flow))
     }
 
     /// Whether every final response has been released and, if necessary, acknowledged.
@@ -275,8 +275,9 @@ impl ServerTransactions {
 
     // ---- events ----
 
-    /// Starts a transaction. At the limit, the oldest completed one is evicted, but never the leg's
-    /// initial request: a delayed copy of that would create another call.
+    /// Starts a transaction. At the limit, the oldest completed one is evicted, but never that of
+    /// the leg's initial request, whose method is `initial`: a delayed copy of that would create
+    /// another call.
     pub(super) fn begin(
         &mut self,
         request: Message,
@@ -285,8 +286,9 @@ impl ServerTransactions {
         now: Instant,
         out: &mut Outbox,
     ) -> RequestId {
-        let reply = reply_flow(&request, flow);
+        let response_flow = reply_flow(&request, flow);
         let mut actions = Vec::new();
+        // `RELIABLE` is false: the machines run as over UDP on every transport.
         let machine = if *request.method() == Method::Invite {
             let trying = ResponseBuilder::new(&request, 100)
                 .source(flow.remote)
@@ -296,7 +298,7 @@ impl ServerTransactions {
         } else {
             ServerMachine::NonInvite(ServerNonInvite::new(RELIABLE, now))
         };
-        out.send_actions(&reply, actions);
+        out.send_actions(&response_flow, actions);
 
         if self.list.len() >= SERVER_TRANSACTIONS_PER_CALL_MAX {
             self.evict_oldest(initial);
@@ -309,7 +311,7 @@ impl ServerTransactions {
             key: server_key(&request),
             method: request.method().clone(),
             cseq: request.cseq_number(),
-            reply,
+            response_flow,
             machine,
             response: ResponseState::Pending(Box::new(request)),
         });
@@ -331,7 +333,7 @@ impl ServerTransactions {
     pub(super) fn replace_flow(&mut self, previous: &Flow, new: &Flow) {
         for server in &mut self.list {
             if server.responds_on(previous) {
-                server.reply = new.clone();
+                server.response_flow = new.clone();
             }
         }
     }
@@ -356,8 +358,8 @@ impl ServerTransactions {
     /// Redirects the responses whose connection is `lost`.
     pub(super) fn replace_connection(&mut self, lost: FlowId, new: &Flow) {
         for server in &mut self.list {
-            if server.reply.id() == Some(lost) {
-                server.reply = new.clone();
+            if server.response_flow.id() == Some(lost) {
+                server.response_flow = new.clone();
             }
         }
     }
@@ -368,7 +370,7 @@ impl ServerTransactions {
             if let ServerMachine::Invite(machine) = &mut server.machine {
                 let mut actions = Vec::new();
                 machine.on_request(&mut actions);
-                out.send_actions(&server.reply, actions);
+                out.send_actions(&server.response_flow, actions);
             }
         }
     }
@@ -379,13 +381,13 @@ impl ServerTransactions {
     }
 
     /// Handles a retransmitted request, or the ACK for a non-2xx response. Returns false if no
-    /// transaction consumes it. `success` is our unacknowledged 2xx.
+    /// transaction consumes it.
     pub(super) fn absorb_retransmission(
         &mut self,
         request: &Message,
         key: &TransactionKey,
         flow: &Flow,
-        success: Option<&Bytes>,
+        unacked_2xx: Option<&Bytes>,
         now: Instant,
         out: &mut Outbox,
     ) -> bool {
@@ -408,7 +410,7 @@ impl ServerTransactions {
         }
 
         // A retransmission may arrive on another flow; respond on that one.
-        server.reply = reply_flow(request, flow);
+        server.response_flow = reply_flow(request, flow);
 
         // A transaction in state Accepted absorbs a retransmitted INVITE without responding. After
         // a takeover, the caller may not have received the 2xx, so it is sent again while it has no
@@ -417,9 +419,9 @@ impl ServerTransactions {
             && let ServerMachine::Invite(machine) = &server.machine
             && machine.is_answered()
             && actions.is_empty()
-            && let Some(success) = success
+            && let Some(unacked_2xx) = unacked_2xx
         {
-            actions.push(Action::Send(success.clone()));
+            actions.push(Action::Send(unacked_2xx.clone()));
         }
 
         // A response is about as large as its request. An attacker could send a much smaller
@@ -431,7 +433,7 @@ impl ServerTransactions {
             |action: &Action| matches!(action, Action::Send(bytes) if bytes.len() > limit);
         actions.retain(|action| flow.is_stream() || !amplifies(action));
 
-        out.send_actions(&server.reply, actions);
+        out.send_actions(&server.response_flow, actions);
         true
     }
 
@@ -485,7 +487,7 @@ impl ServerTransactions {
             ServerMachine::Invite(machine) => machine.provisional(response, &mut actions),
             ServerMachine::NonInvite(machine) => machine.provisional(response, &mut actions),
         }
-        out.send_actions(&server.reply, actions);
+        out.send_actions(&server.response_flow, actions);
     }
 
     /// Sends the queued final response, if any.
@@ -507,13 +509,13 @@ impl ServerTransactions {
         server
             .machine
             .finish(status, response.clone(), now, &mut actions);
-        out.send_actions(&server.reply, actions);
+        out.send_actions(&server.response_flow, actions);
 
         Some(SentResponse {
             method: server.method.clone(),
             cseq: server.cseq,
             status,
-            flow: server.reply.clone(),
+            flow: server.response_flow.clone(),
             response,
         })
     }
@@ -525,7 +527,7 @@ impl ServerTransactions {
                 ServerMachine::Invite(machine) => machine.on_timeout(now, &mut actions),
                 ServerMachine::NonInvite(machine) => machine.on_timeout(now, &mut actions),
             }
-            out.send_actions(&server.reply, actions);
+            out.send_actions(&server.response_flow, actions);
         }
     }
 
@@ -573,12 +575,12 @@ impl ServerTransactions {
     }
 
     /// Restores the transactions. `ids` are their IDs in the same order; a transaction without one
-    /// gets a new ID. `written` is the snapshot's time on this node's clock.
+    /// gets a new ID. `snapshot_at` is the snapshot's time on this node's clock.
     pub(super) fn restore(
         snapshots: Vec<ServerTxSnapshot>,
         ids: Vec<RequestId>,
         last_id: u32,
-        written: Instant,
+        snapshot_at: Instant,
     ) -> Self {
         let mut servers = Self {
             list: Vec::with_capacity(snapshots.len()),
@@ -588,7 +590,9 @@ impl ServerTransactions {
         let mut ids = ids.into_iter();
         for snapshot in snapshots {
             let id = ids.next().unwrap_or_else(|| servers.next_id());
-            servers.list.push(ServerTx::restore(id, snapshot, written));
+            servers
+                .list
+                .push(ServerTx::restore(id, snapshot, snapshot_at));
         }
 
         servers
@@ -600,7 +604,7 @@ pub(super) struct OpenRequest<'a> {
     pub(super) id: RequestId,
     pub(super) request: &'a Message,
     /// The flow for responses.
-    pub(super) reply: &'a Flow,
+    pub(super) response_flow: &'a Flow,
 }
 
 impl ServerMachine {
@@ -639,7 +643,7 @@ impl ServerTx {
     /// Whether responses use `flow`. If `flow` is a connection that the peer opened, any connection
     /// that we opened (`is_ours`) counts too, because it stands in for the peer's.
     fn responds_on(&self, flow: &Flow) -> bool {
-        self.reply == *flow || (self.reply.is_ours() && is_inbound(flow))
+        self.response_flow == *flow || (self.response_flow.is_ours() && is_inbound(flow))
     }
 
     fn open(&self) -> Option<OpenRequest<'_>> {
@@ -647,7 +651,7 @@ impl ServerTx {
             ResponseState::Pending(request) => Some(OpenRequest {
                 id: self.id,
                 request,
-                reply: &self.reply,
+                response_flow: &self.response_flow,
             }),
             ResponseState::Queued { .. } | ResponseState::Sent => None,
         }
@@ -683,7 +687,7 @@ impl ServerTx {
             key: self.key.clone(),
             method: self.method.clone(),
             cseq: self.cseq,
-            reply: self.reply.clone(),
+            reply: self.response_flow.clone(),
             machine: match &machine {
                 ServerMachine::Invite(machine) => MachineSnapshot::Invite(machine.snapshot(now)),
                 ServerMachine::NonInvite(machine) => MachineSnapshot::Other(machine.snapshot(now)),
@@ -692,20 +696,20 @@ impl ServerTx {
         }
     }
 
-    fn restore(id: RequestId, snapshot: ServerTxSnapshot, written: Instant) -> Self {
+    fn restore(id: RequestId, snapshot: ServerTxSnapshot, snapshot_at: Instant) -> Self {
         let open = snapshot.open.and_then(|bytes| Message::parse(bytes).ok());
         Self {
             id,
             key: snapshot.key,
             method: snapshot.method,
             cseq: snapshot.cseq,
-            reply: snapshot.reply,
+            response_flow: snapshot.reply,
             machine: match &snapshot.machine {
                 MachineSnapshot::Invite(machine) => {
-                    ServerMachine::Invite(ServerInvite::restore(machine, written))
+                    ServerMachine::Invite(ServerInvite::restore(machine, snapshot_at))
                 }
                 MachineSnapshot::Other(machine) => {
-                    ServerMachine::NonInvite(ServerNonInvite::restore(machine, written))
+                    ServerMachine::NonInvite(ServerNonInvite::restore(machine, snapshot_at))
                 }
             },
             response: open.map_or(ResponseState::Sent, |request| {

@@ -35,7 +35,8 @@ pub(super) struct TimerPreference {
     pub(super) seconds: u32,
     /// Whether the peer has opened a connection to us (FLOWS.md F3.4).
     pub(super) inbound_connection: bool,
-    /// Whether the peer is registered with this cluster.
+    /// Whether the peer is registered with this cluster. On its own connection, a registered peer
+    /// is allowed a longer interval than another peer, and we refresh if it leaves us the choice.
     pub(super) registered: bool,
 }
 
@@ -90,9 +91,10 @@ impl SessionTimerState {
     ) -> Option<SessionTimer> {
         self.learn_min_se(request);
 
-        // A timer that the peer requests takes precedence over our preference.
+        // `answer` reads the timer that the peer requests, which takes precedence. Without one,
+        // `wanted` creates a timer with our preferred interval and us as the refresher.
         let timer = match SessionTimer::answer(request) {
-            Some(requested) => requested,
+            Some(peer_timer) => peer_timer,
             None => SessionTimer::wanted(preference?.seconds.max(self.min_se)),
         };
         let Some(preference) = preference.filter(|preference| preference.inbound_connection) else {
@@ -121,6 +123,7 @@ impl SessionTimerState {
     /// Postpones the BYE, which normally precedes the session's expiry, to the expiry itself.
     pub(super) fn postpone_bye(&mut self) {
         if let Some(timer) = &mut self.timer {
+            // `run_out` extends the session by the time by which the BYE would precede its expiry.
             timer.run_out();
         }
     }
@@ -164,8 +167,9 @@ impl SessionTimerState {
         response: &Message,
         now: Instant,
     ) {
-        let requested = || Some(SessionTimer::asked(&request()?)?.started(now));
-        self.timer = SessionTimer::accepted(response, now).or_else(requested);
+        // `asked` reads the Session-Expires of our request, and `accepted` that of the 2xx.
+        let from_our_request = || Some(SessionTimer::asked(&request()?)?.started(now));
+        self.timer = SessionTimer::accepted(response, now).or_else(from_our_request);
         self.retries = 0;
     }
 

@@ -141,8 +141,8 @@ impl Leg {
         let mut marks: Vec<_> = non_invites
             .clone()
             .chain(invites.clone())
-            .filter(|client| client.mark != 0)
-            .map(|client| (client.key.clone(), client.mark))
+            .filter(|client| client.label != 0)
+            .map(|client| (client.key.clone(), client.label))
             .collect();
         if let Some(seconds) = session.raised_min_se() {
             marks.push((ClientKey::new("", MIN_SE_MARK), seconds));
@@ -170,20 +170,20 @@ impl Leg {
             requests: self.servers.ids(),
             marks,
             last_request: self.servers.last_id(),
-            answer_waits: self.answer.is_awaited(),
+            answer_waits: self.sdp_answer.is_awaited(),
             notifier: subscriptions.standalone,
         }
     }
 
-    /// Restores a leg. `written` is the time of the snapshot on this node's clock.
+    /// Restores a leg. `snapshot_at` is the time of the snapshot on this node's clock.
     #[must_use]
-    pub fn restore(snapshot: LegSnapshot, extra: LegSnapshotExt, written: Instant) -> Self {
-        let clients = restore_clients(snapshot.clients, &extra, written);
-        let session = restore_session_timer(&extra, written);
+    pub fn restore(snapshot: LegSnapshot, extra: LegSnapshotExt, snapshot_at: Instant) -> Self {
+        let clients = restore_clients(snapshot.clients, &extra, snapshot_at);
+        let session = restore_session_timer(&extra, snapshot_at);
 
         // A standalone subscription has no initial INVITE.
         let dialing = match (&extra.notifier, &extra.dialing) {
-            (None, Some(dialing)) => Some(DialState::restore(dialing, written)),
+            (None, Some(dialing)) => Some(DialState::restore(dialing, snapshot_at)),
             _ => None,
         };
         let subscriptions = SubscriptionsSnapshot {
@@ -195,40 +195,40 @@ impl Leg {
         let lifecycle = match snapshot.ended {
             Some(cause) => Lifecycle::ended(cause),
             None => Lifecycle::Up(ActiveState {
-                unacked: AckWait::restore(snapshot.unacked, written),
+                unacked: AckWait::restore(snapshot.unacked, snapshot_at),
                 refresher: Refresher::restore(session),
-                pracks: Pracks::restore(&extra.pracks, written),
+                pracks: Pracks::restore(&extra.pracks, snapshot_at),
                 teardown: Teardown::restore(snapshot.bye_after_ack),
             }),
         };
 
         Self {
-            subscriptions: Subscriptions::restore(subscriptions, lifecycle.is_ended(), written),
+            subscriptions: Subscriptions::restore(subscriptions, lifecycle.is_ended(), snapshot_at),
             lifecycle,
             servers: ServerTransactions::restore(
                 snapshot.servers,
                 extra.requests,
                 extra.last_request,
-                written,
+                snapshot_at,
             ),
             clients,
             provisionals: Provisionals::restore(
                 extra.reliables,
                 extra.last_rseq,
                 extra.held,
-                written,
+                snapshot_at,
             ),
             negotiation: extra.negotiation,
-            answer: HeldAnswer::restore(extra.answer_waits),
+            sdp_answer: HeldAnswer::restore(extra.answer_waits),
             ..Self::new(snapshot.dialog, dialing)
         }
     }
 }
 
-fn restore_session_timer(extra: &LegSnapshotExt, written: Instant) -> SessionTimerState {
+fn restore_session_timer(extra: &LegSnapshotExt, snapshot_at: Instant) -> SessionTimerState {
     let timer = extra
         .timer
-        .map(|timer| SessionTimer::restore(timer, written));
+        .map(|timer| SessionTimer::restore(timer, snapshot_at));
     let min_se = extra
         .marks
         .iter()
@@ -240,26 +240,26 @@ fn restore_session_timer(extra: &LegSnapshotExt, written: Instant) -> SessionTim
 fn restore_clients(
     snapshots: Vec<ClientTxSnapshot>,
     extra: &LegSnapshotExt,
-    written: Instant,
+    snapshot_at: Instant,
 ) -> ClientTransactions {
     let purpose = |key: &ClientKey| {
         let found = extra.purposes.iter().find(|(other, _)| other == key);
         found.map_or(RequestPurpose::App, |(_, purpose)| *purpose)
     };
-    let with_mark = |client: ClientTx| {
+    let with_label = |client: ClientTx| {
         let found = extra.marks.iter().find(|(key, _)| *key == client.key);
         ClientTx {
-            mark: found.map_or(0, |(_, mark)| *mark),
+            label: found.map_or(0, |(_, label)| *label),
             ..client
         }
     };
 
     let non_invites = snapshots
         .into_iter()
-        .map(|snapshot| ClientTx::restore(purpose(&snapshot.key), snapshot, written));
+        .map(|snapshot| ClientTx::restore(purpose(&snapshot.key), snapshot, snapshot_at));
     let invites = extra
         .invites
         .iter()
-        .map(|snapshot| ClientTx::restore_invite(snapshot.clone(), written));
-    ClientTransactions::restore(non_invites.chain(invites).map(with_mark))
+        .map(|snapshot| ClientTx::restore_invite(snapshot.clone(), snapshot_at));
+    ClientTransactions::restore(non_invites.chain(invites).map(with_label))
 }

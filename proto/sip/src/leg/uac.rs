@@ -125,7 +125,7 @@ impl PendingRequest {
             body: content_type
                 .map(|content_type| (content_type, Bytes::copy_from_slice(request.body()))),
             purpose: client.purpose,
-            mark: client.mark,
+            mark: client.label,
             digest: client.digest.clone(),
         })
     }
@@ -164,7 +164,7 @@ pub(super) struct RequestWriter<'a> {
     pub(super) dialog: &'a mut Dialog,
     pub(super) clients: &'a mut ClientTransactions,
     pub(super) negotiation: &'a mut Negotiation,
-    pub(super) answer: &'a mut HeldAnswer,
+    pub(super) sdp_answer: &'a mut HeldAnswer,
     pub(super) out: &'a mut Outbox,
     /// The Max-Forwards of the initial INVITE.
     pub(super) dial_max_forwards: u8,
@@ -263,7 +263,7 @@ impl RequestWriter<'_> {
             as_body(&request.body),
             egress,
         )?;
-        self.clients.set_mark(id, request.mark);
+        self.clients.set_label(id, request.mark);
         Ok(())
     }
 
@@ -301,6 +301,8 @@ impl RequestWriter<'_> {
 
         let mut ids = Vec::new();
         for client in self.clients.iter() {
+            // The 2xx may never reach us if the re-INVITE used a connection, or was sent from
+            // another address of ours than `later`.
             let may_miss_2xx =
                 client.flow.is_stream() || client.flow.advertise != later.flow.advertise;
             if may_miss_2xx && client.is_abandoned_reinvite() {
@@ -350,7 +352,7 @@ impl RequestWriter<'_> {
             let owes_answer = !client.has_offer() && !had_prack && !session.local.is_empty();
             owes_answer.then(|| session.local.clone())
         } else {
-            self.answer.take(cseq, self.negotiation, session)
+            self.sdp_answer.take(cseq, self.negotiation, session)
         };
 
         let hop = next_hop(self.dialog);

@@ -9,7 +9,8 @@
 //!
 //! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end. The
 //! [`Class`] of a response determines whether it waits at the [gate](crate::effect) until the
-//! call's state is replicated.
+//! call's state is replicated: `End` if it ends an unanswered call or confirms a call's end, and
+//! `Refusal`, even for a 200, if no state must survive a failover.
 
 use bytes::Bytes;
 
@@ -42,7 +43,7 @@ pub(super) struct RequestHandler<'a> {
     /// Whether a REFER of ours awaits its final response.
     pub(super) has_open_refer: bool,
     /// Builds the responses, and gives access to the leg's state.
-    pub(super) uas: Responder<'a>,
+    pub(super) responder: Responder<'a>,
     pub(super) flow: &'a Flow,
     pub(super) now: Instant,
 }
@@ -83,12 +84,12 @@ impl RequestHandler<'_> {
         let mut key = server_key(request);
 
         // A UA behind NAT may change its Via's sent-by between an INVITE and its ACK or CANCEL.
-        let dialog = &self.uas.dialog;
+        let dialog = &self.responder.dialog;
         if matches!(request.method(), Method::Ack | Method::Cancel)
             && self.flow.remote == dialog.flow.remote
             && request.call_id() == dialog.call_id
         {
-            self.uas
+            self.responder
                 .servers
                 .adopt_sent_by(&mut key, request.cseq_number());
         }
@@ -97,13 +98,13 @@ impl RequestHandler<'_> {
 
     /// Checks a request without a transaction against the dialog, the leg's end and the CSeq order.
     fn on_dialog_request(&mut self, request: Message) -> Handled {
-        let end_cause = self.uas.lifecycle.end_cause();
+        let end_cause = self.responder.lifecycle.end_cause();
         let is_bye = *request.method() == Method::Bye;
 
         if end_cause.is_none() && self.is_from_unknown_fork(&request) {
             return Handled::Done; // no response, so the peer retransmits it
         }
-        if !self.uas.dialog.matches(&request) {
+        if !self.responder.dialog.matches(&request) {
             self.respond_statelessly(&request, 481, Class::Refusal);
             return Handled::Done;
         }
@@ -122,7 +123,7 @@ impl RequestHandler<'_> {
 
         // A BYE is accepted whatever its CSeq. Otherwise an eavesdropper could send a request with
         // a very high CSeq, after which the real peer could not hang up.
-        if !is_bye && self.uas.dialog.order(&request) == CSeqOrder::Stale {
+        if !is_bye && self.responder.dialog.order(&request) == CSeqOrder::Stale {
             if self.absorb_duplicate(&request) {
                 return Handled::Absorbed;
             }
@@ -135,48 +136,52 @@ impl RequestHandler<'_> {
 
     /// Whether a request may belong to a REFER subscription, which a BYE does not end.
     fn outlives_bye(&self, request: &Message) -> bool {
-        let subscribed = self.has_open_refer || self.uas.subscriptions.has_referrals();
+        let subscribed = self.has_open_refer || self.responder.subscriptions.has_referrals();
         let is_event = matches!(request.method(), Method::Notify | Method::Subscribe);
         subscribed && is_event && !is_other_package(request)
     }
 
     /// Responds without a transaction.
     fn respond_statelessly(&mut self, request: &Message, status: u16, class: Class) {
-        self.uas
+        self.responder
             .respond_statelessly(request, self.flow, status, class);
     }
 
     /// Rejects a request in a new transaction, which consumes its CSeq.
     fn reject(&mut self, request: Message, reply: &Reply) {
-        self.uas.reject(request, self.flow, self.now, reply);
+        self.responder.reject(request, self.flow, self.now, reply);
     }
 
     /// Starts a transaction and responds without involving the application.
     fn auto_respond(&mut self, request: Message, reply: &Reply) {
-        let id = self.uas.begin(request, self.flow, self.now);
-        self.uas.auto_respond(id, reply);
+        let id = self.responder.begin(request, self.flow, self.now);
+        self.responder.auto_respond(id, reply);
     }
 
     /// Whether the request may come from a fork of our pending INVITE, and has overtaken the
     /// response that creates that fork's dialog. Both messages will be retransmitted, the response
     /// first. A 481 would end a call that was just answered.
     fn is_from_unknown_fork(&self, request: &Message) -> bool {
-        let has_our_tag = request.to_tag() == Some(&self.uas.dialog.local_tag);
-        let is_other_dialog = request.from_tag() != Some(&self.uas.dialog.remote_tag);
+        let has_our_tag = request.to_tag() == Some(&self.responder.dialog.local_tag);
+        let is_other_dialog = request.from_tag() != Some(&self.responder.dialog.remote_tag);
         has_our_tag && is_other_dialog && self.is_dialing
     }
 
     /// Handles a retransmission or the ACK for a non-2xx response. Returns whether a transaction
     /// consumed it.
     fn absorb_retransmission(&mut self, request: &Message, key: &TransactionKey) -> bool {
-        let success = self.uas.lifecycle.up().and_then(|up| up.unacked.response());
-        self.uas.servers.absorb_retransmission(
+        let unacked_2xx = self
+            .responder
+            .lifecycle
+            .up()
+            .and_then(|up| up.unacked.response());
+        self.responder.servers.absorb_retransmission(
             request,
             key,
             self.flow,
-            success,
+            unacked_2xx,
             self.now,
-            self.uas.out,
+            self.responder.out,
         )
     }
 
@@ -185,7 +190,7 @@ impl RequestHandler<'_> {
     /// and the original's responses are redirected to the new branch. Returns false for any other
     /// request.
     fn absorb_duplicate(&mut self, request: &Message) -> bool {
-        if !self.uas.servers.has_same_cseq(request) {
+        if !self.responder.servers.has_same_cseq(request) {
             return false;
         }
         let Some(vias) = response_vias(request, self.flow) else {
@@ -193,11 +198,11 @@ impl RequestHandler<'_> {
         };
 
         let rewrite = |response: &Bytes| with_vias(response, &vias);
-        self.uas.servers.rebind(request, rewrite);
-        if let Some(up) = self.uas.lifecycle.up_mut() {
+        self.responder.servers.rebind(request, rewrite);
+        if let Some(up) = self.responder.lifecycle.up_mut() {
             up.unacked.rewrite(request.cseq_number(), rewrite);
         }
-        self.uas.out.mark_changed();
+        self.responder.out.mark_changed();
 
         self.absorb_retransmission(request, &server_key(request))
     }
@@ -209,9 +214,9 @@ impl RequestHandler<'_> {
             return Handled::Done;
         }
 
-        let is_call = !self.uas.subscriptions.is_standalone();
+        let is_call = !self.responder.subscriptions.is_standalone();
         // The application of a call may opt to handle event packages other than `refer` itself.
-        let forwards_events = is_call && self.uas.subscriptions.forwards_events();
+        let forwards_events = is_call && self.responder.subscriptions.forwards_events();
 
         match request.method() {
             Method::Subscribe | Method::Notify if forwards_events && is_other_package(&request) => {
@@ -230,8 +235,10 @@ impl RequestHandler<'_> {
 
     /// Rejects unsupported extensions and too short a session interval.
     fn screen(&self, request: &Message) -> Result<(), Reply> {
+        // An extension that the peer already required at call setup (`has_required`) is handled by
+        // the application, and is not rejected.
         if let Some(unknown) = unsupported(request)
-            && !self.uas.dialog.has_required(&unknown)
+            && !self.responder.dialog.has_required(&unknown)
         {
             return Err(Reply::new(420).header("Unsupported", &unknown)); // RFC 3261 8.2.2.3
         }
@@ -243,7 +250,7 @@ impl RequestHandler<'_> {
 
     /// Decides whether the application gets a request.
     fn admit(&mut self, request: &Message) -> Result<(), Reply> {
-        let subscriptions = &mut self.uas.subscriptions;
+        let subscriptions = &mut self.responder.subscriptions;
         match request.method() {
             _ if subscriptions.is_standalone() => Notifier::admit(request),
             Method::Invite | Method::Update => self.admit_offer(request),
@@ -262,11 +269,11 @@ impl RequestHandler<'_> {
         let admission = if is_invite && self.has_open_invite {
             // The peer's INVITE crosses ours (RFC 3261 14.2).
             OfferAdmission::Glare
-        } else if self.uas.servers.has_open(method) {
+        } else if self.responder.servers.has_open(method) {
             // Only one may be pending at a time (RFC 3261 14.2, RFC 3311 5.2).
             OfferAdmission::Busy
         } else if is_invite || has_sdp(request) {
-            self.uas.negotiation.admits()
+            self.responder.negotiation.admits()
         } else {
             OfferAdmission::Take
         };
@@ -280,50 +287,53 @@ impl RequestHandler<'_> {
 
     /// Applies an admitted request to the dialog and passes it to the application.
     fn pass_to_app(&mut self, request: Message) {
-        let uas = &mut self.uas;
+        let responder = &mut self.responder;
         let method = request.method();
 
-        uas.dialog.on_request(&request, self.flow);
+        responder.dialog.on_request(&request, self.flow);
         if is_session_refresh(method) {
-            uas.dialog.set_contact(self.flow); // only these refresh our target
+            responder.dialog.set_contact(self.flow); // only these refresh our target
         }
-        uas.out.mark_changed();
+        responder.out.mark_changed();
 
         // A peer sends a re-INVITE only after it has received our last 2xx (RFC 3261 14.1).
         if *method == Method::Invite
-            && let Some(up) = uas.lifecycle.up_mut()
+            && let Some(up) = responder.lifecycle.up_mut()
         {
             up.unacked.on_session_confirmed();
         }
         if is_session_refresh(method) && has_sdp(&request) {
-            uas.negotiation.on_their_offer(request.cseq_number());
+            responder.negotiation.on_their_offer(request.cseq_number());
         }
 
-        if uas.lifecycle.is_ended() && !uas.subscriptions.forwards_events() {
+        if responder.lifecycle.is_ended() && !responder.subscriptions.forwards_events() {
             // This application expects no events from a leg that has ended.
             return self.auto_respond(request, &Reply::new(200));
         }
-        uas.deliver(request, self.flow, self.now);
+        responder.deliver(request, self.flow, self.now);
     }
 
     /// Refreshes or ends a REFER subscription or the leg's own subscription.
     fn on_subscribe(&mut self, request: Message) {
-        let uas = &mut self.uas;
-        let reply = match uas.subscriptions.refresh(&request, self.now, uas.out) {
+        let responder = &mut self.responder;
+        let reply = match responder
+            .subscriptions
+            .refresh(&request, self.now, responder.out)
+        {
             Ok(seconds) => Reply::new(200).header("Expires", &seconds.to_string()),
             Err(rejection) => return self.reject(request, &rejection),
         };
 
-        uas.dialog.on_request(&request, self.flow);
-        uas.out.mark_changed();
-        if !uas.subscriptions.is_standalone() {
+        responder.dialog.on_request(&request, self.flow);
+        responder.out.mark_changed();
+        if !responder.subscriptions.is_standalone() {
             return self.auto_respond(request, &reply);
         }
 
-        uas.dialog.set_contact(self.flow);
-        let id = uas.begin(request, self.flow, self.now);
+        responder.dialog.set_contact(self.flow);
+        let id = responder.begin(request, self.flow, self.now);
         // Cannot fail or end the leg: the request is pending and the reply is a minimal 2xx.
-        let _ = uas.respond(id, &reply);
+        let _ = responder.respond(id, &reply);
     }
 
     /// Responds 2xx to a PRACK that matches a sent response, and otherwise 481 (RFC 3262 3).
@@ -332,40 +342,40 @@ impl RequestHandler<'_> {
             return self.reject(request, &Reply::new(400));
         };
 
-        let uas = &mut self.uas;
-        if !uas.provisionals.acknowledge(&rack) {
+        let responder = &mut self.responder;
+        if !responder.provisionals.acknowledge(&rack) {
             return self.reject(request, &Reply::new(481));
         }
 
-        uas.dialog.on_request(&request, self.flow);
-        uas.out.mark_changed();
+        responder.dialog.on_request(&request, self.flow);
+        responder.out.mark_changed();
 
-        let completes_offer = uas.negotiation.on_their_ack(rack.cseq.number);
+        let completes_offer = responder.negotiation.on_their_ack(rack.cseq.number);
         if completes_offer && has_sdp(&request) {
-            uas.dialog.take_remote_session(&request);
+            responder.dialog.take_remote_session(&request);
             let message = request.clone();
-            uas.out.report(Event::Redescribed { message });
+            responder.out.report(Event::Redescribed { message });
         }
 
         if completes_offer || !has_sdp(&request) {
             self.auto_respond(request, &Reply::new(200));
-        } else if uas.negotiation.admits() == OfferAdmission::Take {
+        } else if responder.negotiation.admits() == OfferAdmission::Take {
             // The PRACK carries a new offer, which our 2xx answers (RFC 3262 5).
-            uas.negotiation.on_their_offer(request.cseq_number());
-            uas.deliver(request, self.flow, self.now);
+            responder.negotiation.on_their_offer(request.cseq_number());
+            responder.deliver(request, self.flow, self.now);
         } else {
             let rejection = busy_reply(&request);
             self.reject(request, &rejection);
         }
 
-        self.uas.provisionals.advance(self.uas.out);
-        self.uas.queue_held_2xx();
+        self.responder.provisionals.advance(self.responder.out);
+        self.responder.queue_held_2xx();
     }
 
     /// Responds to a BYE, and with 487 to the pending requests (RFC 3261 15.1.2).
     fn on_bye(&mut self, bye: Message) -> Handled {
-        self.uas.dialog.on_request(&bye, self.flow);
-        self.uas.auto_respond_all(&Reply::new(487));
+        self.responder.dialog.on_request(&bye, self.flow);
+        self.responder.auto_respond_all(&Reply::new(487));
         self.auto_respond(bye.clone(), &Reply::new(200));
         Handled::EndsLeg {
             cause: EndCause::PeerBye,
@@ -378,14 +388,14 @@ impl RequestHandler<'_> {
         let invite_key = key.cancelled_invite();
         let Some(id) = invite_key
             .as_ref()
-            .and_then(|key| self.uas.servers.id_of(key))
+            .and_then(|key| self.responder.servers.id_of(key))
         else {
             self.respond_statelessly(&cancel, 481, Class::Refusal);
             return Handled::Done;
         };
 
-        let is_open = invite_key.is_some_and(|key| self.uas.servers.is_open(&key));
-        let ends_leg = is_open && self.uas.dialog.stage == DialogState::Early;
+        let is_open = invite_key.is_some_and(|key| self.responder.servers.is_open(&key));
+        let ends_leg = is_open && self.responder.dialog.stage == DialogState::Early;
         // If the call is replicated, the 200 to a CANCEL that ends the leg waits for the replicas,
         // because a member that takes the call over must know that it was cancelled.
         let class = if ends_leg { Class::End } else { Class::Refusal };
@@ -395,7 +405,7 @@ impl RequestHandler<'_> {
             return Handled::Done;
         }
 
-        self.uas.auto_respond(id, &Reply::new(487));
+        self.responder.auto_respond(id, &Reply::new(487));
         if ends_leg {
             return Handled::EndsLeg {
                 cause: EndCause::Cancelled,
@@ -403,27 +413,27 @@ impl RequestHandler<'_> {
             };
         }
 
-        self.uas.out.report(Event::Cancelled(id));
+        self.responder.out.report(Event::Cancelled(id));
         Handled::Done
     }
 
     /// Handles the ACK for our 2xx. Any other ACK is ignored.
     fn on_ack(&mut self, ack: &Message) {
-        let uas = &mut self.uas;
+        let responder = &mut self.responder;
         let cseq = ack.cseq_number();
 
         // The ACK for a 2xx has the INVITE's CSeq and no transaction (RFC 3261 13.3.1.4).
-        if let Some(up) = uas.lifecycle.up_mut()
+        if let Some(up) = responder.lifecycle.up_mut()
             && up.unacked.has_cseq(cseq)
-            && uas.dialog.matches(ack)
+            && responder.dialog.matches(ack)
         {
             up.unacked.on_ack();
-            uas.dialog.take_remote_session(ack);
-            uas.negotiation.on_their_ack(cseq);
-            uas.out.mark_changed();
+            responder.dialog.take_remote_session(ack);
+            responder.negotiation.on_their_ack(cseq);
+            responder.out.mark_changed();
 
             let message = ack.clone();
-            uas.out.report(Event::Ack { message });
+            responder.out.report(Event::Ack { message });
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The bindings of one address-of-record (RFC 3261 10.3), with one entry per Call-ID.
 //!
 //! One cluster member, the *owner*, changes a user's bindings, and other members keep replicas,
-//! from which a *successor* can take over. For each contact the later REGISTER wins (NAMES.md N12).
-//! Each entry has a *retention time*, longer than the granted expiry, for which replicas keep it. A
+//! from which they can take over. For each contact the later REGISTER wins (NAMES.md N12). Each
+//! entry has a *retention time*, longer than the granted expiry, for which replicas keep it. A
 //! removed entry stays as a *tombstone* until no replica can still have it, so that a merge cannot
 //! restore it (N6). A *flow* is the connection, or pair of UDP addresses, on which a REGISTER
 //! arrived.
@@ -193,6 +193,8 @@ impl Bindings {
             return None;
         }
 
+        // `suffix` has the bytes after the `postcard` encoding. Its sections are read in the order
+        // in which `write` appends them.
         let (mut bindings, mut suffix) = Suffix::split::<Self>(body).ok()?;
         bindings.untold = suffix.section().ok()? == Some(UNREPORTED);
         CSeqTrailer::read(&mut suffix, &mut bindings.entries).ok()?;

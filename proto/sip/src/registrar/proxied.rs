@@ -164,7 +164,7 @@ fn is_same_endpoint(binding: &Binding, hash: u64) -> bool {
 pub fn is_superseded(old: &Binding, bindings: &[Binding]) -> bool {
     // All Contacts of one Call-ID share one list of previous flows. If two of them are on flows in
     // that list, each appears to have replaced the other. A binding is therefore newer only if its
-    // own flow is not in the list.
+    // own flow is not in the list, which `came_by` tests.
     let is_newer = |binding: &Binding| {
         binding.has_replaced(flow_hash(&old.flow)) && !old.came_by(&binding.flow)
     };
@@ -180,6 +180,7 @@ pub fn is_superseded(old: &Binding, bindings: &[Binding]) -> bool {
 /// ignored, because the server sends a separate request to it.
 pub fn follow(callee: Callee<'_>, bindings: &[Binding], followed: &mut Vec<u64>) -> Vec<Binding> {
     // Only a token is followed, and only through bindings that their endpoint has not replaced.
+    // `means` tests whether the callee selects a binding directly.
     let is_current = |binding: &Binding| is_token(callee) && !is_superseded(binding, bindings);
 
     for binding in bindings {

@@ -53,7 +53,7 @@ pub(super) fn last_request(register: &RegisterRequest, flow: &Flow) -> LastReque
     LastRequest {
         from_tag: short(register.from_tag),
         contents: short(contents),
-        recent_ms: TOMBSTONE_MS,
+        recent_ms: TOMBSTONE_MS, // 64*T1
     }
 }
 
@@ -78,7 +78,7 @@ impl RegisterOrder {
             same_tag,
             same_contents,
             same_flow,
-            old_flow,
+            previous_flow,
         } = *comparison;
         let same_transaction = same_tag && recent;
         let in_effect = updates
@@ -97,7 +97,7 @@ impl RegisterOrder {
             Self::Next
         } else if is_copy {
             Self::Retransmission
-        } else if recent && old_flow && !same_flow {
+        } else if recent && previous_flow && !same_flow {
             Self::Delayed
         } else {
             Self::Restart
@@ -108,7 +108,7 @@ impl RegisterOrder {
         // Some user agents change their From tag with each request, so a new tag alone must not
         // undo a recent registration.
         let removes = updates.is_empty() || !updates.iter().all(adds_contact);
-        let on_known_flow = comparison.same_flow || comparison.old_flow;
+        let on_known_flow = comparison.same_flow || comparison.previous_flow;
         let undoes =
             removes || (on_known_flow && updates.iter().any(|update| is_bound(entry, update)));
 
@@ -132,7 +132,7 @@ struct Comparison {
     /// The REGISTER arrived on the registration's current flow.
     same_flow: bool,
     /// The REGISTER arrived on one of the registration's previous flows.
-    old_flow: bool,
+    previous_flow: bool,
 }
 
 impl Comparison {
@@ -151,7 +151,7 @@ impl Comparison {
                 .is_none_or(|last| last.contents == current.contents),
             same_flow: registration
                 .is_some_and(|registration| flow_hash(&registration.flow) == hash),
-            old_flow: registration.is_some_and(|registration| {
+            previous_flow: registration.is_some_and(|registration| {
                 registration.previous_flows.contains(&hash)
                     || registration.previous_flows.contains(&superseded(hash))
             }),

@@ -170,6 +170,7 @@ impl Bindings {
                 after.apply(&register, flow, &policy, is_lost)
             }
             RegisterOrder::Restart | RegisterOrder::Delayed => {
+                // Retry-After is 64*T1, after which a lower CSeq no longer counts as delayed.
                 let rejection = RegisterRejection::new(500, "CSeq Out Of Order");
                 Err(rejection.with("Retry-After", TOMBSTONE_MS.div_ceil(1_000).to_string()))
             }

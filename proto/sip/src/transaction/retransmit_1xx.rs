@@ -48,6 +48,7 @@ pub enum UnackedProvisional<T = Instant> {
 pub type UnackedProvisionalSnapshot = UnackedProvisional<Remaining>;
 
 // RFC 3262 3: the interval doubles from T1, and after 64*T1 the request is rejected with a 5xx.
+// `Reliable` and `Unpracked` are the names of the two timers.
 retransmit_until_acknowledged! {
     UnackedProvisional, backoff: double, retransmit: Reliable, timeout: Unpracked
 }

@@ -48,7 +48,7 @@ pub enum UnackedSuccess<T = Instant> {
 pub type UnackedSuccessSnapshot = UnackedSuccess<Remaining>;
 
 // RFC 3261 13.3.1.4: the interval doubles from T1 up to T2. After 64*T1 the dialog is confirmed,
-// but the session is ended.
+// but the session is ended. `Success` and `Unacked` are the names of the two timers.
 retransmit_until_acknowledged! {
     UnackedSuccess, backoff: double_to_t2, retransmit: Success, timeout: Unacked
 }

@@ -9,8 +9,7 @@
 //! connection is used again if that member returns.
 //!
 //! A *flow* is the transport path to the peer: a connection, or a pair of UDP addresses. A
-//! connection is *inbound* if the peer opened it, and *outbound* if we did. A *dial* is the initial
-//! INVITE of an outgoing leg.
+//! connection is *inbound* if the peer opened it, and *outbound* if we did.
 
 use bytes::Bytes;
 
@@ -18,7 +17,7 @@ use crate::dialog::DialogState;
 use crate::effect::EndCause;
 use crate::leg::client_transaction::ClientTx;
 use crate::leg::flow_switch::{FlowSwitcher, is_inbound};
-use crate::leg::methods::initial_invite::LostDial;
+use crate::leg::methods::initial_invite::LostInvite;
 use crate::leg::{HangupOptions, Leg};
 use crate::message::Message;
 use crate::method::Method;
@@ -81,14 +80,14 @@ impl Leg {
     /// Handles a lost connection. The branch, if given, is that of a request that could not be
     /// delivered on it.
     pub fn on_flow_lost(&mut self, lost: FlowId, undelivered: Option<&str>, now: Instant) {
-        // We opened this connection, so there is no peer that would reconnect.
+        // `is_ours` means that we opened this connection, so there is no peer that would reconnect.
         if lost.is_ours() {
             return self.on_connect_failed(lost, undelivered, now);
         }
 
         self.clients.mark_undelivered(undelivered);
         // An initial INVITE that never reached the callee fails at once.
-        let invite = self.clients.open_dial();
+        let invite = self.clients.unanswered_initial_invite();
         if invite.is_some_and(ClientTx::is_unreachable) {
             return self.end_early_fork(EndCause::Rejected);
         }
@@ -144,7 +143,7 @@ impl Leg {
             return;
         }
 
-        if let Some(invite) = self.clients.open_dial()
+        if let Some(invite) = self.clients.unanswered_initial_invite()
             && Some(&*invite.key.branch) == undelivered
         {
             let id = invite.id;
@@ -230,8 +229,8 @@ impl Leg {
     /// Pending requests move to it as after a reconnect.
     #[doc(hidden)]
     pub fn adopt_connection(&mut self, flow: &Flow, message: &Message, now: Instant) {
-        if let Some(answered) = self.clients.pending_for(message) {
-            answered.flow = flow.clone();
+        if let Some(client) = self.clients.pending_for(message) {
+            client.flow = flow.clone();
         }
 
         // Treat the previous connection as lost, so that its transactions move as on a reconnect.
@@ -253,7 +252,7 @@ impl Leg {
         let is_direct = self.is_direct();
         self.flow_switcher().adopt_registered_flow(flow, is_direct);
 
-        if let Some(invite) = self.clients.open_dial() {
+        if let Some(invite) = self.clients.unanswered_initial_invite() {
             let id = invite.id;
             let is_ringing = invite.is_proceeding();
             self.clients.set_flow(flow, |_| true);
@@ -266,14 +265,14 @@ impl Leg {
                 // than a browser gets a CANCEL first, or the redial would ring as a second call. A
                 // UA that has not responded yet gets the CANCEL too, since the INVITE may have
                 // arrived.
-                let lost = LostDial {
+                let lost = LostInvite {
                     was_cancelled: self.is_cancelled(),
                     send_cancel: !is_browser,
                 };
                 if lost.send_cancel {
                     self.hang_up_with(HangupOptions::elsewhere());
                 }
-                self.drop_lost_dial(id, lost);
+                self.drop_lost_invite(id, lost);
             }
         } else {
             let terminated = self.flow_switcher().move_all(flow, now);

@@ -5,7 +5,9 @@
 //! awaits an ACK. Every path finishes in `Leg::end_by`, which rejects the pending requests, stops
 //! the timers and reports [`Event::Ended`] exactly once.
 //!
-//! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end.
+//! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end. Among the
+//! end causes, `Refused` is our rejection of the peer's INVITE, and `Rejected` is the failure of
+//! ours.
 
 use crate::dialog::DialogState;
 use crate::effect::{EndCause, Event};
@@ -36,7 +38,7 @@ impl Leg {
                 None
             }
             DialogState::Confirmed => {
-                self.answer.stop_waiting(); // RFC 3261 13.2.2.4: ACK first, then BYE
+                self.sdp_answer.stop_waiting(); // RFC 3261 13.2.2.4: ACK first, then BYE
                 let is_new = up.teardown.request_bye();
                 self.out.mark_changed_if(is_new);
                 return self.owes_bye();
@@ -192,7 +194,7 @@ impl Leg {
         if let Some(dialing) = &mut self.dialing {
             dialing.take_retry();
         }
-        self.answer.give_up(&mut self.out);
+        self.sdp_answer.give_up(&mut self.out);
         self.auth_retries = AuthRetries::default();
         self.subscriptions.on_leg_ended(cause);
         self.clients.on_leg_ended(cause);

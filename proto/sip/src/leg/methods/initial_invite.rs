@@ -18,7 +18,7 @@ use callring_base::flow::Flow;
 use callring_base::time::Instant;
 
 /// How a pending initial INVITE is dropped when its responses can no longer arrive.
-pub(super) struct LostDial {
+pub(super) struct LostInvite {
     /// The INVITE was cancelled before the loss, so the leg ends as rejected instead of as lost.
     pub(super) was_cancelled: bool,
     /// Whether to queue a CANCEL first.
@@ -48,7 +48,7 @@ impl Leg {
     /// Whether our initial INVITE has no final response yet.
     #[must_use]
     pub fn is_dialing(&self) -> bool {
-        self.clients.open_dial().is_some()
+        self.clients.unanswered_initial_invite().is_some()
     }
 
     /// Whether the initial INVITE has been, or is to be, cancelled.
@@ -61,13 +61,13 @@ impl Leg {
     /// go.
     #[must_use]
     pub fn response_address(&self) -> Option<(String, String)> {
-        self.clients.open_dial()?.response_address()
+        self.clients.unanswered_initial_invite()?.response_address()
     }
 
     /// Whether our initial INVITE was sent with this branch.
     #[must_use]
     pub fn dialled_with(&self, branch: &str) -> bool {
-        self.clients.has_dial_with(branch)
+        self.clients.has_initial_invite_with(branch)
     }
 
     /// Synthesises the 180 of a ringing callee, from which another cluster member can cancel the
@@ -86,7 +86,10 @@ impl Leg {
     #[doc(hidden)]
     #[must_use]
     pub fn presumed_180(&self) -> Option<(Flow, Bytes)> {
-        let invite = self.clients.dial().filter(|invite| invite.is_open())?;
+        let invite = self
+            .clients
+            .initial_invite()
+            .filter(|invite| invite.is_open())?;
         Some((invite.flow.clone(), invite.presumed_180(&self.dialog)?))
     }
 
@@ -132,13 +135,13 @@ impl Leg {
         }
 
         // Discard what the responses to the previous attempt have set.
-        self.negotiation = dialing.reset_dialog(&mut self.dialog, self.clients.dial());
+        self.negotiation = dialing.reset_dialog(&mut self.dialog, self.clients.initial_invite());
         self.provisionals = Provisionals::default();
         self.dialog.local_seq = last_cseq;
         if dialing.target().is_some() {
             self.dialog.flow = egress.flow.clone();
         }
-        self.clients.retire_dial();
+        self.clients.retire_initial_invite();
 
         let sent = self.reissue(&pending, egress);
         if sent.is_err() {
@@ -186,7 +189,7 @@ impl Leg {
     }
 
     /// Ends the leg and drops its initial INVITE `id`, whose responses can no longer arrive.
-    pub(super) fn drop_lost_dial(&mut self, id: ClientRequestId, lost: LostDial) {
+    pub(super) fn drop_lost_invite(&mut self, id: ClientRequestId, lost: LostInvite) {
         if lost.send_cancel
             && let Some(mut dialler) = self.dialler()
         {

@@ -55,7 +55,7 @@ impl Leg {
         let id = self
             .writer()
             .write(method, RequestPurpose::App, &headers, body, egress)?;
-        self.clients.set_mark(id, mark);
+        self.clients.set_label(id, mark);
         Ok(id)
     }
 
@@ -84,7 +84,7 @@ impl Leg {
     /// Whether a client transaction with this application label exists.
     #[must_use]
     pub fn has_labelled_request(&self, mark: u32) -> bool {
-        self.clients.has_mark(mark)
+        self.clients.has_label(mark)
     }
 
     /// Whether a request that this side sent in the confirmed dialog has no final response.
@@ -97,7 +97,7 @@ impl Leg {
     #[doc(hidden)]
     #[must_use]
     pub fn is_retransmitting(&self) -> bool {
-        self.clients.iter().any(ClientTx::is_unanswered_udp)
+        self.clients.iter().any(ClientTx::lacks_udp_response)
     }
 
     /// Whether a response matches one of this leg's client transactions.
@@ -169,7 +169,7 @@ impl Leg {
     #[must_use]
     pub fn owes_prack(&self, now: Instant) -> bool {
         let is_due = |up: &ActiveState| up.pracks.is_due(now);
-        !self.answer.is_awaited() && self.lifecycle.up().is_some_and(is_due)
+        !self.sdp_answer.is_awaited() && self.lifecycle.up().is_some_and(is_due)
     }
 
     /// Postpones the owed PRACKs.
@@ -194,7 +194,7 @@ impl Leg {
     /// Stores the application's SDP answer to an offer that the peer made in a response. Our next
     /// PRACK or ACK carries it. Empty bytes mean no answer.
     pub fn answer_offer(&mut self, sdp: Bytes) {
-        self.answer.set(sdp, &mut self.out);
+        self.sdp_answer.set(sdp, &mut self.out);
     }
 
     /// Delays the ACK or PRACK for the response just received until the application answers its
@@ -203,21 +203,21 @@ impl Leg {
         if let Some(up) = self.lifecycle.up()
             && (self.owes_ack() || !up.pracks.is_empty())
         {
-            self.answer.wait(&mut self.out);
+            self.sdp_answer.wait(&mut self.out);
         }
     }
 
     /// Whether our ACK or PRACK is waiting for the application's SDP answer.
     #[must_use]
     pub fn awaits_answer(&self) -> bool {
-        self.answer.is_awaited()
+        self.sdp_answer.is_awaited()
     }
 
     /// Whether a deferred ACK is due. It is deferred if the 2xx carried an offer or needs another
     /// flow.
     #[must_use]
     pub fn owes_ack(&self) -> bool {
-        !self.answer.is_awaited() && !self.awaits_next_hop() && self.clients.is_ack_due()
+        !self.sdp_answer.is_awaited() && !self.awaits_next_hop() && self.clients.is_ack_due()
     }
 
     /// Queues the ACKs that are due, on the given flow or else on that of their INVITEs.

@@ -85,6 +85,7 @@ impl Leg {
             return None;
         }
 
+        // `Refused` means that we rejected the initial request.
         let refused = self.ended() == Some(EndCause::Refused);
         let accepted = self.dialog.stage != DialogState::Early && !refused;
         Some(self.servers.is_accepted(key).unwrap_or(accepted))

@@ -28,7 +28,7 @@ impl Leg {
     /// The address of the peer. It is `None` until the initial INVITE has been sent to a target.
     #[must_use]
     pub fn remote_address(&self) -> Option<std::net::SocketAddr> {
-        let is_unsent = self.is_outgoing() && self.dialog.local_seq == 0;
+        let is_unsent = self.is_outgoing() && self.dialog.local_seq == 0; // no CSeq used yet
         let remote = self.dialog.flow.remote;
         (!is_unsent && !remote.ip().is_unspecified()).then_some(remote)
     }
@@ -71,7 +71,7 @@ impl Leg {
         // Build the INVITE in a copy of the leg, which is then discarded with its effects.
         let mut trial = self.clone();
         trial.send_invite(egress.clone()).ok()?;
-        Some(trial.clients.open_dial()?.request.len())
+        Some(trial.clients.unanswered_initial_invite()?.request.len())
     }
 
     /// Directs the unsent INVITE to TCP at its current target's address, with UDP as the fallback.
@@ -103,7 +103,7 @@ impl Leg {
     /// The flow of the pending initial INVITE, if `response` belongs to it.
     #[must_use]
     pub fn dial_flow_of(&self, response: &Message) -> Option<&Flow> {
-        self.clients.dial_flow_of(response)
+        self.clients.initial_invite_flow_of(response)
     }
 
     /// The initial INVITE's current target, if it was resolved.
@@ -207,7 +207,7 @@ impl Leg {
     #[must_use]
     pub fn awaits_first_response(&self) -> bool {
         self.clients
-            .open_dial()
+            .unanswered_initial_invite()
             .is_some_and(|invite| !invite.is_proceeding())
     }
 
@@ -220,7 +220,7 @@ impl Leg {
 
     /// Re-sends unanswered requests to another server of the same host, and uses it from then on.
     pub fn try_server(&mut self, flow: Flow) {
-        if self.clients.resend_unanswered_udp(&flow, &mut self.out) {
+        if self.clients.resend_to_other_server(&flow, &mut self.out) {
             self.dialog.flow = flow;
             self.out.mark_changed();
         }

@@ -80,7 +80,7 @@ impl Leg {
             && self.lifecycle.up().is_none_or(ActiveState::is_idle)
             && self.subscriptions.is_quiescent()
             && !self.dialing.as_ref().is_some_and(DialState::is_unsent)
-            && self.answer.is_idle()
+            && self.sdp_answer.is_idle()
             && self.auth_retries.is_empty()
             && self.provisionals.is_empty()
             && self.servers.are_complete()

@@ -14,7 +14,7 @@ use crate::dialog::{DialogState, contact_value, next_hop};
 use crate::effect::EndCause;
 use crate::leg::client_transaction::ClientTx;
 use crate::leg::dialler::DialState;
-use crate::leg::methods::initial_invite::LostDial;
+use crate::leg::methods::initial_invite::LostInvite;
 use crate::leg::rewrite::with_contact;
 use crate::leg::{Leg, PendingInviteSnapshot, PendingRequest};
 use crate::method::Method;
@@ -55,7 +55,11 @@ impl Leg {
             return;
         }
 
-        let Some(id) = self.clients.open_dial().map(|invite| invite.id) else {
+        let Some(id) = self
+            .clients
+            .unanswered_initial_invite()
+            .map(|invite| invite.id)
+        else {
             // No INVITE is in progress, so the leg can continue only if one is still to be sent.
             if !unsent || self.is_cancelled() {
                 self.end(EndCause::Rejected);
@@ -65,11 +69,11 @@ impl Leg {
 
         if let Some(flow) = flow {
             self.clients.change_egress(flow, |_| true);
-            let lost = LostDial {
+            let lost = LostInvite {
                 was_cancelled: self.is_cancelled(),
                 send_cancel: true,
             };
-            self.drop_lost_dial(id, lost);
+            self.drop_lost_invite(id, lost);
         } else if let Some(mut dialler) = self.dialler() {
             dialler.send_wanted_cancel();
         }
@@ -104,6 +108,7 @@ impl Leg {
         }
 
         let unanswered = self.clients.take_unanswered();
+        // An unanswered offer of ours that is not in an INVITE belongs to one of those requests.
         if let Some(PendingOffer::Ours(_)) = self.negotiation.open()
             && !self.clients.has_open(&Method::Invite)
         {
@@ -143,8 +148,8 @@ impl Leg {
         let abandoned = self.clients.give_up_reinvites(&mut self.out);
         for reinvite in &abandoned {
             self.negotiation.forget_ours();
-            if let Some(mark) = reinvite.app_mark {
-                self.out.report_timeout(mark, Method::Invite);
+            if let Some(label) = reinvite.app_label {
+                self.out.report_timeout(label, Method::Invite);
             }
         }
 
