@@ -3,7 +3,7 @@
 //!
 //! The runtime that drives a shard must guarantee the following:
 //!
-//! - It delivers inputs in arrival order. [`Input::LinkUp`] precedes every frame of its session and
+//! - It delivers inputs in arrival order. [`Input::LinkUp`] precedes every frame of its link and
 //!   [`Input::LinkDown`] follows the last. Replication stream frames stay in order within a
 //!   session.
 //! - It executes outputs in order, and loses only those that the network could have lost anyway.
@@ -23,8 +23,7 @@
 //! [`Connection::is_ours`]: callring_base::flow::Connection::is_ours
 //!
 //! A *member* is a node of the cluster, and a *peer* is a configured trunk or PBX. A *link* is the
-//! connection between two members, a *session* is the lifetime of one link, and a *frame* is a
-//! message on it. An *incarnation* is one run of a node.
+//! connection between two members, and a *frame* is a message on it.
 
 mod control;
 mod duties;
@@ -114,7 +113,7 @@ pub enum Input {
     },
     /// Membership or metadata changed.
     View(Arc<View>),
-    /// A link to a member was established.
+    /// A link to a member was established. Its lifetime is called a *session*.
     LinkUp {
         /// The member at its other end.
         member: MemberId,
@@ -159,7 +158,7 @@ pub enum Input {
     /// Sets which calls are traced. For all other calls, only rare events such as a takeover are
     /// reported.
     Trace(Arc<TraceRules>),
-    /// Membership falsely declared this node down. It continues as this new incarnation.
+    /// Membership falsely declared this node down. It continues under this new member ID.
     Renamed(MemberId),
     /// A task has finished. The outcome is dropped if the call is not waiting for it.
     TaskDone {

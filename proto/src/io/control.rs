@@ -6,9 +6,7 @@
 //! and listings cover only that shard.
 //!
 //! A call's *record* is its replicated state, and a *tombstone* is the record of an ended call. An
-//! *orphan* is a call whose owner has failed, and a *claim* is a member's attempt to become a
-//! call's owner. The *gate* holds outputs until the state behind them is replicated (output
-//! commit).
+//! *orphan* is a call whose owner has failed.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -319,7 +317,7 @@ pub struct Summary {
     pub degraded_total: u64,
     /// Calls taken over from a silent owner.
     pub takeovers_total: u64,
-    /// Claims started.
+    /// Claims started. A claim is a member's attempt to become a call's owner.
     pub claimed_total: u64,
     /// Orphans taken over, without a request for them, after their owner was declared down.
     pub adopted_total: u64,
@@ -370,7 +368,7 @@ pub struct Summary {
     pub flows: FlowSummary,
     /// Frames that could not be decoded.
     pub frames_bad_total: u64,
-    /// Outputs released by the gate.
+    /// Outputs released by the gate, which holds each until the state behind it is replicated.
     pub gate_released_total: u64,
     /// Time that outputs were held at the gate, in microseconds.
     pub gate_hold: Histogram,

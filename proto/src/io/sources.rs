@@ -36,9 +36,9 @@ pub struct SourceSummary {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallCounts {
     pub(crate) shard: u16,
-    pub(crate) all: u32,
+    pub(crate) total: u32,
     /// The counts per source hash.
-    pub(crate) callers: Vec<(u64, u32)>,
+    pub(crate) by_source: Vec<(u64, u32)>,
     /// If true, this is a full report: sources that are not listed have no calls.
     pub(crate) is_full: bool,
 }

@@ -88,7 +88,7 @@ impl QueuedCdr {
 }
 
 /// The backoff of a sink whose deliveries fail.
-struct Failure {
+struct Backoff {
     /// The current pause between attempts.
     pause: Duration,
     /// Why the last attempt failed.
@@ -112,7 +112,7 @@ struct SinkQueue {
     /// When the running task times out, or else when the next may start.
     deadline: Option<Instant>,
     /// Set from a failed delivery until no failed CDR is left.
-    failure: Option<Failure>,
+    backoff: Option<Backoff>,
     /// The number of CDRs that the sink has confirmed.
     delivered: u64,
     /// The number of CDRs that were written to the log instead.
@@ -160,7 +160,7 @@ pub(crate) struct CdrQueue {
     /// When each tombstone's purge must next be postponed, earliest first.
     purge_postponements: VecDeque<(Instant, CallId)>,
     /// The calls whose records must be updated, with the sinks that are still pending.
-    confirmed: Vec<(CallId, u8)>,
+    record_updates: Vec<(CallId, u8)>,
 }
 
 impl CdrQueue {
@@ -202,7 +202,7 @@ impl CdrQueue {
         }
 
         if cdr.pending != requested {
-            self.confirmed.push((key, cdr.pending));
+            self.record_updates.push((key, cdr.pending));
         }
         if cdr.pending != 0 {
             self.cdrs.insert(key, cdr);
@@ -226,7 +226,7 @@ impl CdrQueue {
     /// Returns a call whose record must be updated, with the sinks that are still pending. The
     /// confirmation of an earlier revision does not count.
     pub(crate) fn poll_confirmed(&mut self) -> Option<(CallId, u8)> {
-        while let Some((key, pending)) = self.confirmed.pop() {
+        while let Some((key, pending)) = self.record_updates.pop() {
             if !self.parked.contains_key(&key) {
                 return Some((key, pending));
             }
@@ -289,7 +289,7 @@ impl CdrQueue {
             .into_iter()
             .zip(&self.sinks)
             .filter(|(other, _)| *other != sink)
-            .any(|(_, queue)| queue.failure.is_some());
+            .any(|(_, queue)| queue.backoff.is_some());
 
         let queue = &mut self.sinks[sink as usize];
         let running = std::mem::take(&mut queue.running);
@@ -315,7 +315,7 @@ impl CdrQueue {
             cdr.pending &= !bit(sink);
             // While both sinks work, one update of the record is enough.
             if cdr.pending == 0 || is_other_sink_failing {
-                self.confirmed.push((key, cdr.pending));
+                self.record_updates.push((key, cdr.pending));
             }
             if cdr.pending == 0 {
                 self.cdrs.remove(&key);
@@ -329,10 +329,10 @@ impl CdrQueue {
         }
 
         let name = sink.name();
-        let previous_failure = queue.failure.take();
+        let previous_backoff = queue.backoff.take();
         if failed.is_empty() {
             queue.retry_at = None;
-            if previous_failure.is_some() {
+            if previous_backoff.is_some() {
                 tracing::info!(target: "callring::cdr", sink = name, "CDRs are delivered again");
             }
             return;
@@ -340,16 +340,16 @@ impl CdrQueue {
 
         let error = error.unwrap_or_default();
         // `callring status` has the latest error. Logging each would flood the log.
-        if previous_failure.is_none() {
+        if previous_backoff.is_none() {
             let text = "cannot deliver CDRs; they are kept and retried";
             tracing::warn!(target: "callring::cdr", sink = name, why = error, "{text}");
             // Record what the other sink has confirmed, so that a successor does not repeat it.
             let pending = self.cdrs.iter().map(|(key, cdr)| (*key, cdr.pending));
-            self.confirmed.extend(pending);
+            self.record_updates.extend(pending);
         }
 
         // The pause doubles only after a retry that has delivered nothing.
-        let pause = match previous_failure.map(|failure| failure.pause) {
+        let pause = match previous_backoff.map(|backoff| backoff.pause) {
             Some(pause) if !queue.is_retrying => pause,
             Some(pause) if queue.delivered == delivered_before => (pause * 2).min(RETRY_MAX),
             _ => RETRY_MIN,
@@ -359,15 +359,15 @@ impl CdrQueue {
         }
         // If the whole task has failed, new CDRs wait for the retry too.
         queue.deadline = if is_outage { queue.retry_at } else { None };
-        queue.failure = Some(Failure { pause, error });
+        queue.backoff = Some(Backoff { pause, error });
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let keep = self.purge_postponements.front().map(|(at, _)| *at);
+        let postponement = self.purge_postponements.front().map(|(at, _)| *at);
         self.sinks
             .iter()
             .filter_map(SinkQueue::next_deadline)
-            .chain(keep)
+            .chain(postponement)
             .chain(self.check_parked_at)
             .min()
     }
@@ -410,7 +410,7 @@ impl CdrQueue {
     pub(crate) fn reload(&mut self, cx: &mut ShardContext, now: Instant) {
         for (sink, queue) in CdrSink::ALL.into_iter().zip(&mut self.sinks) {
             if !cx.apps.cdr_sinks().contains(&sink) {
-                queue.failure = None;
+                queue.backoff = None;
                 queue.waiting.append(&mut queue.failed);
                 for key in queue.running.drain(..).chain(queue.waiting.drain(..)) {
                     let Some(cdr) = self.cdrs.get_mut(&key) else {
@@ -419,7 +419,7 @@ impl CdrQueue {
                     cdr.log(&format!("[cdr] `{}` was removed", sink.name()), now);
                     cdr.pending &= !bit(sink);
                     queue.dropped += 1;
-                    self.confirmed.push((key, cdr.pending));
+                    self.record_updates.push((key, cdr.pending));
                 }
             }
             queue.retry_at = (!queue.failed.is_empty()).then_some(now);
@@ -454,7 +454,7 @@ impl CdrQueue {
                 pending: (queue.len() + queue.running.len() + self.parked.len()) as u64,
                 delivered_total: queue.delivered,
                 dropped_total: queue.dropped,
-                error: queue.failure.as_ref().map(|failure| failure.error.clone()),
+                error: queue.backoff.as_ref().map(|backoff| backoff.error.clone()),
             }
         };
         cx.apps.cdr_sinks().iter().map(summary).collect()

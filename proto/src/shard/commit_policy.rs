@@ -15,18 +15,18 @@ pub enum Wait {
     Replicated,
 }
 
-/// Returns the condition for outputs of `class`. `recorded` means that the call has replicas.
+/// Returns the condition for outputs of `class`. `has_record` means that the call has replicas.
 /// Retransmissions and 100 Trying do not use this table.
 #[must_use]
-pub fn wait(class: Class, recorded: bool) -> Wait {
+pub fn wait(class: Class, has_record: bool) -> Wait {
     match class {
         // No harm is done if a successor does not know that it was sent.
         Class::Provisional | Class::Refusal => Wait::InOrder,
         // If the call has replicas, a successor must know of its end and of the RSeq to continue
         // from.
-        Class::Reliable if recorded => Wait::Replicated,
+        Class::Reliable if has_record => Wait::Replicated,
         Class::Reliable => Wait::InOrder,
-        Class::End if recorded => Wait::Replicated,
+        Class::End if has_record => Wait::Replicated,
         Class::End => Wait::InOrder,
         // The UA acts on it irrevocably: a 2xx to INVITE, or a final response in a dialog,
         // including to BYE.

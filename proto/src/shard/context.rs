@@ -54,7 +54,7 @@ pub(crate) struct ShardContext {
     pub(crate) transport: TransportLayer,
     pub(crate) dns: DnsLookups,
     /// The admission state: load per source address, the shedding threshold and the bans.
-    pub(crate) sources: Admission,
+    pub(crate) admission_state: Admission,
     pub(crate) auth: AuthState,
     pub(crate) tracer: Tracer,
     /// The subscriptions that were recently reported to their records.
@@ -105,7 +105,7 @@ impl ShardContext {
             cluster,
             transport,
             dns,
-            sources: Admission::new(hasher),
+            admission_state: Admission::new(hasher),
             tracer: Tracer::default(),
             sent_reports: SentReports::default(),
             stats: ShardStats::default(),
@@ -154,7 +154,7 @@ impl ShardContext {
         };
         Authenticator {
             state: &mut self.auth,
-            sources: &mut self.sources,
+            admission_state: &mut self.admission_state,
             is_tracing: self.tracer.rules.is_some(),
             sender,
         }
@@ -163,7 +163,7 @@ impl ShardContext {
     /// Admits, rejects and bans sources.
     pub(crate) fn admission(&mut self) -> AdmissionControl<'_> {
         AdmissionControl {
-            sources: &mut self.sources,
+            admission_state: &mut self.admission_state,
             apps: &self.apps,
             peers: &self.peers,
             node: &self.node,
@@ -305,7 +305,7 @@ impl ShardContext {
         match wire::decode(bytes, self.node.wire_max) {
             Ok((_, Frame::Bans(wire::Bans { bans }))) => {
                 for ban in bans {
-                    self.sources.on_ban(ban, now);
+                    self.admission_state.on_ban(ban, now);
                 }
             }
             Ok((address, frame)) => self.cluster.on_frame(from, session, address, frame, now),

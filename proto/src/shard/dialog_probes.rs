@@ -84,6 +84,7 @@ impl DialogProbes {
             ProbeEvent::Start(record) => {
                 let dialogs = confirmed_dialogs(&record, now);
                 if dialogs.is_empty() {
+                    // Without a dialog to probe, the call is not confirmed.
                     return cx.cluster.end_probe(record.key, false, now);
                 }
                 self.queue.push_back((record.key, dialogs));

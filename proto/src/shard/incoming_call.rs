@@ -132,7 +132,7 @@ pub(crate) fn create(
         call.accounting.on_peer(call.sip.first_name(), peer);
     }
 
-    call.replicates_early = selected.early;
+    call.replicates_early = selected.replicates_early;
     call.send_budget = budget;
     let first = call.sip.first_name();
     call.user = selected.user.map(|user| Box::new((first, user)));
@@ -166,7 +166,9 @@ fn reservation_for(
         transaction: cx.ids.transaction_hash(&initial.transaction),
         attempt: nonce_hash.unwrap_or(low_bits(attempt)),
         target: nonce_hash.map_or_else(|| low_bits(sealer.fingerprint(&target)), |_| AUTHENTICATED),
+        // The lost call that this one replaces, if any.
         instead: initial.replaces,
+        // The fallback response, which `create` adds.
         end: Bytes::new(),
     }
 }
@@ -187,7 +189,7 @@ fn reject_duplicate(cx: &mut ShardContext, invite: &Message, flow: &Flow, authen
 pub(crate) struct SelectedApp {
     pub(crate) app: Arc<dyn AnyApp>,
     /// Whether the call is replicated from the start. `None` follows the policy.
-    pub(crate) early: Option<bool>,
+    pub(crate) replicates_early: Option<bool>,
     /// The authenticated user.
     pub(crate) user: Option<String>,
     /// A hash of the nonce that the user responded to.
@@ -253,7 +255,7 @@ pub(crate) fn select_app(
             return Err(NotServed::Impersonation);
         }
         match cx.apps.choose(request, source) {
-            Ok((app, early)) => Ok((Arc::clone(app), early)),
+            Ok((app, replicates_early)) => Ok((Arc::clone(app), replicates_early)),
             Err(status) => Err(NotServed::Status(status)),
         }
     };
@@ -267,9 +269,9 @@ pub(crate) fn select_app(
         _ => None,
     };
     match chosen {
-        Ok((app, early)) => Some(SelectedApp {
+        Ok((app, replicates_early)) => Some(SelectedApp {
             app,
-            early,
+            replicates_early,
             user,
             nonce_hash,
         }),
@@ -303,7 +305,7 @@ fn exceeded_call_limit(
     let InitialInvite { flow, invite, .. } = initial;
     let held = cluster.held_total();
     let is_gate_crowded = held >= HELD_OUTPUTS_MAX / 4 * 3;
-    if held >= HELD_OUTPUTS_MAX || (is_gate_crowded && cx.sources.is_heavy(flow)) {
+    if held >= HELD_OUTPUTS_MAX || (is_gate_crowded && cx.admission_state.is_heavy(flow)) {
         return Some("gate");
     }
 

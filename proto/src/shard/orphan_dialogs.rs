@@ -106,6 +106,7 @@ impl OrphanBye {
         let Ok(bye) = Message::parse(self.request.clone()) else {
             return;
         };
+        // `Asked` means that the challenge can be answered, and that a retry is due.
         if digest.hear(challenge) != ChallengeOutcome::Asked {
             return;
         }
@@ -126,34 +127,34 @@ impl OrphanBye {
 /// The unwanted dialogs that one shard is ending.
 #[derive(Default)]
 pub(crate) struct OrphanDialogs {
-    pending: Vec<OrphanBye>,
+    pending_byes: Vec<OrphanBye>,
     /// The 491 responses to send again, earliest first.
     pending_rejections: VecDeque<Rejection>,
     /// The re-INVITEs that got 491, each with the time until which it can be retransmitted.
     /// Earliest first.
     rejected_invites: VecDeque<(TransactionKey, Instant)>,
     /// The earliest deadline of the BYEs and the 491 responses.
-    next: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
 impl OrphanDialogs {
     pub(crate) const fn next_deadline(&self) -> Option<Instant> {
-        self.next
+        self.deadline
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.pending.len()
+        self.pending_byes.len()
     }
 
     fn update_deadline(&mut self) {
         let deadline = |bye: &OrphanBye| bye.transaction.next_deadline();
-        self.pending.retain(|bye| deadline(bye).is_some());
+        self.pending_byes.retain(|bye| deadline(bye).is_some());
         let rejection = self
             .pending_rejections
             .front()
             .map(|rejection| rejection.at);
-        self.next = self
-            .pending
+        self.deadline = self
+            .pending_byes
             .iter()
             .filter_map(deadline)
             .chain(rejection)
@@ -356,7 +357,7 @@ impl OrphanDialogs {
         let is_same_dialog = |pending: &OrphanBye| {
             *pending.call_id == *id.call_id && pending.peer_tag.eq_ignore_ascii_case(id.peer_tag)
         };
-        if self.pending.iter().any(is_same_dialog) {
+        if self.pending_byes.iter().any(is_same_dialog) {
             return;
         }
 
@@ -369,7 +370,7 @@ impl OrphanDialogs {
             .sender()
             .start_request(Some(key), &flow, request.clone(), now);
         if self.len() < ORPHAN_BYES_MAX {
-            self.pending.push(OrphanBye {
+            self.pending_byes.push(OrphanBye {
                 key,
                 call_id: id.call_id.into(),
                 peer_tag: id.peer_tag.into(),
@@ -387,7 +388,7 @@ impl OrphanDialogs {
     /// Handles a response to one of these BYEs.
     pub(crate) fn on_response(&mut self, cx: &mut ShardContext, response: &Message, now: Instant) {
         let Some(bye) = self
-            .pending
+            .pending_byes
             .iter_mut()
             .find(|bye| Some(&*bye.branch) == response.branch())
         else {
@@ -403,7 +404,7 @@ impl OrphanDialogs {
             && let Some(dialog) = bye.repeatable.take()
         {
             let key = bye.key;
-            self.pending
+            self.pending_byes
                 .retain(|bye| Some(&*bye.branch) != response.branch());
             self.end_dialog_with_higher_cseq(cx, key, *dialog, now);
         }
@@ -413,7 +414,7 @@ impl OrphanDialogs {
 
     /// Retransmits the BYEs and rejections that are due.
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
-        if self.next.is_none_or(|at| at > now) {
+        if self.deadline.is_none_or(|at| at > now) {
             return;
         }
 
@@ -423,7 +424,7 @@ impl OrphanDialogs {
         {
             self.send_rejection(cx, rejection, now);
         }
-        for bye in &mut self.pending {
+        for bye in &mut self.pending_byes {
             cx.sender()
                 .retransmit(Some(bye.key), &bye.flow, &mut bye.transaction, now);
         }

@@ -8,9 +8,8 @@
 //!
 //! The checks run in this order: [`AdmissionControl::admit_unparsed`] before any message is parsed,
 //! then [`AdmissionControl::check_load`] and [`AdmissionControl::check_capacity`] for a new call.
-//! `Apps::granted` returns the configured limits. If there are none, no source is limited
-//! individually. The checks for a new call return a *counter label*, which names the cause of a
-//! rejection: see [`reasons`].
+//! The checks for a new call return a *counter label*, which names the cause of a rejection: see
+//! [`reasons`].
 
 mod bans;
 mod failed_logins;
@@ -275,7 +274,7 @@ fn looks_in_dialog(bytes: &[u8]) -> bool {
 
 /// Borrows the shard state that is needed to admit, reject and ban sources.
 pub(crate) struct AdmissionControl<'a> {
-    pub(crate) sources: &'a mut Admission,
+    pub(crate) admission_state: &'a mut Admission,
     pub(crate) apps: &'a Apps,
     pub(crate) peers: &'a PeerTable,
     pub(crate) node: &'a LocalNode,
@@ -289,21 +288,25 @@ pub(crate) struct AdmissionControl<'a> {
 impl AdmissionControl<'_> {
     /// Charges an unparsed message to its source. Returns false if it must be dropped.
     pub(crate) fn admit_unparsed(&mut self, flow: &Flow, bytes: &[u8], now: Instant) -> bool {
+        // `granted` returns the configured limits. Without them, no source is limited individually.
         if self.apps.granted().is_none() {
             return true;
         }
 
         let address = flow.remote.ip();
-        let tick = self.sources.tick(now);
-        let free_bytes = self.sources.free_bytes / u64::from(self.node.shards);
-        let shedder = &mut self.sources.shedder;
+        let tick = self.admission_state.tick(now);
+        let free_bytes = self.admission_state.free_bytes / u64::from(self.node.shards);
+        let shedder = &mut self.admission_state.shedder;
         let net = Net::source(address);
         let current_class = || classify(self.apps, self.peers, flow);
-        let entry = self.sources.table.find_or_insert(net, tick, current_class);
+        let entry = self
+            .admission_state
+            .table
+            .find_or_insert(net, tick, current_class);
         let in_dialog = looks_in_dialog(bytes);
         let (class, load) = charge(entry, bytes, in_dialog);
 
-        let is_banned = match self.sources.bans.lookup(address, now) {
+        let is_banned = match self.admission_state.bans.lookup(address, now) {
             // A spoofer may have got a peer's address banned. Its certificate still identifies the
             // peer.
             Some(BanStatus::Flood) if flow.is_stream() => !current_class().is_peer(),
@@ -386,18 +389,18 @@ impl AdmissionControl<'_> {
     /// overload.
     pub(crate) fn check_load(&mut self, flow: &Flow, now: Instant) -> Option<&'static str> {
         if self.apps.granted().is_none() {
-            let overloaded = self.sources.shedder.rejects_non_peers();
+            let overloaded = self.admission_state.shedder.rejects_non_peers();
             return overloaded.then_some("overloaded");
         }
 
         let net = Net::source(flow.remote.ip());
-        let tick = self.sources.tick(now);
+        let tick = self.admission_state.tick(now);
         let Admission {
             table,
             shedder,
             is_behind,
             ..
-        } = &mut *self.sources;
+        } = &mut *self.admission_state;
         let entry = table.find_or_insert(net, tick, || classify(self.apps, self.peers, flow));
         entry.load.add(WORK_CALL);
         let load = entry.load.per_tick() / entry.class.weight();
@@ -405,14 +408,14 @@ impl AdmissionControl<'_> {
 
         let credit = &mut entry.credit[TrafficClass::Calls as usize];
         // While inputs are queued for too long, the heaviest sources get no new calls at all.
-        let must_yield = *is_behind && shedder.is_among_heaviest(load);
+        let is_heavy_while_behind = *is_behind && shedder.is_among_heaviest(load);
         let is_within_share = shedder.admit(credit, load, shedder.threshold());
         let is_overloaded = if entry.class.is_peer() {
             shedder.rejects_peers()
         } else {
             shedder.rejects_non_peers()
         };
-        let reason = if !is_within_share || must_yield {
+        let reason = if !is_within_share || is_heavy_while_behind {
             Some("over_share")
         } else if is_overloaded {
             Some("overloaded")
@@ -435,7 +438,10 @@ impl AdmissionControl<'_> {
         load: CallLoad,
     ) -> Option<&'static str> {
         let quotas = self.apps.granted()?;
-        let entry = self.sources.table.find(Net::source(flow.remote.ip()))?;
+        let entry = self
+            .admission_state
+            .table
+            .find(Net::source(flow.remote.ip()))?;
 
         // Unless the counts cover the whole node, each shard enforces an equal share of a limit.
         let limit_shares = if load.is_node_wide {
@@ -464,7 +470,7 @@ impl AdmissionControl<'_> {
         let shard_calls =
             u64::from(load.of_source) * u64::from(limit_shares) / u64::from(self.node.shards);
         let used_bytes = (entry.bytes + shard_calls * HIBERNATED_CALL_BYTES) / u64::from(weight);
-        let free_bytes = self.sources.free_bytes / u64::from(self.node.shards);
+        let free_bytes = self.admission_state.free_bytes / u64::from(self.node.shards);
 
         if is_full(load.of_source, source_calls_max) {
             Some("calls_per_source")
@@ -477,7 +483,7 @@ impl AdmissionControl<'_> {
             entry.bytes += bytes;
             entry.current.calls_started = entry.current.calls_started.saturating_add(1);
             // An estimate until the next measurement.
-            let free = &mut self.sources.free_bytes;
+            let free = &mut self.admission_state.free_bytes;
             *free = free.saturating_sub(bytes * u64::from(self.node.shards));
             None
         }
@@ -495,7 +501,10 @@ impl AdmissionControl<'_> {
     /// banned automatically.
     fn ban_duration(&mut self, flow: &Flow) -> Duration {
         let configured = self.apps.granted().and_then(|quotas| quotas.ban);
-        let entry = self.sources.table.find(Net::source(flow.remote.ip()));
+        let entry = self
+            .admission_state
+            .table
+            .find(Net::source(flow.remote.ip()));
         match entry.map(|entry| &entry.class) {
             Some(SourceClass::Unknown) => configured.unwrap_or(Quotas::BAN),
             Some(SourceClass::Loopback) => configured.unwrap_or_default(),
@@ -507,13 +516,13 @@ impl AdmissionControl<'_> {
     fn ban_automatically(&mut self, flow: &Flow, reason: &str, now: Instant) {
         let address = flow.remote.ip();
         let net = Net::source(address);
-        if let Some(entry) = self.sources.table.find(net) {
+        if let Some(entry) = self.admission_state.table.find(net) {
             entry.flooding_seconds = 0;
         }
 
         let duration = self.ban_duration(flow);
         if !duration.is_zero()
-            && self.sources.bans.lookup(address, now).is_none()
+            && self.admission_state.bans.lookup(address, now).is_none()
             && self.issue_ban(net, BanStatus::Flood, duration, now)
         {
             tracing::warn!(
@@ -538,7 +547,7 @@ impl AdmissionControl<'_> {
 
     /// Issues a ban and distributes it to every other shard, on this node and on linked members.
     fn issue_ban(&mut self, net: Net, kind: BanStatus, duration: Duration, now: Instant) -> bool {
-        let Some(ban) = self.sources.bans.issue(net, kind, duration, now) else {
+        let Some(ban) = self.admission_state.bans.issue(net, kind, duration, now) else {
             return false;
         };
 
@@ -552,7 +561,7 @@ impl AdmissionControl<'_> {
 
     /// Sends all bans to every shard of a newly linked member.
     pub(crate) fn sync_bans(&mut self, member: MemberId, shards: u16, now: Instant) {
-        let bans = self.sources.bans.all(now);
+        let bans = self.admission_state.bans.all(now);
         if self.node.shard == 0 && !bans.is_empty() {
             self.send_bans(member, shards, bans);
         }

@@ -51,7 +51,7 @@ impl AdmissionControl<'_> {
     /// rate-limited downstream.
     pub(crate) fn charge_and_log_drop(&mut self, label: &'static str, flow: &Flow) {
         self.stats.rejected.count(label);
-        self.sources.count_rejection(flow);
+        self.admission_state.count_rejection(flow);
         let source = flow.remote;
         // The status 0 stands for no response.
         let text = explanation_of(label, 0).unwrap_or(label);
@@ -94,7 +94,7 @@ impl AdmissionControl<'_> {
                 | "login_blocked"
         );
         if status != 503 || is_source_limit {
-            self.sources.count_rejection(flow);
+            self.admission_state.count_rejection(flow);
         } else if matches!(label, "gate" | "calls" | "setups" | "alone") {
             // `gate` means that too many outputs wait for replication, and `alone` that no other
             // member can hold a replica.
@@ -187,17 +187,21 @@ impl AdmissionControl<'_> {
         text: &str,
     ) {
         self.stats.rejected_requests.count(reason.code());
-        if !self.is_tracing || self.sources.reports.used >= REPORTS_MAX {
+        if !self.is_tracing || self.admission_state.reports.used >= REPORTS_MAX {
             return;
         }
 
-        if let Some(sender) = self.sources.table.find(Net::source(flow.remote.ip())) {
+        if let Some(sender) = self
+            .admission_state
+            .table
+            .find(Net::source(flow.remote.ip()))
+        {
             if sender.current.reported >= REPORTS_PER_SOURCE_MAX {
                 return;
             }
             sender.current.reported += 1;
         }
-        self.sources.reports.used += 1;
+        self.admission_state.reports.used += 1;
 
         // The request has no call, so the event's key has only the hash ring position of its
         // Call-ID.

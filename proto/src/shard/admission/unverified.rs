@@ -20,7 +20,7 @@ const BURST_S: u64 = 30;
 impl AdmissionControl<'_> {
     fn entry(&mut self, flow: &Flow, tick: u64) -> &mut SourceEntry {
         let net = Net::source(flow.remote.ip());
-        self.sources
+        self.admission_state
             .table
             .find_or_insert(net, tick, || classify(self.apps, self.peers, flow))
     }
@@ -40,7 +40,7 @@ impl AdmissionControl<'_> {
         };
 
         let port = flow.remote.port();
-        let tick = self.sources.tick(now);
+        let tick = self.admission_state.tick(now);
         let mut endpoints = relay.logins().map(|login| Endpoint { login, port });
         if let Some(logins) = &self.entry(flow, tick).unverified.logins
             && endpoints.any(|endpoint| logins.blocks(endpoint, request.method(), now))
@@ -67,7 +67,7 @@ impl AdmissionControl<'_> {
         let cost_us =
             1_000_000 * u64::from(self.node.shards) / u64::from(quotas.unverified_per_s.max(1));
         let now_us = now.as_nanos() / 1_000;
-        let tick = self.sources.tick(now);
+        let tick = self.admission_state.tick(now);
 
         let used_until = &mut self.entry(flow, tick).unverified.used_until_us;
         let has_room = *used_until < now_us + BURST_S * 1_000_000;
@@ -97,7 +97,7 @@ impl AdmissionControl<'_> {
             at: now,
         };
 
-        let tick = self.sources.tick(now);
+        let tick = self.admission_state.tick(now);
         // The ban's duration depends on the source's class, so its entry must exist first.
         self.entry(flow, tick);
         let ban_time = self.ban_duration(flow);

@@ -21,7 +21,7 @@ use callring_sip::message::Message;
 /// Borrows the shard state that is needed to verify credentials and to send challenges.
 pub(crate) struct Authenticator<'a> {
     pub(crate) state: &'a mut AuthState,
-    pub(crate) sources: &'a mut Admission,
+    pub(crate) admission_state: &'a mut Admission,
     /// Whether trace events are enabled.
     pub(crate) is_tracing: bool,
     pub(crate) sender: Sender<'a>,
@@ -128,7 +128,7 @@ impl Authenticator<'_> {
 
     /// Counts, logs and reports a failed login. The response does not reveal the `reason`.
     fn on_failed_login(&mut self, request: &Message, flow: &Flow, user: &str, reason: Reason) {
-        self.sources.count_failed_login(flow);
+        self.admission_state.count_failed_login(flow);
         tracing::warn!(
             target: "callring::login",
             method = %request.method(),
@@ -145,7 +145,7 @@ impl Authenticator<'_> {
 
     fn admission(&mut self) -> AdmissionControl<'_> {
         AdmissionControl {
-            sources: self.sources,
+            admission_state: self.admission_state,
             apps: self.sender.apps,
             peers: self.sender.peers,
             node: self.sender.node,

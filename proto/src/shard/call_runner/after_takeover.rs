@@ -2,7 +2,7 @@
 //!
 //! A record lists the transactions that were in progress when it was written. After a takeover, our
 //! own requests are sent again. The UA's requests are offered to the application, and those that it
-//! does not resume are rejected with a status that makes the UA retry.
+//! does not keep pending are rejected with a status that makes the UA retry.
 
 use callring_app::Reply;
 use callring_sip::call::SipCall;
@@ -44,7 +44,7 @@ impl PendingLeg {
     }
 
     /// Rejects the UA's pending requests that the application did not keep.
-    pub(super) fn reject_unresumed(&self, sip: &mut SipCall, kept: &[(LegId, RequestId)]) {
+    pub(super) fn reject_unless_kept(&self, sip: &mut SipCall, kept: &[(LegId, RequestId)]) {
         for (id, method) in &self.received_requests {
             if kept.contains(&(self.id, *id)) {
                 continue;

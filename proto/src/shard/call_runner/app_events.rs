@@ -15,7 +15,7 @@ use super::dial::Resolution;
 use super::requests::DEFER_TIMEOUT;
 use crate::io::Step;
 use crate::shard::call_state::{InstantCount, truncate_text};
-use crate::shard::registrar::{keep_best_flows, request_bindings};
+use crate::shard::registrar::{keep_best_binding_per_ua, request_bindings};
 use crate::shard::transport::DnsResult;
 use callring_app::{
     CallContext, Command, Event, PeerLimitExceeded, Phones, Reply, Task, TaskError, TaskId,
@@ -58,8 +58,9 @@ impl CallRunner<'_> {
 
             let mut commands = self.invoke_app(leg, event, now).into_iter();
             while let Some((leg, command)) = commands.next() {
-                // A callee can have a connection to us only if it has registered over that
-                // connection.
+                // The session timer of a 2xx differs for a UA that may be registered. That is so
+                // for an authenticated caller, and for a callee, which can have a connection to us
+                // only if it has registered over that connection.
                 let may_be_registered =
                     self.call.user.is_some() || leg != self.call.sip.first_name();
                 let command = self.cx.apps.apply_session_timer(command, may_be_registered);
@@ -123,8 +124,8 @@ impl CallRunner<'_> {
         commands
     }
 
-    /// Fills in a task's payload. Returns `None` on failure; the call must then be driven to handle
-    /// it.
+    /// Builds the payload of a task that takes it from the application's state (`of_state`).
+    /// Returns `None` on failure; the call must then be driven to handle it.
     pub(crate) fn with_payload(&mut self, id: TaskId, mut task: Task) -> Option<Task> {
         if !task.of_state {
             return Some(task);
@@ -193,7 +194,7 @@ impl CallRunner<'_> {
                 return Some((id, self.dialer().dial(id, &mut dial, peer, now)?));
             }
             // After a takeover, the application keeps a received request pending.
-            Command::Keep(request) => call.resumed_requests.push((id, request)),
+            Command::Keep(request) => call.kept_requests.push((id, request)),
             // Any BYE is sent when the call is driven.
             Command::HangUp(options) => {
                 call.accounting.on_hang_up(Some(id));
@@ -304,11 +305,11 @@ impl CallRunner<'_> {
     /// connection.
     pub(crate) fn on_bindings(&mut self, found: Phones, now: Instant) -> Vec<LegId> {
         let Phones { user, mut phones } = found;
-        let mut repair = self.repair();
+        let mut repair = self.flow_repair();
         repair.assess_bindings(&user, &mut phones, now);
-        let returned = repair.follow_bindings(&phones, now);
+        let moved_legs = repair.follow_bindings(&phones, now);
 
-        keep_best_flows(&mut phones);
+        keep_best_binding_per_ua(&mut phones);
         let is_user = self.cx.auth.has_user(&user);
         if !is_user {
             phones.clear();
@@ -320,7 +321,7 @@ impl CallRunner<'_> {
             is_user,
         };
         self.deliver_call_event(event, now);
-        returned
+        moved_legs
     }
 
     /// Handles the DNS result for a leg's INVITE, and counts the failures at one instant. A cached

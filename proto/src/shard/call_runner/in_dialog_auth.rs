@@ -53,7 +53,7 @@ enum AddressChange {
 pub(crate) struct InDialogAuth<'a> {
     pub(crate) key: CallId,
     pub(crate) call: &'a ActiveCall,
-    pub(crate) pins: &'a mut PinProbes,
+    pub(crate) pin_probes: &'a mut PinProbes,
     pub(crate) cx: &'a mut ShardContext,
 }
 
@@ -91,7 +91,7 @@ impl InDialogAuth<'_> {
         }
 
         // A banned source may continue its own calls, which the checks above have accepted.
-        if self.cx.sources.is_banned(flow, now) {
+        if self.cx.admission_state.is_banned(flow, now) {
             return SenderCheck::Dropped;
         }
 
@@ -160,7 +160,7 @@ impl InDialogAuth<'_> {
             return OldAddress::Silent;
         }
 
-        self.pins.probe_old_address(
+        self.pin_probes.probe_old_address(
             &mut self.cx.sender(),
             (self.key, id),
             dialog,

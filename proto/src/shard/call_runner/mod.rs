@@ -42,7 +42,7 @@ use callring_sip::message::Message;
 
 /// The maximum number of iterations in one run of a call. Each sends a message or delivers an
 /// event.
-const ROUNDS_MAX: u16 = 1_000;
+const ITERATIONS_MAX: u16 = 1_000;
 
 /// The maximum number of times that a call's timers are processed at one instant.
 const TIMER_ROUNDS_MAX: u8 = 100;
@@ -77,7 +77,7 @@ impl CallRunner<'_> {
     }
 
     /// Returns the part of the runner that keeps the UAs reachable.
-    pub(crate) fn repair(&mut self) -> FlowRepair<'_> {
+    pub(crate) fn flow_repair(&mut self) -> FlowRepair<'_> {
         FlowRepair {
             key: self.key,
             sip: &mut self.call.sip,
@@ -104,12 +104,12 @@ impl CallRunner<'_> {
         let mut outputs = Vec::new();
         // Whether anything outside the SIP state has changed, so that the record must be written.
         let mut has_changed = false;
-        let mut rounds = 0_u16;
+        let mut iterations = 0_u16;
 
-        self.repair().reconnect_legs(now);
+        self.flow_repair().reconnect_legs(now);
         loop {
-            rounds += 1;
-            if rounds > ROUNDS_MAX {
+            iterations += 1;
+            if iterations > ITERATIONS_MAX {
                 tracing::error!(
                     key = ?self.key,
                     "a call is stuck in a processing loop; suspending it until its next input"
@@ -119,15 +119,15 @@ impl CallRunner<'_> {
 
             let effects = self.call.sip.take_effects();
             if effects.is_empty() {
-                let postponed = trigger == Trigger::Timer && self.call.postponed.is_some();
-                if self.call.sip.owes_bye() && !postponed {
+                let is_postponed = trigger == Trigger::Timer && self.call.postponed_until.is_some();
+                if self.call.sip.owes_bye() && !is_postponed {
                     self.note_missed_message();
                     if self.requests().send_bye() {
                         continue;
                     }
                 }
 
-                self.repair().resolve_next_hops(now);
+                self.flow_repair().resolve_next_hops(now);
                 if self.requests().send_due(now) {
                     continue;
                 }
@@ -314,17 +314,17 @@ impl CallRunner<'_> {
             );
         }
 
-        self.repair().detect_lost_flows(now);
+        self.flow_repair().detect_lost_flows(now);
         self.call.sip.on_timeout(now);
-        self.repair().resolve_alternatives(now);
+        self.flow_repair().resolve_alternatives(now);
         if self.call.sip.find(Leg::has_waiting_bye).is_some() {
             self.cx.cluster.postpone_purge(self.key, now);
         }
 
         let is_action_due = self.call.has_due(now) || self.call.sip.owes_bye();
-        let postponed = is_action_due && !self.cx.cluster.may_act(self.key, now);
-        self.call.postponed = postponed.then(|| now + TIMER_RETRY_DELAY);
-        let events = if postponed {
+        let is_postponed = is_action_due && !self.cx.cluster.may_act(self.key, now);
+        self.call.postponed_until = is_postponed.then(|| now + TIMER_RETRY_DELAY);
+        let events = if is_postponed {
             Vec::new()
         } else {
             self.call.take_due(now)
@@ -335,7 +335,7 @@ impl CallRunner<'_> {
             self.deliver_call_event(event, now);
         }
 
-        self.repair().watch_unresponsive(now);
+        self.flow_repair().watch_unresponsive(now);
         self.requests().retry_deferred(now);
         has_changed |= self.expire_deferred(now);
         if has_changed {
@@ -359,9 +359,9 @@ impl CallRunner<'_> {
             self.deliver_event(first, Event::Adopted, now);
         }
 
-        let kept = std::mem::take(&mut self.call.resumed_requests);
+        let kept = std::mem::take(&mut self.call.kept_requests);
         for leg in pending {
-            leg.reject_unresumed(&mut self.call.sip, &kept);
+            leg.reject_unless_kept(&mut self.call.sip, &kept);
         }
     }
 

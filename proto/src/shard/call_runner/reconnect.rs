@@ -91,8 +91,9 @@ impl FlowRepair<'_> {
             self.cx.stats.missed_hangups += 1;
         }
 
-        let is_moved = |leg: &Leg| leg.dialog().flow != *flow && leg.matches_response(response);
-        if let Some(id) = self.sip.find(is_moved) {
+        let has_other_flow =
+            |leg: &Leg| leg.dialog().flow != *flow && leg.matches_response(response);
+        if let Some(id) = self.sip.find(has_other_flow) {
             self.adopt_connection(id, response, flow, now);
         }
     }
@@ -140,7 +141,7 @@ impl FlowRepair<'_> {
             .iter()
             .map(|found| found.target)
             .filter(|target| {
-                target.transport == silent.transport() && !self.is_cluster(id, *target)
+                target.transport == silent.transport() && !self.is_cluster_listener(id, *target)
             })
             .map(|target| target.address)
             .collect();
@@ -166,7 +167,7 @@ impl FlowRepair<'_> {
     }
 
     /// Returns whether a leg's next hop has resolved to one of the cluster's own listeners.
-    fn is_cluster(&self, id: LegId, target: Target) -> bool {
+    fn is_cluster_listener(&self, id: LegId, target: Target) -> bool {
         let flows = self.cx.flows(self.key);
         let leg = self.sip.leg(id);
         leg.is_some_and(|leg| flows.resolves_to_cluster(leg.dialog(), target.address))
@@ -216,10 +217,11 @@ impl FlowRepair<'_> {
                 }
             };
 
-            // Pending responses go over a connection that we open (RFC 3261 18.2.2), except to a
-            // user's phone. That reconnects by itself, and may drop a ringing call when it does.
-            let is_user_phone = self.user.is_some_and(|(user_leg, _)| *user_leg == id);
-            if !is_user_phone
+            // Pending responses go over a connection that we open (RFC 3261 18.2.2), except to the
+            // UA of an authenticated user. That UA reconnects by itself, and may drop a ringing
+            // call when it does.
+            let is_authenticated_user = self.user.is_some_and(|(user_leg, _)| *user_leg == id);
+            if !is_authenticated_user
                 && let Some(sent_by) = leg.peer_sent_by()
                 && let Some(flow) = self
                     .cx
@@ -277,7 +279,7 @@ impl FlowRepair<'_> {
         };
 
         let out_flow = match found {
-            Ok(targets) => self.flow_to_first(id, &current, hop, &targets, reason),
+            Ok(targets) => self.flow_to_usable_target(id, &current, hop, &targets, reason),
             Err(error) => {
                 tracing::info!(?key, why = %error, "cannot resolve the next hop of a dialog");
                 None
@@ -300,7 +302,7 @@ impl FlowRepair<'_> {
     /// transport that the leg's messages were built for, and only a trusted UA may name another
     /// address than its own (FLOWS.md F6.5). For a new hop, returns `None` if the current server is
     /// among the targets. It never returns a flow to the cluster itself.
-    fn flow_to_first(
+    fn flow_to_usable_target(
         &self,
         id: LegId,
         current: &Flow,
@@ -323,7 +325,7 @@ impl FlowRepair<'_> {
         let target = ordered.target().filter(is_allowed)?;
 
         let changes_transport = !is_new_hop && target.transport != current.transport();
-        if changes_transport || self.is_cluster(id, target) {
+        if changes_transport || self.is_cluster_listener(id, target) {
             return None;
         }
         let name = Uri::parse(hop).ok()?.host;
@@ -335,8 +337,8 @@ impl FlowRepair<'_> {
     /// elsewhere before that member is declared down.
     pub(crate) fn detect_lost_flows(&mut self, now: Instant) {
         for leg in self.sip.legs_mut() {
-            let gone = leg.connections().into_iter();
-            for flow in gone.filter(|flow| self.cx.node.is_connection_lost(flow)) {
+            let connections = leg.connections().into_iter();
+            for flow in connections.filter(|flow| self.cx.node.is_connection_lost(flow)) {
                 if let Some(lost) = flow.id() {
                     leg.presume_flow_lost(lost, now);
                 }
@@ -389,10 +391,10 @@ impl FlowRepair<'_> {
 
     /// Determines the reachability of a user's bindings, which their record's owner has supplied
     /// (NAMES.md N15), and adds the pushes that wake their UAs.
-    pub(super) fn assess_bindings(&mut self, user: &str, phones: &mut [Binding], now: Instant) {
+    pub(super) fn assess_bindings(&mut self, user: &str, bindings: &mut [Binding], now: Instant) {
         let cx = &mut *self.cx;
         let key = self.key;
-        for binding in phones {
+        for binding in bindings {
             // `is_there` is false once the binding's connection is known to be closed. A reset is
             // requested as soon as the connection's member stops responding. That is safe, because
             // the reset has no effect while that member is alive and has the address.
@@ -409,11 +411,11 @@ impl FlowRepair<'_> {
 
     /// Moves each leg whose UA has registered again over another flow to that flow. Returns the
     /// legs that have moved.
-    pub(super) fn follow_bindings(&mut self, phones: &[Binding], now: Instant) -> Vec<LegId> {
-        let mut returned = Vec::new();
+    pub(super) fn follow_bindings(&mut self, bindings: &[Binding], now: Instant) -> Vec<LegId> {
+        let mut moved_legs = Vec::new();
         // `came_by` is true for the flows on which a binding was registered before its current one.
         let reachable = |binding: &&Binding| binding.is_there && !binding.came_by(&binding.flow);
-        for binding in phones.iter().filter(reachable) {
+        for binding in bindings.iter().filter(reachable) {
             // The flow of a leg through a UDP proxy does not identify its UA, because others share
             // the proxy's address.
             let has_own_flow = |leg: &Leg| leg.dialog().flow.is_stream() || leg.is_direct();
@@ -422,13 +424,13 @@ impl FlowRepair<'_> {
             // UA with the same instance ID. Either would respond with 481, so the original UA gets
             // time to return first (FLOWS.md F4.5).
             let wait = self.cx.apps.flow_wait_time();
-            let given_up = |leg: &Leg| {
+            let has_wait_expired = |leg: &Leg| {
                 leg.is_disconnected() && !leg.is_dialing() && leg.disconnected_for(now) >= wait
             };
             let matches = |leg: &Leg| {
                 let flow = &leg.dialog().flow;
                 has_own_flow(leg)
-                    && (binding.came_by(flow) || (given_up(leg) && binding.succeeds(flow)))
+                    && (binding.came_by(flow) || (has_wait_expired(leg) && binding.succeeds(flow)))
             };
 
             while let Some(id) = self.sip.find(matches) {
@@ -441,10 +443,10 @@ impl FlowRepair<'_> {
                     .stats
                     .count_reconnect("register", leg.disconnected_for(now));
                 leg.move_to_registered_flow(&out_flow, now);
-                returned.push(id);
+                moved_legs.push(id);
             }
         }
-        returned
+        moved_legs
     }
 
     /// Returns the user as which a leg's endpoint would be registered at the call's server.

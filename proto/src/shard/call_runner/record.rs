@@ -3,12 +3,10 @@
 //!
 //! A call that is merely ringing may have no record: the `when` setting decides whether it gets one
 //! at its INVITE or at its answer (SIP.md S4). It gets one earlier if a successor would need it, as
-//! for outgoing legs, tasks or a CDR. From then on, every change is written. `Cluster::is_early`
-//! means that a call has no record yet, and is unrelated to early dialogs.
+//! for outgoing legs, tasks or a CDR. From then on, every change is written.
 //!
-//! A *lingering* call is one that its application may keep after all its legs have ended. An
-//! INVITE's *reservation* decides which call continues if several members have started one for that
-//! INVITE (SIP.md S3.1).
+//! An INVITE's *reservation* decides which call continues if several members have started one for
+//! that INVITE (SIP.md S3.1).
 
 use super::CallRunner;
 use crate::shard::call_state::ActiveCall;
@@ -87,10 +85,12 @@ impl CallRunner<'_> {
     fn write_record_if_needed(
         &mut self,
         has_changed: bool,
-        first: FirstRecord,
+        first_record: FirstRecord,
         now: Instant,
     ) -> RecordWrite {
         let wire = self.cx.node.common_wire();
+        // `is_early` means that the call has never been replicated. It is unrelated to early
+        // dialogs.
         let has_no_record = self.cx.cluster.is_early(self.key);
         let call = &mut *self.call;
         if call.pending_setup.is_some() && has_no_record {
@@ -99,13 +99,13 @@ impl CallRunner<'_> {
             return RecordWrite::Skipped;
         }
 
-        let changed = call.sip.take_changed() || has_changed;
+        let is_dirty = call.sip.take_changed() || has_changed;
 
         // An existing record is always kept current. `when` only decides when the first one is
         // written (SIP.md S4).
         let is_early_by_policy = self.cx.policy.when == ReplicateFrom::Early;
         let replicates_early = call.replicates_early.unwrap_or(is_early_by_policy);
-        let is_recorded =
+        let has_or_wants_record =
             replicates_early || !has_no_record || self.cx.cluster.is_unreplicated(self.key);
 
         // A successor that responds to the caller must know of the ringing outgoing legs. A *plain*
@@ -115,9 +115,11 @@ impl CallRunner<'_> {
 
         // A successor must be able to deliver the CDR, also that of a rejected call.
         let has_cdr = call.accounting.cdr.is_some() && call.sip.ended().is_some();
-        let needs_record =
-            first == FirstRecord::Now || is_recorded || is_needed_by_successor || has_cdr;
-        if !changed || !(needs_record || call.sip.is_open()) {
+        let needs_record = first_record == FirstRecord::Now
+            || has_or_wants_record
+            || is_needed_by_successor
+            || has_cdr;
+        if !is_dirty || !(needs_record || call.sip.is_open()) {
             return RecordWrite::Skipped;
         }
 
@@ -197,8 +199,8 @@ impl CallRunner<'_> {
     /// Records a change to the application's state or timers that no SIP event caused.
     pub(crate) fn note_app_change(&mut self, now: Instant) {
         if let Some(lingering) = &mut self.call.lingering {
-            // Defer the write, or a successor would find ended legs whose events the application
-            // has not received.
+            // This call may outlive its legs. Defer the write, or a successor would find ended legs
+            // whose events the application has not received.
             lingering.is_dirty = true;
             return;
         }
@@ -251,7 +253,8 @@ impl CallRunner<'_> {
 fn ending(call: &ActiveCall) -> Ending {
     match (call.sip.ended(), call.sip.is_end_shared()) {
         (None, _) => Ending::No,
-        // A UA ends only its own leg of a lingering call, and never the call itself (rule 29).
+        // A UA ends only its own leg of a lingering call, which may outlive its legs, and never the
+        // call itself (rule 29).
         (Some(_), _) if call.lingering.is_some() => Ending::ByTime,
         (Some(_), false) => Ending::ByTime,
         (Some(_), true) => Ending::ByPhone,

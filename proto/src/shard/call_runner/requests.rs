@@ -34,7 +34,7 @@ pub(super) const DEFER_TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) struct RequestSender<'a> {
     pub(super) key: CallId,
     pub(super) sip: &'a mut SipCall,
-    /// The peer that each leg counts for.
+    /// The peer that each leg came from or was dialled to.
     pub(super) peers: &'a [(LegId, String)],
     pub(super) deferred: &'a mut Vec<DeferredRequest>,
     /// Local CSeq numbers start above this. It is 0 until the call is taken over.
@@ -421,15 +421,15 @@ impl RequestSender<'_> {
     }
 }
 
-/// Returns the peer that a leg is `counted` for, or else the one at this host or address.
+/// Returns the peer that `leg_peers` lists for the leg, or else the one at this host or address.
 fn peer_of_leg<'a>(
     cx: &'a ShardContext,
-    counted: &[(LegId, String)],
+    leg_peers: &[(LegId, String)],
     id: LegId,
     host: &str,
     address: SocketAddr,
 ) -> Option<&'a PeerRules> {
-    let counted = counted.iter().find(|(leg, _)| *leg == id);
-    let named = counted.and_then(|(_, name)| cx.peers.named(name));
+    let entry = leg_peers.iter().find(|(leg, _)| *leg == id);
+    let named = entry.and_then(|(_, name)| cx.peers.named(name));
     named.or_else(|| cx.flows(None).peer_at(host, address))
 }

@@ -7,10 +7,7 @@
 //! trailing sections, and 3 is the same compressed. Times are stored as durations, because the
 //! members' clocks differ.
 //!
-//! A call *hibernates* while it is idle: only its encoded state is kept. A *lingering* call is one
-//! that its application may keep after all its legs have ended. The *gate* holds outputs until the
-//! state behind them is replicated (output commit). A *probe* is an in-dialog OPTIONS that shows
-//! whether a server still has a dialog.
+//! A call *hibernates* while it is idle: only its encoded state is kept.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -62,14 +59,14 @@ pub(crate) struct ActiveCall {
     pub(crate) tasks: Tasks,
     pub(crate) started: Instant,
     pub(crate) accounting: Accounting,
-    /// Set if the call may outlive its legs.
+    /// Set if the call *lingers*: its application may keep it after all its legs have ended.
     pub(crate) lingering: Option<Box<Lingering>>,
     /// Local CSeq numbers start above this, because a previous owner may have used the numbers up
     /// to it (PROTOCOL.md rule 23).
     pub(crate) cseq_floor: u32,
     /// Timer-driven actions are deferred until then, because this member is cut off from the
     /// majority.
-    pub(crate) postponed: Option<Instant>,
+    pub(crate) postponed_until: Option<Instant>,
     /// Set until the INVITE's reservation is granted, which selects this call among any that other
     /// members have started for the same INVITE (SIP.md S3.1).
     pub(crate) pending_setup: Option<Box<PendingSetup>>,
@@ -85,7 +82,7 @@ pub(crate) struct ActiveCall {
     pub(crate) user: Option<Box<(LegId, String)>>,
     /// The received requests that the previous owner left without a response, and that the
     /// application has chosen to keep pending after the takeover.
-    pub(crate) resumed_requests: Vec<(LegId, RequestId)>,
+    pub(crate) kept_requests: Vec<(LegId, RequestId)>,
     /// How often the timers were processed again at one instant, to detect one that stays due.
     pub(crate) timer_rounds: InstantCount<u8>,
     /// Whether the application has faulted. It receives no further events.
@@ -93,9 +90,10 @@ pub(crate) struct ActiveCall {
     /// Whether this member has sent the caller anything, after which the caller stops
     /// retransmitting.
     pub(crate) has_responded: bool,
-    /// When the gate released the latest OPTIONS of each leg, unless another is waiting.
+    /// When each leg's latest OPTIONS was sent, unless another waits for replication. Such a
+    /// *probe* shows whether a server still has the dialog.
     pub(crate) probes_sent_at: Vec<(LegId, Instant)>,
-    /// When the gate released the latest request other than OPTIONS.
+    /// When the latest request other than OPTIONS was sent.
     pub(crate) request_sent_at: Option<Instant>,
     /// Why the application rejected the last signal (a message from outside SIP).
     pub(crate) signal_rejection: Option<SignalRejection>,
@@ -295,12 +293,12 @@ impl ActiveCall {
             started: now,
             accounting: Accounting::default(),
             cseq_floor: 0,
-            postponed: None,
+            postponed_until: None,
             pending_setup: None,
             replicates_early: None,
             peers: Vec::new(),
             user: None,
-            resumed_requests: Vec::new(),
+            kept_requests: Vec::new(),
             timer_rounds: InstantCount { at: now, count: 0 },
             faulted: false,
             has_responded: false,
@@ -497,9 +495,9 @@ impl ActiveCall {
     pub(crate) fn is_quiescent(&self) -> bool {
         let is_settled = self.pending_setup.is_none()
             && self.takeover_started.is_none()
-            && self.postponed.is_none();
+            && self.postponed_until.is_none();
         let is_waiting =
-            !self.tasks.is_idle() || !self.deferred.is_empty() || !self.resumed_requests.is_empty();
+            !self.tasks.is_idle() || !self.deferred.is_empty() || !self.kept_requests.is_empty();
         is_settled
             && !is_waiting
             && !self.faulted
@@ -548,9 +546,9 @@ impl ActiveCall {
         let timer = timers
             .chain(self.tasks.next_deadline())
             .min()
-            .map(|at| self.postponed.map_or(at, |until| at.max(until)));
-        let bye = if self.postponed.is_some() && self.sip.owes_bye() {
-            self.postponed
+            .map(|at| self.postponed_until.map_or(at, |until| at.max(until)));
+        let bye = if self.postponed_until.is_some() && self.sip.owes_bye() {
+            self.postponed_until
         } else {
             None
         };

@@ -30,7 +30,7 @@ pub(crate) struct IndexEntry {
     /// Whether the cluster layer was notified of a pending request or task.
     pub(crate) is_busy: bool,
     /// The hash of the source that started the call, or 0 for an originated call.
-    pub(crate) caller_hash: u32,
+    pub(crate) source_hash: u32,
     /// The call's entry in the deadline index.
     pub(crate) deadline: Option<Instant>,
     /// Since when the call has been idle.

@@ -97,10 +97,10 @@ impl NodeCounts {
     }
 
     /// Returns the other shards' count for one source.
-    pub(super) fn of_source(&self, caller: u64) -> u32 {
+    pub(super) fn of_source(&self, source: u64) -> u32 {
         self.received
             .values()
-            .filter_map(|shard| shard.by_source.get(&caller))
+            .filter_map(|shard| shard.by_source.get(&source))
             .sum()
     }
 
@@ -111,45 +111,45 @@ impl NodeCounts {
 
     pub(super) fn on_report(&mut self, counts: &CallCounts) {
         let shard = self.received.entry(counts.shard).or_default();
-        shard.total = counts.all;
+        shard.total = counts.total;
         if counts.is_full {
             shard.by_source.clear();
         }
 
-        for &(caller, calls) in &counts.callers {
+        for &(source, calls) in &counts.by_source {
             match calls {
-                0 => shard.by_source.remove(&caller),
-                _ => shard.by_source.insert(caller, calls),
+                0 => shard.by_source.remove(&source),
+                _ => shard.by_source.insert(source, calls),
             };
         }
     }
 
     /// Notes that this source's count on this shard has changed.
-    pub(super) fn mark_changed(&mut self, caller: u64) {
-        self.changed.push(caller);
+    pub(super) fn mark_changed(&mut self, source: u64) {
+        self.changed.push(source);
     }
 
-    /// Returns the next report for another shard. `callers` and `all` are this shard's counts per
-    /// source and in total.
+    /// Returns the next report for another shard. `by_source` and `total` are this shard's counts
+    /// per source and in total.
     pub(super) fn poll_report(
         &mut self,
-        callers: &Counts,
-        all: u32,
+        by_source: &Counts,
+        total: u32,
         now: Instant,
     ) -> Option<Output> {
         let is_full = self.next_full_report.is_none_or(|at| at <= now);
         if self.outbox.is_empty() && (is_full || !self.changed.is_empty()) {
             if is_full {
                 self.next_full_report = Some(now + FULL_REPORT_INTERVAL);
-                self.changed.extend(callers.by_key.keys());
+                self.changed.extend(by_source.by_key.keys());
             }
 
-            let counted = |caller| (caller, callers.get(caller));
-            let callers = self.changed.drain(..).map(counted).collect();
+            let counted = |source| (source, by_source.get(source));
+            let by_source = self.changed.drain(..).map(counted).collect();
             let counts = Arc::new(CallCounts {
                 shard: self.own_shard,
-                all,
-                callers,
+                total,
+                by_source,
                 is_full,
             });
 

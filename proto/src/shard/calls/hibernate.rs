@@ -179,7 +179,9 @@ impl CallsHandler<'_> {
                 .report_invite_outcome(key, InviteOutcome::Over, now);
         }
 
-        self.calls.servers.forget(&mut self.cx.peers, key, now);
+        self.calls
+            .server_monitor
+            .forget(&mut self.cx.peers, key, now);
         self.calls.drop_hibernated(key, hibernated);
     }
 

@@ -128,7 +128,7 @@ impl CallsHandler<'_> {
             return false;
         };
 
-        let pins = &mut *self.pins;
+        let pin_probes = &mut *self.pin_probes;
         let cx = &mut *self.cx;
         call.update_send_budget(&request, flow);
 
@@ -161,7 +161,7 @@ impl CallsHandler<'_> {
         let auth = InDialogAuth {
             key,
             call,
-            pins,
+            pin_probes,
             cx,
         };
         if !admit_request(auth, kind, &request, flow, now) {
@@ -189,7 +189,7 @@ impl CallsHandler<'_> {
         }
 
         let mut runner = CallRunner { key, call, cx };
-        runner.repair().on_request(request, flow, now);
+        runner.flow_repair().on_request(request, flow, now);
         true
     }
 
@@ -210,7 +210,7 @@ impl CallsHandler<'_> {
             let call = &mut *call;
             let cx = &mut *self.cx;
             let mut runner = CallRunner { key, call, cx };
-            runner.repair().on_stream_response(response, flow, now);
+            runner.flow_repair().on_stream_response(response, flow, now);
         }
 
         if matches!(response.status(), Some(401 | 407)) {
@@ -256,7 +256,9 @@ impl CallsHandler<'_> {
         now: Instant,
     ) {
         if let Some(mut runner) = self.runner(key) {
-            runner.repair().on_next_hop_resolved(leg, hop, found, now);
+            runner
+                .flow_repair()
+                .on_next_hop_resolved(leg, hop, found, now);
             self.drive(key, Trigger::Input, now);
         }
     }
@@ -272,8 +274,8 @@ impl CallsHandler<'_> {
     ) -> Result<SignalAck, SignalError> {
         self.resume(key, now);
         let call = self.calls.get(key);
-        let is_ordinary = call.is_none_or(|call| call.lingering.is_none());
-        if is_ordinary && body == Signal::HANG_UP {
+        let ends_with_its_legs = call.is_none_or(|call| call.lingering.is_none());
+        if ends_with_its_legs && body == Signal::HANG_UP {
             return self
                 .on_signal(key, body, now)
                 .map(|()| SignalAck::Immediate);
@@ -353,14 +355,14 @@ impl CallsHandler<'_> {
             }
             // The registrar has sent the current bindings of a user.
             Signal::Phones(phones) => {
-                let returned = runner.on_bindings(phones, now);
+                let moved_legs = runner.on_bindings(phones, now);
                 runner.note_app_change(now);
-                for leg in returned {
+                for leg in moved_legs {
                     self.migrate_leg(key, leg, RefreshReason::Returned, now);
                 }
             }
             Signal::App(body) if body == Signal::MEDIA_STOPPED => {
-                self.calls.servers.probe_call(key, now);
+                self.calls.server_monitor.probe_call(key, now);
             }
             Signal::App(body) => {
                 runner.call.signal_rejection = None;

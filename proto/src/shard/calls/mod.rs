@@ -58,7 +58,7 @@ enum Drive {
 pub(crate) struct CallsHandler<'a> {
     pub(crate) cx: &'a mut ShardContext,
     pub(crate) calls: &'a mut CallTable,
-    pub(crate) pins: &'a mut PinProbes,
+    pub(crate) pin_probes: &'a mut PinProbes,
     pub(crate) refreshes: &'a mut TargetRefreshes,
 }
 
@@ -94,7 +94,9 @@ impl CallsHandler<'_> {
         };
 
         self.refreshes.forget(key);
-        self.calls.servers.forget(&mut self.cx.peers, key, now);
+        self.calls
+            .server_monitor
+            .forget(&mut self.cx.peers, key, now);
         if call.index.is_counted {
             for (_, peer) in &call.peers {
                 self.cx.peers.end(peer, now);

@@ -3,10 +3,10 @@
 //!
 //! A *server* is one address of a configured peer, such as a PBX. A *probe* is an in-dialog
 //! OPTIONS, which shows whether the server still has a leg. To *give up* a leg is to hang it up as
-//! lost, after which the application may *redial* it to another server.
+//! lost, after which the application may redial it to another server.
 //!
 //! A leg is given up only if the silence is the server's fault. This member may be the one that is
-//! cut off, or its virtual IP may not have moved yet, so `abandon_leg` rules those cases out first.
+//! cut off, or its virtual IP may not have moved yet, so `give_up_leg` rules those cases out first.
 //! A server that was only stalled still has the dialog when it returns, and gets another BYE then.
 
 use std::collections::VecDeque;
@@ -38,7 +38,7 @@ const BYES_PER_CHECK: usize = 100;
 
 /// A dialog that we have ended, and that its server may still have.
 #[derive(Debug)]
-struct AbandonedDialog {
+struct GivenUpDialog {
     key: CallId,
     server: SocketAddr,
     dialog: Dialog,
@@ -50,12 +50,12 @@ struct AbandonedDialog {
 
 /// The dialogs that were given up without a response from their server, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct AbandonedDialogs {
-    dialogs: VecDeque<AbandonedDialog>,
+pub(crate) struct GivenUpDialogs {
+    dialogs: VecDeque<GivenUpDialog>,
     next_check: Option<Instant>,
 }
 
-impl AbandonedDialogs {
+impl GivenUpDialogs {
     pub(super) const fn next_deadline(&self) -> Option<Instant> {
         self.next_check
     }
@@ -68,7 +68,7 @@ impl AbandonedDialogs {
         }
 
         self.next_check.get_or_insert(now + FIRST_BYE_DURATION);
-        self.dialogs.push_back(AbandonedDialog {
+        self.dialogs.push_back(GivenUpDialog {
             key,
             server,
             dialog,
@@ -89,23 +89,18 @@ impl AbandonedDialogs {
         }
 
         let mut budget = BYES_PER_CHECK;
-        self.dialogs.retain_mut(|abandoned| {
-            let age = now.since(abandoned.since);
+        self.dialogs.retain_mut(|given_up| {
+            let age = now.since(given_up.since);
             if age < FIRST_BYE_DURATION || budget == 0 {
                 return true;
             }
-            if cx.peers.fails_pings(abandoned.server) {
-                abandoned.has_missed_bye = true;
+            if cx.peers.fails_pings(given_up.server) {
+                given_up.has_missed_bye = true;
                 return age < RETENTION;
             }
-            if abandoned.has_missed_bye {
+            if given_up.has_missed_bye {
                 budget -= 1;
-                orphans.end_dialog_with_higher_cseq(
-                    cx,
-                    abandoned.key,
-                    abandoned.dialog.clone(),
-                    now,
-                );
+                orphans.end_dialog_with_higher_cseq(cx, given_up.key, given_up.dialog.clone(), now);
             }
             false
         });
@@ -135,12 +130,12 @@ fn may_lack_address(cx: &ShardContext, flow: &Flow, now: Instant) -> bool {
 impl CallsHandler<'_> {
     /// Probes and gives up legs, as far as that is due.
     pub(crate) fn monitor_servers(&mut self, now: Instant) {
-        for action in self.calls.servers.poll(&self.cx.peers, now) {
+        for action in self.calls.server_monitor.poll(&self.cx.peers, now) {
             match action {
                 MonitorAction::Probe((key, id)) => self.probe_leg(key, id, now),
                 MonitorAction::CheckPort(address) => check_port(self.cx, address),
-                MonitorAction::Abandon((key, id), server, cause) => {
-                    self.abandon_leg(key, id, server, cause, now);
+                MonitorAction::GiveUp((key, id), server, cause) => {
+                    self.give_up_leg(key, id, server, cause, now);
                 }
             }
         }
@@ -154,7 +149,7 @@ impl CallsHandler<'_> {
             .runner(key)
             .is_some_and(|mut runner| runner.probe_by_open_request(id, now));
         if has_open_request {
-            self.calls.servers.await_request((key, id));
+            self.calls.server_monitor.use_request_as_probe((key, id));
         } else {
             let is_sent = self
                 .runner(key)
@@ -162,7 +157,7 @@ impl CallsHandler<'_> {
             if !is_sent {
                 // Close the monitor's probe, so that it does not time out.
                 self.calls
-                    .servers
+                    .server_monitor
                     .on_probe_result((key, id), ProbeResult::NotLost, now);
             }
         }
@@ -188,16 +183,16 @@ impl CallsHandler<'_> {
         }
 
         for dialog in missed {
-            let abandoned = &mut self.calls.abandoned;
-            abandoned.push(key, dialog.flow.remote, dialog, now);
-            if let Some(added) = abandoned.dialogs.back_mut() {
+            let given_up = &mut self.calls.given_up_dialogs;
+            given_up.push(key, dialog.flow.remote, dialog, now);
+            if let Some(added) = given_up.dialogs.back_mut() {
                 added.has_missed_bye = true;
             }
         }
     }
 
     /// Gives up a leg that the monitor has reported as lost, unless the evidence is too weak.
-    fn abandon_leg(
+    fn give_up_leg(
         &mut self,
         key: CallId,
         id: LegId,
@@ -226,9 +221,9 @@ impl CallsHandler<'_> {
         // A server is *replaced* while calls to it are being redialled to another. The other server
         // may call the same phones again, so the calls that the silent server has placed must end
         // too.
-        let is_urgent = can_redial || (!leg.is_outgoing() && peers.is_replaced(server));
+        let makes_way_for_redial = can_redial || (!leg.is_outgoing() && peers.is_replaced(server));
         // A short silence ends a leg only if that makes way for another server (SIP.md S11).
-        if cause == LossCause::NoResponse && !is_urgent {
+        if cause == LossCause::NoResponse && !makes_way_for_redial {
             return self.drive(key, Trigger::Timer, now);
         }
 
@@ -252,7 +247,7 @@ impl CallsHandler<'_> {
         if !cluster.may_act(key, now) || (is_silent && is_in_doubt) {
             return self
                 .calls
-                .servers
+                .server_monitor
                 .on_probe_result((key, id), ProbeResult::NotLost, now);
         }
 
@@ -275,7 +270,8 @@ impl CallsHandler<'_> {
                 leg.declare_lost();
             } else {
                 leg.give_up();
-                // The other shards then probe the calls that they do not sample.
+                // Each shard normally probes only one leg per server. This makes the other shards
+                // check the server sooner.
                 self.cx.peers.set_missed(server, now);
             }
             if is_silent && can_redial {
@@ -283,7 +279,7 @@ impl CallsHandler<'_> {
             }
             if is_silent && is_confirmed {
                 let dialog = leg.dialog().clone();
-                self.calls.abandoned.push(key, server, dialog, now);
+                self.calls.given_up_dialogs.push(key, server, dialog, now);
             }
         }
         self.drive(key, Trigger::Input, now);

@@ -6,13 +6,11 @@
 //! *sample*. Only if that probe fails are the others probed.
 //!
 //! A leg is *given up*, which means hung up as lost, if its probe times out, its server's port is
-//! closed or the operator moves the server's calls. The application may then *redial* it to another
-//! server. Some legs cannot be probed, as when the UA does not allow OPTIONS. They are given up
-//! only if the port is closed or, before their answer, if the server has long failed its *pings*,
-//! which are out-of-dialog OPTIONS requests.
+//! closed or the operator moves the server's calls. The application may then redial it to another
+//! server.
 //!
-//! The work is done in *rounds*, each of which handles a few legs per server, so that the redials
-//! do not flood the remaining servers. None of this state is replicated.
+//! Each round of the monitor handles a few legs per server, so that the redials do not flood the
+//! remaining servers. None of this state is replicated.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -50,7 +48,7 @@ pub(super) enum MonitorAction {
     /// Find out whether the server's port is closed.
     CheckPort(SocketAddr),
     /// Hang the leg up as lost.
-    Abandon(CallLeg, SocketAddr, LossCause),
+    GiveUp(CallLeg, SocketAddr, LossCause),
 }
 
 /// Why a leg is to be given up.
@@ -82,11 +80,11 @@ struct MonitoredLeg {
     /// Whether its dialog is early.
     is_early: bool,
     /// Whether its INVITE has had no response, so that it times out by itself.
-    is_calling: bool,
+    awaits_first_response: bool,
     /// Set while the leg can be probed.
     rank: Option<Rank>,
     /// Whether another request serves as its probe.
-    awaits_request: bool,
+    is_probed_by_request: bool,
 }
 
 /// A probe that has had no response.
@@ -124,7 +122,9 @@ struct Server {
     is_udp: bool,
     /// The legs that can be probed. The first is the sample.
     probeable: BTreeSet<Rank>,
-    /// The legs that cannot be probed, each with whether it is unanswered.
+    /// The legs that cannot be probed, as when the UA does not allow OPTIONS, each with whether it
+    /// is unanswered. They are given up only if the port is closed or, before their answer, if the
+    /// server has long failed its pings (out-of-dialog OPTIONS requests).
     unprobeable: BTreeMap<CallLeg, bool>,
     /// The legs of `unprobeable` that are to be given up.
     unprobeable_lost: Vec<(CallLeg, LossCause)>,
@@ -136,7 +136,7 @@ struct Server {
     /// When the latest sample was probed.
     sampled_at: Option<Instant>,
     /// When all legs were last queued.
-    queued_at: Option<Instant>,
+    all_queued_at: Option<Instant>,
     /// The legs that the next rounds handle.
     queue: VecDeque<(Rank, LegAction)>,
 }
@@ -144,15 +144,15 @@ struct Server {
 impl Server {
     /// Replaces the queue with `action` for every leg that can be probed.
     fn queue_all(&mut self, action: LegAction, now: Instant) {
-        self.queued_at = Some(now);
+        self.all_queued_at = Some(now);
         self.queue = self.probeable.iter().map(|rank| (*rank, action)).collect();
     }
 
     /// Handles the failure of the probe that was sent at `sent`. If that was the sample, all legs
     /// are probed, unless they have been queued since.
-    fn probe_all(&mut self, sent: Instant, now: Instant) {
+    fn on_probe_failed(&mut self, sent: Instant, now: Instant) {
         let is_sample = self.sampled_at == Some(sent);
-        if is_sample && self.queued_at.is_none_or(|at| at < sent) {
+        if is_sample && self.all_queued_at.is_none_or(|at| at < sent) {
             self.queue_all(LegAction::Probe, now);
         }
     }
@@ -215,7 +215,7 @@ impl Server {
             .unprobeable_lost
             .drain(rest..)
             .filter(|(leg, _)| self.unprobeable.contains_key(leg));
-        actions.extend(lost.map(|(leg, cause)| MonitorAction::Abandon(leg, address, cause)));
+        actions.extend(lost.map(|(leg, cause)| MonitorAction::GiveUp(leg, address, cause)));
         self.stalled_at.is_some() || rest > 0
     }
 
@@ -249,7 +249,7 @@ impl Server {
 
         let is_moving_calls = peers.drain_mode(address) == DrainMode::Move && !first.lacks_redial;
         let may_repeat = self
-            .queued_at
+            .all_queued_at
             .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
         if is_moving_calls && may_repeat && self.queue.is_empty() && self.probes.is_empty() {
             self.queue_all(LegAction::GiveUp(LossCause::Drained), now);
@@ -268,7 +268,7 @@ impl Server {
                 // The drain has been cancelled, or no leg that can be redialled is left.
                 LegAction::GiveUp(LossCause::Drained) if !is_moving_calls => self.queue.clear(),
                 LegAction::GiveUp(cause) => {
-                    actions.push(MonitorAction::Abandon(rank.leg, address, cause));
+                    actions.push(MonitorAction::GiveUp(rank.leg, address, cause));
                 }
             }
         }
@@ -293,7 +293,7 @@ impl Server {
     ) {
         if let Some(&Probe { sent, .. }) = self.probes.get(&sample) {
             if now.since(sent) >= PROBE_OVERDUE {
-                self.probe_all(sent, now);
+                self.on_probe_failed(sent, now);
             }
             return;
         }
@@ -326,7 +326,7 @@ impl Server {
             } else {
                 LossCause::NoResponse
             };
-            actions.push(MonitorAction::Abandon(rank.leg, address, cause));
+            actions.push(MonitorAction::GiveUp(rank.leg, address, cause));
         }
     }
 }
@@ -344,13 +344,14 @@ fn has_early_dialog(call: &ActiveCall, id: LegId, leg: &Leg) -> bool {
     }
 }
 
-/// Returns the peer that a leg counts for, and the address of the leg's server at that peer.
+/// Returns the peer that a leg came from or was dialled to, and the address of the leg's server at
+/// that peer.
 fn server_of<'a>(
     peers: &PeerTable,
     call: &'a ActiveCall,
     id: LegId,
 ) -> Option<(&'a String, SocketAddr)> {
-    // The forks of an INVITE count under the leg that has sent it.
+    // The forks of an INVITE have the peer of the leg that has sent it, which is their `root`.
     let root = call.sip.root(id)?;
     let (_, peer) = call.peers.iter().find(|(counted, _)| *counted == root)?;
     let address = peers.server_at(peer, call.sip.leg(id)?.remote_address()?)?;
@@ -411,7 +412,7 @@ impl ServerMonitor {
                 if self
                     .legs
                     .get(&(key, id))
-                    .is_some_and(|leg| leg.awaits_request)
+                    .is_some_and(|leg| leg.is_probed_by_request)
                 {
                     self.on_probe_result((key, id), ProbeResult::Lost, now);
                 }
@@ -421,10 +422,10 @@ impl ServerMonitor {
 
         for (id, leg) in call.sip.legs().filter(|(_, leg)| leg.ended().is_none()) {
             if let Some(monitored) = self.legs.get_mut(&(key, id))
-                && monitored.awaits_request
+                && monitored.is_probed_by_request
                 && !leg.is_retransmitting()
             {
-                monitored.awaits_request = false;
+                monitored.is_probed_by_request = false;
                 self.on_probe_result((key, id), ProbeResult::NotLost, now);
             }
             self.update_leg(peers, call, (key, id), now);
@@ -461,12 +462,12 @@ impl ServerMonitor {
             && (!is_early || has_early_dialog(call, id, leg));
 
         // A DNS failover changes the server of a leg that is not confirmed yet.
-        let is_calling = leg.awaits_first_response();
+        let awaits_first_response = leg.awaits_first_response();
         let is_unchanged = monitored.is_some_and(|monitored| {
             monitored.server == address
                 && monitored.is_early == is_early
                 && monitored.rank.is_some() == may_probe
-                && monitored.is_calling == is_calling
+                && monitored.awaits_first_response == awaits_first_response
         });
         if is_unchanged {
             return;
@@ -500,7 +501,7 @@ impl ServerMonitor {
             || rules.is_some_and(|rules| rules.addresses.contains(&address));
         server.probeable.extend(rank);
         // The pings show nothing about a process at another port.
-        if !may_probe && !is_calling && leg.remote_address() == Some(address) {
+        if !may_probe && !awaits_first_response && leg.remote_address() == Some(address) {
             server.unprobeable.insert(call_leg, is_early);
         }
 
@@ -510,18 +511,18 @@ impl ServerMonitor {
             server: address,
             is_incoming,
             is_early,
-            is_calling,
+            awaits_first_response,
             rank,
-            awaits_request: false,
+            is_probed_by_request: false,
         };
         self.legs.insert(call_leg, monitored);
         self.wake(now);
     }
 
     /// Keeps the leg's probe open until its other requests have had a response.
-    pub(super) fn await_request(&mut self, leg: CallLeg) {
+    pub(super) fn use_request_as_probe(&mut self, leg: CallLeg) {
         if let Some(monitored) = self.legs.get_mut(&leg) {
-            monitored.awaits_request = true;
+            monitored.is_probed_by_request = true;
         }
     }
 
@@ -570,7 +571,7 @@ impl ServerMonitor {
             && let Some(probe) = server.probes.remove(&rank)
             && result == ProbeResult::Lost
         {
-            server.probe_all(probe.sent, now);
+            server.on_probe_failed(probe.sent, now);
         }
     }
 

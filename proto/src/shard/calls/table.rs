@@ -11,7 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::counts::{Counts, NodeCounts};
 use super::ended::EndedCalls;
-use super::server_loss::AbandonedDialogs;
+use super::server_loss::GivenUpDialogs;
 use super::server_monitor::ServerMonitor;
 use crate::io::{CallCounts, Output};
 use crate::shard::admission::CallLoad;
@@ -44,8 +44,8 @@ pub(super) struct HibernatedCall {
     pub(super) is_counted: bool,
     /// See [`crate::shard::call_state::IndexEntry::is_legless`].
     pub(super) is_legless: bool,
-    /// See [`crate::shard::call_state::IndexEntry::caller_hash`].
-    pub(super) caller_hash: u32,
+    /// See [`crate::shard::call_state::IndexEntry::source_hash`].
+    pub(super) source_hash: u32,
     /// Whether the call's UAs use only addresses and connections that last as long as this member.
     pub(super) is_local: bool,
     /// See [`ActiveCall::peers`].
@@ -70,21 +70,21 @@ pub(crate) struct CallTable {
     /// The idle calls, whose state only the cluster layer has.
     hibernated: Map<CallId, HibernatedCall>,
     pub(crate) ended: EndedCalls,
-    pub(crate) servers: ServerMonitor,
-    pub(crate) abandoned: AbandonedDialogs,
+    pub(crate) server_monitor: ServerMonitor,
+    pub(crate) given_up_dialogs: GivenUpDialogs,
     /// Finds the call of a retransmitted INVITE or a CANCEL, which have no To tag.
     invites: Map<TransactionKey, CallId>,
     /// The INVITEs whose Via does not name their source, by their key without sent-by.
     invites_behind_nat: Map<TransactionKey, CallId>,
     /// The number of live calls at each ring position.
-    positions: Counts,
+    calls_by_position: Counts,
     /// The number of live calls without a leg.
     legless: u32,
     /// Ended originated calls, each with the time until which its last record (its tombstone) is
     /// retained to recognise a repeated originate request. Roughly oldest first.
     pub(super) tombstones: VecDeque<(CallId, Instant)>,
-    /// The number of live calls per source: see `IndexEntry::caller_hash`.
-    callers: Counts,
+    /// The number of live calls per source: see `IndexEntry::source_hash`.
+    calls_by_source: Counts,
     /// The hasher for a [`SourceHash`], keyed alike on all shards.
     source_hasher: KeyedState,
     node_counts: Option<Box<NodeCounts>>,
@@ -138,14 +138,14 @@ impl CallTable {
             active: Map::with_hasher(hasher),
             hibernated: Map::with_hasher(hasher),
             ended: EndedCalls::new(hasher),
-            servers: ServerMonitor::default(),
-            abandoned: AbandonedDialogs::default(),
+            server_monitor: ServerMonitor::default(),
+            given_up_dialogs: GivenUpDialogs::default(),
             invites: Map::with_hasher(hasher),
             invites_behind_nat: Map::with_hasher(hasher),
-            positions: Counts::new(hasher),
+            calls_by_position: Counts::new(hasher),
             legless: 0,
             tombstones: VecDeque::new(),
-            callers: Counts::new(hasher),
+            calls_by_source: Counts::new(hasher),
             source_hasher: KeyedState::new(secret(b"caller 1"), secret(b"caller 2")),
             node_counts,
             setups: Counts::new(hasher),
@@ -182,8 +182,10 @@ impl CallTable {
         active.map(|(_, call)| &**call)
     }
 
-    /// Returns the calls whose UAs may use another member's address, in one segment of the ring.
-    pub(super) fn keys_with_foreign_address_in(&self, segment: u8) -> impl Iterator<Item = CallId> {
+    /// Returns the calls in one segment of the ring that must be checked when another member's
+    /// address is lost. These are all active calls, and the hibernated ones that are not known to
+    /// use only this member's addresses.
+    pub(super) fn address_check_candidates_in(&self, segment: u8) -> impl Iterator<Item = CallId> {
         let active = self
             .active
             .stretch(segment, RING_SEGMENTS)
@@ -215,12 +217,12 @@ impl CallTable {
 
     /// Returns the number of live calls at a ring position.
     pub(crate) fn at_position(&self, position: u64) -> u32 {
-        self.positions.get(position)
+        self.calls_by_position.get(position)
     }
 
     /// Returns the number of calls that have not ended.
     pub(crate) fn live(&self) -> u32 {
-        self.positions.total()
+        self.calls_by_position.total()
     }
 
     /// Returns the number of live calls without a leg.
@@ -230,21 +232,21 @@ impl CallTable {
 
     /// Returns the number of live calls that a source started.
     pub(crate) fn of_source(&self, source: Net) -> u32 {
-        let SourceHash(caller) = self.net_hash(source);
-        self.callers.get(count_key(caller))
+        let SourceHash(source_hash) = self.net_hash(source);
+        self.calls_by_source.get(count_key(source_hash))
     }
 
     /// Returns the counts to compare with the limits, for a new call from `source`.
     pub(crate) fn load(&self, source: SourceHash) -> CallLoad {
-        let caller = count_key(source.0);
+        let source_hash = count_key(source.0);
         let mut load = CallLoad {
-            of_source: self.callers.get(caller),
+            of_source: self.calls_by_source.get(source_hash),
             total: self.live(),
             is_node_wide: self.node_counts.is_some(),
         };
 
         if let Some(others) = &self.node_counts {
-            load.of_source = load.of_source.saturating_add(others.of_source(caller));
+            load.of_source = load.of_source.saturating_add(others.of_source(source_hash));
             load.total = load.total.saturating_add(others.total());
         }
         load
@@ -262,7 +264,7 @@ impl CallTable {
         let live = self.live();
         self.node_counts
             .as_mut()?
-            .poll_report(&self.callers, live, now)
+            .poll_report(&self.calls_by_source, live, now)
     }
 
     pub(crate) fn source_hash(&self, address: IpAddr) -> SourceHash {
@@ -307,25 +309,25 @@ impl CallTable {
 
         let dialog = call.sip.first().dialog();
         let source = call.index.setup_source;
-        let SourceHash(caller) =
+        let SourceHash(source_hash) =
             source.unwrap_or_else(|| self.source_hash(dialog.flow.remote.ip()));
         if source.is_some() {
-            self.setups.increment(count_key(caller));
+            self.setups.increment(count_key(source_hash));
         }
 
         if call.sip.ended().is_none() {
             call.index.is_counted = true;
-            self.positions.increment(key.position);
+            self.calls_by_position.increment(key.position);
             // Only a call that a caller has started counts for a source. A lingering call, which
             // may outlive its legs, may have lost its first leg, so it records that address itself.
             let started_by = match &call.lingering {
                 Some(lingering) => lingering.source.map(|address| self.source_hash(address).0),
-                None => (dialog.orientation == DialogRole::Uas).then_some(caller),
+                None => (dialog.orientation == DialogRole::Uas).then_some(source_hash),
             };
             self.mark_changed(started_by.unwrap_or(0));
-            if let Some(caller) = started_by {
-                call.index.caller_hash = caller;
-                self.callers.increment(count_key(caller));
+            if let Some(source_hash) = started_by {
+                call.index.source_hash = source_hash;
+                self.calls_by_source.increment(count_key(source_hash));
             }
         }
 
@@ -342,7 +344,7 @@ impl CallTable {
 
         self.legless = self.legless.saturating_sub(call.index.is_legless.into());
         if call.index.is_counted {
-            self.uncount(key, call.index.caller_hash);
+            self.uncount(key, call.index.source_hash);
         }
         if let Some(SourceHash(source)) = call.index.setup_source {
             self.setups.decrement(count_key(source));
@@ -356,7 +358,7 @@ impl CallTable {
         let Some(call) = self.active.get_mut(&key) else {
             return false;
         };
-        self.servers.update(peers, key, call, now);
+        self.server_monitor.update(peers, key, call, now);
 
         let first = call.sip.first();
         let established = first.dialog().stage != DialogState::Early && !first.is_unacked();
@@ -373,24 +375,24 @@ impl CallTable {
         let has_just_ended = call.index.is_counted && call.sip.ended().is_some();
         if has_just_ended {
             call.index.is_counted = false;
-            let caller = call.index.caller_hash;
-            self.uncount(key, caller);
+            let source_hash = call.index.source_hash;
+            self.uncount(key, source_hash);
         }
         has_just_ended
     }
 
     /// Notes that the call count of this source hash must be reported to the other shards.
-    fn mark_changed(&mut self, caller: u32) {
+    fn mark_changed(&mut self, source_hash: u32) {
         if let Some(node_counts) = &mut self.node_counts {
-            node_counts.mark_changed(count_key(caller));
+            node_counts.mark_changed(count_key(source_hash));
         }
     }
 
     /// Subtracts a call from the counts of its position and of its source.
-    fn uncount(&mut self, key: CallId, caller: u32) {
-        self.mark_changed(caller);
-        self.positions.decrement(key.position);
-        self.callers.decrement(count_key(caller));
+    fn uncount(&mut self, key: CallId, source_hash: u32) {
+        self.mark_changed(source_hash);
+        self.calls_by_position.decrement(key.position);
+        self.calls_by_source.decrement(count_key(source_hash));
     }
 
     /// Removes a terminated INVITE transaction from the index.
@@ -435,7 +437,7 @@ impl CallTable {
             reported_outcome: call.index.reported_outcome,
             is_counted: call.index.is_counted,
             is_legless: call.index.is_legless,
-            caller_hash: call.index.caller_hash,
+            source_hash: call.index.source_hash,
             is_local,
             peers: match std::mem::take(&mut call.peers) {
                 none if none.is_empty() => None,
@@ -470,7 +472,7 @@ impl CallTable {
         call.index.reported_outcome = hibernated.reported_outcome;
         call.index.is_counted = hibernated.is_counted;
         call.index.is_legless = hibernated.is_legless;
-        call.index.caller_hash = hibernated.caller_hash;
+        call.index.source_hash = hibernated.source_hash;
         self.active.insert(key, call);
     }
 
@@ -479,7 +481,7 @@ impl CallTable {
         self.move_deadline(key, hibernated.deadline, None);
         self.legless = self.legless.saturating_sub(hibernated.is_legless.into());
         if hibernated.is_counted {
-            self.uncount(key, hibernated.caller_hash);
+            self.uncount(key, hibernated.source_hash);
         }
         self.drop_invite(key, hibernated.invite.map(|invite| *invite));
     }
@@ -535,13 +537,19 @@ impl CallTable {
             .node_counts
             .as_deref()
             .and_then(NodeCounts::next_deadline);
-        let servers = self.servers.next_deadline();
-        let abandoned = self.abandoned.next_deadline();
-        earliest([call, self.ended.next_deadline(), report, servers, abandoned])
+        let server_monitor = self.server_monitor.next_deadline();
+        let given_up_dialogs = self.given_up_dialogs.next_deadline();
+        earliest([
+            call,
+            self.ended.next_deadline(),
+            report,
+            server_monitor,
+            given_up_dialogs,
+        ])
     }
 }
 
 /// Spreads a source hash over 64 bits, because the maps use their key as the hash.
-fn count_key(caller: u32) -> u64 {
-    u64::from(caller).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+fn count_key(source_hash: u32) -> u64 {
+    u64::from(source_hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }

@@ -87,7 +87,7 @@ impl CallsHandler<'_> {
 
         if let Some(mut runner) = self.runner(key) {
             runner.continue_after_takeover(&pending, has_ended, now);
-            runner.repair().detect_lost_flows(now);
+            runner.flow_repair().detect_lost_flows(now);
         }
         self.drive(key, Trigger::Input, now);
     }
@@ -109,7 +109,7 @@ impl CallsHandler<'_> {
         self.migrate_leg(key, pending.id, reason, now);
 
         if let Some(mut runner) = self.runner(key) {
-            runner.repair().retransmit_bye(pending.id);
+            runner.flow_repair().retransmit_bye(pending.id);
         }
     }
 
@@ -167,7 +167,7 @@ impl CallsHandler<'_> {
     /// refreshed twice, because only the later request reveals that its UA has hung up meanwhile.
     fn queue_second_refreshes(&mut self, now: Instant) {
         for _ in 0..BATCH {
-            let Some((key, id)) = self.refreshes.second.pop_due(now) else {
+            let Some((key, id)) = self.refreshes.second_refreshes.pop_due(now) else {
                 break;
             };
             self.resume(key, now);
@@ -211,14 +211,14 @@ impl CallsHandler<'_> {
             return;
         }
 
-        runner.repair().detect_lost_flows(now);
+        runner.flow_repair().detect_lost_flows(now);
         let has_lost_flow = runner.call.sip.legs().any(|(_, leg)| leg.is_disconnected());
         // A leg whose refresh is already queued needs no other.
         if all_legs_queued && !has_lost_flow {
             return;
         }
 
-        let legs = runner.repair().legs_with_lost_address();
+        let legs = runner.flow_repair().legs_with_lost_address();
         if legs.is_empty() {
             if has_lost_flow {
                 self.drive(key, Trigger::Timer, now);
@@ -245,7 +245,7 @@ impl CallsHandler<'_> {
             return;
         };
 
-        runner.repair().readdress(id);
+        runner.flow_repair().readdress(id);
         let call = self.calls.get_mut(key);
         if let Some(leg) = call.and_then(|call| call.sip.leg_mut(id)) {
             self.refreshes.schedule(self.cx, key, id, leg, reason, now);

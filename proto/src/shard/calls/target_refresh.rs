@@ -61,9 +61,9 @@ pub(crate) struct TargetRefreshes {
     /// When the next batch is due.
     next_batch: Instant,
     /// The calls whose refresh a draining member is waiting for.
-    awaited: BTreeSet<CallId>,
+    awaited_by_drain: BTreeSet<CallId>,
     pub(super) window: RefreshWindow,
-    pub(super) second: SecondRefreshes,
+    pub(super) second_refreshes: SecondRefreshes,
 }
 
 impl TargetRefreshes {
@@ -72,22 +72,22 @@ impl TargetRefreshes {
             candidates: Vec::new(),
             next_segment: RING_SEGMENTS,
             next_batch: Instant::START,
-            awaited: BTreeSet::new(),
+            awaited_by_drain: BTreeSet::new(),
             window: RefreshWindow::default(),
-            second: SecondRefreshes::new(),
+            second_refreshes: SecondRefreshes::new(),
         }
     }
 
     /// Returns whether a draining member is waiting for refreshes.
     pub(crate) fn has_refreshes_for_drain(&self) -> bool {
-        !self.awaited.is_empty()
+        !self.awaited_by_drain.is_empty()
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         earliest([
             self.batch_deadline(),
             self.window.next_deadline(),
-            self.second.next_deadline(),
+            self.second_refreshes.next_deadline(),
         ])
     }
 
@@ -113,7 +113,7 @@ impl TargetRefreshes {
         let is_draining =
             |info: &MemberInfo| AddressStatus::of_member(info) == AddressStatus::Draining;
         if !view.live().any(is_draining) {
-            self.awaited.clear(); // no member is draining
+            self.awaited_by_drain.clear(); // no member is draining
         }
         if has_lost_address {
             self.rescan(now);
@@ -136,7 +136,7 @@ impl TargetRefreshes {
         self.next_batch = now + BATCH_PAUSE;
         while self.candidates.len() < BATCH && self.next_segment < RING_SEGMENTS {
             self.candidates
-                .extend(calls.keys_with_foreign_address_in(self.next_segment));
+                .extend(calls.address_check_candidates_in(self.next_segment));
             self.next_segment += 1;
         }
 
@@ -155,7 +155,7 @@ impl TargetRefreshes {
     pub(super) fn is_queued(&self, key: CallId, id: LegId, leg: &Leg) -> bool {
         leg.has_refresh()
             && !leg.is_unacked()
-            && self.second.is_waiting(key, id)
+            && self.second_refreshes.is_waiting(key, id)
             && self.window.contains((key, id))
     }
 
@@ -173,9 +173,9 @@ impl TargetRefreshes {
         let status = cx.flows(key).address_status(dialog);
         // A UA that sent no Allow may end the call on an unexpected request. Do not risk one while
         // its address still forwards.
-        let is_risky = status == AddressStatus::Draining && dialog.peer_allow.is_none();
-        let has_moved = status < AddressStatus::Live
-            && !is_risky
+        let may_reject_refresh = status == AddressStatus::Draining && dialog.peer_allow.is_none();
+        let must_replace_address = status < AddressStatus::Live
+            && !may_reject_refresh
             && cx.flows(key).node_scoped_flow(dialog).is_some();
         // The leg uses a connection that another member has opened to a server (`is_ours`). The
         // server may treat that connection's source port as our address.
@@ -184,7 +184,7 @@ impl TargetRefreshes {
             && cx.flows(key).keeps_transport_to(dialog.flow.remote);
 
         let is_needed = reason != RefreshReason::AddressLost
-            || has_moved
+            || must_replace_address
             || has_new_port
             || leg.is_session_overdue(now);
         if dialog.stage != DialogState::Confirmed || !is_needed {
@@ -199,13 +199,13 @@ impl TargetRefreshes {
                 REFRESH_DELAY
             };
         if status == AddressStatus::Draining {
-            self.awaited.insert(key);
-        } else if has_moved && !leg.is_subscription() {
-            self.second.add(key, id);
+            self.awaited_by_drain.insert(key);
+        } else if must_replace_address && !leg.is_subscription() {
+            self.second_refreshes.add(key, id);
         }
 
         self.enqueue((key, id), leg, not_before);
-        if has_moved && reason == RefreshReason::OfferPending {
+        if must_replace_address && reason == RefreshReason::OfferPending {
             // Unlike an UPDATE, a re-INVITE is rejected and retried while the last one is pending.
             leg.refresh_with_offer();
         }
@@ -234,14 +234,14 @@ impl TargetRefreshes {
         call: &ActiveCall,
         now: Instant,
     ) {
-        self.second.update(key, &call.sip, now);
+        self.second_refreshes.update(key, &call.sip, now);
 
         // The response to a NOTIFY is not tracked, so its slots expire.
         let is_running = |leg: &Leg| has_pending_refresh(leg) || leg.is_subscription();
         let is_finished = |id| !call.sip.leg(id).is_some_and(is_running);
         self.window.release_finished(key, is_finished, now);
 
-        if !self.awaited.contains(&key) {
+        if !self.awaited_by_drain.contains(&key) {
             return;
         }
 
@@ -252,13 +252,13 @@ impl TargetRefreshes {
         };
         let has_ended = call.sip.ended().is_some();
         if has_ended || !call.sip.legs().any(|(_, leg)| waits(leg)) {
-            self.awaited.remove(&key);
+            self.awaited_by_drain.remove(&key);
         }
     }
 
     /// Forgets a call that has left this shard.
     pub(crate) fn forget(&mut self, key: CallId) {
-        self.second.forget(key);
-        self.awaited.remove(&key);
+        self.second_refreshes.forget(key);
+        self.awaited_by_drain.remove(&key);
     }
 }

@@ -82,8 +82,8 @@ impl GatedOutput {
             Self::Sip(_, outgoing) => {
                 let class = outgoing.class;
                 // `Cluster::is_early` means that the call has no replicated record yet.
-                let recorded = !cluster.is_early(key);
-                (wait(class, recorded), class == Class::Request)
+                let has_record = !cluster.is_early(key);
+                (wait(class, has_record), class == Class::Request)
             }
             Self::Task(_) | Self::Cdr(_) => (TASK, true),
             Self::Originated(_) => (wait(Class::Answer, true), true),

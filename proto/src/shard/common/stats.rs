@@ -125,19 +125,22 @@ impl ShardStats {
 
     /// Counts an attempt at a duty that has had no response.
     pub(crate) fn duty_timed_out(&mut self, kind: DutyKind) {
-        let done = false;
-        self.count_duty(kind, done);
+        let succeeded = false;
+        self.count_duty(kind, succeeded);
     }
 
     /// Counts a finished attempt at a duty.
-    pub(crate) fn count_duty(&mut self, kind: DutyKind, done: bool) {
-        let (done_label, failed_label) = match kind {
+    pub(crate) fn count_duty(&mut self, kind: DutyKind, succeeded: bool) {
+        let (succeeded_label, failed_label) = match kind {
             DutyKind::Options => ("options done", "options failed"),
             DutyKind::Register => ("register done", "register failed"),
             DutyKind::Task => ("task done", "task failed"),
         };
-        self.duties
-            .count(if done { done_label } else { failed_label });
+        self.duties.count(if succeeded {
+            succeeded_label
+        } else {
+            failed_label
+        });
     }
 }
 

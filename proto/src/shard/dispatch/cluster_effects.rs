@@ -8,11 +8,8 @@
 //! Much of this file concerns partitions. A call that no reachable member has may still run on the
 //! other side, so a 481 or a BYE is sent only once that is ruled out.
 //!
-//! The *gate* holds outputs until the state behind them is replicated (output commit). A *signal*
-//! is a message to a record from outside SIP. An INVITE's *reservation* decides which call
-//! continues if several members have started one for that INVITE (SIP.md S3.1). A *locator* is the
-//! encrypted call key in our tags and branches, and its *hint* names the member that wrote it. Of
-//! two owners of a call, the one with the higher *ballot* (ownership epoch and owner) keeps it.
+//! A *signal* is a message to a record from outside SIP. Of two owners of a call, the one with the
+//! higher *ballot* (ownership epoch and owner) keeps it.
 
 use bytes::Bytes;
 
@@ -140,6 +137,7 @@ impl Shard {
                 self.dispatch(route, now);
             }
             // A request that this member has submitted to another needs a new member to serve it.
+            // Its count of hops starts again at 0.
             Effect::Again { flow, bytes } => {
                 let route = self.ingress().on_submitted(flow, bytes, 0, now);
                 self.dispatch(route, now);
@@ -148,7 +146,7 @@ impl Shard {
             Effect::SignalAnswer(answer) => {
                 let is_for_discarded = self.discarded.on_reply(&mut self.cx, answer.ask, now);
                 if !is_for_discarded {
-                    self.requests.on_signal_answer(&mut self.cx, answer);
+                    self.control_requests.on_signal_answer(&mut self.cx, answer);
                 }
             }
         }
@@ -192,7 +190,7 @@ impl Shard {
         let calls = CallsHandler {
             cx: &mut self.cx,
             calls: &mut self.calls,
-            pins: &mut self.pins,
+            pin_probes: &mut self.pin_probes,
             refreshes: &mut self.refreshes,
         };
         (calls, &mut self.orphans, &self.cdrs)
@@ -200,8 +198,8 @@ impl Shard {
 
     /// Reconciles a call with a record that another owner has given up.
     fn reconcile(&mut self, discarded: &DiscardedRecord, requester: Requester, now: Instant) {
-        let (calls, _, cdrs) = self.reconciliation_components();
-        let action = Reconciler { calls, cdrs }.reconcile(discarded, now);
+        let (handler, _, cdrs) = self.reconciliation_components();
+        let action = Reconciler { handler, cdrs }.reconcile(discarded, now);
         if action == SenderAction::Forget {
             self.confirm_discarded(requester, now);
         }
@@ -213,12 +211,12 @@ impl Shard {
             self.discarded
                 .on_reply(&mut self.cx, requester.request_id, now);
         } else {
-            self.requests
+            self.control_requests
                 .send_signal_outcome(&mut self.cx, requester, None);
         }
     }
 
-    /// Executes an output that the gate has released.
+    /// Executes an output that was held until the state behind it was replicated.
     fn release(&mut self, key: CallId, output: GatedOutput, held: Duration, now: Instant) {
         if self.cx.tracer.is_fully_traced(key) {
             let step = released_step(&self.cx.cluster, &self.cx.node.view, key, &output, held);
@@ -235,10 +233,11 @@ impl Shard {
             },
             GatedOutput::Originated(request_id) => {
                 let answer = ControlResponse::Begun(Ok(key));
-                self.requests.respond(&mut self.cx, request_id, answer);
+                self.control_requests
+                    .respond(&mut self.cx, request_id, answer);
             }
             GatedOutput::SignalReply(requester, refusal) => {
-                self.requests
+                self.control_requests
                     .send_signal_outcome(&mut self.cx, requester, refusal);
             }
             GatedOutput::Stateless(flow, bytes) => {
@@ -267,7 +266,7 @@ impl Shard {
         } else if key == PORT_CHECKS {
             // The outcome is the server's address if its port is closed.
             if let Ok(address) = String::from_utf8_lossy(&outcome.unwrap_or_default()).parse() {
-                self.calls.servers.on_port_closed(address, now);
+                self.calls.server_monitor.on_port_closed(address, now);
                 self.cx.peers.set_closed(address, now);
             }
         } else if key == DIRECTORY {
@@ -336,7 +335,8 @@ impl Shard {
         }
     }
 
-    /// Applies the result of an INVITE reservation.
+    /// Applies the result of an INVITE reservation, which decides which call continues if several
+    /// members have started one for that INVITE (SIP.md S3.1).
     fn on_reservation_result(&mut self, key: CallId, result: ReservationResult, now: Instant) {
         if result == ReservationResult::First {
             self.calls().on_reservation_granted(key, now);
@@ -407,7 +407,7 @@ impl Shard {
             };
             let refusal = Some(error.to_string());
             return self
-                .requests
+                .control_requests
                 .send_signal_outcome(&mut self.cx, requester, refusal);
         } else if let Some(discarded) = DiscardedRecord::read(&body) {
             return self.reconcile(&discarded, requester, now);
@@ -436,7 +436,7 @@ impl Shard {
             let reply = GatedOutput::SignalReply(requester, refusal);
             registrar::try_hold(&mut self.cx, key, reply, now);
         } else {
-            self.requests
+            self.control_requests
                 .send_signal_outcome(&mut self.cx, requester, refusal);
         }
     }
@@ -469,7 +469,8 @@ impl Shard {
         self.cx.cluster.may_any_run_unseen(key)
     }
 
-    /// Handles a message for a call or named record that no member has.
+    /// Handles a message for a call or named record that no member has. If this member is `cut_off`
+    /// from the majority, the others may still have it.
     fn on_not_found(&mut self, key: CallId, message: RelayPayload, cut_off: bool, now: Instant) {
         let (requester, body) = match message {
             RelayPayload::Sip { flow, bytes } => {
@@ -511,17 +512,18 @@ impl Shard {
             };
             let refusal = Some(error.to_string());
             return self
-                .requests
+                .control_requests
                 .send_signal_outcome(&mut self.cx, requester, refusal);
         }
 
         tracing::debug!(?key, "signal for an unknown call");
         let refusal = Some(SignalError::NoCall.to_string());
-        self.requests
+        self.control_requests
             .send_signal_outcome(&mut self.cx, requester, refusal);
     }
 
-    /// Returns whether the member that the message's locator names may be running its call alone.
+    /// Returns whether the member that wrote our tag or branch in the message is unreachable, but
+    /// may still be running the call.
     pub(super) fn may_run_across_partition(&self, key: CallId, message: &Message) -> bool {
         let hint = self.owner_hint(message);
         hint.is_some_and(|hint| self.cx.cluster.may_run_unseen(hint, key))
@@ -552,7 +554,8 @@ impl Shard {
         cluster.awaits_report(key, now) && !is_reported
     }
 
-    /// Returns the owner hint in the message's locator.
+    /// Returns the *hint* in our tag or branch of the message. It is a short hash of the ID of the
+    /// node that wrote that tag or branch.
     fn owner_hint(&self, message: &Message) -> Option<u16> {
         Some(self.cx.ids.locator_of(message)?.hint)
     }
@@ -590,7 +593,7 @@ impl Shard {
             }
         } else if message.is_request() {
             self.cx.stats.rejected.count("no_call");
-            self.cx.sources.charge_lookup(&flow);
+            self.cx.admission_state.charge_lookup(&flow);
 
             self.cx.admission().log_uncharged_rejection(
                 &message,

@@ -61,7 +61,7 @@ impl Shard {
             }
             ControlRequest::Sources(max) => {
                 let calls = |net| self.calls.of_source(net);
-                ControlResponse::Sources(self.cx.sources.list(max, calls, now))
+                ControlResponse::Sources(self.cx.admission_state.list(max, calls, now))
             }
             ControlRequest::Ban { net, seconds } => {
                 ControlResponse::Banned(self.cx.admission().apply_operator_ban(net, seconds, now))
@@ -76,7 +76,7 @@ impl Shard {
             ControlRequest::BeginOnce { key, app, order } => {
                 match originate::encode_request(&mut self.cx, app, order) {
                     Ok(body) => {
-                        self.requests
+                        self.control_requests
                             .wait_for(id, PendingOp::OriginateOnce(key), now);
                         return self.cx.route_signal(id, key, body, now);
                     }
@@ -96,7 +96,8 @@ impl Shard {
             ControlRequest::Begin { order } => {
                 match originate::create(&mut self.cx, &self.calls, &order, now) {
                     Ok((key, call)) => {
-                        self.requests.wait_for(id, PendingOp::Originate, now);
+                        self.control_requests
+                            .wait_for(id, PendingOp::Originate, now);
                         self.calls().start(key, call, None, now);
                         // The response is held for the same replication as the INVITE.
                         let response = GatedOutput::Originated(id);
@@ -151,7 +152,8 @@ impl Shard {
         }
 
         if id != NO_REPLY {
-            self.requests.wait_for(id, PendingOp::Signal(key), now);
+            self.control_requests
+                .wait_for(id, PendingOp::Signal(key), now);
         }
         self.cx.route_signal(id, key, body, now);
         Ok(())

@@ -69,7 +69,13 @@ fn has_bye_in_dialog(sip: &SipCall, response: &Message) -> bool {
 impl Shard {
     /// Returns whether a request belongs to a leg that the other side of a partition may have
     /// dialled. A 481 would end it.
-    fn is_foreign_leg(&self, key: CallId, request: &Message, flow: &Flow, now: Instant) -> bool {
+    fn may_be_for_rival_leg(
+        &self,
+        key: CallId,
+        request: &Message,
+        flow: &Flow,
+        now: Instant,
+    ) -> bool {
         // The initial INVITE of an internal dialog, which joins two calls of the cluster, adds its
         // leg to the call (SIP.md S7.2).
         if request.to_tag().is_none() && is_internal(flow) {
@@ -248,7 +254,7 @@ impl Shard {
             self.cx.sender().respond(&request, flow, 491);
             return Delivery::Withheld;
         }
-        if self.is_foreign_leg(key, &request, flow, now) {
+        if self.may_be_for_rival_leg(key, &request, flow, now) {
             self.cx.sender().respond_unavailable(&request, flow);
             return Delivery::Withheld;
         }
@@ -263,7 +269,7 @@ impl Shard {
 
     /// Delivers a message to a call that runs here.
     pub(super) fn deliver(&mut self, key: CallId, message: Message, flow: &Flow, now: Instant) {
-        let is_probe_response = self.pins.on_message(key, &message, flow);
+        let is_probe_response = self.pin_probes.on_message(key, &message, flow);
         if is_probe_response {
             return;
         }

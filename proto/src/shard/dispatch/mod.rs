@@ -5,9 +5,7 @@
 //! of every input terminates.
 //!
 //! A call's *record* is its replicated state, and a *tombstone* is the record of an ended call. A
-//! *store* keeps records on disk or in Redis, so that they survive a restart. A *locator* is the
-//! encrypted call key in our tags and Via branches. `Flow::is_ours` is true for a connection that
-//! we have opened, and false for one that we have accepted.
+//! *store* keeps records on disk or in Redis, so that they survive a restart.
 
 mod cluster_effects;
 mod control;
@@ -73,17 +71,17 @@ pub struct Shard {
     calls: CallTable,
     cdrs: CdrQueue,
     /// The probes of addresses that UAs may have left.
-    pins: PinProbes,
+    pin_probes: PinProbes,
     refreshes: TargetRefreshes,
     connections: ConnectionTable,
     /// The control requests that wait for an outcome.
-    requests: PendingRequests,
+    control_requests: PendingRequests,
     registrar: Registrar,
     shared_ops: SharedOps,
     /// The unwanted dialogs that are being ended.
     orphans: OrphanDialogs,
     /// The probes of calls that were loaded from an outdated store.
-    probes: DialogProbes,
+    dialog_probes: DialogProbes,
     contact_probes: ContactProbes,
     /// The records that this member has given up, until their next owner confirms them.
     discarded: DiscardedRecords,
@@ -159,14 +157,14 @@ impl Shard {
             cx,
             calls,
             cdrs: CdrQueue::default(),
-            pins: PinProbes::default(),
+            pin_probes: PinProbes::default(),
             refreshes: TargetRefreshes::new(),
             connections,
-            requests: PendingRequests::default(),
+            control_requests: PendingRequests::default(),
             registrar: Registrar::default(),
             shared_ops: SharedOps::default(),
             orphans: OrphanDialogs::default(),
-            probes: DialogProbes::default(),
+            dialog_probes: DialogProbes::default(),
             contact_probes: ContactProbes::default(),
             discarded: DiscardedRecords::default(),
             startup,
@@ -356,7 +354,7 @@ impl Shard {
         CallsHandler {
             cx: &mut self.cx,
             calls: &mut self.calls,
-            pins: &mut self.pins,
+            pin_probes: &mut self.pin_probes,
             refreshes: &mut self.refreshes,
         }
     }
@@ -405,13 +403,13 @@ impl Shard {
     /// Returns whether some source is currently being throttled.
     #[must_use]
     pub fn is_shedding(&self) -> bool {
-        self.cx.sources.is_shedding()
+        self.cx.admission_state.is_shedding()
     }
 
     /// Sets whether inputs are queued for too long. While they are, the new calls of the busiest
     /// sources get 503. Unlike [`Input::Overloaded`], this drops nothing and has no lasting effect.
     pub fn set_behind(&mut self, is_behind: bool) {
-        self.cx.sources.is_behind = is_behind;
+        self.cx.admission_state.is_behind = is_behind;
     }
 
     /// Returns whether a run from [`Output::Task`] may have effects now. The runtime asks before it
@@ -426,7 +424,7 @@ impl Shard {
         match input {
             Input::Sip { flow, bytes } => self.on_sip(flow, bytes, now),
             Input::Opened(flow) => self.connections.on_opened(&self.cx, &flow, now),
-            Input::Ended { flow, why } => self.on_ended(&flow, why, now),
+            Input::Ended { flow, why } => self.on_connection_ended(&flow, why, now),
             Input::Choked { number, choked } => self.connections.set_congested(number, choked),
             Input::Leaving { flow, bytes } => self.cx.outbox.push(Output::Sip { flow, bytes }),
             Input::Frame {
@@ -463,9 +461,11 @@ impl Shard {
             }
             Input::Users(users) => self.cx.set_users(users),
             Input::Era(era) => self.cx.auth.set_nonce_epoch(era),
-            Input::Overloaded(overloaded) => self.cx.sources.set_overloaded(overloaded, now),
-            Input::Room(bytes) => self.cx.sources.free_bytes = bytes,
-            Input::Ban(ban) => self.cx.sources.on_ban(ban, now),
+            Input::Overloaded(overloaded) => {
+                self.cx.admission_state.set_overloaded(overloaded, now)
+            }
+            Input::Room(bytes) => self.cx.admission_state.free_bytes = bytes,
+            Input::Ban(ban) => self.cx.admission_state.on_ban(ban, now),
             Input::Counts(counts) => self.calls.on_counts(&counts),
             Input::Arrived(listener) => self.cx.sender().on_address_arrived(listener, now),
             Input::Trace(rules) => self.cx.tracer.rules = Some(rules),
@@ -512,7 +512,7 @@ impl Shard {
         self.calls().on_refresh_timeout(now);
         self.calls().monitor_servers(now);
         self.calls
-            .abandoned
+            .given_up_dialogs
             .on_timeout(&mut self.cx, &mut self.orphans, now);
 
         let mut messages = self.connections.take_due(now);
@@ -523,20 +523,20 @@ impl Shard {
             messages
                 .retain(|(flow, _)| self.connections.is_open(flow) && !cluster.may_be_deserted());
         }
-        messages.extend(self.pins.on_timeout(&mut self.cx.sender(), now));
+        messages.extend(self.pin_probes.on_timeout(&mut self.cx.sender(), now));
         messages.extend(self.subscriptions.on_timeout(&mut self.cx, now));
         self.redeliver(messages, now);
 
         for closed in self.connections.close_due(now) {
-            self.close(closed, now);
+            self.close_connection(closed, now);
         }
 
         self.registrar.on_timeout(&mut self.cx, now);
         self.shared_ops.on_timeout(&mut self.cx, now);
         self.orphans.on_timeout(&mut self.cx, now);
-        self.probes.on_timeout(&mut self.cx, now);
+        self.dialog_probes.on_timeout(&mut self.cx, now);
         self.discarded.on_timeout(&mut self.cx, now);
-        self.requests.expire(&mut self.cx, now);
+        self.control_requests.expire(&mut self.cx, now);
         if self.scans.next_deadline().is_some_and(|at| at <= now) {
             self.advance_scans(now);
         }
@@ -594,14 +594,14 @@ impl Shard {
                         let counts = self.calls.poll_counts(now);
                         return counts.or_else(|| self.poll_peer_reports(now));
                     };
-                    self.probes.on_event(&mut self.cx, event, now);
+                    self.dialog_probes.on_event(&mut self.cx, event, now);
                 }
             }
         }
     }
 
     fn on_peers_changed(&mut self, now: Instant) {
-        self.calls.servers.wake(now);
+        self.calls.server_monitor.wake(now);
         self.subscriptions.wake(now);
         self.registrar.spares.on_peers_changed(&mut self.cx, now);
     }
@@ -619,18 +619,18 @@ impl Shard {
         earliest([
             self.cx.cluster.next_deadline(),
             self.cx.dns.next_deadline(),
-            self.pins.next_deadline(),
+            self.pin_probes.next_deadline(),
             self.calls.next_deadline(),
             self.cdrs.next_deadline(),
             self.refreshes.next_deadline(),
             self.connections.next_deadline(),
-            self.requests.next_deadline(),
+            self.control_requests.next_deadline(),
             self.registrar.next_deadline(),
             self.shared_ops.next_deadline(),
             self.subscriptions.next_deadline(),
             self.cx.sent_reports.next_deadline(),
             self.orphans.next_deadline(),
-            self.probes.next_deadline(),
+            self.dialog_probes.next_deadline(),
             self.discarded.next_deadline(),
             if self.is_cut_off() {
                 None
@@ -668,12 +668,13 @@ impl Shard {
         self.dispatch(route, now);
     }
 
-    fn on_ended(&mut self, flow: &Flow, cause: FlowEnd, now: Instant) {
+    fn on_connection_ended(&mut self, flow: &Flow, cause: FlowEnd, now: Instant) {
         if cause == FlowEnd::Moved {
             self.cx.sender().request_reset(flow, None);
         }
 
-        // Our connection may have carried a trunk's registration.
+        // A connection that we have opened (`is_ours`) may have carried a trunk's registration.
+        // That matters unless we have closed it ourselves (`FlowEnd::Ours`) while still serving.
         if flow.is_ours() && (cause != FlowEnd::Ours || self.is_cut_off()) {
             self.duties.trunks.on_lost(flow, now);
             // Another shard may have registered over it. Only the shard that holds the connection
@@ -725,7 +726,7 @@ impl Shard {
         // An empty message reports that the UA has registered over another connection.
         if bytes.is_empty() && !flow.is_ours() {
             let closed = self.connections.close_if_abandoned(&flow)?;
-            self.close(closed, now);
+            self.close_connection(closed, now);
             return None;
         }
 
@@ -743,7 +744,7 @@ impl Shard {
     }
 
     /// Closes a connection, and notifies the owners of its calls.
-    fn close(&mut self, closed: ClosedConnection, now: Instant) {
+    fn close_connection(&mut self, closed: ClosedConnection, now: Instant) {
         let ClosedConnection { flow, calls } = closed;
         for call in calls {
             self.report_flow_lost(call, &flow, now);

@@ -121,7 +121,7 @@ impl Shard {
             invites: sizes.invites,
             deadlines: sizes.deadlines,
             setups: sizes.setups,
-            asks: self.requests.len(),
+            asks: self.control_requests.len(),
             farewells: self.orphans.len(),
             cluster: self.cx.cluster.table_sizes(),
         }

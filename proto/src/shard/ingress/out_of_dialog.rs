@@ -134,11 +134,11 @@ impl IngressHandler<'_> {
         let cluster = &mut self.cx.cluster;
         if let Some(member) = cluster.submitted_to(hash, position) {
             cluster.forward_submitted(position, member, Submit { hops, flow, bytes });
-        } else if self.cx.sources.is_heavy(&flow) && cluster.is_lookup_limited(hash, now) {
+        } else if self.cx.admission_state.is_heavy(&flow) && cluster.is_lookup_limited(hash, now) {
             // Leave lookup capacity for the CANCELs of other sources.
             self.cx.admission().charge_and_log_drop("over_share", &flow);
         } else {
-            self.cx.sources.charge_lookup(&flow);
+            self.cx.admission_state.charge_lookup(&flow);
             let message = wire::RelayPayload::Sip { flow, bytes };
             cluster.route_by_transaction(position, hash, message, now);
         }

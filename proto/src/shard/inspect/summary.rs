@@ -31,7 +31,7 @@ pub(crate) fn summary(
         uncovered: gauges.uncovered,
         ownerless: gauges.ownerless,
         yielded_ms: cx.cluster.yielded_ms(now),
-        out_of_memory: u64::from(cx.sources.is_out_of_memory()),
+        out_of_memory: u64::from(cx.admission_state.is_out_of_memory()),
         in_minority: u64::from(cx.cluster.is_in_minority()),
         held: gauges.held,
         transactions: totals.transactions,

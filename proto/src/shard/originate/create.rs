@@ -83,7 +83,7 @@ pub(super) fn check_capacity(cx: &ShardContext) -> Result<(), OriginateError> {
     if !cx.node.takes_calls() {
         return Err(OriginateError::NoCalls);
     }
-    if cx.sources.is_exhausted() || cx.cluster.held_total() >= HELD_OUTPUTS_MAX {
+    if cx.admission_state.is_exhausted() || cx.cluster.held_total() >= HELD_OUTPUTS_MAX {
         return Err(OriginateError::Overloaded);
     }
     Ok(())

@@ -12,11 +12,7 @@
 //!
 //! Both branches send requests in the same dialogs, and an endpoint rejects one whose CSeq is out
 //! of order (RFC 3261 12.2.2). A branch has *overtaken* a request of the other if it has used the
-//! same or a higher CSeq. A *lingering* call is one that its application may keep after its legs
-//! have ended (rule 28).
-//!
-//! The *main leg* is the one whose answer and end count for the CDR, normally the caller's. An
-//! output is *committed* once the state behind it is replicated, and is not sent before.
+//! same or a higher CSeq.
 
 use std::cmp::{Ordering, Reverse};
 
@@ -36,7 +32,7 @@ pub(super) struct Branch {
     pub(super) end: Ending,
     /// The record version in which this branch last handled an endpoint's input, if the other
     /// branch lacks that version.
-    pub(super) served: Option<Version>,
+    pub(super) served_version: Option<Version>,
     /// Milliseconds from the start of the call to the last change of this state.
     pub(super) written_ms: u32,
     /// Whether its CDR has reached a sink (a file or a URL), or is on its way there.
@@ -68,7 +64,7 @@ struct Rank {
     /// Of two answers, the caller uses the one that it has acknowledged, or else the first.
     is_acked: bool,
     answered_ms: Option<Reverse<u32>>,
-    served: Option<Version>,
+    served_version: Option<Version>,
 }
 
 /// Decides between two branches that have both been hung up, or have both timed out. The fields are
@@ -77,8 +73,8 @@ struct Rank {
 struct EndRank {
     /// Whether the branch has served the call or sent its CDR.
     has_effect: bool,
-    /// Whether the main leg has ended, for another reason than a lost dialog or a missing ACK.
-    /// `None` if it has not ended yet.
+    /// Whether the leg that counts for the CDR, normally the caller's, has ended for another reason
+    /// than a lost dialog or a missing ACK. `None` if it has not ended yet.
     is_regular_end: Option<bool>,
     /// The first hang-up is the one that has really ended the call.
     ended_ms: Option<Reverse<u32>>,
@@ -161,7 +157,8 @@ impl Branch {
 
         match self.end {
             Ending::ByPhone => Progress::HungUp,
-            // A lingering call ends when its application lets it, some time after the hang-up.
+            // A *lingering* call is one that its application may keep after its legs have ended
+            // (rule 28). It ends when the application lets it, some time after the hang-up.
             Ending::ByTime if is_hung_up && self.has_sent_cdr => Progress::HungUp,
             Ending::ByTime if is_unanswered => Progress::Rejected,
             Ending::ByTime => Progress::TimedOut,
@@ -206,10 +203,10 @@ impl Branch {
     pub(super) fn summary(&self, other: &Self) -> String {
         let legs = self.legs().map(|leg| (leg.dialog().local_seq, leg.ended()));
         let progress = self.progress(other);
-        let served = self.served;
+        let served_version = self.served_version;
         let has_sent_cdr = self.has_sent_cdr;
         format!(
-            "{progress:?} {served:?} cdr={has_sent_cdr} {:?}",
+            "{progress:?} {served_version:?} cdr={has_sent_cdr} {:?}",
             Vec::from_iter(legs)
         )
     }
@@ -229,7 +226,7 @@ impl Branch {
     }
 
     /// Returns whether the caller has acknowledged the answer, and has kept the dialog.
-    fn is_accepted(&self, other: &Self) -> bool {
+    fn is_answer_accepted(&self, other: &Self) -> bool {
         let caller = self.call.sip.first();
         let end = self.call.accounting.end;
         let is_hung_up = end.is_some_and(|end| end.outcome.reason == Reason::Hangup);
@@ -239,7 +236,7 @@ impl Branch {
     }
 
     /// Returns whether the caller got this branch's rejection before the answer of `other`.
-    fn has_rejected_before(&self, other: &Self) -> bool {
+    fn has_rejected_before_answer_of(&self, other: &Self) -> bool {
         let (Some(end), Some(answered_ms)) =
             (self.call.accounting.end, other.call.accounting.answered_ms)
         else {
@@ -253,7 +250,7 @@ impl Branch {
         self.progress(other) == Progress::Rejected
             && has_reached_caller
             && end.at_ms < answered_ms
-            && !other.is_accepted(self)
+            && !other.is_answer_accepted(self)
     }
 
     pub(super) fn legs(&self) -> impl Iterator<Item = &Leg> {
@@ -288,7 +285,7 @@ impl Branch {
     }
 
     /// Returns whether the UA of this branch's `leg` has sent a BYE that `other` does not know of.
-    pub(super) fn was_hung_up(&self, leg: &Leg, other: &Self) -> bool {
+    pub(super) fn has_received_bye_unknown_to(&self, leg: &Leg, other: &Self) -> bool {
         let is_known = |own: &Leg| own.ended() == Some(EndCause::PeerBye);
         leg.ended() == Some(EndCause::PeerBye)
             && other.leg(leg.dialog()).is_some_and(|own| !is_known(own))
@@ -307,7 +304,9 @@ impl Branch {
     fn hangup_unknown_to(&self, kept: &Self) -> Option<MainLegEnd> {
         let end = self.call.accounting.end;
         if kept.call.lingering.is_none()
-            && let Some(leg) = self.legs().find(|leg| self.was_hung_up(leg, kept))
+            && let Some(leg) = self
+                .legs()
+                .find(|leg| self.has_received_bye_unknown_to(leg, kept))
         {
             // This branch may have taken the BYE for the end of an early dialog, and continued. Its
             // own end may then be missing, or be an earlier ring timeout.
@@ -375,7 +374,7 @@ impl Branch {
         let is_regular =
             |end: MainLegEnd| !matches!(end.outcome.reason, Reason::DialogLost | Reason::NoAck);
         EndRank {
-            has_effect: self.served.is_some() || self.has_sent_cdr,
+            has_effect: self.served_version.is_some() || self.has_sent_cdr,
             is_regular_end: end.map(is_regular),
             ended_ms: end.map(|end| Reverse(end.at_ms)),
         }
@@ -387,19 +386,20 @@ impl Branch {
             has_answered_leg: self.has_answered_leg_of(other),
             is_acked: !self.call.sip.first().is_unacked(),
             answered_ms: self.call.accounting.answered_ms.map(Reverse),
-            served: self.served,
+            served_version: self.served_version,
         }
     }
 
     /// Returns whether this branch has ended without serving anything, while `other` has served.
     fn has_ended_without_serving(&self, other: &Self) -> bool {
-        self.served.is_none()
+        self.served_version.is_none()
             && !self.has_sent_cdr
-            && other.served.is_some()
+            && other.served_version.is_some()
             && self.progress(other) == Progress::HungUp
     }
 
-    /// Returns whether this branch has never committed a CANCEL, and `other` has sent its CDR.
+    /// Returns whether this branch has received a CANCEL but never replicated its effect, and
+    /// `other` has sent its CDR.
     fn is_cancelled_too_late(&self, other: &Self) -> bool {
         self.has_ended_without_serving(other)
             && self.call.accounting.answered_ms.is_none()
@@ -420,28 +420,34 @@ impl Branch {
 
     /// Returns whether the call continues from this branch instead of the owner's. The first case
     /// that applies decides, as under "Decision" in PROTOCOL.md rule 22.
-    pub(super) fn prevails_over(&self, own: &Self) -> bool {
+    pub(super) fn prevails_over(&self, owner_branch: &Self) -> bool {
         // A caller that has received a rejection ignores a later answer.
-        if self.has_rejected_before(own) {
+        if self.has_rejected_before_answer_of(owner_branch) {
             return true;
         }
-        if own.has_rejected_before(self) {
+        if owner_branch.has_rejected_before_answer_of(self) {
             return false;
         }
 
-        match (self.progress(own), own.progress(self)) {
+        match (self.progress(owner_branch), owner_branch.progress(self)) {
             (Progress::HungUp, Progress::HungUp) | (Progress::TimedOut, Progress::TimedOut) => {
-                self.end_rank() > own.end_rank()
+                self.end_rank() > owner_branch.end_rank()
             }
-            // A hang-up that was never committed is applied to the state that has been served.
+            // One branch has a hang-up that was never replicated. The call continues from the
+            // branch that has served, and the hang-up is applied to that.
             (Progress::HungUp, Progress::Answered) | (Progress::Answered, Progress::HungUp)
-                if self.has_ended_without_serving(own) || own.has_ended_without_serving(self) =>
+                if self.has_ended_without_serving(owner_branch)
+                    || owner_branch.has_ended_without_serving(self) =>
             {
-                self.served.is_some()
+                self.served_version.is_some()
             }
             // The caller has a final response, and the other branch has never sent its 487.
-            (Progress::HungUp, Progress::Rejected) if self.is_cancelled_too_late(own) => false,
-            (Progress::Rejected, Progress::HungUp) if own.is_cancelled_too_late(self) => true,
+            (Progress::HungUp, Progress::Rejected) if self.is_cancelled_too_late(owner_branch) => {
+                false
+            }
+            (Progress::Rejected, Progress::HungUp) if owner_branch.is_cancelled_too_late(self) => {
+                true
+            }
             // Any other hang-up is final.
             (Progress::HungUp, _) => true,
             (_, Progress::HungUp) => false,
@@ -449,10 +455,14 @@ impl Branch {
             // recorded as a timeout even if its endpoints have confirmed it (rule 29).
             (Progress::TimedOut, Progress::Answered) if self.call.lingering.is_none() => false,
             // An answer prevails over an owner that has only kept ringing.
-            (Progress::Answered, Progress::Ringing) if own.served.is_none() => true,
+            (Progress::Answered, Progress::Ringing) if owner_branch.served_version.is_none() => {
+                true
+            }
             // Otherwise a branch that has served prevails over one that has not.
-            _ if self.served.is_none() || own.served.is_none() => self.served.is_some(),
-            _ => self.rank(own) > own.rank(self),
+            _ if self.served_version.is_none() || owner_branch.served_version.is_none() => {
+                self.served_version.is_some()
+            }
+            _ => self.rank(owner_branch) > owner_branch.rank(self),
         }
     }
 
@@ -496,7 +506,8 @@ impl Branch {
 
         // An answer without an ACK may have waited for replication, and never reached the caller.
         let is_acked = !other.call.sip.first().is_unacked() && !other.is_timing_out();
-        let is_answer_certain = other.served.is_some() && (own.answered_ms.is_none() || is_acked);
+        let is_answer_certain =
+            other.served_version.is_some() && (own.answered_ms.is_none() || is_acked);
         let their_answer = if is_answer_certain {
             theirs.answered_ms
         } else {
@@ -505,7 +516,7 @@ impl Branch {
         if let Some(end) = hangup {
             // Only a branch that has served may replace an end that this one already has.
             let replaces_own_end = match own.end {
-                Some(own_end) => other.served.is_some() && end.at_ms < own_end.at_ms,
+                Some(own_end) => other.served_version.is_some() && end.at_ms < own_end.at_ms,
                 None => true,
             };
             // The call must not end before its answer, which the other branch may still correct.
@@ -521,27 +532,29 @@ impl Branch {
     }
 
     /// Returns whether this branch has used a CSeq number that makes an endpoint reject a request
-    /// of `own`: its BYE, or its next one, which is above `floor`.
-    pub(super) fn has_overtaken(&self, own: &Self, floor: u32) -> bool {
+    /// of `other`: its BYE, or its next one, which is above `cseq_floor`.
+    pub(super) fn has_overtaken(&self, other: &Self, cseq_floor: u32) -> bool {
         // A request in an early dialog uses a number as well.
         self.legs().filter(|leg| leg.ended().is_none()).any(|leg| {
             let used = leg.dialog().local_seq;
-            own.leg(leg.dialog()).is_some_and(|own| match own.ended() {
-                None => used > own.dialog().local_seq.max(floor),
-                Some(EndCause::OwnBye) => used >= own.dialog().local_seq,
-                Some(_) => false,
-            })
+            other
+                .leg(leg.dialog())
+                .is_some_and(|other_leg| match other_leg.ended() {
+                    None => used > other_leg.dialog().local_seq.max(cseq_floor),
+                    Some(EndCause::OwnBye) => used >= other_leg.dialog().local_seq,
+                    Some(_) => false,
+                })
         })
     }
 
     /// Returns whether this branch, which has not seen the answer, has overtaken the BYE that
-    /// another branch has sent on its leg `own`.
-    pub(super) fn has_overtaken_in_early_dialog(&self, own: &Leg) -> bool {
-        own.ended() == Some(EndCause::OwnBye)
-            && self.leg(own.dialog()).is_some_and(|leg| {
+    /// another branch has sent on its leg `other_leg`.
+    pub(super) fn has_overtaken_in_early_dialog(&self, other_leg: &Leg) -> bool {
+        other_leg.ended() == Some(EndCause::OwnBye)
+            && self.leg(other_leg.dialog()).is_some_and(|leg| {
                 !is_confirmed_and_live(leg)
                     && !matches!(leg.ended(), Some(EndCause::OwnBye | EndCause::PeerBye))
-                    && leg.dialog().local_seq >= own.dialog().local_seq
+                    && leg.dialog().local_seq >= other_leg.dialog().local_seq
             })
     }
 

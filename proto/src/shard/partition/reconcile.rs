@@ -8,8 +8,7 @@
 //!
 //! Each record is decoded as a [`Branch`]: `ours` is the owner's and `theirs` is the sender's. One
 //! is `kept`, and takes what it needs from the `lost` one, such as accounting and CDR delivery. A
-//! branch has *served* the call if it has handled an endpoint's input that the other lacks. A
-//! *lingering* call is one that its application may keep after all its legs have ended.
+//! branch has *served* the call if it has handled an endpoint's input that the other lacks.
 
 use super::discarded::DiscardedRecord;
 use super::fork::Branch;
@@ -35,26 +34,26 @@ pub(crate) enum SenderAction {
 
 /// Borrows the shard state that a reconciliation needs.
 pub(crate) struct Reconciler<'a> {
-    pub(crate) calls: CallsHandler<'a>,
+    pub(crate) handler: CallsHandler<'a>,
     pub(crate) cdrs: &'a CdrQueue,
 }
 
 impl Reconciler<'_> {
     /// Compares a discarded record with the owner's, and merges them if they have diverged.
     pub(crate) fn reconcile(mut self, discarded: &DiscardedRecord, now: Instant) -> SenderAction {
-        let other = &discarded.record;
-        let cluster = &mut self.calls.cx.cluster;
-        let key = other.key;
+        let their_record = &discarded.record;
+        let cluster = &mut self.handler.cx.cluster;
+        let key = their_record.key;
         if !cluster.is_active(key) {
             return SenderAction::Resend;
         }
-        let Some((own, _)) = cluster.record(key) else {
+        let Some((our_record, _)) = cluster.record(key) else {
             return SenderAction::Resend;
         };
 
-        let mut own = own.clone();
-        own.age_ms = cluster.state_age_ms(key, now);
-        let Some(fork) = cluster.fork(other) else {
+        let mut our_record = our_record.clone();
+        our_record.age_ms = cluster.state_age_ms(key, now);
+        let Some(fork) = cluster.fork(their_record) else {
             // The records have not diverged: ours already contains every change in theirs. The
             // sender may forget its record once ours is replicated.
             return if cluster.is_committed(key) {
@@ -65,8 +64,8 @@ impl Reconciler<'_> {
         };
 
         let (Some(ours), Some(theirs)) = (
-            self.decode(&own, fork.ours, self.cdrs.is_delivering(key), now),
-            self.decode(other, fork.theirs, discarded.is_delivering_cdr, now),
+            self.decode(&our_record, fork.ours, self.cdrs.is_delivering(key), now),
+            self.decode(their_record, fork.theirs, discarded.is_delivering_cdr, now),
         ) else {
             // A state that cannot be decoded cannot be merged, so the owner's continues.
             return SenderAction::Forget;
@@ -83,9 +82,10 @@ impl Reconciler<'_> {
         // If the other state has changed nothing outside the cluster, the owner continues under its
         // ballot, and only ends the legs that it does not know.
         let has_newer_cdr_revision = fork.revisions.is_gt();
-        // A lingering application uses the call's media session for each leg that it dials.
+        // An application that lingers, which means that it may keep the call after its legs have
+        // ended, uses the call's media session for each leg that it dials.
         let has_changed_media = theirs.call.lingering.is_some() && theirs.has_leg_unknown_to(&ours);
-        let has_effect = theirs.served.is_some()
+        let has_effect = theirs.served_version.is_some()
             || theirs.has_sent_other_cdr(&ours)
             || has_newer_cdr_revision
             || has_changed_media
@@ -104,9 +104,9 @@ impl Reconciler<'_> {
         // A discarded record's age omits the time that it has spent in transit, so the earlier
         // start is the more accurate one.
         kept.call.started = kept.call.started.min(lost.call.started);
-        let both_served = kept.served.is_some() && lost.served.is_some();
+        let both_served = kept.served_version.is_some() && lost.served_version.is_some();
         let kept_node = if takes_theirs { "that" } else { "this" };
-        self.log(other, kept_node, both_served);
+        self.log(their_record, kept_node, both_served);
         if both_served {
             kept.merge_dialogs(&lost);
         }
@@ -119,28 +119,29 @@ impl Reconciler<'_> {
         let revisions_differ = fork.revisions.is_ne();
         let result = self.encode(&mut kept, &lost, revisions_differ, now);
 
-        self.calls.calls.ended.remove(key);
-        self.calls.cx.cluster.reconcile(other, result, now);
+        self.handler.calls.ended.remove(key);
+        self.handler.cx.cluster.reconcile(their_record, result, now);
         self.send_repair(key, &repair, now);
         SenderAction::Resend
     }
 
     fn send_repair(&mut self, key: CallId, repair: &DialogRepair, now: Instant) {
         if let Some(body) = repair.body() {
-            let message = self.calls.cx.signal_message(NO_REPLY, body);
-            self.calls.cx.cluster.route(key, None, message, now);
+            let message = self.handler.cx.signal_message(NO_REPLY, body);
+            self.handler.cx.cluster.route(key, None, message, now);
         }
     }
 
-    /// Decodes a record as a branch. `served` is the version of its last step that the other lacks.
+    /// Decodes a record as a branch. `served_version` is the version in which it last handled an
+    /// endpoint's input, if the other branch lacks that version.
     fn decode(
         &self,
         record: &Record,
-        served: Option<Version>,
+        served_version: Option<Version>,
         is_delivering_cdr: bool,
         now: Instant,
     ) -> Option<Branch> {
-        let apps = &self.calls.cx.apps;
+        let apps = &self.handler.cx.apps;
         let age = Duration::from_millis(record.age_ms.into());
         let call = match ActiveCall::decode(&record.state, age, apps, now) {
             Ok(call) => call,
@@ -163,7 +164,7 @@ impl Reconciler<'_> {
             written_ms: millis(now.since(call.started)).saturating_sub(record.age_ms),
             call,
             end: record.end,
-            served,
+            served_version,
         })
     }
 
@@ -177,21 +178,25 @@ impl Reconciler<'_> {
         now: Instant,
     ) -> bool {
         // Only a decoded call has its CSeq floor, above which its requests are numbered. The check
-        // without the floor comes first, so that most hibernated calls need not be decoded.
+        // with a floor of 0 comes first, so that most hibernated calls need not be decoded.
         if !theirs.has_overtaken(ours, 0) {
             return false;
         }
 
-        self.calls.resume(key, now);
-        let floor = self.calls.calls.get(key).map_or(0, |call| call.cseq_floor);
+        self.handler.resume(key, now);
+        let floor = self
+            .handler
+            .calls
+            .get(key)
+            .map_or(0, |call| call.cseq_floor);
         theirs.has_overtaken(ours, floor)
     }
 
-    /// Logs a reconciliation with the record `other`. `kept` names the node whose state continues.
-    fn log(&mut self, other: &Record, kept: &str, both_served: bool) {
-        let key = other.key;
-        let cx = &mut *self.calls.cx;
-        let node = cx.node.view.name(other.ballot.owner.node);
+    /// Logs a reconciliation with `their_record`. `kept` names the node whose state continues.
+    fn log(&mut self, their_record: &Record, kept: &str, both_served: bool) {
+        let key = their_record.key;
+        let cx = &mut *self.handler.cx;
+        let node = cx.node.view.name(their_record.ballot.owner.node);
         let loss = if both_served {
             ", and the application's changes in the other are lost"
         } else {
@@ -219,7 +224,7 @@ impl Reconciler<'_> {
         let corrects_cdr =
             lost.has_sent_other_cdr(kept) || (sent_cdr.is_some() && sent_cdr != kept.cdr());
 
-        let cx = &*self.calls.cx;
+        let cx = &*self.handler.cx;
         let delivery = kept
             .call
             .accounting
@@ -246,7 +251,7 @@ impl Reconciler<'_> {
 /// throughout the partition, and is therefore sent only now.
 fn redate_uncommitted_answer(kept: &mut Branch, lost: &Branch, now: Instant) {
     let accounting = &mut kept.call.accounting;
-    if kept.served.is_none()
+    if kept.served_version.is_none()
         && accounting.end.is_none()
         && lost.call.accounting.answered_ms.is_none()
         && let Some(answered_ms) = &mut accounting.answered_ms

@@ -49,26 +49,26 @@ pub(crate) struct DialogRepair {
 
 /// Returns whether the BYE that the lost branch has sent on `leg` must be sent again.
 fn must_repeat_bye(kept: &Branch, leg: &Leg) -> bool {
-    let Some(own) = kept.leg(leg.dialog()) else {
+    let Some(kept_leg) = kept.leg(leg.dialog()) else {
         // Only the lost branch would have retransmitted it.
         return leg.has_received_2xx() && leg.awaits_bye_response();
     };
 
     // The kept branch has not seen the answer, and the UA may have rejected the BYE.
-    if leg.has_received_2xx() && !own.has_received_2xx() {
+    if leg.has_received_2xx() && !kept_leg.has_received_2xx() {
         return true;
     }
 
     // The kept branch has dropped its own BYE, because this one has a higher CSeq.
-    let has_dropped_own_bye =
-        own.ended() == Some(EndCause::OwnBye) && own.dialog().local_seq < leg.dialog().local_seq;
+    let has_dropped_own_bye = kept_leg.ended() == Some(EndCause::OwnBye)
+        && kept_leg.dialog().local_seq < leg.dialog().local_seq;
     has_dropped_own_bye && leg.awaits_bye_response()
 }
 
 impl DialogRepair {
     /// Returns the repair of a call that continues from `kept` under a new ballot.
     pub(super) fn new(kept: &Branch, lost: &Branch) -> Self {
-        let both_served = kept.served.is_some() && lost.served.is_some();
+        let both_served = kept.served_version.is_some() && lost.served_version.is_some();
         let is_live = kept.end == Ending::No && !kept.is_hanging_up();
         let is_settled =
             |leg: &Leg| is_confirmed_and_live(leg) || leg.ended() == Some(EndCause::PeerBye);
@@ -90,12 +90,12 @@ impl DialogRepair {
                 return true;
             }
             match kept.leg(dialog) {
-                Some(own) => own.has_received_2xx() || dialog.stage == DialogState::Early,
+                Some(kept_leg) => kept_leg.has_received_2xx() || dialog.stage == DialogState::Early,
                 // Without a served step, an answered leg is from before the fork. It has ended
                 // since, unless the kept branch still has its INVITE and has seen no answer.
                 None => {
                     dialog.stage == DialogState::Confirmed
-                        && !kept.has_leg(&dialog.call_id, |own| !own.has_received_2xx())
+                        && !kept.has_leg(&dialog.call_id, |kept_leg| !kept_leg.has_received_2xx())
                 }
             }
         };
@@ -130,10 +130,10 @@ impl DialogRepair {
             }
         }
 
-        if lost.served.is_none() {
+        if lost.served_version.is_none() {
             // The lost branch has sent no ACK, so a callee on UDP still retransmits its 2xx. If the
             // kept branch has cancelled that leg, it responds with an ACK and a BYE of its own.
-            let will_end = |own: &Leg| own.is_cancelled() && own.is_dialing();
+            let will_end = |kept_leg: &Leg| kept_leg.is_cancelled() && kept_leg.is_dialing();
             repair.dialogs_to_end.retain(|dialog| {
                 dialog.flow.is_stream() || !kept.leg(dialog).is_some_and(will_end)
             });
@@ -146,7 +146,10 @@ impl DialogRepair {
         if let Some(lingering) = &lost.call.lingering {
             self.ended.extend(&lingering.ended_dialogs);
         }
-        for leg in lost.legs().filter(|leg| lost.was_hung_up(leg, kept)) {
+        for leg in lost
+            .legs()
+            .filter(|leg| lost.has_received_bye_unknown_to(leg, kept))
+        {
             self.ended.push(dialog_hash(leg.dialog()));
         }
     }
@@ -160,9 +163,9 @@ impl DialogRepair {
             }
         }
 
-        for own in kept.legs() {
-            if lost.has_overtaken_in_early_dialog(own) {
-                self.dialogs_to_end.push(own.dialog().clone());
+        for kept_leg in kept.legs() {
+            if lost.has_overtaken_in_early_dialog(kept_leg) {
+                self.dialogs_to_end.push(kept_leg.dialog().clone());
             }
         }
     }
@@ -172,8 +175,8 @@ impl DialogRepair {
         let dialog = leg.dialog();
         if is_confirmed_and_live(leg)
             && let Some(invite) = leg.incomplete_invite()
-            && let Some(own) = kept.leg(dialog)
-            && own.dialog().remote_seq < Some(invite.cseq_number())
+            && let Some(kept_leg) = kept.leg(dialog)
+            && kept_leg.dialog().remote_seq < Some(invite.cseq_number())
         {
             self.unanswered_reinvites
                 .push((dialog.flow.clone(), invite.bytes().clone()));
@@ -224,40 +227,40 @@ impl DialogRepair {
     /// Sends the BYEs, CANCELs, rejections and offers, and ends the legs that were hung up.
     pub(crate) fn apply(
         self,
-        calls: &mut CallsHandler<'_>,
+        handler: &mut CallsHandler<'_>,
         orphans: &mut OrphanDialogs,
         key: CallId,
         now: Instant,
     ) {
         // The BYE must be above every CSeq number that either owner may have used. `lease` is the
         // highest number that they were allowed to use.
-        let (lease, _) = calls.cx.cluster.lease(key);
+        let (lease, _) = handler.cx.cluster.lease(key);
         for mut dialog in self.dialogs_to_end {
             dialog.local_seq = dialog.local_seq.max(lease);
-            orphans.end_dialog(calls.cx, key, &dialog, now);
-            calls
+            orphans.end_dialog(handler.cx, key, &dialog, now);
+            handler
                 .calls
-                .abandoned
+                .given_up_dialogs
                 .push(key, dialog.flow.remote, dialog, now);
         }
 
         for (flow, bytes) in self.ringing {
             if let Ok(response) = Message::parse(bytes) {
-                calls.cx.sender().on_late_response(key, &flow, &response);
+                handler.cx.sender().on_late_response(key, &flow, &response);
             }
         }
 
         for (flow, bytes) in self.unanswered_reinvites {
-            let flow = calls.cx.flows(key).reply_path(&flow);
+            let flow = handler.cx.flows(key).reply_path(&flow);
             if let Some((flow, invite)) = flow.zip(Message::parse(bytes).ok()) {
-                orphans.reject_reinvite(calls.cx, invite, flow, now);
+                orphans.reject_reinvite(handler.cx, invite, flow, now);
             }
         }
 
-        calls.resume(key, now);
-        calls.on_ended_elsewhere(key, &self.ended, now);
+        handler.resume(key, now);
+        handler.on_ended_elsewhere(key, &self.ended, now);
         if self.needs_offers {
-            calls.renegotiate(key, now);
+            handler.renegotiate(key, now);
         }
     }
 }

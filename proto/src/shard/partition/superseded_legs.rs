@@ -99,12 +99,12 @@ impl SupersededLegs {
     /// had.
     pub(crate) fn apply(
         self,
-        calls: &mut CallsHandler<'_>,
+        handler: &mut CallsHandler<'_>,
         orphans: &mut OrphanDialogs,
         key: CallId,
         now: Instant,
     ) {
-        let record = calls.cx.cluster.record(key);
+        let record = handler.cx.cluster.record(key);
         let Some((record, _)) = record.filter(|(own, owned)| *owned && own.ballot > self.ballot)
         else {
             return;
@@ -116,8 +116,8 @@ impl SupersededLegs {
         } else {
             None
         };
-        calls.resume(key, now);
-        let call = calls.calls.get(key);
+        handler.resume(key, now);
+        let call = handler.calls.get(key);
         let has_leg = |call_id: &str| {
             call.into_iter()
                 .flat_map(|call| call.sip.legs())
@@ -133,7 +133,7 @@ impl SupersededLegs {
                 .as_ref()
                 .is_some_and(|own| own.has(dialog));
             if !has_ended && !is_known && !has_leg(&dialog.call_id) {
-                orphans.end_dialog(calls.cx, key, dialog, now);
+                orphans.end_dialog(handler.cx, key, dialog, now);
             }
         }
 
@@ -141,10 +141,10 @@ impl SupersededLegs {
             if let Ok(response) = Message::parse(bytes)
                 && !has_leg(response.call_id())
             {
-                calls.cx.sender().on_late_response(key, &flow, &response);
+                handler.cx.sender().on_late_response(key, &flow, &response);
             }
         }
 
-        calls.on_ended_elsewhere(key, &self.ended_dialogs, now);
+        handler.on_ended_elsewhere(key, &self.ended_dialogs, now);
     }
 }

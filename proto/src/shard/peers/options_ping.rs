@@ -76,8 +76,8 @@ impl OptionsPings {
     pub(crate) fn update(&mut self, cx: &mut ShardContext, now: Instant) {
         let mut before = std::mem::take(self).targets.into_iter().peekable();
         for (peer, status) in cx.peers.all().enumerate() {
-            let own = std::iter::from_fn(|| before.next_if(|ping| ping.peer == peer));
-            let mut targets = Vec::from_iter(own);
+            let old_targets = std::iter::from_fn(|| before.next_if(|ping| ping.peer == peer));
+            let mut targets = Vec::from_iter(old_targets);
             let Some(interval) = status.rules.options_interval else {
                 continue;
             };
@@ -182,6 +182,7 @@ impl OptionsPings {
         let is_reported = self
             .of_peer(peer)
             .all(|ping| ping.due.is_some() && !ping.is_in_doubt);
+        // `set_asks` sets whether this shard's pings are the source of the peer's health.
         cx.peers.set_asks(peer, is_reported, now);
     }
 

@@ -290,11 +290,11 @@ impl Trunk {
 
         // A failed member cannot unregister. A live member's Contact must be removed in the same
         // request, since many registrars accept only one.
-        let mut former = advertised_addresses(cx, |state| !state.is_live());
-        former.extend(advertised_addresses(cx, MemberState::is_live));
+        let mut contacts_to_remove = advertised_addresses(cx, |state| !state.is_live());
+        contacts_to_remove.extend(advertised_addresses(cx, MemberState::is_live));
         // A request removes only the first few of these Contacts, so those with the trunk's
         // transport come first.
-        former.dyn_sort_by_key(|address| {
+        contacts_to_remove.dyn_sort_by_key(|address| {
             let transport = address.split_once(";transport=").map(|(_, name)| name);
             transport.unwrap_or("udp") != destination.target.transport.uri_name()
         });
@@ -302,9 +302,10 @@ impl Trunk {
         self.pending = None;
         let (key, call_id) = cx.ids.new_call_key(&cx.node);
         self.key = position_key(key.position);
-        let registrant = RegisterClient::new(registration, (login, call_id), &former, now);
+        let registrant =
+            RegisterClient::new(registration, (login, call_id), &contacts_to_remove, now);
         self.registrant = Some(registrant);
-        self.known_addresses = former;
+        self.known_addresses = contacts_to_remove;
         self.address_index = 0;
         self.failures = 0;
     }
@@ -316,11 +317,11 @@ impl Trunk {
             }
             self.pending = None;
             cx.stats.duty_timed_out(DutyKind::Register);
-            let next = self
+            let action = self
                 .registrant
                 .as_mut()
                 .map(|client| client.on_silence(now));
-            self.apply_action(cx, next, now);
+            self.apply_action(cx, action, now);
         } else if self
             .registrant
             .as_ref()
@@ -378,8 +379,13 @@ impl Trunk {
 
     /// Executes what the client requires after a response or a timeout: another request to the same
     /// server, a failover to the peer's next address, or nothing until it is due.
-    fn apply_action(&mut self, cx: &mut ShardContext, next: Option<RegisterAction>, now: Instant) {
-        match next {
+    fn apply_action(
+        &mut self,
+        cx: &mut ShardContext,
+        action: Option<RegisterAction>,
+        now: Instant,
+    ) {
+        match action {
             // A nonce is valid only at its server, and DNS may have reordered the addresses.
             Some(RegisterAction::Again) => self.send_register(cx, self.flow.clone(), now),
             Some(RegisterAction::Elsewhere) => {
@@ -478,16 +484,18 @@ impl Trunk {
             return;
         };
 
-        let own = advertised_addresses(cx, |_| true);
+        let member_addresses = advertised_addresses(cx, |_| true);
         let is_member_address = |address: &str| {
-            own.iter()
+            member_addresses
+                .iter()
                 .any(|advertised| advertised.split(';').next() == Some(address))
         };
         let random = cx.ids.random();
-        let next = registrant.on_answer(response, &pending.flow, is_member_address, (random, now));
-        if next != RegisterAction::Again {
+        let action =
+            registrant.on_answer(response, &pending.flow, is_member_address, (random, now));
+        if action != RegisterAction::Again {
             cx.stats.count_duty(DutyKind::Register, status < 300);
         }
-        self.apply_action(cx, Some(next), now);
+        self.apply_action(cx, Some(action), now);
     }
 }

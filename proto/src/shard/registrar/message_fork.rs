@@ -17,7 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use super::pushes::{self, PushReason, push_task};
 use super::qualify::Reconnecting;
-use super::record::{DUE_MAX, keep_best_flows, load_bindings, try_hold, try_run_task, user_of};
+use super::record::{
+    DUE_MAX, keep_best_binding_per_ua, load_bindings, try_hold, try_run_task, user_of,
+};
 use super::server_request::ServerRequest;
 use crate::shard::common::{Deadlines, GatedOutput, earliest};
 use crate::shard::context::ShardContext;
@@ -170,7 +172,7 @@ struct Branch {
     /// Whether that push has been sent.
     pushed: bool,
     /// Whether the branch has its final response, or cannot be sent.
-    done: bool,
+    is_finished: bool,
 }
 
 /// A MESSAGE to which some UA has not responded.
@@ -233,7 +235,7 @@ impl Fork {
                 ..Branch::default()
             };
             let branch = self.branches.entry(ua_id).or_insert_with(new);
-            if branch.done {
+            if branch.is_finished {
                 continue;
             }
 
@@ -271,7 +273,7 @@ impl Fork {
                 self.message
                     .build_for(cx, &self.request, binding, &out_flow, &branch.id);
             let Some(bytes) = forwarded else {
-                branch.done = true;
+                branch.is_finished = true;
                 continue;
             };
 
@@ -285,7 +287,7 @@ impl Fork {
         // timely response to its OPTIONS, even that one, to mean "reachable".
         let is_delayed = targets.is_empty()
             && (self.is_qualify() || self.message.may_precede_binding(&self.request));
-        is_delayed || self.branches.values().any(|branch| !branch.done)
+        is_delayed || self.branches.values().any(|branch| !branch.is_finished)
     }
 
     /// Forwards the best response to the sender.
@@ -346,8 +348,10 @@ fn target_bindings(
     for binding in &mut targets {
         binding.is_there &= cx.flows(key).can_reach(binding);
     }
-    keep_best_flows(&mut targets);
+    keep_best_binding_per_ua(&mut targets);
 
+    // `has_ways` means that the instance uses several flows (RFC 5626). Any other UA is identified
+    // by `phone`, an ID that is stable until the UA restarts.
     let ua_id = |binding: &Binding| match binding.reg_id.and(binding.instance.as_ref()) {
         Some(instance) if bindings.has_ways(instance) => cx.ids.keyed_hash(instance),
         _ => binding.phone,
@@ -617,7 +621,7 @@ impl MessageForks {
             branch.is_unreachable = true;
             return;
         }
-        branch.done = true;
+        branch.is_finished = true;
 
         let best = fork.best.as_ref();
         if best.is_none_or(|best| response_rank(response) < response_rank(best)) {

@@ -7,12 +7,9 @@
 //! requests.
 //!
 //! The response to a REGISTER is held in a queue, the *gate*, until the record is replicated. Other
-//! shards reach the owner through the messages (*signals*) in [`requests`]. In the record, `phones`
-//! are the current bindings, `untold` means that the webhook has yet to report a change, and
-//! `at_servers` lists where each endpoint of a PBX is registered.
+//! shards reach the owner through the messages (*signals*) in [`requests`].
 //!
-//! A REGISTER that is *proxied* goes to a PBX's server first. If the PBX has several, one is
-//! *active* and gets the calls, and the others are *spares*.
+//! A REGISTER that is *proxied* goes to a PBX's server first.
 
 mod ingress;
 mod liveness;
@@ -34,7 +31,7 @@ use self::message_fork::MessageForks;
 use self::pushes::Reminders;
 pub(crate) use self::pushes::{PushReason, push_task};
 pub(crate) use self::queue::RegisterQueue;
-pub(crate) use self::record::{BindingsMerge, describe, keep_best_flows, try_hold};
+pub(crate) use self::record::{BindingsMerge, describe, keep_best_binding_per_ua, try_hold};
 use self::record::{DUE_MAX, load_bindings, store_bindings, user_of};
 pub use self::requests::unregister;
 pub(crate) use self::requests::{
@@ -124,6 +121,7 @@ impl Registrar {
             }
             RegistrarRequest::Gone { flow } => {
                 let mut bindings = load(cx);
+                // `lose` marks the bindings on this connection as unreachable.
                 if bindings.lose(flow) {
                     if proxied::is_proxied(user_of(&bindings)) {
                         self.messages
@@ -138,6 +136,7 @@ impl Registrar {
                 if bindings.unbind(uri.as_deref()) == 0 {
                     return Err(SignalError::NoCall);
                 }
+                // `untold` means that the webhook has yet to report a change.
                 bindings.untold = webhook::is_enabled(cx);
                 store_bindings(cx, key, &bindings, now);
                 self.schedule(cx, key, &bindings, now);
@@ -188,8 +187,9 @@ impl Registrar {
             Some(outcome) => outcome.binding_s,
             None => Some(accepted.max_s),
         };
-        // A REGISTER that only a spare has received must not shorten the binding, which one that is
-        // not `proven` cannot do.
+        // `binding_s` is `None` if the REGISTER has gone to a spare server instead of the one that
+        // gets the calls. Such a REGISTER must not shorten the binding. Clearing `proven` prevents
+        // that.
         policy.proven = binding_s.is_some();
 
         // The server has decided the expiry, so it replaces the registrar's own limits.
@@ -279,8 +279,9 @@ impl Registrar {
         let has_expired = has_webhook && bindings.sweep();
         let hash_before = has_webhook.then(|| bindings.print());
 
-        // A UA that registers over a connection may have abandoned another one.
-        let phones_before = flow.is_stream().then(|| bindings.phones());
+        // A UA that registers over a connection may have abandoned another one. `phones` returns
+        // the current bindings.
+        let bindings_before = flow.is_stream().then(|| bindings.phones());
         let is_lost = |flow: &Flow| cx.node.is_connection_lost(flow);
         // `take` applies the REGISTER to the bindings.
         let mut response = bindings.take(request, flow, policy, is_lost);
@@ -308,7 +309,7 @@ impl Registrar {
             BindingChange::Fresh => store_bindings(cx, key, &bindings, now),
         }
         if change == BindingChange::Fresh
-            && let Some(before) = phones_before
+            && let Some(before) = bindings_before
         {
             cx.sender()
                 .close_abandoned(before, &bindings.phones(), key, now);

@@ -59,11 +59,11 @@ struct PushRequest<'a> {
 pub(crate) fn push_task(
     cx: &ShardContext,
     user: &str,
-    phone: &Binding,
+    binding: &Binding,
     cause: PushReason<'_>,
 ) -> Option<Task> {
     let url = cx.apps.urls().push.as_ref()?;
-    let push = PushParams::of(&phone.uri)?;
+    let push = PushParams::of(&binding.uri)?;
 
     let (reason, call, from) = match cause {
         PushReason::Call(call, from) => ("call", Some(call.to_string()), Some(from)),
@@ -111,7 +111,7 @@ pub(super) struct Reminders {
     due: Deadlines<CallId>,
     /// The IDs of the bindings that get extra reminders, because their server may lack them or soon
     /// drop them. An ID is listed once for each extra reminder that is left.
-    uncertain: BTreeMap<CallId, Vec<u64>>,
+    extra_reminders: BTreeMap<CallId, Vec<u64>>,
     /// The index of the active server, for the targets of each route with sleeping UAs.
     active: BTreeMap<Vec<String>, usize>,
     /// When `active` is next compared with the peer table.
@@ -168,12 +168,12 @@ impl Reminders {
         let sleeping = bindings
             .phones()
             .into_iter()
-            .filter(|phone| can_wake(cx, phone));
-        let ids = Vec::from_iter(sleeping.flat_map(|phone| REMINDERS_S.map(|_| phone.id)));
+            .filter(|binding| can_wake(cx, binding));
+        let ids = Vec::from_iter(sleeping.flat_map(|binding| REMINDERS_S.map(|_| binding.id)));
         if !ids.is_empty() {
             let delay = key.position % SPREAD_MS;
             self.due.set(key, Some(from + Duration::from_millis(delay)));
-            self.uncertain.insert(key, ids);
+            self.extra_reminders.insert(key, ids);
         }
     }
 
@@ -189,11 +189,11 @@ impl Reminders {
             return;
         }
 
-        let phones = bindings.phones();
-        let spans = phones
+        let current_bindings = bindings.phones();
+        let spans = current_bindings
             .iter()
-            .filter(|phone| can_wake(cx, phone))
-            .flat_map(|phone| REMINDERS_S.map(|before| phone.expires_s.saturating_sub(before)));
+            .filter(|binding| can_wake(cx, binding))
+            .flat_map(|binding| REMINDERS_S.map(|before| binding.expires_s.saturating_sub(before)));
         let next = spans
             .filter(|span| *span >= REMINDER_GAP_MIN_S)
             .min()
@@ -222,33 +222,33 @@ impl Reminders {
 
         for _ in 0..DUE_MAX {
             let Some(key) = self.due.pop(now) else { return };
-            let mut uncertain = self.uncertain.remove(&key).unwrap_or_default();
+            let mut extra_reminders = self.extra_reminders.remove(&key).unwrap_or_default();
             let bindings = load_bindings(cx, key, now);
             let Some(bindings) = bindings.filter(|bindings| cx.auth.has_user(user_of(bindings)))
             else {
                 continue;
             };
             let user = user_of(&bindings);
-            let phones = bindings.phones();
-            uncertain.retain(|id| phones.iter().any(|phone| phone.id == *id));
+            let current_bindings = bindings.phones();
+            extra_reminders.retain(|id| current_bindings.iter().any(|binding| binding.id == *id));
 
-            for phone in &phones {
+            for binding in &current_bindings {
                 // Use up one of the binding's extra reminders, if it has any.
-                let extra = uncertain.iter().position(|id| *id == phone.id);
+                let extra = extra_reminders.iter().position(|id| *id == binding.id);
                 if let Some(index) = extra {
-                    uncertain.swap_remove(index);
+                    extra_reminders.swap_remove(index);
                 }
 
-                let expires_soon = phone.expires_s < REMINDERS_S[0] + REMINDER_GAP_MIN_S;
+                let expires_soon = binding.expires_s < REMINDERS_S[0] + REMINDER_GAP_MIN_S;
                 if (extra.is_some() || expires_soon)
-                    && let Some(task) = push_task(cx, user, phone, PushReason::Refresh)
+                    && let Some(task) = push_task(cx, user, binding, PushReason::Refresh)
                 {
                     try_run_task(cx, key, TASK_NUMBER, task, now);
                 }
             }
 
-            if !uncertain.is_empty() {
-                self.uncertain.insert(key, uncertain);
+            if !extra_reminders.is_empty() {
+                self.extra_reminders.insert(key, extra_reminders);
                 self.due.set(
                     key,
                     Some(now + Duration::from_secs(REMINDER_GAP_MIN_S.into())),

@@ -68,12 +68,13 @@ impl Reconnecting {
     ) -> bool {
         let bindings = load_bindings(cx, key, now).unwrap_or_default();
         let user = user_of(&bindings);
-        let phones = bindings.phones();
+        let current_bindings = bindings.phones();
         let callee = Callee { user, instance };
-        let is_selected =
-            |binding: &&Binding| callee.means(binding) && !proxied::is_superseded(binding, &phones);
+        let is_selected = |binding: &&Binding| {
+            callee.means(binding) && !proxied::is_superseded(binding, &current_bindings)
+        };
 
-        phones.iter().filter(is_selected).any(|binding| {
+        current_bindings.iter().filter(is_selected).any(|binding| {
             let Some(flow) = binding.flow.id() else {
                 // An endpoint on UDP has no connection to lose.
                 return can_wake(cx, binding);

@@ -58,7 +58,7 @@ pub(crate) struct RegisterQueue {
     /// become stale in the queue.
     retries: VecDeque<QueuedRegister>,
     /// A direct-mapped cache of the Call-ID and CSeq hashes of the expected retries.
-    expected: Map<u64, u64>,
+    expected_retries: Map<u64, u64>,
     hasher: KeyedState,
     /// The hashes of queued requests, to detect retransmissions.
     hashes: Map<u64, ()>,
@@ -77,7 +77,7 @@ impl RegisterQueue {
         Self {
             queue: VecDeque::new(),
             retries: VecDeque::new(),
-            expected: Map::with_hasher(hasher),
+            expected_retries: Map::with_hasher(hasher),
             hasher,
             hashes: Map::with_hasher(hasher),
             bytes: 0,
@@ -105,9 +105,9 @@ impl RegisterQueue {
         self.next_batch_at.is_none() && self.arrivals <= UNQUEUED_MAX
     }
 
-    /// Hashes the Call-ID and the CSeq number plus `after`.
-    fn request_hash(&self, request: &Message, after: u32) -> u64 {
-        let cseq = request.cseq_number().wrapping_add(after);
+    /// Hashes the Call-ID and the CSeq number plus `cseq_offset`.
+    fn request_hash(&self, request: &Message, cseq_offset: u32) -> u64 {
+        let cseq = request.cseq_number().wrapping_add(cseq_offset);
         hash_untrusted(&(request.call_id(), cseq), &self.hasher)
     }
 
@@ -128,8 +128,13 @@ impl RegisterQueue {
         self.bytes = self.bytes.saturating_add(queued.size());
 
         let request_hash = self.request_hash(&inbound.request, 0);
-        if self.expected.get(&(request_hash % EXPECTED_RETRIES_MAX)) == Some(&request_hash) {
-            self.expected.remove(&(request_hash % EXPECTED_RETRIES_MAX));
+        if self
+            .expected_retries
+            .get(&(request_hash % EXPECTED_RETRIES_MAX))
+            == Some(&request_hash)
+        {
+            self.expected_retries
+                .remove(&(request_hash % EXPECTED_RETRIES_MAX));
             self.retries.push_back(queued);
         } else {
             self.queue.push_back(queued);
@@ -164,7 +169,7 @@ impl RegisterQueue {
             return register(cx, inbound, now);
         }
 
-        if self.bytes >= HEAVY_BYTES_MAX && cx.sources.is_heavy(&inbound.flow) {
+        if self.bytes >= HEAVY_BYTES_MAX && cx.admission_state.is_heavy(&inbound.flow) {
             cx.admission()
                 .charge_and_log_drop("over_share", &inbound.flow);
         } else if self.bytes < BYTES_MAX {
@@ -198,8 +203,9 @@ impl RegisterQueue {
                 cx.stats.rejected.count("overloaded");
             } else if let Some(inbound) = InboundRequest::parse(queued.flow, queued.bytes, 0) {
                 if is_first_attempt {
+                    // If this REGISTER is challenged, its retry has the next CSeq number.
                     let retry_hash = self.request_hash(&inbound.request, 1);
-                    self.expected
+                    self.expected_retries
                         .insert(retry_hash % EXPECTED_RETRIES_MAX, retry_hash);
                 }
 

@@ -4,6 +4,9 @@
 //! The record's owner reads and writes it. Replicas, and members that take the record over, also
 //! merge it with their own copies. Bindings are stored with their remaining lifetimes, so each read
 //! subtracts the age of the record.
+//!
+//! The cluster layer stores calls and users' records alike, so a user's `key` has the type
+//! `CallId`. It is derived from the user's name, and is not a SIP Call-ID.
 
 use bytes::Bytes;
 
@@ -18,7 +21,8 @@ use callring_cluster::named_record::{AgedState, NamedRecordMerge};
 use callring_cluster::wire::Ending;
 use callring_sip::registrar::{Binding, Bindings};
 
-/// The maximum number of due entries processed in one batch.
+/// The maximum number of expired timers that one part of the registrar processes at a time. The
+/// others stay due, and are processed at the next timeout.
 pub(super) const DUE_MAX: usize = 128;
 
 /// Returns the bindings of a user whose record this shard owns, or `None` if there are none yet.
@@ -34,6 +38,7 @@ pub(super) fn store_bindings(
     bindings: &Bindings,
     now: Instant,
 ) {
+    // Unlike a call's record, a user's record is never marked as ended. It expires instead.
     cx.cluster.replicate(key, bindings.write(), Ending::No, now);
 }
 
@@ -45,7 +50,9 @@ pub(crate) fn try_hold(
     held: GatedOutput,
     now: Instant,
 ) -> bool {
-    // Half of the limit is reserved for REGISTER responses.
+    // The outputs held for one record are limited. Those that pass through here, such as pushes and
+    // forwarded MESSAGEs, get only half of that limit, so that they cannot block the responses to
+    // the user's REGISTERs.
     let has_capacity = cx.cluster.held(key) < HELD_OUTPUTS_PER_CALL_MAX / 2;
     if has_capacity {
         held.hold(&mut cx.cluster, key, Trigger::Input, now);
@@ -53,7 +60,8 @@ pub(crate) fn try_hold(
     has_capacity
 }
 
-/// Like `try_hold`, for a task, which starts once the record is replicated.
+/// Like `try_hold`, for a task, which starts once the record is replicated. The task's outcome is
+/// reported with its `number`.
 pub(super) fn try_run_task(
     cx: &mut ShardContext,
     key: CallId,
@@ -76,22 +84,23 @@ pub(super) fn user_of(bindings: &Bindings) -> &str {
     bindings.aor().trim_start_matches("sip:")
 }
 
-/// Keeps one flow per UA instance: the first that is reachable (`is_there`), or else the first.
-/// `phones` must be sorted with the most preferred binding first (NAMES.md N18).
-pub(crate) fn keep_best_flows(phones: &mut Vec<Binding>) {
-    let all = phones.clone();
+/// Keeps one binding of each UA that has registered several, each with its own `reg-id` (RFC 5626).
+/// That is the first that is reachable (`is_there`), or else the first. `bindings` must be sorted
+/// with the most preferred first (NAMES.md N18).
+pub(crate) fn keep_best_binding_per_ua(bindings: &mut Vec<Binding>) {
+    let all = bindings.clone();
     let is_same_ua = |binding: &Binding, other: &Binding| {
-        let distinct_flows =
+        let has_other_reg_id =
             binding.reg_id.is_some() && other.reg_id.is_some() && binding.reg_id != other.reg_id;
-        distinct_flows && binding.instance.is_some() && binding.instance == other.instance
+        has_other_reg_id && binding.instance.is_some() && binding.instance == other.instance
     };
 
     let mut index = 0;
-    phones.retain(|phone| {
+    bindings.retain(|binding| {
         let has_better = all.iter().enumerate().any(|(other_index, other)| {
-            let is_better = (other.is_there && !phone.is_there)
-                || (other.is_there == phone.is_there && other_index < index);
-            is_same_ua(phone, other) && is_better
+            let is_better = (other.is_there && !binding.is_there)
+                || (other.is_there == binding.is_there && other_index < index);
+            is_same_ua(binding, other) && is_better
         });
         index += 1;
         !has_better
@@ -124,6 +133,7 @@ impl NamedRecordMerge for BindingsMerge {
         bindings.write()
     }
 
+    /// Returns for how many milliseconds after a write the record is kept.
     fn lasts_ms(&self, _kind: u8, state: &[u8]) -> u32 {
         Bindings::lasts_ms(state)
     }
@@ -138,18 +148,20 @@ pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<U
         return None; // the user has been removed
     }
 
-    let phones = bindings.phones().into_iter().map(|phone| PhoneSummary {
-        is_there: phone.is_there && cx.flows(None).can_reach(&phone),
-        uri: phone.uri,
-        weight: phone.weight,
-        expires_s: phone.expires_s,
-        routes: phone.routes,
-        member: phone.flow.ingress,
-        transport: phone.flow.transport().uri_name().to_owned(),
-        remote: phone.flow.remote,
-        instance: phone.instance,
-        reg_id: phone.reg_id,
-        agent: phone.agent,
+    // `phones` returns the current bindings. `flows` gets no key, so a binding's member need not
+    // respond on the shard of any particular record.
+    let summaries = bindings.phones().into_iter().map(|binding| PhoneSummary {
+        is_there: binding.is_there && cx.flows(None).can_reach(&binding),
+        uri: binding.uri,
+        weight: binding.weight,
+        expires_s: binding.expires_s,
+        routes: binding.routes,
+        member: binding.flow.ingress,
+        transport: binding.flow.transport().uri_name().to_owned(),
+        remote: binding.flow.remote,
+        instance: binding.instance,
+        reg_id: binding.reg_id,
+        agent: binding.agent,
     });
     Some(UserSummary {
         key,
@@ -158,7 +170,7 @@ pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<U
         replicas: record.members.to_vec(),
         epoch: record.ballot.epoch,
         version: record.version,
-        phones: phones.collect(),
+        phones: summaries.collect(),
         subscription: None,
     })
 }

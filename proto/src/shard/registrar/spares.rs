@@ -2,15 +2,10 @@
 //! server gets the calls, and the others are *spares*. All state here is derived from the users'
 //! records.
 //!
-//! A server *knows* an endpoint if its registration is not in doubt and lasts until the next
-//! refresh. A *gap* is an endpoint that one server lacks or refuses. While a preferred server waits
-//! for an endpoint that a later server knows, the later one *substitutes* for it and keeps the
-//! calls. A *review* recomputes one user's gaps from the record, and updates the counts of
-//! substitutions in the peer table.
-//!
-//! A server that has been down may have lost its registrations, so they are marked as *in doubt*
-//! until it uses or accepts them again. A server *qualifies* its endpoints if it pings them with
-//! OPTIONS, and sends no calls to those that have missed one.
+//! A *gap* is an endpoint that one server lacks or refuses. While a preferred server waits for an
+//! endpoint that a later server has, the later one *substitutes* for it and keeps the calls. A
+//! *review* recomputes one user's gaps from the record, and updates the counts of substitutions in
+//! the peer table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -49,7 +44,9 @@ struct Gaps {
 }
 
 impl Gaps {
-    /// Adds the servers that lack or refuse `endpoint`, and their substitutes.
+    /// Adds the servers that lack or refuse `endpoint`, and their substitutes. An endpoint is
+    /// *known* at a server if its registration there is not in doubt and lasts until the next
+    /// refresh.
     fn add(&mut self, endpoint: &EndpointAtServers) {
         let servers = &endpoint.servers;
         // Another device may have replaced the endpoint at all servers.
@@ -89,7 +86,8 @@ pub(crate) struct Spares {
     reviews: Deadlines<CallId>,
     /// The users that have gaps.
     gaps: BTreeMap<CallId, Gaps>,
-    /// The servers that qualify their endpoints with OPTIONS.
+    /// The servers that *qualify* their endpoints: they ping them with OPTIONS, and send no calls
+    /// to those that have missed a ping.
     qualifying: BTreeSet<SocketAddr>,
     /// When the peer table's outages and substitutions must next be updated.
     next_peer_update: Option<Instant>,
@@ -285,7 +283,8 @@ fn delays_return(peers: &PeerTable, endpoint: &EndpointAtServers) -> bool {
     })
 }
 
-/// Marks the registrations that their servers may have lost. Returns whether any is new.
+/// A server that has been down may have lost its registrations. Marks those as in doubt, which they
+/// remain until the server uses or accepts them again. Returns whether any was newly marked.
 fn mark_registrations_in_doubt(peers: &PeerTable, bindings: &mut Bindings) -> bool {
     let mut has_changed = false;
     let endpoints = bindings.at_servers.endpoints.iter_mut();

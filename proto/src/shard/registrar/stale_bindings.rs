@@ -67,13 +67,13 @@ impl StaleBindings {
             return;
         }
 
-        let phones = bindings.phones();
+        let current_bindings = bindings.phones();
         let is_new = |binding: &&Binding| binding.flow == *flow && binding.instance.is_some();
-        let Some(new) = phones.iter().find(is_new) else {
+        let Some(new) = current_bindings.iter().find(is_new) else {
             return;
         };
 
-        for old in &phones {
+        for old in &current_bindings {
             let binding_key = (key, old.id);
             let is_same_ua = (&old.instance, old.reg_id) == (&new.instance, new.reg_id);
             // A UA that is behind a proxy or asleep may be silent and still valid.

@@ -70,7 +70,7 @@ impl Webhook {
         let expiry = bindings
             .phones()
             .iter()
-            .map(|phone| phone.expires_s)
+            .map(|binding| binding.expires_s)
             .min()
             .map(|span| now + Duration::from_secs(span.into()));
         // A binding that has just expired is not listed any more, but must still be processed.
@@ -192,16 +192,16 @@ fn event(bindings: &Bindings) -> Value {
     let contacts: Vec<Value> = bindings
         .phones()
         .into_iter()
-        .map(|phone| {
+        .map(|binding| {
             json!({
-                "uri": phone.uri,
-                "instance": phone.instance,
-                "reg_id": phone.reg_id,
-                "q": f64::from(phone.weight) / 1_000.0,
-                "expires_s": phone.expires_s,
-                "transport": phone.flow.transport().uri_name(),
-                "remote": phone.flow.remote,
-                "user_agent": phone.agent,
+                "uri": binding.uri,
+                "instance": binding.instance,
+                "reg_id": binding.reg_id,
+                "q": f64::from(binding.weight) / 1_000.0,
+                "expires_s": binding.expires_s,
+                "transport": binding.flow.transport().uri_name(),
+                "remote": binding.flow.remote,
+                "user_agent": binding.agent,
             })
         })
         .collect();

@@ -183,7 +183,7 @@ pub(crate) fn serve(
 
     let outcome = if state.is_empty() && cx.cluster.is_in_minority() {
         Err(TaskError::Failed(CUT_OFF.to_owned()))
-    } else if adds_value && !before.written && cx.sources.is_out_of_memory() {
+    } else if adds_value && !before.written && cx.admission_state.is_out_of_memory() {
         Err(TaskError::Failed(NO_MEMORY.to_owned()))
     } else if let Some(change) = change
         && value.change(hash, change)

@@ -118,11 +118,11 @@ fn better_servers<'a>(peers: &'a PeerTable, group: &'a Group) -> impl Iterator<I
         alternatives,
     } = group;
     let is_lost = peers.fails_pings(*server) || peers.drain_mode(*server) == DrainMode::Move;
-    let others: &[String] = if is_lost { &alternatives.others } else { &[] };
+    let fallbacks: &[String] = if is_lost { &alternatives.others } else { &[] };
     alternatives
         .preferred
         .iter()
-        .chain(others)
+        .chain(fallbacks)
         .filter(|target| !peers.is_target_down(target))
 }
 
@@ -130,10 +130,12 @@ fn better_servers<'a>(peers: &'a PeerTable, group: &'a Group) -> impl Iterator<I
 fn may_move(peers: &PeerTable, group: &Group, target: &str) -> bool {
     let server = group.server;
 
-    // The current server keeps the calls while it knows an endpoint that `target` lacks.
-    let own = group.alternatives.others.first();
-    let is_substitute =
-        !peers.is_down(server) && own.is_some_and(|own| peers.is_substituted(target, own));
+    // The current server, which is the first of `others`, keeps the calls while it knows an
+    // endpoint that `target` lacks.
+    let current_server = group.alternatives.others.first();
+    let is_substitute = !peers.is_down(server)
+        && current_server
+            .is_some_and(|current_server| peers.is_substituted(target, current_server));
     // A server that has been silent only briefly is not replaced yet.
     let may_return = peers.keeps_endpoints(server);
     // While our virtual IP moves, all servers miss their pings, and one of them is marked as down
@@ -224,8 +226,8 @@ impl Subscriptions {
             return self.forget(key);
         };
 
-        let lasts = Duration::from_millis(subscription.lasts_ms.into());
-        self.expiries.set(key, Some(now + lasts));
+        let time_to_expiry = Duration::from_millis(subscription.lasts_ms.into());
+        self.expiries.set(key, Some(now + time_to_expiry));
         if self.notifies_sent.contains_key(&key) {
             return;
         }
@@ -283,7 +285,9 @@ impl Subscriptions {
         let mut new = Subscription::default();
         match report {
             Report::Ended => new.has_ended = true,
-            Report::Accepted(..) if old.dialog.is_none() && cx.sources.is_out_of_memory() => {
+            Report::Accepted(..)
+                if old.dialog.is_none() && cx.admission_state.is_out_of_memory() =>
+            {
                 return cx.stats.rejected.count("memory");
             }
             Report::Accepted(mut dialog, cseq, seconds) => {
@@ -299,6 +303,8 @@ impl Subscriptions {
             }
         }
 
+        // `lasts_ms` is the time until the subscription expires, and `kept_ms` the time for which
+        // its record is kept.
         new.kept_ms = new.lasts_ms.max(millis(T1_X64));
         if new.precedence() > old.precedence() {
             cx.cluster

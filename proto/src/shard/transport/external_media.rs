@@ -1,7 +1,7 @@
 //! Replaces a server's private media address in SDP for a recipient outside its local networks.
 //!
 //! This is done when a message is sent, so it covers every offer and answer, also after a takeover
-//! or after the phone has changed networks, and a leg stores nothing for it.
+//! or after the recipient has changed networks, and a leg stores nothing for it.
 
 use std::net::IpAddr;
 

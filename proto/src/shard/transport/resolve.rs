@@ -154,6 +154,8 @@ impl DnsLookups {
 
 /// Orders resolved targets so that those known to be down are tried last.
 pub(crate) fn usable_first(targets: &Targets, peers: &PeerTable) -> TargetSet {
+    // `itinerary` returns the targets in the order in which to try them, and `put_off` moves some
+    // to the end.
     let mut target_set = targets.itinerary();
     target_set.put_off(|target| peers.is_down(target.address));
     target_set

@@ -11,9 +11,7 @@
 //! one that is as close to it as possible.
 //!
 //! An *edge* is a node that receives SIP for the members and owns no calls. Messages to a UA that
-//! uses an edge leave through it. Our *identity* at a peer is the host name by which that peer
-//! knows us, and selects the listener that advertises it. A *single-connection* peer accepts only
-//! one connection from the whole cluster, so one member connects on behalf of all.
+//! uses an edge leave through it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -232,8 +230,8 @@ impl<'a> FlowSelector<'a> {
         other.or_else(|| self.local_equivalent(like))
     }
 
-    /// Returns the local equivalent of a UDP flow. If it was another member's, the peer's identity
-    /// selects the listener.
+    /// Returns the local equivalent of a UDP flow. If it was another member's, the listener is
+    /// selected by our *identity*: the host name by which the peer knows us.
     fn local_equivalent(&self, like: &Flow) -> Option<Flow> {
         if like.ingress != self.node.view.me.node
             && let Some(identity) = self.identity_at("", like.remote)
@@ -355,8 +353,9 @@ impl<'a> FlowSelector<'a> {
         self.peer_at(host, address)?.identity.as_deref()
     }
 
-    /// Returns the flow to a target from the listener that advertises `identity` (FLOWS.md F8.2),
-    /// or from the default listener if there is none for that transport.
+    /// Returns the flow to a target from the listener that advertises `identity`, the host name by
+    /// which the target knows us (FLOWS.md F8.2), or from the default listener if there is none for
+    /// that transport.
     pub(crate) fn flow_with_identity(
         &self,
         identity: Option<&str>,
@@ -554,9 +553,10 @@ impl<'a> FlowSelector<'a> {
             })
     }
 
-    /// Returns the member that connects to a single-connection peer: the first on the hash ring at
-    /// the position of the peer's name that responds and has a suitable listener. That is normally
-    /// the member that pings the peer.
+    /// A *single-connection* peer accepts only one connection from the whole cluster. Returns the
+    /// member that connects to it on behalf of all: the first on the hash ring at the position of
+    /// the peer's name that responds and has a suitable listener. That is normally the member that
+    /// pings the peer.
     fn connecting_member(&self, peer: &PeerRules, to: ConnectTarget<'_>) -> Option<&MemberInfo> {
         let position = self.ids.keyed_hash(&peer.name);
         let view = &self.node.view;

@@ -9,11 +9,9 @@
 //! subscription need more, which [`register`] and [`subscription`] add.
 //!
 //! A sender is *unverified* if callring cannot authenticate it, and leaves that to the server.
-//! Before a server's challenge is forwarded to the endpoint, it is *marked* with the ID of that
-//! server, so that any member can send the retry with credentials there.
 //!
 //! A PBX may have several servers. Unless the route spreads its calls, the *active* one gets them
-//! all, and the others are *spares*.
+//! all.
 
 mod deactivated;
 mod register;
@@ -544,6 +542,9 @@ impl Proxy<'_> {
         now: Instant,
     ) -> Result<(), Rejection> {
         let out_flow = next_hop.flow;
+        // When a server's challenge was forwarded to the endpoint, it was marked with the ID of
+        // that server, so that any member can send the retry there. The server must get the
+        // credentials without that mark.
         if let Some(Exchange {
             server: Some(server),
             is_unverified,

@@ -7,13 +7,11 @@
 //! the binding is stored in the user's record, whose owner sends the endpoint its 200.
 //!
 //! A spare's refusal must not reach an endpoint that the active server has accepted, because the
-//! endpoint might stop registering. [`super::turns`] decides which server gets each REGISTER. A
-//! spare has its *turn* when a refresh goes to it instead of the active server. The *grant* is the
-//! expiry in the endpoint's 200.
+//! endpoint might stop registering. [`super::turns`] decides which server gets each REGISTER.
 
 use bytes::Bytes;
 
-use super::turns::{Refresh, Turn};
+use super::turns::{Destination, Refresh};
 use super::{BAD_REQUEST, NO_ROUTE, Proxy, Rejection, Routing};
 use crate::shard::context::ShardContext;
 use crate::shard::registrar::{AcceptedRegister, ServerOutcome, ServerVerdict, store_accepted};
@@ -72,7 +70,7 @@ impl Attempt<'_> {
     }
 
     /// Returns whether the recipient is the active server, or no server is active.
-    fn is_active(&self, cx: &ShardContext) -> bool {
+    fn went_to_active_server(&self, cx: &ShardContext) -> bool {
         let targets = &self.servers.targets;
         cx.peers
             .active_target(targets)
@@ -191,7 +189,7 @@ fn user_key(cx: &ShardContext, aor: &str, servers: &Servers) -> u64 {
     cx.ids.keyed_hash(&proxied::user_at(aor, &servers.peer))
 }
 
-/// Extracts what decides the turns from a REGISTER. Returns `None` unless the request binds a
+/// Extracts what decides which server gets a REGISTER. Returns `None` unless the request binds a
 /// Contact on a route with several servers.
 fn read_refresh(
     cx: &ShardContext,
@@ -218,7 +216,7 @@ fn read_refresh(
         user: user_key(cx, &aor, servers),
         call_id: cx.ids.keyed_hash(request.call_id()),
         contents: cx.ids.keyed_hash(&contents),
-        endpoint: endpoint_id(&token).to_owned(),
+        endpoint_id: endpoint_id(&token).to_owned(),
         cseq: request.cseq_number(),
         requested_s,
         removes_contact: !removed.is_empty(),
@@ -228,8 +226,9 @@ fn read_refresh(
 }
 
 impl Proxy<'_> {
-    /// Returns the server whose turn it is, or `None` if the request needs no server any longer.
-    /// A retry with credentials goes to the server that has sent the challenge.
+    /// Returns the server that gets this REGISTER, or `None` if the request needs no server any
+    /// longer. That is the active server, unless a spare has its *turn*, in which one refresh goes
+    /// to it. A retry with credentials goes to the server that has sent the challenge.
     pub(super) fn select_server(
         &mut self,
         request: &Message,
@@ -265,8 +264,8 @@ impl Proxy<'_> {
             .turns
             .select(&self.cx.peers, &refresh, targets, challenger, now)
         {
-            Some(Turn::Server(target)) => Ok(Some(target.clone())),
-            Some(Turn::TimedOut(spare)) => {
+            Some(Destination::Server(target)) => Ok(Some(target.clone())),
+            Some(Destination::TimedOut(spare)) => {
                 // Forget the transaction, and treat the spare's silence as a refusal with 408.
                 let via = request.top_via().map_err(|_| BAD_REQUEST)?;
                 let key = self.cx.ids.keyed_hash(&self.proxy_branch(request, &via));
@@ -359,13 +358,13 @@ impl Proxy<'_> {
         let is_outdated_spare = attempt.servers.has_spares
             && attempt.target() != first
             && !self.state.turns.is_accepted_at(&refresh, attempt.server);
-        let is_final = attempt.is_active(self.cx)
+        let is_final = attempt.went_to_active_server(self.cx)
             && attempt.other_preferred_server(self.cx).is_none()
             && !is_outdated_spare;
         if is_final {
             self.state
                 .turns
-                .forget(refresh.user, |id| id == refresh.endpoint);
+                .forget(refresh.user, |id| id == refresh.endpoint_id);
             return false;
         }
 
@@ -401,13 +400,15 @@ impl Proxy<'_> {
         let targets = &attempt.servers.targets;
         // The expiry at the active server, if that one has just accepted the request.
         let active_s = match verdict {
-            ServerVerdict::Accepted { seconds, .. } if attempt.is_active(self.cx) => Some(seconds),
+            ServerVerdict::Accepted { seconds, .. } if attempt.went_to_active_server(self.cx) => {
+                Some(seconds)
+            }
             _ => None,
         };
 
         let turns = &mut self.state.turns;
         if let Some(seconds) = active_s {
-            turns.begin_round(refresh, seconds, now);
+            turns.on_accepted_by_active(refresh, seconds, now);
         }
         turns.note_verdict(refresh, target, &verdict, now);
         let granted_s = match active_s {
@@ -418,11 +419,12 @@ impl Proxy<'_> {
         };
 
         // A sleeping endpoint is woken to refresh shortly before its binding ends. Its binding must
-        // therefore end with the grant, and not with the active server's longer expiry.
+        // therefore end with the expiry in our 200 (`granted_s`), and not with the active server's
+        // longer expiry.
         let needs_push =
             refresh.is_woken_by_push && matches!(verdict, ServerVerdict::Accepted { .. });
         let outcome = ServerOutcome {
-            endpoint: refresh.endpoint.clone(),
+            endpoint: refresh.endpoint_id.clone(),
             targets: targets.clone(),
             has_spares: attempt.servers.has_spares,
             target: target.clone(),

@@ -229,8 +229,9 @@ pub(super) fn on_response(
         return;
     };
     if alternatives.others.is_empty() {
-        // A refresh creates the record if the first report was lost. It has not passed the route,
-        // so all servers of the peer count as alternatives.
+        // `others` lists the subscription's own server and the less preferred ones. It is empty for
+        // a refresh, which creates the record if the first report was lost. A refresh has not
+        // passed the configured route, so all servers of the peer count as alternatives.
         let peer = cx.apps.peer(cx.peers.source(route.server.ip()));
         alternatives.others = cx
             .peers

@@ -7,8 +7,8 @@
 //! which is the expiry in the endpoint's 200, so that the endpoint refreshes often enough for all
 //! of them.
 //!
-//! A *round* begins when the active server accepts a REGISTER. It has at most one *turn*, in which
-//! a refresh goes to a spare instead. A spare gets a turn only if this shard knows that the active
+//! Between two REGISTERs that the active server accepts, there is at most one *turn*, in which a
+//! refresh goes to a spare instead. A spare gets a turn only if this shard knows that the active
 //! server does not need that refresh. The loss of this state thus only delays a spare's turn.
 
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ pub(super) struct Refresh {
     /// A keyed hash of the flow, the Path and the Contacts that remain.
     pub(super) contents: u64,
     /// The ID of the endpoint among those of its user.
-    pub(super) endpoint: String,
+    pub(super) endpoint_id: String,
     /// The number in CSeq.
     pub(super) cseq: u32,
     /// The expiry of the first Contact.
@@ -57,7 +57,7 @@ pub(super) struct Refresh {
 }
 
 /// Where a REGISTER goes.
-pub(super) enum Turn<'t> {
+pub(super) enum Destination<'t> {
     /// The request is sent to this server.
     Server(&'t String),
     /// This spare has had the request, and has not responded in time.
@@ -100,12 +100,12 @@ struct SpareRequest {
 /// The registration of one endpoint at the servers of its PBX.
 struct Endpoint {
     /// The latest REGISTER that the active server has accepted.
-    accepted: Refresh,
+    last_accepted: Refresh,
     /// When that registration expires at the active server.
     expires_at: Instant,
     /// How many of its accepted REGISTERs in succession have had a new Call-ID.
     new_call_ids: u8,
-    /// The spare's turn in the current round, once it has begun.
+    /// The spare's turn since the active server last accepted a REGISTER, once it has begun.
     turn: Option<SpareRequest>,
     /// The latest outcome at each server, by `server_id`.
     outcomes: BTreeMap<u32, LastOutcome>,
@@ -122,20 +122,22 @@ impl Endpoint {
     /// that request, so that it sends the MWI and BLF state again. Some endpoints never keep their
     /// Call-ID, however, so it is ignored once it has changed twice in succession.
     fn is_repeated_by(&self, refresh: &Refresh) -> bool {
-        let continues = if self.accepted.call_id == refresh.call_id {
-            refresh.cseq > self.accepted.cseq
+        let is_same_registration = if self.last_accepted.call_id == refresh.call_id {
+            refresh.cseq > self.last_accepted.cseq
         } else {
             self.new_call_ids >= 2
         };
-        continues && self.accepted.contents == refresh.contents && !refresh.removes_contact
+        is_same_registration
+            && self.last_accepted.contents == refresh.contents
+            && !refresh.removes_contact
     }
 
     /// Returns whether this request may go to a spare, because the active server does not need it.
     fn may_go_to_spare(&self, refresh: &Refresh) -> bool {
         // An endpoint that a push has woken usually has a new connection, so its REGISTER need not
         // be an exact repetition.
-        let is_retransmission =
-            refresh.call_id == self.accepted.call_id && refresh.cseq == self.accepted.cseq;
+        let is_retransmission = refresh.call_id == self.last_accepted.call_id
+            && refresh.cseq == self.last_accepted.cseq;
         let has_woken = refresh.is_woken_by_push && !is_retransmission && !refresh.removes_contact;
         has_woken || self.is_repeated_by(refresh)
     }
@@ -148,7 +150,7 @@ impl Endpoint {
                 LastOutcome::Accepted { seconds, .. } => Some(*seconds),
                 _ => None,
             })
-            .fold(self.accepted.requested_s, u32::min)
+            .fold(self.last_accepted.requested_s, u32::min)
     }
 
     /// Returns the spare that has waited longest, if it is due and `active` can wait.
@@ -195,7 +197,7 @@ impl Endpoint {
 
     /// Returns the longest grant that the state of the server `target` allows. It is short if that
     /// server has had no REGISTER for half an expiry, so that its turn comes soon.
-    fn limit_s(&self, peers: &PeerTable, target: &str, now: Instant) -> u32 {
+    fn max_grant_s(&self, peers: &PeerTable, target: &str, now: Instant) -> u32 {
         if peers.is_target_down(target) || self.is_failing(target) {
             return SPARE_DOWN_GRANT_S;
         }
@@ -229,27 +231,27 @@ impl Turns {
         self.users
             .get(&refresh.user)?
             .iter()
-            .find(|state| state.accepted.endpoint == refresh.endpoint)
+            .find(|endpoint| endpoint.last_accepted.endpoint_id == refresh.endpoint_id)
     }
 
     fn get_mut(&mut self, refresh: &Refresh) -> Option<&mut Endpoint> {
         self.users
             .get_mut(&refresh.user)?
             .iter_mut()
-            .find(|state| state.accepted.endpoint == refresh.endpoint)
+            .find(|endpoint| endpoint.last_accepted.endpoint_id == refresh.endpoint_id)
     }
 
     /// Returns whether a request only repeats a registration that is still valid.
     pub(super) fn is_repetition(&self, refresh: &Refresh, now: Instant) -> bool {
         self.get(refresh)
-            .is_some_and(|state| state.is_repeated_by(refresh) && now < state.expires_at)
+            .is_some_and(|endpoint| endpoint.is_repeated_by(refresh) && now < endpoint.expires_at)
     }
 
     /// Returns whether a server has accepted the endpoint's previous REGISTER there.
     pub(super) fn is_accepted_at(&self, refresh: &Refresh, server: u32) -> bool {
         let outcome = self
             .get(refresh)
-            .and_then(|state| state.outcomes.get(&server));
+            .and_then(|endpoint| endpoint.outcomes.get(&server));
         matches!(outcome, Some(LastOutcome::Accepted { .. }))
     }
 
@@ -257,7 +259,7 @@ impl Turns {
     pub(super) fn open_turn(&self, refresh: &Refresh, now: Instant) -> Option<u32> {
         let endpoint = self
             .get(refresh)
-            .filter(|state| state.is_repeated_by(refresh));
+            .filter(|endpoint| endpoint.is_repeated_by(refresh));
         let turn = endpoint?.turn?;
         (!turn.has_outcome && now.since(turn.sent_at) < T1_X64).then_some(turn.server)
     }
@@ -271,13 +273,13 @@ impl Turns {
         targets: &'t [String],
         challenger: Option<&'t String>,
         now: Instant,
-    ) -> Option<Turn<'t>> {
+    ) -> Option<Destination<'t>> {
         let active = &targets[peers.active_target(targets)?];
         let endpoint = self
             .get_mut(refresh)
             .filter(|endpoint| challenger != Some(active) && endpoint.may_go_to_spare(refresh));
         let Some(endpoint) = endpoint else {
-            return Some(Turn::Server(challenger.unwrap_or(active)));
+            return Some(Destination::Server(challenger.unwrap_or(active)));
         };
 
         // A retransmission goes to the spare that has had the request, until that has timed out.
@@ -287,19 +289,20 @@ impl Turns {
         {
             let has_timed_out = now.since(turn.sent_at) >= SPARE_TIMEOUT && spare != active;
             return Some(if has_timed_out {
-                Turn::TimedOut(spare)
+                Destination::TimedOut(spare)
             } else {
-                Turn::Server(spare)
+                Destination::Server(spare)
             });
         }
 
-        // A round has only one turn, which a retry with credentials continues.
+        // No second turn begins before the active server has accepted another REGISTER. A retry
+        // with credentials continues the current turn.
         let due = match endpoint.turn {
             None => endpoint.due_spare(peers, targets, active, now),
             Some(_) => None,
         };
         let Some(spare) = challenger.or(due) else {
-            return Some(Turn::Server(active));
+            return Some(Destination::Server(active));
         };
 
         // The turn counts as failed until it has an outcome, because the endpoint may abandon it.
@@ -321,11 +324,12 @@ impl Turns {
             sent_at: now,
             has_outcome: false,
         });
-        Some(Turn::Server(spare))
+        Some(Destination::Server(spare))
     }
 
-    /// Begins a round, because the active server has accepted a REGISTER for `seconds`.
-    pub(super) fn begin_round(&mut self, refresh: &Refresh, seconds: u32, now: Instant) {
+    /// Records that the active server has accepted a REGISTER for `seconds`. A spare may then have
+    /// another turn.
+    pub(super) fn on_accepted_by_active(&mut self, refresh: &Refresh, seconds: u32, now: Instant) {
         // Each call removes up to two expired users, so no timer is needed.
         for _ in 0..2 {
             if let Some(expired) = self.expiries.pop(now) {
@@ -334,21 +338,21 @@ impl Turns {
         }
 
         let expires_at = now + duration(seconds);
-        if let Some(state) = self.get_mut(refresh) {
-            state.new_call_ids = if state.accepted.call_id == refresh.call_id {
+        if let Some(endpoint) = self.get_mut(refresh) {
+            endpoint.new_call_ids = if endpoint.last_accepted.call_id == refresh.call_id {
                 0
             } else {
-                state.new_call_ids.saturating_add(1)
+                endpoint.new_call_ids.saturating_add(1)
             };
-            state.accepted = refresh.clone();
-            state.expires_at = expires_at;
-            state.turn = None;
+            endpoint.last_accepted = refresh.clone();
+            endpoint.expires_at = expires_at;
+            endpoint.turn = None;
         } else if self.users.len() < USERS_MAX {
             let endpoints = self.users.entry(refresh.user).or_default();
-            endpoints.retain(|state| state.expires_at > now);
+            endpoints.retain(|endpoint| endpoint.expires_at > now);
             endpoints.truncate(ENDPOINTS_MAX - 1);
             endpoints.push(Endpoint {
-                accepted: refresh.clone(),
+                last_accepted: refresh.clone(),
                 expires_at,
                 new_call_ids: 0,
                 turn: None,
@@ -361,7 +365,7 @@ impl Turns {
             .get(&refresh.user)
             .into_iter()
             .flatten()
-            .map(|state| state.expires_at)
+            .map(|endpoint| endpoint.expires_at)
             .max();
         self.expiries.set(refresh.user, last);
     }
@@ -375,26 +379,26 @@ impl Turns {
         now: Instant,
     ) {
         let server = server_id(target);
-        for state in self.users.get_mut(&refresh.user).into_iter().flatten() {
-            let is_sender = state.accepted.endpoint == refresh.endpoint;
-            if let Some(turn) = &mut state.turn {
+        for endpoint in self.users.get_mut(&refresh.user).into_iter().flatten() {
+            let is_sender = endpoint.last_accepted.endpoint_id == refresh.endpoint_id;
+            if let Some(turn) = &mut endpoint.turn {
                 turn.has_outcome |= is_sender;
             }
 
             match verdict {
                 &ServerVerdict::Accepted { seconds, .. } if is_sender => {
                     let outcome = LastOutcome::Accepted { at: now, seconds };
-                    state.outcomes.insert(server, outcome);
+                    endpoint.outcomes.insert(server, outcome);
                 }
                 // The server no longer lists this other endpoint of the user.
                 ServerVerdict::Accepted {
                     listed: Some(listed),
                     ..
-                } if !listed.contains(&state.accepted.endpoint) => {
-                    state.outcomes.remove(&server);
+                } if !listed.contains(&endpoint.last_accepted.endpoint_id) => {
+                    endpoint.outcomes.remove(&server);
                 }
                 ServerVerdict::Refused(status) if is_sender && !is_transient(*status) => {
-                    state
+                    endpoint
                         .outcomes
                         .insert(server, LastOutcome::Refused { at: now });
                 }
@@ -406,7 +410,7 @@ impl Turns {
     /// Forgets the endpoints of a user that have unregistered.
     pub(super) fn forget(&mut self, user: u64, is_removed: impl Fn(&str) -> bool) {
         if let Some(endpoints) = self.users.get_mut(&user) {
-            endpoints.retain(|state| !is_removed(&state.accepted.endpoint));
+            endpoints.retain(|endpoint| !is_removed(&endpoint.last_accepted.endpoint_id));
         }
     }
 
@@ -424,13 +428,13 @@ impl Turns {
         };
 
         let is_first_active = peers.active_target(targets) == Some(0);
-        let mut limit_s = if is_first_active {
+        let mut max_grant_s = if is_first_active {
             u32::MAX
         } else {
             SPARE_ACTIVE_GRANT_S
         };
         for target in targets {
-            limit_s = limit_s.min(endpoint.limit_s(peers, target, now));
+            max_grant_s = max_grant_s.min(endpoint.max_grant_s(peers, target, now));
             // A lost server may return without its registrations, and then needs a turn at once.
             if peers.is_target_lost(target) {
                 endpoint.outcomes.remove(&server_id(target));
@@ -438,7 +442,7 @@ impl Turns {
         }
 
         let share_s = expiry_per_server(endpoint.expiry_s(), targets);
-        clamp_grant(refresh, share_s, limit_s).min(seconds)
+        clamp_grant(refresh, share_s, max_grant_s).min(seconds)
     }
 
     /// Returns the expiry after a spare's turn. The active server soon has a REGISTER again, in
@@ -451,11 +455,11 @@ impl Turns {
     }
 }
 
-/// Applies `limit_s` to a grant, and then the minimum for this kind of endpoint.
-fn clamp_grant(refresh: &Refresh, seconds: u32, limit_s: u32) -> u32 {
+/// Applies `max_grant_s` to a grant, and then the minimum for this kind of endpoint.
+fn clamp_grant(refresh: &Refresh, seconds: u32, max_grant_s: u32) -> u32 {
     if refresh.is_woken_by_push {
-        seconds.min(limit_s).max(PUSH_GRANT_MIN_S)
+        seconds.min(max_grant_s).max(PUSH_GRANT_MIN_S)
     } else {
-        seconds.min(limit_s).max(1)
+        seconds.min(max_grant_s).max(1)
     }
 }
