@@ -71,8 +71,10 @@ impl Progress {
     }
 
     /// Returns whether the first attempt may still wait for the lost server's calls to end.
-    fn may_await_release(&self, now: Ms) -> bool {
-        // This is `now < start + RELEASE_LIMIT`, where the start is `deadline - TIME_LIMIT`.
+    fn may_wait_for_lost_servers_calls(&self, now: Ms) -> bool {
+        // The wait ends `RELEASE_LIMIT` after the start of the redial. The start is not stored, but
+        // `try_start` has set `deadline` to the start plus `TIME_LIMIT`. Both sides of the
+        // comparison therefore include `TIME_LIMIT`.
         self.attempts == 0 && now + TIME_LIMIT < self.deadline + RELEASE_LIMIT
     }
 }
@@ -179,7 +181,7 @@ impl Redial {
 
         let peers = peer_table(call);
         // Before the first attempt, the lost server is the last of the targets.
-        if progress.may_await_release(now)
+        if progress.may_wait_for_lost_servers_calls(now)
             && self
                 .targets
                 .last()
@@ -190,11 +192,15 @@ impl Redial {
 
         let is_down = |target: &str| call.is_target_down(target);
         let peer_at_limit = |target: &str| {
+            // `room` checks whether one more call fits the peer's limits. The 0 is the number of
+            // further calls that are pending but not counted yet.
             peer_of(target).filter(|peer| peers.room(peer, 0, call.context().now).is_err())
         };
         let index = match Availability::of(&self.targets, is_down, peer_at_limit) {
             Availability::Target(index) => index,
             Availability::PeerAtLimit(peer) => {
+                // The peer's new calls are rejected briefly, so that this redial gets the next free
+                // capacity.
                 call.push_command(Command::AwaitPeer(peer.to_owned()));
                 return RedialStep::WaitUntil(now + NO_TARGET_DELAY);
             }
@@ -259,6 +265,7 @@ impl Redial {
                 .push((elapsed, call.age().as_secs().to_string()));
             let remaining = progress.deadline.saturating_sub(ms(call.age()));
             dial.ring_timeout = Duration::from_millis(remaining.clamp(1, RING_LIMIT));
+            // Makes the core give up early on a target that sends no response at all.
             dial.others = true;
         }
     }

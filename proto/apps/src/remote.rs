@@ -13,10 +13,6 @@
 //!   tried for it. A parameter named `index` is a party's position in `Parties`.
 //! - A *line* is a party's connection to the media engine, and a *step* is one request to the
 //!   engine.
-//! - A *stream* carries a party's audio to a bot, a speech recogniser or a conference room. A *bot*
-//!   is a WebSocket server. The stream's *host* is the cluster member that has the stream's
-//!   sockets.
-//! - The *fallback* is a configured list of commands that runs if the application fails.
 
 mod arguments;
 mod caller_identity;

@@ -9,12 +9,11 @@
 //! A transfer dials its target with the same code. The transferee then has the caller's role, and
 //! [`respond_to_caller`] reports the responses to the transferor instead.
 //!
-//! An *internal leg* goes to another call of this cluster, which has the dialog that the INVITE
-//! replaces (see `replacement`). It is dialled before the targets. An *unverified* caller is one
-//! that callring has not authenticated, because the route's servers do that.
+//! If the INVITE replaces a dialog of another call of this cluster, that call can be dialled before
+//! the targets, over an *internal leg* (see `replacement`).
 //!
-//! The *current leg* is the one to which the `Call` handle refers. callring *executes* a transfer
-//! or a redirect if it dials the new target itself, instead of forwarding the REFER or the 3xx.
+//! The *current leg* is the one to which the `Call` handle refers. `state.tail` and its
+//! `extension()` hold the fields of the state that later releases have added.
 
 use callring_app::{
     Callee, Command, Dial, EndCause, HangupOptions, Message, Reason, Reliability, Reply, RequestId,
@@ -40,7 +39,7 @@ use super::{
     silent_pbx, transfer,
 };
 use crate::common::{Headers, check_limits, is_among, uri_of};
-use crate::dialler::internal::{InternalTarget, NOT_REPLACEABLE, TransferPolicy, note_joined};
+use crate::dialler::internal::{InternalTarget, NOT_REPLACEABLE, TransferPolicy, log_joined_call};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::dialler::router::Router;
 use crate::dialler::{FailoverPolicy, resolve_local};
@@ -169,10 +168,12 @@ pub(super) fn dial_named_dialog(
     invite: &Message,
     found: Option<FoundDialog>,
 ) {
+    // `Plan::ask` is the task that queries the route's webhook.
     let task = router
         .route(invite, call.source())
         .ok()
         .and_then(|plan| plan.ask);
+    // A caller is unverified if callring leaves its authentication to the route's servers.
     let is_unverified = challenges::is_unverified(router, call, invite);
     let Some(found) = found else {
         // The route's servers may have the dialog themselves.
@@ -193,7 +194,9 @@ pub(super) fn dial_named_dialog(
         .cloned();
     let may_dial_directly = !is_unverified && found.is_callable(call, router);
     let executes_transfers = found.executes_transfers || transfer::executes_refer(router, call);
-    // A Replaces that is forwarded is executed by its recipient, and needs no internal leg.
+    // Unless callring executes transfers itself, it forwards the Replaces to the UA or server that
+    // has the dialog, if it can. That recipient then replaces the dialog, so no internal leg is
+    // needed.
     let is_forwarded = !executes_transfers && (may_dial_directly || routed_target.is_some());
 
     // A caller that only the route's servers authenticate must reach nothing else.
@@ -540,7 +543,7 @@ fn on_answered(router: &dyn Router, call: &mut Call<'_>, response: &Message) {
     delayed_offer::on_answered(call, response);
     call.state.callee = Some(call.leg());
     transfer::on_bridged(router, call);
-    note_joined(call);
+    log_joined_call(call);
 
     let mut reply = forwarded_reply(call, response);
     transfer::advertise_to_caller(router, call, &mut reply);
@@ -577,8 +580,9 @@ fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Op
         return dial_next(router, call, &invite);
     }
 
-    // A 3xx is executed as call forwarding if its sender may transfer calls. Otherwise it is either
-    // followed as a redirect, further below, or counts as a failure.
+    // If the sender of a 3xx may transfer calls, the 3xx is call forwarding: its Contact is routed
+    // as if the sender had dialled it. Any other 3xx is either followed as a redirect, further
+    // below, or counts as a failure.
     let forwarding =
         response.and_then(|response| forwarding::on_redirect(router, call, response, &invite));
     let is_call_forwarding = forwarding.is_some();

@@ -42,7 +42,7 @@ pub(super) fn order_by_hash(plan: &mut Plan, key: &str) {
 }
 
 /// Returns whether two calls with the same addresses may try different targets first.
-pub(super) fn is_spread(farm: &FarmOptions, plan: &Plan) -> bool {
+pub(super) fn is_load_balanced(farm: &FarmOptions, plan: &Plan) -> bool {
     plan.targets.len() > 1 && (farm.balance != Balance::Order || !plan.weights.is_empty())
 }
 

@@ -51,7 +51,7 @@ pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message)
         filter.routed_addresses(policy, invite, received, &dial.target, callee, our_address);
 
     let mut headers = filter.initial_headers(policy, invite, user.as_deref());
-    headers.extend(header_policy::required(invite));
+    headers.extend(header_policy::forwarded_require(invite));
     if is_internal(&dialog.flow) {
         headers.retain(|(name, _)| name != REQUEST_FIELD);
     }

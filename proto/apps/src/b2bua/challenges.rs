@@ -15,7 +15,7 @@ use callring_sip::digest::relay::{
 };
 use callring_sip::header::HeaderName;
 
-use super::balance::is_spread;
+use super::balance::is_load_balanced;
 use super::state::Call;
 use crate::common::peer_table;
 use crate::dialler::router::{FarmOptions, Plan, Router};
@@ -55,7 +55,7 @@ pub(super) fn targets_of_retry(
     plan: &Plan,
 ) -> Option<Vec<String>> {
     let credentials = digest_relay(call, invite).credentials()?;
-    if !credentials.is_retry && !is_spread(farm, plan) {
+    if !credentials.is_retry && !is_load_balanced(farm, plan) {
         return None;
     }
 
@@ -91,8 +91,8 @@ pub(super) fn select_credentials(
     let names = [HeaderName::Authorization, HeaderName::ProxyAuthorization];
     if names.iter().any(|name| invite.header(*name).is_some()) {
         let server = server_id(&dial.target);
-        let is_strict = is_unverified(router, call, invite);
-        digest_relay(call, invite).unmark(&mut dial.headers, server, is_strict);
+        let removes_unmarked = is_unverified(router, call, invite);
+        digest_relay(call, invite).unmark(&mut dial.headers, server, removes_unmarked);
     }
 }
 
@@ -132,7 +132,7 @@ pub(super) fn on_response(
     }
 
     // Mark the challenges, so that the INVITE with credentials returns to this server.
-    let spreads = |plan| is_spread(&router.farm_options(invite, source), &plan);
+    let spreads = |plan| is_load_balanced(&router.farm_options(invite, source), &plan);
     if is_challenged && (is_unverified || router.route(invite, source).is_ok_and(spreads)) {
         for (name, value) in &mut reply.headers {
             if is_challenge(HeaderName::from_bytes(name.as_bytes())) {

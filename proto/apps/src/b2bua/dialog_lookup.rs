@@ -8,8 +8,7 @@
 //! signals are JSON, and members of different releases exchange them.
 //!
 //! A field or parameter called `name` is a dialog ID, and the *named* dialog is the one with that
-//! ID. An *internal dialog* links two calls of this cluster. A *mark* is a number that pairs a
-//! request with its response.
+//! ID. An *internal dialog* links two calls of this cluster.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -60,6 +59,7 @@ pub(crate) struct FoundDialog {
     /// The user at the end of this dialog.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) user: Option<String>,
+    /// Whether the dialog at `location` is an early dialog, or does not exist yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_early: bool,
     /// Whether the location may lead to another host than the one from which the dialog's messages
@@ -108,7 +108,7 @@ pub(crate) enum LookupSignal {
         /// The key of the requesting call, as text.
         #[serde(rename = "asker")]
         requester: String,
-        /// A number that the response repeats.
+        /// A number that the response repeats, which pairs it with this request.
         mark: u32,
     },
     /// The response. `found` is `None` if the dialog is unknown or access is denied.
@@ -213,20 +213,20 @@ pub(crate) fn locate<S>(
     other_leg: impl FnOnce(LegId) -> Option<LegId>,
 ) -> Option<(LegId, FoundDialog)> {
     let legs = call.context().legs;
-    let with_tag = |tag: &str| {
+    let leg_with_local_tag = |tag: &str| {
         legs.find(|leg| {
             leg.dialog().call_id == name.call_id && leg.dialog().local_tag.eq_ignore_ascii_case(tag)
         })
     };
     // Our tag in `to-tag` means that the ID is meant for callring, and stands for the partner leg.
     // In `from-tag`, the ID is meant for the UA of that same dialog.
-    let (id, party) = match with_tag(&name.to_tag) {
+    let (located_leg, party) = match leg_with_local_tag(&name.to_tag) {
         Some(leg) => (other_leg(leg)?, Some(&legs.leg(leg)?.dialog().local_uri)),
-        None => (with_tag(&name.from_tag)?, None),
+        None => (leg_with_local_tag(&name.from_tag)?, None),
     };
-    let dialog = legs.leg(id)?.dialog();
+    let dialog = legs.leg(located_leg)?.dialog();
     // `other_leg` has returned the named leg itself, so there is no far dialog yet.
-    let has_no_location = with_tag(&name.to_tag) == Some(id);
+    let has_no_location = leg_with_local_tag(&name.to_tag) == Some(located_leg);
 
     // The UA controls its Contact, so check that it leads back to where its messages come from.
     let routes = routes_to(call, dialog);
@@ -266,7 +266,7 @@ pub(crate) fn locate<S>(
         user: None,
         is_early: has_no_location || dialog.stage == DialogState::Early,
     };
-    Some((id, found))
+    Some((located_leg, found))
 }
 
 #[cfg(test)]

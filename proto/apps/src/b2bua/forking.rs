@@ -87,8 +87,8 @@ impl ForkDialler<LegId> for Driver<'_> {
         };
         dial = complete_invite(call, dial, invite);
 
-        // A target with a token selects one binding. It means that the user is registered at a PBX
-        // through callring, and that the PBX has called the Contact that callring registered.
+        // If a UA registers at a PBX through callring, the PBX gets a Contact with a token, and
+        // sends its calls for the UA to that Contact. The token selects one binding.
         if Callee::of(&call.state.current_target).is_some_and(proxied::is_token)
             && let Some(uri) = proxied::uri_with_number(invite, binding)
         {
@@ -100,8 +100,8 @@ impl ForkDialler<LegId> for Driver<'_> {
         }
 
         dial = replaces::direct_to_dialog(call, dial, invite);
-        // Waking a phone by push takes longer than the timeout after which the core would give up
-        // in favour of the next target. Clearing `others` disables that timeout.
+        // With `others` set, the core soon gives up on a silent target in favour of the next one.
+        // Waking a UA by push notification (`wake`) takes longer, so the flag is then cleared.
         dial.others &= binding.wake.is_none();
 
         let user = call.state.current_target.clone();
@@ -142,7 +142,7 @@ pub(super) fn step(
         None => return NextTarget::NotDue,
         Some(ForkingEnd::Unanswered(status, reason)) => set_failure_reason(call, status, reason),
         Some(ForkingEnd::Rejected) => {
-            // The failover policy applies only if one of this user's phones has rejected the call.
+            // The failover policy applies only if one of this user's UAs has rejected the call.
             if has_rejection && let Some(best) = &call.state.best_failure {
                 call.state.on_rejected(best.status, TargetKind::User);
             }

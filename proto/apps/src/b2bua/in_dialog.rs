@@ -120,6 +120,7 @@ fn needs_local_answer(call: &Call<'_>, method: &Method) -> bool {
     let can_forward = || {
         bridged.is_some_and(|(other, leg)| {
             let is_mutual = state.other_leg(other) == Some(call.leg());
+            // `true` asks whether the leg may send the request with SDP.
             is_mutual && leg.allows(method) && leg.may_request(method, true)
         })
     };
@@ -211,7 +212,7 @@ fn send_copy(
     });
 
     let mut headers = forwarded_headers(call, message);
-    headers.extend(header_policy::required(message));
+    headers.extend(header_policy::forwarded_require(message));
     if let Some(dialog) = dialog {
         headers = rewrite_dialog_ids(headers, dialog);
     }
@@ -283,11 +284,12 @@ pub(super) fn on_response(
     };
     let ForwardedRequest { from, id, .. } = request;
 
-    let accepted = message.filter(|response| response.status().is_some_and(|status| status < 300));
-    if let (Some(cseq), Some(accepted)) = (request.refer_cseq, accepted) {
-        let reply = forwarded_reply(call, accepted);
+    let success_response =
+        message.filter(|response| response.status().is_some_and(|status| status < 300));
+    if let (Some(cseq), Some(success_response)) = (request.refer_cseq, success_response) {
+        let reply = forwarded_reply(call, success_response);
         call.at(from).respond(id, reply);
-        return refer::on_accepted(call, from, cseq, accepted, request.early_outcome);
+        return refer::on_accepted(call, from, cseq, success_response, request.early_outcome);
     }
 
     if reinvite::is_update_unsupported(message)
@@ -297,7 +299,7 @@ pub(super) fn on_response(
     }
 
     // The 2xx has the offer, so this leg's ACK must wait for the answer in the sender's ACK.
-    if request.is_delayed_offer && accepted.is_some_and(has_sdp) {
+    if request.is_delayed_offer && success_response.is_some_and(has_sdp) {
         call.await_answer();
     }
     let mut reply = match message {

@@ -16,7 +16,7 @@ pub(super) fn bridged_leg<'a>(call: &Call<'a>) -> Option<(LegId, &'a Leg)> {
 }
 
 /// Returns whether a leg has neither ended nor been hung up.
-pub(super) fn is_present(call: &Call<'_>, leg: LegId) -> bool {
+pub(super) fn is_leg_live(call: &Call<'_>, leg: LegId) -> bool {
     let leg = call.context().legs.leg(leg);
     leg.is_some_and(|leg| leg.ended().is_none() && !leg.is_ending())
 }

@@ -8,10 +8,8 @@
 //! The functions that need the engine return `Err(NeededOp)`. That is not a failure: it names the
 //! request to send, and the same function runs again once the response is recorded.
 //!
-//! A call has up to two engine sessions, because one offer cannot suit every callee. Each is
-//! identified by a *memo*, opaque bytes that the engine's driver returns with each response.
-//! `RelayOp::Attend` checks a session without changing its SDP. A session that is no longer used is
-//! *retired* until it has been deleted on the engine.
+//! A call has up to two engine sessions, because one offer cannot suit every callee. A session that
+//! is no longer used is *retired* until it has been deleted on the engine.
 
 use std::time::Duration;
 
@@ -179,16 +177,18 @@ impl Relay {
                 state.suspect_sessions();
                 relay_queue::on_adopted(call);
             }
-            // The response to an offer that `resync` has sent, which is recognised by the number
-            // (`mark`) attached to the request. The UA that accepts the offer is the answerer.
+            // This is the response to an offer that `resync` has sent, which is recognised by the
+            // number (`mark`) attached to the request. The UA that accepts the offer is the
+            // answerer.
             Event::Response {
                 mark,
                 message: Some(message),
                 ..
             } if *mark != NO_MARK && *mark == state.b2bua.sdp_sync.mark => match message.status() {
                 Some(200..300) => state.callee_offered = leg == state.b2bua.caller,
-                // `SdpSync` allows two offers before it renegotiates. A move to another engine
-                // needs both, so glare must not use one up.
+                // `SdpSync` sends at most two offers before it starts a full renegotiation. A move
+                // to another engine needs both, one for each UA. An offer that fails with 491
+                // therefore resets the count.
                 Some(491) => state.b2bua.sdp_sync.reset(),
                 _ => {}
             },
@@ -222,7 +222,8 @@ impl Relay {
         };
 
         // First obtain from the engine what the event needs. An INVITE without an offer needs only
-        // a session.
+        // a session. The call has one once it has a `memo`, the session's opaque handle. `Attend`,
+        // a request without SDP, obtains that.
         match deferred {
             DeferredEvent::Invite { .. } if !has_sdp(&invite) => {
                 if call.state.sessions[FIRST_SESSION].memo.is_empty() {
@@ -301,7 +302,8 @@ impl Relay {
             return call.state.free_retired();
         }
 
-        // After a takeover or the loss of an engine, check the sessions before they are used.
+        // After a takeover or the loss of an engine, check the sessions (`Attend`) before they are
+        // used.
         if let Some(index) = call
             .state
             .sessions
@@ -451,7 +453,7 @@ fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), Neede
         return Ok(());
     };
 
-    // Wait until no offer is outstanding on either leg.
+    // Wait until no offer is outstanding on either leg, so that each may send an INVITE with SDP.
     if state.sdp_sync.mark != NO_MARK {
         return Ok(());
     }
@@ -472,14 +474,15 @@ fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), Neede
         return call.state.free_retired();
     }
     let rewritten = relay_queue::exchange(router, &call.at(offerer_id), index, offer, answer);
-    let [offered, answered] = rewritten.map_err(|step| NeededOp::new(index, step))?;
+    let [rewritten_offer, rewritten_answer] =
+        rewritten.map_err(|step| NeededOp::new(index, step))?;
 
     // The offerer should have the rewritten answer, and the answerer the rewritten offer.
     let is_current = |side, sent: &[u8]| {
         let expected = if side == offering_side {
-            &answered
+            &rewritten_answer
         } else {
-            &offered
+            &rewritten_offer
         };
         is_equivalent(sent, expected)
     };
@@ -540,14 +543,15 @@ fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome
     // A failed task or an undecodable response counts as the loss of the engine.
     let bytes = outcome.as_ref().ok();
     let response = bytes.and_then(|bytes| postcard::from_bytes(bytes).ok());
-    let MediaResponse { memo, done } = response.unwrap_or(MediaResponse {
+    let MediaResponse { memo, done: result } = response.unwrap_or(MediaResponse {
         memo: sent_memo,
         done: StepResult::Lost,
     });
     state.sessions[index].memo = memo;
 
-    let (rejection, pause) = match done {
+    let (rejection, pause) = match result {
         StepResult::Nothing if op == RelayOp::Attend => return,
+        // The engine has returned the rewritten SDP.
         StepResult::Described(rewritten) => {
             // Only an answer resets the count. An engine that accepts offers but loses answers
             // would otherwise be retried for ever.

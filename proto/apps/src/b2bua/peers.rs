@@ -68,15 +68,17 @@ impl Peer {
 
     /// Returns whether a certificate for `names` authenticates this peer (RFC 6125 6.4.3).
     fn matches_certificate(&self, names: &[String]) -> bool {
-        let fits = |wanted: &String| {
-            names.iter().any(|name| match wanted.strip_prefix("*.") {
-                Some(domain) => name
-                    .split_once('.')
-                    .is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
-                None => name.eq_ignore_ascii_case(wanted),
-            })
+        let is_in_certificate = |configured: &String| {
+            names
+                .iter()
+                .any(|name| match configured.strip_prefix("*.") {
+                    Some(domain) => name
+                        .split_once('.')
+                        .is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
+                    None => name.eq_ignore_ascii_case(configured),
+                })
         };
-        self.tls_names.iter().any(fits)
+        self.tls_names.iter().any(is_in_certificate)
     }
 
     /// Returns whether `address` is among the peer's configured networks or addresses.
@@ -154,7 +156,7 @@ pub(super) fn peer_for_request<'p>(
     request: &Message,
     source: Source<'_>,
 ) -> Option<&'p Peer> {
-    let fits = |peer: &Peer| {
+    let matches_as_specifically = |peer: &Peer| {
         // If several peers' host names resolve to one address, `source` names only one of them.
         let is_own = |name: &PeerName| peer.rules.names.iter().any(|own| own.is_of(name.host()));
         let has_same_hosts =
@@ -172,7 +174,7 @@ pub(super) fn peer_for_request<'p>(
         let user = Uri::parse(uri).ok()?.user?;
         peers.iter().find(|peer| {
             let account = peer.rules.register.as_ref();
-            account.is_some_and(|account| account.user() == user) && fits(peer)
+            account.is_some_and(|account| account.user() == user) && matches_as_specifically(peer)
         })
     })
 }

@@ -34,7 +34,8 @@ pub(super) fn route_and_apply(
     Ok(apply_plan(router, call, plan, request, source, invite))
 }
 
-/// Like [`route_and_apply`], with the plan that the router has returned.
+/// Like [`route_and_apply`], with the plan that the router has returned. Returns `Plan::ask`, the
+/// task of the route's webhook.
 pub(super) fn apply_plan(
     router: &dyn Router,
     call: &mut Call<'_>,

@@ -4,8 +4,9 @@
 //! callee's dialog is lost without a hang-up, those servers are dialled on the schedule of
 //! [`Redial`], while the caller's dialog stays up.
 //!
-//! During a redial the call has no callee. Once the new leg is answered, `sync_sdp` sends the
-//! caller its SDP, as after any other change.
+//! The state for that is `call.state.tail.redial`, which is `None` on other routes. During a redial
+//! the call has no callee. Once the new leg is answered, `sync_sdp` sends the caller its SDP, as
+//! after any other change.
 
 use std::time::Duration;
 

@@ -4,17 +4,20 @@
 //! both, and identifies each by the CSeq number of its REFER. This module pairs them in a
 //! [`ForwardedRefer`], and repeats the status line of each NOTIFY on the leg from which the REFER
 //! came.
+//!
+//! A `Call` handle refers to one leg, the *current leg*, which `call.leg()` returns. At first that
+//! is the leg of the event. `call.at(leg)` returns a handle for another leg.
 
 use callring_app::{LegId, Message, Reply, RequestId};
 use callring_sip::HeaderName;
-use callring_sip::leg::{EVENTS, package};
+use callring_sip::leg::{EVENTS as REFER_PACKAGE, package};
 
 use super::state::{Call, ForwardedRefer, ReferProgress};
 
 /// Returns whether a NOTIFY reports the progress of a REFER.
 pub(super) fn is_refer_event(notify: &Message) -> bool {
     let event = notify.header(HeaderName::Event).unwrap_or_default();
-    package(event).eq_ignore_ascii_case(EVENTS)
+    package(event).eq_ignore_ascii_case(REFER_PACKAGE)
 }
 
 fn parse_progress(notify: &Message) -> Option<ReferProgress> {
@@ -35,34 +38,36 @@ fn send_progress(call: &mut Call<'_>, cseq: u32, progress: &ReferProgress) {
     }
 }
 
-/// Records that this leg's UA accepted the REFER with CSeq `cseq` from the leg `from`. `early` is
-/// an outcome that arrived before the response.
+/// Records that the current leg's UA has accepted a forwarded REFER. The original REFER arrived on
+/// the leg `from`, with CSeq `cseq`. `early_progress` is from a NOTIFY that overtook `response`.
 pub(super) fn on_accepted(
     call: &mut Call<'_>,
     from: LegId,
     cseq: u32,
-    accepted: &Message,
-    early: Option<ReferProgress>,
+    response: &Message,
+    early_progress: Option<ReferProgress>,
 ) {
-    let has_ended = early.as_ref().is_some_and(|outcome| outcome.is_final);
+    let has_ended = early_progress
+        .as_ref()
+        .is_some_and(|progress| progress.is_final);
     if !has_ended {
         call.state.accepted_refers.push(ForwardedRefer {
             from,
             received_cseq: cseq,
             to: call.leg(),
-            sent_cseq: accepted.cseq_number(),
+            sent_cseq: response.cseq_number(),
         });
     }
 
-    if let Some(outcome) = early {
-        send_progress(&mut call.at(from), cseq, &outcome);
+    if let Some(progress) = early_progress {
+        send_progress(&mut call.at(from), cseq, &progress);
     }
 }
 
 /// Forwards the progress of a REFER to its sender.
 pub(super) fn on_notify(call: &mut Call<'_>, id: RequestId, notify: &Message) {
     call.respond(id, Reply::new(200));
-    let Some(outcome) = parse_progress(notify) else {
+    let Some(progress) = parse_progress(notify) else {
         return;
     };
 
@@ -88,7 +93,7 @@ pub(super) fn on_notify(call: &mut Call<'_>, id: RequestId, notify: &Message) {
             .iter_mut()
             .rfind(|request| request.refer_cseq.is_some() && request.from != leg);
         if let Some(waiting) = waiting {
-            waiting.early_outcome = Some(outcome);
+            waiting.early_outcome = Some(progress);
         }
         return;
     };
@@ -98,8 +103,8 @@ pub(super) fn on_notify(call: &mut Call<'_>, id: RequestId, notify: &Message) {
         received_cseq,
         ..
     } = call.state.accepted_refers[index];
-    if outcome.is_final {
+    if progress.is_final {
         call.state.accepted_refers.remove(index);
     }
-    send_progress(&mut call.at(from), received_cseq, &outcome);
+    send_progress(&mut call.at(from), received_cseq, &progress);
 }

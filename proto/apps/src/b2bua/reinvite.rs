@@ -40,6 +40,7 @@ const RETRY_JITTER_MS: u64 = 1_900;
 
 /// Returns the method by which an offer can be sent on this leg, or `None` if the leg is busy.
 fn offer_method(leg: &Leg) -> Option<&'static Method> {
+    // `true` asks whether the leg may send the request with SDP.
     if !leg.may_request(&Method::Invite, true) {
         None
     } else if leg.allows(&Method::Update) {
@@ -61,8 +62,9 @@ fn leg_sdp<'a>(
     is_current: Option<IsCurrent<'_>>,
 ) -> LegSdp<'a> {
     let session = &leg.dialog().session;
-    // Relayed SDP never equals the other side's. Substitute SDP that gives the comparison in
-    // `SdpSync::step` the result of `is_current`.
+    // `SdpSync::step` finds a leg stale if its `local` differs from `wanted`. A media relay
+    // rewrites the SDP, so the two would always differ. For a relayed call, `local` is therefore
+    // `wanted` if `is_current` holds, and empty if it does not.
     let local: &[u8] = match is_current {
         None => &session.local,
         Some(is_current) if is_current(side, &session.local) => wanted,

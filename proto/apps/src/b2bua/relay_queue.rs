@@ -5,13 +5,10 @@
 //! [`flush`] sends them in order, and stops at the first that needs an engine request. The
 //! queue is part of the call's record, so a queued response survives a takeover.
 //!
-//! A *session* is the engine's state for the caller and one kind of callee. A session that is no
-//! longer used is *retired*, which means that it has yet to be deleted on the engine. An error of
-//! type [`NeededOp`] or [`RelayStep`] is no failure: it names the engine request that must come
-//! first.
+//! A *session* is the engine's state for the caller and one kind of callee. An error of type
+//! [`NeededOp`] or [`RelayStep`] is no failure: it names the engine request that must come first.
 //!
-//! The *current leg*, or "this leg", is the one to which the `Call` handle refers. A *mark* is a
-//! number that is attached to a request and returned with its response.
+//! The *current leg*, or "this leg", is the one to which the `Call` handle refers.
 
 use std::collections::VecDeque;
 
@@ -42,7 +39,8 @@ use crate::media::sdp::is_ipv6;
 
 /// The queue length at which provisional responses are dropped. Outstanding offers bound the rest.
 const PROVISIONALS_MAX: usize = 4;
-/// The number of retired sessions that are remembered until they are deleted.
+/// A session that is no longer used is *retired* until it has been deleted on the engine. At most
+/// this many are remembered.
 const RETIRED_MAX: usize = 8;
 
 /// The index of the session and the offer for ordinary callees.
@@ -268,7 +266,7 @@ enum QueuedContent {
 }
 
 impl QueuedMessage {
-    /// Returns the mark if this is a request.
+    /// Returns the mark if this is a request: the number that the core returns with its response.
     const fn mark(&self) -> Option<u32> {
         match self.content {
             QueuedContent::Request { mark, .. } => Some(mark),
@@ -378,7 +376,8 @@ fn execute_or_queue(
         }
         // A locally generated response reuses SDP that was already rewritten, so it is not queued.
         Command::Respond(id, reply) if from != to => {
-            // A response without SDP must not overtake a queued one to the same request.
+            // A response with SDP (`is_described`) is queued. So is one without SDP if it would
+            // otherwise overtake a queued response to the same request.
             let queue = &call.state.queue;
             let is_for_same_request = |queued: &QueuedMessage| {
                 queued.to == to

@@ -26,12 +26,14 @@ use callring_sip::dialog::has_sdp;
 use super::bridge::forwarded_reply;
 use super::dialog_id::USER_TO_USER;
 use super::identity::{Party, Trust};
-use super::legs::{invite_being_dialled, is_present, was_sent};
+use super::legs::{invite_being_dialled, is_leg_live, was_sent};
 use super::outcome::Dispatch;
 use super::state::{Call, Replacement, ReplacementStage, State};
 use super::{attempt, plan, transfer};
 use crate::common::{in_dialog_request, is_among};
-use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, is_internal_leg, note_joined};
+use crate::dialler::internal::{
+    NOT_REPLACEABLE, ReplacementRequest, is_internal_leg, log_joined_call,
+};
 use crate::dialler::router::Router;
 use crate::media::codecs::Codecs;
 use crate::media::relay_session::CallSide;
@@ -127,7 +129,7 @@ fn replaced_leg(call: &mut Call<'_>, request: &ReplacementRequest) -> Result<Leg
     };
 
     let has_left = match remaining {
-        Some(remaining) => !is_present(call, remaining),
+        Some(remaining) => !is_leg_live(call, remaining),
         // An answered call without a callee has lost it.
         None => state.answered,
     };
@@ -184,6 +186,7 @@ fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u1
     if call.state.answered {
         replacement.replaced = Some((old, party));
         let remaining = call.state.other_leg(new).unwrap_or(new);
+        // `ContinueCall` makes the CDR record the end of this leg as the end of the call.
         call.at(remaining).push_command(Command::ContinueCall);
     } else if side == CallSide::Caller {
         call.push_command(Command::ContinueCall);
@@ -333,8 +336,8 @@ fn complete(
     let mut reply = forwarded_reply(call, response);
     transfer::advertise_to_caller(router, call, &mut reply);
     transfer::on_bridged(router, call);
-    note_joined(call);
-    note_joined(&mut call.at(replacement.waiting));
+    log_joined_call(call);
+    log_joined_call(&mut call.at(replacement.waiting));
     respond_to_invite(call, replacement.waiting, reply);
 
     if let Some((replaced, _)) = replacement.replaced {
@@ -359,7 +362,7 @@ fn restore(call: &mut Call<'_>, ended: LegId, replaced: LegId, party: Party) {
     substitute(call.state, ended, replaced, party);
 
     let other = call.state.other_leg(replaced);
-    if !is_present(call, replaced) || !other.is_some_and(|other| is_present(call, other)) {
+    if !is_leg_live(call, replaced) || !other.is_some_and(|other| is_leg_live(call, other)) {
         call.hang_up_all();
     }
 }

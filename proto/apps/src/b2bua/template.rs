@@ -1,7 +1,12 @@
 //! Substitutes capture groups and variables into a route's URI, address and header templates.
 //!
+//! A placeholder is written `$1`, `$name` or `${name}`, and `$$` is a dollar sign.
+//!
 //! The caller controls the substituted text. It is escaped for its position (RFC 3261 25.1), so
-//! that it cannot change any other component, above all the destination.
+//! that it stays inside the component that the template gives it. In `sip:$1@192.0.2.1`, for
+//! example, it cannot change the destination. A template can also leave more to the caller. In
+//! `sip:$1`, a capture supplies everything after the scheme, including the host. In a header value,
+//! a capture outside quotes and angle brackets is copied unescaped.
 
 use std::net::IpAddr;
 
@@ -150,7 +155,7 @@ pub(super) fn placeholders(mut template: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         loop {
             let (_, reference) = template.split_once('$')?;
-            let (name, after) = split_group_name(reference);
+            let (name, after) = split_placeholder_name(reference);
             if !name.is_empty() {
                 template = after;
                 return Some(name);
@@ -217,7 +222,7 @@ fn expand(
     while let Some((plain, reference)) = rest.split_once('$') {
         out.push_str(plain);
         let before = template.get(..template.len() - reference.len() - 1);
-        let (name, after) = split_group_name(reference);
+        let (name, after) = split_placeholder_name(reference);
         let position = position(before.unwrap_or_default(), after);
         let value = (!name.is_empty()).then(|| values(name));
 
@@ -244,8 +249,8 @@ fn expand(
     Ok(out)
 }
 
-/// Splits `text` into a group reference (`1` or `{name}`) and the remainder.
-fn split_group_name(text: &str) -> (&str, &str) {
+/// Splits `text` into the name of a placeholder (`1`, `name` or `{name}`) and the remainder.
+fn split_placeholder_name(text: &str) -> (&str, &str) {
     let braced = text.strip_prefix('{').and_then(|text| text.split_once('}'));
     braced.unwrap_or_else(|| {
         let is_name = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';

@@ -5,8 +5,8 @@
 //! would. The previous state is kept, and is restored if the transfer fails. Once the target has
 //! answered, `sync_sdp` sends the transferee its SDP.
 //!
-//! The *transferor* sends the REFER, and the *transferee* is the party that it hands over to the
-//! *target*. The transferor's leg stays up meanwhile, and receives the progress in NOTIFYs.
+//! The terms transferor, transferee and target are those of RFC 5589. The transferor's leg stays up
+//! meanwhile, and receives the progress in NOTIFYs.
 //!
 //! A transfer has these steps:
 //!
@@ -20,7 +20,8 @@
 //! called the *consulted party*.
 //!
 //! The *current leg* is the one to which the `Call` handle refers. An *internal leg* leads to
-//! another call of this cluster.
+//! another call of this cluster. `state.tail` and its `extension()` hold the fields of the state
+//! that later releases have added.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ use callring_sip::{HeaderName, NameAddr, status};
 use super::dialog_id::{DialogRef, USER_TO_USER, refer_to_fields};
 use super::dialog_lookup::{self, FoundDialog};
 use super::identity::Parties;
-use super::legs::{ack_with_previous_sdp, is_present, user_of};
+use super::legs::{ack_with_previous_sdp, is_leg_live, user_of};
 use super::offer_answer::SdpSync;
 use super::plan;
 use super::state::{Call, Replacement, State, Transfer, TransferStage};
@@ -192,7 +193,7 @@ pub(super) fn on_refer(
         leg.open_invite()
             .is_none_or(|(_, invite)| invite.to_tag().is_some())
     });
-    let is_bridged = |leg: &LegId| call.state.answered && is_set_up && is_present(call, *leg);
+    let is_bridged = |leg: &LegId| call.state.answered && is_set_up && is_leg_live(call, *leg);
     let Some(transferee) = call.state.other_leg(call.leg()).filter(is_bridged) else {
         return call.respond(id, retry_later());
     };
@@ -214,6 +215,7 @@ pub(super) fn on_refer(
         Some(_) => TransferKind::Attended,
         None => TransferKind::Blind,
     };
+    // The status is 0 until the outcome is known.
     let mut record = CdrTransfer::new(kind, uri_of(&by), &to, 0);
 
     let mut next = transferee_state(call, transferee);
@@ -250,6 +252,7 @@ pub(super) fn on_refer(
                 .tail
                 .update(|extension| extension.transfer = transfer);
 
+            // `ContinueCall` makes the CDR record the end of this leg as the end of the call.
             call.at(transferee).push_command(Command::ContinueCall);
             if let Some(task) = webhook {
                 call.run_task(plan::ROUTE_TASK, task);
@@ -394,9 +397,9 @@ pub(super) fn abort_exchanges(call: &mut Call<'_>) {
 
 /// Handles the response that the transferee would get as a caller.
 ///
-/// A failure is reported from a timer, because a member without a majority postpones its timers.
-/// That matters in a partition. The call's owner on the other side may have completed the transfer
-/// with its own attempt, and thereby have caused this failure.
+/// In a partition, both sides may run the call and dial the target. If the other side completes the
+/// transfer, the attempt on this side can fail for that very reason. A failure is therefore
+/// reported from a timer, which a member without a majority postpones.
 pub(super) fn on_response(call: &mut Call<'_>, status: u16) {
     if status < 300 {
         return notify_transferor(call, status);
@@ -451,7 +454,7 @@ pub(super) fn notify_transferor(call: &mut Call<'_>, status: u16) {
     }
 
     warn(call, &failure);
-    if !is_present(call, transferor) || !is_present(call, call.state.caller) {
+    if !is_leg_live(call, transferor) || !is_leg_live(call, call.state.caller) {
         return call.hang_up_all();
     }
 
@@ -468,15 +471,16 @@ pub(super) fn notify_transferor(call: &mut Call<'_>, status: u16) {
 /// Handles the end of a leg that is neither the caller's nor one of a current attempt. It may be a
 /// transferor's leg, whose hang-up must not appear in the CDR as the end of the call.
 pub(super) fn on_other_leg_ended(call: &mut Call<'_>) {
-    let is_up = call.state.callee.is_none_or(|leg| is_present(call, leg));
-    if call.state.tail.extension().transfers > 0 && is_up && is_present(call, call.state.caller) {
+    let is_up = call.state.callee.is_none_or(|leg| is_leg_live(call, leg));
+    if call.state.tail.extension().transfers > 0 && is_up && is_leg_live(call, call.state.caller) {
         call.at(call.state.caller)
             .push_command(Command::ContinueCall);
     }
 }
 
-/// Returns whether the consulted party must be dialled again without Replaces. After a takeover, a
-/// 481 can mean that the INVITE of the failed owner has already replaced its dialog.
+/// Returns whether the consulted party must be dialled again without Replaces. If the call's owner
+/// fails after it has sent the INVITE with Replaces, the new owner repeats that INVITE. A 481 can
+/// then mean that the first INVITE has already replaced the dialog.
 pub(super) fn needs_retry_without_replaces(state: &State, status: u16) -> bool {
     let is_repeated_after_takeover =
         state.transfer().is_some() && state.replaces.is_some() && state.takeover_retries > 0;

@@ -9,12 +9,8 @@
 //! waits, because the member that is to send those reports may have failed.
 //!
 //! A *fork* is one INVITE to one binding, and a *flow* is the connection or address pair over which
-//! the binding was registered. Three terms describe a fork that fails or stalls:
-//!
-//! - *unresponsive*: it is still running, but has had no provisional response with a To tag.
-//! - *unreachable*: it has failed without reaching the UA, so the call waits for a new REGISTER.
-//! - *rejected*: the UA has declined it, or it has timed out at a device without push. The call
-//!   then waits for no unreachable UA.
+//! the binding was registered. A fork is *unresponsive* while it is still running, but has had no
+//! provisional response with a To tag.
 
 use std::time::Duration;
 
@@ -37,7 +33,8 @@ const PUSH_RETRIES_MAX: usize = 2;
 
 /// A [`Binding::id`], which is stable while the binding keeps its flow.
 type BindingId = u64;
-/// A [`Binding::phone`], which is stable across flows until the UA restarts.
+/// Identifies a *device*, which is one running UA. It is a [`Binding::phone`], and is stable across
+/// flows until the UA restarts.
 type DeviceId = u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,9 +91,9 @@ pub(crate) trait ForkDialler<Id>: ForkDriver<Id> {
 /// Why forking has ended without an answer. No fork is left, and the failure has been recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForkingEnd {
-    /// The phones have rejected the call, or an earlier target has given a better response.
+    /// The UAs have rejected the call, or an earlier target has given a better response.
     Rejected,
-    /// No phone has rejected the call, so it fails with this status of callring's own.
+    /// No UA has rejected the call, so it fails with this status of callring's own.
     Unanswered(u16, Reason),
 }
 
@@ -110,10 +107,12 @@ pub(crate) struct Forking<Id> {
     /// The bindings that have been dialled.
     #[serde(rename = "called")]
     dialled: Vec<BindingId>,
-    /// The dialled bindings that were unreachable. The call waits for them to register again.
+    /// The dialled bindings whose fork has failed without reaching the UA. The call waits for them
+    /// to register again.
     #[serde(rename = "gone")]
     unreachable: Vec<BindingId>,
-    /// Whether a UA has rejected the call. If so, the call does not wait for unreachable ones.
+    /// Whether a UA has rejected the call, or a fork to a UA without push notifications has timed
+    /// out. If so, the call does not wait for unreachable UAs.
     #[serde(rename = "refused")]
     has_rejection: bool,
     /// The lowest weight (q-value) that currently rings.
@@ -301,7 +300,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             .iter()
             .filter(|binding| self.is_awaited(binding))
             .collect();
-        // A UA that wakes up may remove its old binding before it registers the new one.
+        // A UA that a push notification has woken may remove its old binding before it registers
+        // the new one. The call then waits although the user has no binding.
         let is_waking = bindings.is_empty() && !self.pushes.is_empty() && !self.has_rejection;
         let waits = is_waking || !awaited.is_empty();
 
@@ -341,7 +341,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         }
     }
 
-    /// Returns whether a binding has a flow and has not been dialled.
+    /// Returns whether a binding still has its flow (`is_there`) and has not been dialled.
     fn is_dialable(&self, binding: &Binding) -> bool {
         binding.is_there && !self.dialled.contains(&binding.id)
     }
@@ -401,7 +401,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         }
     }
 
-    /// Dials the Contact of a binding whose flow is lost, once, if the UA listens there.
+    /// Dials the Contact of a binding whose flow is lost, once, if that Contact has a listening
+    /// port.
     fn dial_contact(&mut self, driver: &mut impl ForkDialler<Id>, binding: &Binding) {
         let was_tried = self.direct_forks.iter().any(|(_, id)| *id == binding.id);
         let is_ringing = self.forks.iter().any(|fork| fork.device == binding.phone);
@@ -442,7 +443,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
 
         // A UA that cannot be reached has not rejected the call. It may still wake up and register.
         match &rejection {
-            // After a timeout, the binding may be dialled again.
+            // After a timeout, the binding may be dialled again, which `Lost` allows.
             None if has_push => {
                 self.on_ended(driver, leg, EndCause::Lost);
                 return None;
@@ -582,7 +583,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         driver.cancel(leg, HangupOptions::elsewhere());
     }
 
-    /// Sends one push notification to a UA that requested them (RFC 8599 5.6.2).
+    /// Sends one push notification to a UA that requested them (RFC 8599 5.6.2). `Binding::wake` is
+    /// the task that sends it.
     fn send_push(&mut self, driver: &mut impl ForkDriver<Id>, binding: &Binding) {
         if let Some(task) = &binding.wake
             && let Some(number) = self.pushes.try_add(binding.phone)

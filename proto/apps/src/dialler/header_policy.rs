@@ -48,7 +48,7 @@ fn supported_replaces(message: &Message) -> Option<(String, String)> {
 
 /// Returns a Require field with the extensions that callring does not implement, which the other UA
 /// must then support (for example RFC 7866 6.1.1).
-pub(crate) fn required(request: &Message) -> Option<(String, String)> {
+pub(crate) fn forwarded_require(request: &Message) -> Option<(String, String)> {
     let tags = unsupported(request)?;
     Some(("Require".to_owned(), tags))
 }

@@ -107,7 +107,7 @@ pub(crate) fn is_internal_leg<S>(call: &Call<'_, S>, leg: LegId) -> bool {
 }
 
 /// Logs the call at the other end of the current leg, if that leg is internal.
-pub(crate) fn note_joined<S>(call: &mut Call<'_, S>) {
+pub(crate) fn log_joined_call<S>(call: &mut Call<'_, S>) {
     let dialog = call.dialog();
     if is_internal(&dialog.flow)
         && let Some(other) = call.call_of_dialog(&dialog.call_id, &dialog.remote_tag)

@@ -132,8 +132,8 @@ impl<'a> Target<'a> {
             return Ok(call.dial(dial));
         };
 
-        // A redial checks the peer's limits directly (`room`). `Command::Enter` then counts the new
-        // leg as a call of that peer.
+        // A redial checks the peer's limits directly: `room` tests whether one more call fits, with
+        // 0 other calls pending. `Command::Enter` then counts the new leg as a call of that peer.
         if priority == Priority::Redial {
             peer_table(call)
                 .room(peer, 0, context.now)
@@ -153,7 +153,7 @@ impl<'a> Target<'a> {
                 return Err(503);
             }
             // A PBX that has only just stopped responding may merely be slow. The INVITE waits for
-            // it, without the short timeout that leads to another target.
+            // it: clearing `others` disables the short timeout that leads to another target.
             dial.others = false;
         }
 

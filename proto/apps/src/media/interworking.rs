@@ -193,9 +193,9 @@ pub(crate) fn exchange(
 ) -> Result<[String; 2], RelayStep> {
     // Give the offer and the answer the same streams, in the order that the engine knows.
     let to_ipv6 = is_ipv6(answer);
-    let [original, local, sent, answer] =
+    let [original, sent_to_offerer, sent_to_answerer, answer] =
         [from.offer, from.local, sent, answer].map(Description::parse);
-    let offer = with_omitted_streams(&original, &sent);
+    let offer = with_omitted_streams(&original, &sent_to_answerer);
     let mut answer = answer.arranged_like(&offer);
     answer.streams.truncate(offer.streams.len());
 
@@ -211,6 +211,7 @@ pub(crate) fn exchange(
         payload_types::unify(offered, answered);
     }
 
+    // Passing the answer as both descriptions of the leg yields the profile that the answer uses.
     let answerer_profile = LegProfile::required(&offer, &answer, &answer);
     let mut offer_input = engine_input(
         from.side,
@@ -221,7 +222,7 @@ pub(crate) fn exchange(
     apply_required_profile(&mut offer_input, from.recipient.profile(&offer, &answer));
     offer_input.sdp.set_recipient_family(to_ipv6);
 
-    let offerer_profile = LegProfile::negotiated(&original, &local);
+    let offerer_profile = LegProfile::negotiated(&original, &sent_to_offerer);
     let answer_input = engine_input(
         from.side.opposite(),
         engine_answer,
@@ -241,9 +242,9 @@ pub(crate) fn exchange(
 /// `a=mid` values. All three descriptions have their streams in the same order.
 fn restore_streams(rewritten: &mut Description, offer: &Description, answer: &Description) {
     let inputs = offer.streams.iter().zip(&answer.streams);
-    for (stream, (offered, accepted)) in rewritten.streams.iter_mut().zip(inputs) {
-        if offered.is_enabled() && accepted.is_enabled() {
-            payload_types::restore(offered, accepted, stream);
+    for (stream, (offered, answered)) in rewritten.streams.iter_mut().zip(inputs) {
+        if offered.is_enabled() && answered.is_enabled() {
+            payload_types::restore(offered, answered, stream);
         } else {
             *stream = offered.disabled();
         }

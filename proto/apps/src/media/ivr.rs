@@ -42,7 +42,8 @@ pub(crate) struct Playback {
     /// The total length of the prompts that have started, less what an interruption has cut off.
     #[serde(rename = "ms")]
     played_ms: Ms,
-    /// Whether it is a *filler*, such as hold music, which repeats until other audio replaces it.
+    /// Whether it is a *filler*, which repeats until other audio replaces it: the `hold` prompt
+    /// (hold music), a ringback tone or silence.
     is_hold: bool,
 }
 

@@ -1,9 +1,10 @@
 //! A call's session on a media engine, in which each leg has its own connection, called a *line*.
 //!
-//! The session does not queue operations. It keeps an [`EngineState`], which the caller compares
-//! with what the parties need, and each difference yields one *step*, a request to the engine. Only
-//! one step runs at a time. If it finds the engine lost, the earlier state is restored. A new
-//! engine starts empty, so the same comparison rebuilds everything after a move.
+//! The session does not queue operations. It keeps an [`EngineState`], which
+//! `remote::media_control` compares with what the parties need, and each difference yields one
+//! *step*, a request to the engine. Only one step runs at a time. If it finds the engine lost, the
+//! earlier state is restored. A new engine starts empty, so the same comparison rebuilds everything
+//! after a move.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

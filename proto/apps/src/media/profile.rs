@@ -92,6 +92,7 @@ impl Requirement {
 
         // A fax over UDPTL is not converted.
         offer.enabled().find(|stream| stream.is_rtp())?;
+        // Passing `own` as both descriptions yields the profile that the UA uses by itself.
         match LegProfile::negotiated(own, own) {
             Some(current) => Some(current).filter(|current| current.keys == keys),
             None => Some(LegProfile {

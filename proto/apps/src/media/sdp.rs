@@ -13,7 +13,7 @@ pub(crate) const SDP: &str = "application/sdp";
 
 /// Returns whether both streams have the same media type, and the first codec of `own` is among the
 /// `offered` ones.
-fn fits(own: &Stream, offered: &Stream) -> bool {
+fn matches_kind_and_codec(own: &Stream, offered: &Stream) -> bool {
     let codec = own.formats.first();
     own.kind == offered.kind && codec.is_some_and(|codec| offered.formats.contains(codec))
 }
@@ -30,7 +30,7 @@ pub(crate) fn answer_for(last_sdp: &[u8], offer: &[u8]) -> Option<String> {
 
     let mut answer = ours.clone();
     for (own, offered) in answer.streams.iter_mut().zip(&theirs.streams) {
-        if !fits(own, offered) {
+        if !matches_kind_and_codec(own, offered) {
             return None;
         }
 
@@ -72,7 +72,7 @@ pub(crate) fn is_equivalent(received: &[u8], current: &str) -> bool {
         !after.is_enabled()
             || (before.port == after.port
                 && old.flows(before) == new.flows(after)
-                && fits(after, before))
+                && matches_kind_and_codec(after, before))
     };
     // Of the current lines with a prefix, the side must have received at least one.
     let was_received = |prefix: &str| {

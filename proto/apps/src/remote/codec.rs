@@ -292,7 +292,7 @@ mod tests {
         let loaded: State = from_bytes(original).unwrap();
         assert_eq!(to_stdvec(&loaded).unwrap(), plain);
 
-        state.parties[0].survives.insert(7);
+        state.parties[0].outlived_partners.insert(7);
         state.open_recordings.all = vec![OpenRecording::new("message")];
         let extended = to_stdvec(&state).unwrap();
         assert!(extended.starts_with(original));
@@ -310,7 +310,7 @@ mod tests {
         let mut state = State::default();
         state.parties.add(Party::default());
         let original = to_stdvec(&state).unwrap().len() - 1;
-        state.parties[0].survives.insert(7);
+        state.parties[0].outlived_partners.insert(7);
         state.open_recordings.all = vec![OpenRecording::new("message")];
         assert_eq!(to_stdvec(&state).unwrap(), golden);
         let loaded: State = from_bytes(golden).unwrap();

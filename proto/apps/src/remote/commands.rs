@@ -4,7 +4,7 @@
 //!
 //! Parsing has three stages: serde checks the types, `normalize` replaces shorthands, and `check`
 //! tests the constraints between arguments. Checks that need the call, such as whether a leg
-//! exists, are in `State::check`. One invalid command makes the whole response invalid.
+//! exists, are in `State::check_commands`. One invalid command makes the whole response invalid.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -333,18 +333,18 @@ pub(super) fn check_keep(keep: &StringList, legs: [&str; 2]) -> Result<(), Strin
 }
 
 impl Verb {
-    /// Like [`Self::joined`], but empty for a `dial` whose answer stops the prompt. The bridge
-    /// waits for a prompt that the same response plays to one of the returned legs. `cuts_prompts`
-    /// is the default of `cut_prompt`.
-    pub(super) fn joined_after_prompt(&self, cuts_prompts: bool) -> &[Name] {
+    /// Like [`Self::legs_to_join`], but empty for a `dial` whose answer stops the prompt. The
+    /// bridge waits for a prompt that the same response plays to one of the returned legs.
+    /// `cuts_prompts` is the default of `cut_prompt`.
+    pub(super) fn legs_to_join_after_prompt(&self, cuts_prompts: bool) -> &[Name] {
         match self {
             Self::Dial(dial) if dial.cut_prompt.unwrap_or(cuts_prompts) => &[],
-            _ => self.joined(),
+            _ => self.legs_to_join(),
         }
     }
 
     /// Returns the existing legs that the command joins.
-    pub(super) fn joined(&self) -> &[Name] {
+    pub(super) fn legs_to_join(&self) -> &[Name] {
         match self {
             Self::Dial(dial) => dial.join.as_slice(),
             Self::Join(join) => &join.legs,

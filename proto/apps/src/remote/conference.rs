@@ -2,11 +2,11 @@
 //!
 //! A *party* is a leg as the application sees it. It is connected to a room by a two-way audio
 //! stream, in the same way as to a *bot* (a WebSocket server). `streams` attaches that stream. The
-//! stream's host is the member that mixes the room, and its entry for the leg is a *seat*. This
-//! module executes the `conference` command, and turns the host's reports into events.
+//! stream's host is the member that mixes the room. This module executes the `conference` command,
+//! and turns the host's reports into events.
 //!
-//! A participant may bring a bot. The host connects to a new one (a *hosted* bot). A bot that the
-//! leg is already connected to keeps its stream and *follows* the leg into the room.
+//! A participant may bring a bot. If the leg is already connected to that bot, the bot keeps its
+//! stream and follows the leg into the room. Otherwise the room's host connects to the bot.
 
 use callring_app::TaskOutcome;
 
@@ -110,18 +110,18 @@ fn open_room_stream(setup: &mut LegSetup<'_>, index: usize, room: &str, has_foll
         url: StringList(vec![format!("{ROOM_SCHEME}{room}")]),
         ..arguments::Stream::default()
     };
-    let mut seat = Stream::new(legs.numbers.next(), command, party.name());
+    let mut room_stream = Stream::new(legs.numbers.next(), command, party.name());
     // A stream without an ID of its own uses the ID of the party's media line. The following bot's
     // stream may be using that ID, so the stream to the room gets a new one.
-    seat.id = has_following_bot.then(|| engine.new_line());
-    seat.room = Some(Box::new(Membership {
+    room_stream.id = has_following_bot.then(|| engine.new_line());
+    room_stream.room = Some(Box::new(Membership {
         participant,
         ringing,
         ..Membership::default()
     }));
 
     let connects_first = false;
-    streams::replace(legs, index, seat, connects_first);
+    streams::replace(legs, index, room_stream, connects_first);
 }
 
 /// Replaces the party's bot with one to which the room's host connects.
@@ -154,7 +154,7 @@ fn remove_bots(legs: &mut Legs<'_>, index: usize) {
     }
 
     let party = &legs.parties[index];
-    let is_delayed = party.is_dialing() || party.is_prompted();
+    let is_delayed = party.is_dialing() || party.has_prompt();
     let entry_waits = is_delayed && !party.has_entered_room();
     // The bots of this call's parties end here, and the room's host removes those of other calls.
     if !entry_waits {
@@ -249,7 +249,7 @@ pub(super) fn participant(party: &Party, slot: Slot) -> Option<Participant> {
     let participant = membership.participant.clone();
     Some(match slot {
         Slot::Ringing => Participant {
-            ringing: Some(party.ringing()),
+            ringing: Some(party.audio_while_dialled()),
             state: membership.ringing?.state,
             prompt: None,
             bot: None,
@@ -316,7 +316,7 @@ pub(super) fn on_report(
 
     let participant = &mut membership.participant;
     let previous = participant.clone();
-    let before = previous.state;
+    let previous_state = previous.state;
     participant.state.merge(report.state);
     // Drop the prompt and the changes that the host has confirmed.
     participant
@@ -332,7 +332,7 @@ pub(super) fn on_report(
 
     let conference_id = &id_text(state.id);
     // The ID is 0 until a host has admitted the participant.
-    if before.id == 0 {
+    if previous_state.id == 0 {
         let event = AppEvent::ConferenceJoined {
             room,
             conference_id,
@@ -340,7 +340,7 @@ pub(super) fn on_report(
         };
         legs.queue_event(index, &event);
     }
-    if state.has_started && !before.has_started {
+    if state.has_started && !previous_state.has_started {
         let event = AppEvent::ConferenceStarted {
             room,
             conference_id,

@@ -2,9 +2,9 @@
 //! accepts or rejects the application's responses, and then reconciles every part.
 //!
 //! To *reconcile* is to compare what the state requests with what has been done, and to take the
-//! next step. Events for the application wait in the *inbox*, and one at a time is *in flight*,
-//! which means that it is being delivered. A *party* is a leg as the application sees it. The
-//! *fallback* is a configured list of commands that runs if the application fails.
+//! next step. Events for the application wait in an inbox, and only one at a time is in flight. A
+//! *party* is a leg as the application sees it. The *fallback* is a configured list of commands
+//! that runs if the application fails.
 //!
 //! The core keeps a call without legs alive while it has a timer or a task. This module ensures
 //! that the call has a timer or a task exactly as long as work is outstanding. Normally the call
@@ -205,6 +205,7 @@ impl EventContext<'_> {
                     self.legs().on_ack(index, &message);
                 }
             }
+            // The UA has changed its SDP in an exchange that the core has completed itself.
             Event::Redescribed { message } => {
                 if let Some(index) = party {
                     self.legs().on_sdp_answer(index, message.sdp());
@@ -234,6 +235,7 @@ impl EventContext<'_> {
                 }
                 None => self.setup().on_fork_ended(cause),
             },
+            // The result of a lookup of a registered user's bindings.
             Event::Phones {
                 user,
                 phones,
@@ -455,9 +457,9 @@ impl EventContext<'_> {
         let party = &mut self.state.parties[index];
         if party.room().is_some()
             && !party.hides_digits()
-            && let Some(seat) = &mut party.main_stream
+            && let Some(room_stream) = &mut party.main_stream
         {
-            seat.push_digit(digit);
+            room_stream.push_digit(digit);
         }
 
         if !self.legs().ivr().on_digit(index, digit, None) {
@@ -662,14 +664,14 @@ impl EventContext<'_> {
         // Once the call is over, the event in flight is `over` itself.
         let is_last = self.state.lifecycle.is_over;
         let state = &mut self.state;
-        let is_ringing = state.parties.iter().all(Party::is_ringing);
+        let is_unanswered = state.parties.iter().all(Party::is_unanswered_caller);
         let events = &mut state.events;
 
-        match events.on_result(outcome, is_ringing, &mut state.cdr, self.now) {
+        match events.on_result(outcome, is_unanswered, &mut state.cdr, self.now) {
             Some(DeliveryOutcome::Answered(_)) if is_last => events.in_flight = None,
             Some(DeliveryOutcome::Answered(text)) => self.on_app_response(&text),
-            // The application has rejected `over`. That event carries the CDR, so it is retried
-            // unless `retry_errors` is off.
+            // `Bug` is a permanent rejection by the application, here of `over`. That event carries
+            // the CDR, so it is retried unless `retry_errors` is off.
             Some(DeliveryOutcome::Bug(reason)) if is_last && self.retries_errors => {
                 self.retry_or_skip_event(&reason);
             }
@@ -711,7 +713,7 @@ impl EventContext<'_> {
         }
 
         let party = in_flight.event.party;
-        if let Err(reason) = self.state.check(&mut response.commands) {
+        if let Err(reason) = self.state.check_commands(&mut response.commands) {
             return self.on_invalid_response(&reason);
         }
 
@@ -782,7 +784,7 @@ impl EventContext<'_> {
             return;
         };
 
-        let has_parties = self.state.parties.iter().any(Party::is_present);
+        let has_parties = self.state.parties.iter().any(Party::is_live);
         let mut expired = in_flight.on_timer(has_parties, self.settings, self.now);
 
         if expired.slow {

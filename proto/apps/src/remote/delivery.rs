@@ -256,12 +256,12 @@ impl EventQueue {
     /// to be sent again later.
     ///
     /// `Overloaded` rejects the call without any further event. It is therefore returned only for a
-    /// call that `is_ringing` and of which the application cannot have received an event. For any
-    /// other call, the event is sent again later.
+    /// call that `is_unanswered` and of which the application cannot have received an event. For
+    /// any other call, the event is sent again later.
     pub(super) fn on_result(
         &mut self,
         outcome: TaskOutcome,
-        is_ringing: bool,
+        is_unanswered: bool,
         cdr: &mut Cdr,
         now: Ms,
     ) -> Option<DeliveryOutcome> {
@@ -281,7 +281,7 @@ impl EventQueue {
         cdr.started_ms.get_or_insert(started);
 
         let is_unseen_call =
-            is_ringing && !self.in_fallback && self.inbox.len() == 0 && result.tries == 0;
+            is_unanswered && !self.in_fallback && self.inbox.len() == 0 && result.tries == 0;
         let pause = match result.verdict {
             DeliveryOutcome::Later(pause) => pause.into(),
             DeliveryOutcome::Overloaded if !is_unseen_call => SLOW_AFTER,

@@ -149,7 +149,7 @@ pub(super) struct Dialing {
     pub(super) probe_at: Option<Ms>,
     /// The status code with which the current target has failed.
     pub(super) status: u16,
-    /// Whether `status` is the response of one of the user's phones.
+    /// Whether `status` is the response of one of the user's UAs.
     pub(super) has_failure: bool,
     /// How many INVITEs to the current target have ended without a final response.
     pub(super) takeover_retries: u8,
@@ -303,7 +303,7 @@ impl Dialing {
         };
 
         // `others` makes the core give up on a silent target early, in favour of the next one.
-        // Waking a phone by push notification takes longer than that timeout.
+        // Waking a UA by push notification (`wake`) takes longer than that timeout.
         let needs_push = fork.binding.iter().any(|binding| binding.wake.is_some());
 
         Dial {

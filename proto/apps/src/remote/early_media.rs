@@ -18,7 +18,7 @@ impl Legs<'_> {
     /// A party that is dialled for the caller with `early_media` must have sent SDP.
     pub(super) fn awaits_early_media(&self, index: usize) -> Option<(RequestId, Message)> {
         let caller = &self.parties[index];
-        if !caller.is_ringing() || caller.early_answer.is_some() {
+        if !caller.is_unanswered_caller() || caller.early_answer.is_some() {
             return None;
         }
 

@@ -32,27 +32,27 @@ struct Protected {
     /// Their indexes.
     parties: Vec<usize>,
     /// Whether even the commands that interrupt nothing are skipped.
-    is_strict: bool,
+    skips_all_commands: bool,
 }
 
 impl Protected {
     /// Protects the parties that do not wait for the application: those that are bridged or about
     /// to be, and those with a two-way stream to a bot or a room.
-    fn by_fallback(parties: &Parties) -> Self {
+    fn against_fallback(parties: &Parties) -> Self {
         let is_in_use =
             |index: &usize| parties.is_paired(*index) || parties[*index].two_way_stream().is_some();
         Self {
             parties: parties.indexes().filter(is_in_use).collect(),
-            is_strict: true,
+            skips_all_commands: true,
         }
     }
 
     /// Protects each dialled party that has answered and been bridged since the event was sent, and
     /// the party that it is bridged to.
-    fn by_response(parties: &Parties) -> Self {
+    fn against_response(parties: &Parties) -> Self {
         let mut protected = Self::default();
         for index in parties.indexes() {
-            if parties[index].is_answer_unseen
+            if parties[index].has_unreported_bridge
                 && let Some(partner) = parties.bridged_to(index)
             {
                 protected.parties.extend([index, partner]);
@@ -72,7 +72,7 @@ impl Protected {
             .parties
             .iter()
             .any(|index| self.parties.contains(index));
-        is_protected && (impact.interrupts || self.is_strict)
+        is_protected && (impact.interrupts || self.skips_all_commands)
     }
 }
 
@@ -98,14 +98,14 @@ impl Impact {
             Verb::Dial(_) | Verb::Join(_) => {
                 let index_of = |name: &Name| parties.by_name(&name.0);
                 // Joining two parties that are already bridged changes nothing.
-                let keeps_bridge = match verb.joined() {
+                let keeps_bridge = match verb.legs_to_join() {
                     [leg, other] => {
                         index_of(leg).is_some_and(|leg| parties.bridged_to(leg) == index_of(other))
                     }
                     _ => false,
                 };
                 Self {
-                    parties: verb.joined().iter().filter_map(index_of).collect(),
+                    parties: verb.legs_to_join().iter().filter_map(index_of).collect(),
                     interrupts: !keeps_bridge,
                 }
             }
@@ -139,7 +139,7 @@ impl EventContext<'_> {
     /// Executes the commands of a response to an event of `party`.
     pub(super) fn execute_response(&mut self, commands: Vec<Command>, party: Option<u32>) {
         let parties = &self.state.parties;
-        let mut protected = Protected::by_response(parties);
+        let mut protected = Protected::against_response(parties);
 
         // A list that hangs up a protected party was written for a call without the new bridge, so
         // none of its commands for those parties applies.
@@ -150,7 +150,7 @@ impl EventContext<'_> {
                 .is_some_and(|index| protected.parties.contains(&index)),
             _ => false,
         };
-        protected.is_strict = commands.iter().any(hangs_up_protected);
+        protected.skips_all_commands = commands.iter().any(hangs_up_protected);
 
         let skipped = self.execute_protecting(commands, party, protected);
         if !skipped.is_empty() {
@@ -167,13 +167,13 @@ impl EventContext<'_> {
     /// rejected. Another party is then hung up if a fallback is configured, and otherwise keeps
     /// waiting. Returns false if the party keeps waiting, or if no party waits.
     pub(super) fn fall_back(&mut self) -> bool {
-        let Some(index) = self.state.first_waiting() else {
+        let Some(index) = self.state.first_waiting_for_app() else {
             return false;
         };
 
         let party = &self.state.parties[index];
         let number = party.number;
-        let is_ringing = party.is_ringing();
+        let is_ringing = party.is_unanswered_caller();
         let fallback = self.settings.fallback.as_deref();
         let commands = match fallback {
             Some(json) if !self.state.events.in_fallback => {
@@ -189,7 +189,7 @@ impl EventContext<'_> {
             _ => None,
         };
 
-        let protected = Protected::by_fallback(&self.state.parties);
+        let protected = Protected::against_fallback(&self.state.parties);
         if protected.parties.is_empty() {
             self.call.explain_end(APP_FAILED);
         }
@@ -215,7 +215,7 @@ impl EventContext<'_> {
             }
         }
 
-        self.state.check(&mut commands)?;
+        self.state.check_commands(&mut commands)?;
         Ok(commands)
     }
 
@@ -243,23 +243,23 @@ impl EventContext<'_> {
             let target = match (&leg, party) {
                 (Some(name), _) => parties.by_name(&name.0),
                 (None, Some(party)) => parties.by_number(party),
-                (None, None) => parties.iter().position(Party::is_present),
+                (None, None) => parties.iter().position(Party::is_live),
             };
 
             let ends_all = matches!(verb, Verb::Hangup {}) && leg.is_none();
             if !ends_all && protected.blocks(&verb, target, parties) {
                 // The commands after a skipped prompt may depend on it, as the recording of a
                 // message does. Those for the protected parties are therefore skipped too.
-                protected.is_strict |= matches!(verb, Verb::Play(_));
+                protected.skips_all_commands |= matches!(verb, Verb::Play(_));
                 skipped.push(position);
                 continue;
             }
 
-            let joined = verb.joined_after_prompt(self.cuts_prompts);
+            let joined = verb.legs_to_join_after_prompt(self.cuts_prompts);
             joining.extend(joined.iter().filter_map(|name| parties.by_name(&name.0)));
 
             if let (Verb::Play(_), Some(index)) = (&verb, target) {
-                if prompted.contains(&index) && parties[index].is_prompted() {
+                if prompted.contains(&index) && parties[index].has_prompt() {
                     self.warn_replaced(position, index);
                 }
                 prompted.push(index);
@@ -281,7 +281,7 @@ impl EventContext<'_> {
 
         // A prompt that was requested together with a join plays to its end before the bridge.
         for index in prompted.into_iter().filter(|index| joining.contains(index)) {
-            self.state.parties[index].is_announcing = true;
+            self.state.parties[index].prompt_delays_join = true;
         }
         skipped
     }
@@ -299,7 +299,7 @@ impl EventContext<'_> {
         let (later, immediately): (Vec<_>, Vec<_>) = ending.into_iter().partition(waits);
 
         for index in later {
-            self.state.parties[index].is_leaving = true;
+            self.state.parties[index].is_hangup_pending = true;
         }
         for index in immediately {
             match scope {
@@ -337,13 +337,13 @@ impl EventContext<'_> {
     /// Executes a command other than `hangup`. `target` is the index of the party that it
     /// addresses. A command that needs a party is ignored if that party is unknown or has ended.
     fn execute_verb(&mut self, verb: Verb, target: Option<usize>) {
-        let present = target.filter(|index| self.state.parties[*index].is_present());
+        let present = target.filter(|index| self.state.parties[*index].is_live());
         let mut legs = self.legs();
         match (verb, present) {
             (Verb::Ring {}, _) => legs.ring(),
             (Verb::Answer {}, _) => {
                 for index in legs.parties.indexes() {
-                    legs.answer_call(index);
+                    legs.schedule_answer(index);
                 }
             }
             (Verb::Reject { status, headers }, _) => legs.reject(Reply {
@@ -398,7 +398,7 @@ impl EventContext<'_> {
             (Verb::Request(request), Some(index)) => legs.request(index, request),
             (Verb::Transfer { to, headers }, Some(index)) => legs.transfer(index, &to, headers.0),
             (Verb::Hold {}, Some(index)) => {
-                legs.answer_call(index);
+                legs.schedule_answer(index);
                 legs.parties.unjoin(index);
                 legs.parties[index].is_held = true;
             }
@@ -409,7 +409,7 @@ impl EventContext<'_> {
     fn collect(&mut self, index: usize, command: &Collect) {
         let has_recogniser = self.has_recogniser;
         let mut setup = self.setup();
-        setup.legs.answer_call(index);
+        setup.legs.schedule_answer(index);
         setup.legs.events.has_secret |= command.secret;
         setup.legs.ivr().collect(index, command);
         if command.speech {
@@ -423,7 +423,7 @@ impl EventContext<'_> {
         }
 
         let mut legs = self.legs();
-        legs.answer_call(index);
+        legs.schedule_answer(index);
         legs.ivr().play(index, prompts);
     }
 
@@ -450,7 +450,7 @@ impl EventContext<'_> {
 
     /// Executes a `record` command. If it cannot run, its recording fails at once.
     fn record(&mut self, index: usize, record: Record) {
-        self.legs().answer_call(index);
+        self.legs().schedule_answer(index);
         let name = record.name().to_owned();
         let has_destination =
             self.settings.recordings || (record.transcribe && self.has_recogniser);

@@ -97,7 +97,7 @@ fn is_audible_to(partner: &Party, party: &Party) -> bool {
     }
 
     // A party on hold keeps its music until the prompt of its new partner has ended.
-    let waits_for_prompt = party.is_held && partner.is_prompted();
+    let waits_for_prompt = party.is_held && partner.has_prompt();
     partner.is_up() && !partner.sdp.has_put_on_hold && !waits_for_prompt
 }
 
@@ -112,7 +112,7 @@ fn receives_nothing(legs: &Legs<'_>, index: usize) -> bool {
     }
 
     let sends = |other: &Party| {
-        let has_prompt = other.is_prompted() && other.is_line_occupied();
+        let has_prompt = other.has_prompt() && other.is_line_occupied();
         (other.is_up() || other.has_early_media()) && !has_prompt
     };
     let partners = legs.parties.paired_with(index);

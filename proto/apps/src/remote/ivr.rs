@@ -50,7 +50,7 @@ impl Ivr<'_> {
             party.replaced_music = Some(music);
         }
 
-        party.is_announcing = false;
+        party.prompt_delays_join = false;
         if let Some(collector) = &mut party.collecting {
             collector.stop_timer();
         }
@@ -73,7 +73,7 @@ impl Ivr<'_> {
                 && !recording.has_prompts
         };
         let leads_into_command = party.collecting.is_some()
-            || party.is_leaving
+            || party.is_hangup_pending
             || self.recordings.iter().any(waits_for_prompt);
         if !leads_into_command {
             let (name, ms) = playing.interrupt(self.now);
@@ -191,7 +191,9 @@ impl Ivr<'_> {
                 // The entry is stale if a digit or a new `collect` ahead of it has restarted the
                 // timeout.
                 let party = &self.parties[index];
-                let has_result = party.speech().is_some_and(SpeechInput::is_finished);
+                let has_result = party
+                    .active_speech_input()
+                    .is_some_and(SpeechInput::is_finished);
                 let has_ended = has_result || party.collecting.as_ref()?.has_timed_out;
                 if !has_ended {
                     return None;
@@ -411,7 +413,7 @@ impl Ivr<'_> {
 
         let is_ready = party.is_media_ready();
         let is_suspended = party
-            .speech()
+            .active_speech_input()
             .is_some_and(|input| input.suspends_timeout() || party.sdp.has_put_on_hold);
         match &mut party.collecting {
             Some(collector) if is_suspended => collector.stop_timer(),
@@ -439,7 +441,7 @@ impl Ivr<'_> {
 
         let needs_part = |recording: &&mut Recording| {
             let is_new = recording.began_at.is_none();
-            let waits = is_new && party.is_prompted() && !recording.has_prompts;
+            let waits = is_new && party.has_prompt() && !recording.has_prompts;
             let is_own = recording.party == party.number && party.is_media_ready();
             is_own && recording.part.is_none() && !waits
         };

@@ -4,9 +4,9 @@
 //! A *party* is a leg as the application sees it. To *join* two parties is to bridge them, and each
 //! is then the other's *partner*.
 //!
-//! With media engines, each UA negotiates with its own connection to the engine, called a *line*.
-//! Without them, joined UAs receive each other's SDP (RFC 3725), and a lone UA receives SDP for the
-//! discard port.
+//! With media engines (`settings.media`), each UA negotiates with its own connection to the engine,
+//! called a *line*. Without them, joined UAs receive each other's SDP (RFC 3725), and a lone UA
+//! receives SDP for the discard port.
 //!
 //! An operation mostly records what is wanted in the [`Party`], and `reconcile_sdp` and
 //! `reconcile_requests` send the messages afterwards. A *mark* is a number attached to a request,
@@ -104,7 +104,7 @@ impl<'a> Legs<'a> {
     pub(super) fn warn_of_waiting_callee(&mut self, index: usize) {
         let party = &mut self.parties[index];
         let has_waited = clear_if_due(&mut party.wait_warning_at, self.now);
-        if has_waited && party.is_announcing && party.is_prompted() && party.partner.is_some() {
+        if has_waited && party.prompt_delays_join && party.has_prompt() && party.partner.is_some() {
             let reason = format!(
                 "the join waits for the prompt of the leg {:?}; set `cut_prompt` in the `dial` or \
                  `cut_prompts` in [app.NAME] to end it at the answer",
@@ -124,7 +124,7 @@ impl<'a> Legs<'a> {
 
     /// Responds to the initial INVITE, if it is still open. Returns its party's index.
     fn respond_to_caller(&mut self, reply: Reply) -> Option<usize> {
-        let index = self.parties.iter().position(Party::is_ringing)?;
+        let index = self.parties.iter().position(Party::is_unanswered_caller)?;
         let party = &mut self.parties[index];
         let mut call = self.call.at(party.leg?);
 
@@ -323,12 +323,12 @@ impl<'a> Legs<'a> {
         status: Option<u16>,
         matches: impl Fn(&PendingRequest) -> bool,
     ) {
-        let done: Vec<PendingRequest> = self.parties[index]
+        let completed: Vec<PendingRequest> = self.parties[index]
             .requests
             .extract_if(.., |request| matches(request))
             .collect();
 
-        for request in done {
+        for request in completed {
             let event = AppEvent::Done {
                 command: if request.is_transfer {
                     "transfer"
@@ -357,7 +357,7 @@ impl<'a> Legs<'a> {
     }
 
     fn hang_up_with(&mut self, index: usize, options: HangupOptions) {
-        if self.parties[index].is_ringing() {
+        if self.parties[index].is_unanswered_caller() {
             self.reject(Reply::new(480));
         }
 
@@ -418,7 +418,7 @@ impl<'a> Legs<'a> {
     /// Ends a party, and hangs up the parties that were joined to it or dialled for it, unless they
     /// are to be kept.
     pub(super) fn end_party(&mut self, index: usize, cause: &str) {
-        if !self.parties[index].is_present() {
+        if !self.parties[index].is_live() {
             return;
         }
 
@@ -467,8 +467,8 @@ impl<'a> Legs<'a> {
         };
         for other in partners {
             let party = &self.parties[other];
-            let is_kept = !party.is_dialing() && party.survives.contains(&number);
-            if !party.is_leaving && !is_kept {
+            let is_kept = !party.is_dialing() && party.outlived_partners.contains(&number);
+            if !party.is_hangup_pending && !is_kept {
                 self.hang_up_with(other, options.clone());
             }
         }
@@ -524,7 +524,7 @@ impl<'a> Legs<'a> {
     /// Bridges two parties exclusively, as soon as both have answered.
     pub(super) fn join(&mut self, first: usize, second: usize) {
         let parties = &mut *self.parties;
-        if !parties[first].is_present() || !parties[second].is_present() {
+        if !parties[first].is_live() || !parties[second].is_live() {
             return;
         }
 
@@ -541,14 +541,14 @@ impl<'a> Legs<'a> {
         self.parties.unjoin(first);
         self.parties.unjoin(second);
         for (index, partner) in pairs {
-            self.answer_call(index);
+            self.schedule_answer(index);
             self.remember_codecs(index);
             if self.parties[index].two_way_stream().is_some() {
                 self.end_main_stream(index, StreamEnd::Joined);
             }
 
             // Hold music continues while the partner gets a prompt.
-            let is_partner_prompted = self.parties[partner].is_prompted();
+            let is_partner_prompted = self.parties[partner].has_prompt();
             let partner_number = self.parties[partner].number;
             let party = &mut self.parties[index];
             party.partner = Some(partner_number);
@@ -568,9 +568,9 @@ impl<'a> Legs<'a> {
     }
 
     /// Schedules the answer to the party's initial INVITE, if that is still open.
-    pub(super) fn answer_call(&mut self, index: usize) {
+    pub(super) fn schedule_answer(&mut self, index: usize) {
         let party = &mut self.parties[index];
-        if party.is_ringing()
+        if party.is_unanswered_caller()
             && let Some(leg) = party.leg
         {
             party.sdp.request = self.call.at(leg).open_invite().map(|(id, _)| id);
@@ -579,7 +579,7 @@ impl<'a> Legs<'a> {
 
     /// Handles an in-dialog request that carries or solicits an offer.
     pub(super) fn on_offer(&mut self, index: usize, id: RequestId) {
-        if self.parties[index].is_up() && self.open_offer(index).is_none() {
+        if self.parties[index].is_up() && self.request_awaiting_sdp(index).is_none() {
             self.parties[index].sdp.request = Some(id);
         } else {
             self.call.respond(id, retry_later()); // RFC 3311 5.2
@@ -587,7 +587,7 @@ impl<'a> Legs<'a> {
     }
 
     /// Returns the request that waits for SDP, unless it was cancelled.
-    pub(super) fn open_offer(&self, index: usize) -> Option<Message> {
+    pub(super) fn request_awaiting_sdp(&self, index: usize) -> Option<Message> {
         let id = self.parties[index].sdp.request?;
         self.leg(index)?.open_request(id)
     }
@@ -600,14 +600,14 @@ impl<'a> Legs<'a> {
     /// Sends `reply`, which may be a failure, to the request that waits for SDP. A failure of the
     /// initial INVITE ends the party.
     pub(super) fn reply_to_offer(&mut self, index: usize, reply: Reply) {
-        let request = self.open_offer(index);
+        let request = self.request_awaiting_sdp(index);
         let party = &mut self.parties[index];
         let (Some(id), Some(request), Some(leg)) = (party.sdp.request.take(), request, party.leg)
         else {
             return;
         };
 
-        let is_first = party.is_ringing();
+        let is_first = party.is_unanswered_caller();
         if reply.status == 200 {
             party.sdp = Negotiation::accepted(&request, is_first);
             party.stage = PartyStage::Up;
@@ -678,15 +678,15 @@ impl<'a> Legs<'a> {
             Some(_) => matches!(status, Some(491 | 500)) && negotiation.may_retry_after_glare(),
         };
 
-        if let Some(accepted) = response.filter(|response| response.status() < Some(300)) {
+        if let Some(success_response) = response.filter(|response| response.status() < Some(300)) {
             negotiation.offer = None;
-            self.on_sdp_answer(index, accepted.sdp());
+            self.on_sdp_answer(index, success_response.sdp());
         } else if is_renumbering_rejected {
             negotiation.offer = None;
             let reason = "it changed the payload types and rejected a re-INVITE with them";
             self.warn(reason, "DTMF or audio from an endpoint may be lost");
         } else if negotiation.may_retry() || is_transient {
-            // RFC 3261 14.1: retry after a random delay.
+            // RFC 3261 14.1: retry after a random delay. The argument of `random` is a salt.
             negotiation.not_before =
                 Some(self.now + REOFFER_DELAY + self.call.random(0) % REOFFER_JITTER);
         } else {
@@ -743,7 +743,7 @@ impl<'a> Legs<'a> {
 
     /// Returns the offer for a party when there are no engines: its partner's SDP, or else SDP for
     /// the discard port.
-    pub(super) fn direct_offer(&self, index: usize) -> Bytes {
+    pub(super) fn offer_without_engine(&self, index: usize) -> Bytes {
         let (Some(partner), Some(sdp)) = (self.parties.partner_of(index), self.partner_sdp(index))
         else {
             return discard_media().offer().into();
@@ -758,14 +758,14 @@ impl<'a> Legs<'a> {
     }
 
     /// Answers from the partner's last SDP, and updates the partner afterwards.
-    fn answer_directly(&mut self, index: usize, request: &Message) {
+    fn answer_without_engine(&mut self, index: usize, request: &Message) {
         let Some(partner_sdp) = self.partner_sdp(index) else {
             return self.reply_to_offer(index, Reply::accept(request, &discard_media()));
         };
 
         // After a replacement, the partner's SDP is still the one for the replaced endpoint.
         let party = &self.parties[index];
-        let is_replacement = party.is_ringing()
+        let is_replacement = party.is_unanswered_caller()
             && party
                 .leg
                 .is_some_and(|leg| is_internal_leg(&self.call, leg));
@@ -787,12 +787,12 @@ impl<'a> Legs<'a> {
 
         if let Some(partner) = self.parties.partner_of(index) {
             self.parties[partner].sdp.mark_stale();
-            self.offer_directly(partner, Bytes::copy_from_slice(request.sdp()));
+            self.reoffer_without_engine(partner, Bytes::copy_from_slice(request.sdp()));
         }
     }
 
     /// Schedules a re-INVITE with this offer, unless the UA has that SDP or an offer is pending.
-    fn offer_directly(&mut self, index: usize, offer: Bytes) {
+    fn reoffer_without_engine(&mut self, index: usize, offer: Bytes) {
         let session = self.session(index);
         let is_current = session.is_none_or(|session| same_except_origin(&session.local, &offer));
 
@@ -813,7 +813,7 @@ impl<'a> Legs<'a> {
 
         if !self.settings.media {
             for index in self.parties.indexes() {
-                self.negotiate_directly(index);
+                self.negotiate_without_engine(index);
             }
         }
 
@@ -829,16 +829,16 @@ impl<'a> Legs<'a> {
     }
 
     /// Answers the party's offer, or offers it its partner's new SDP, when there are no engines.
-    fn negotiate_directly(&mut self, index: usize) {
-        if let Some(request) = self.open_offer(index) {
-            self.answer_directly(index, &request);
+    fn negotiate_without_engine(&mut self, index: usize) {
+        if let Some(request) = self.request_awaiting_sdp(index) {
+            self.answer_without_engine(index, &request);
         }
 
         // Update one party at a time, because each answer may change the partner's offer.
         let is_ready = |index: usize| self.parties[index].is_media_ready();
         let are_both_ready = is_ready(index) && self.parties.partner_of(index).is_none_or(is_ready);
         if are_both_ready && self.parties[index].sdp.is_stale {
-            self.offer_directly(index, self.direct_offer(index));
+            self.reoffer_without_engine(index, self.offer_without_engine(index));
         }
     }
 }

@@ -8,11 +8,7 @@
 //! any history.
 //!
 //! A *party* is a leg as the application sees it. A *line* is one leg's connection to the engine,
-//! and a *join* is a bridge between two lines. A *fork* is an outgoing INVITE that has no final
-//! response yet, and has a line of its own.
-//!
-//! The engine writes one recording *file* at a time, which all running recordings share. A
-//! recording is uploaded in numbered *parts*, each of one or more whole files (see `uploads`).
+//! and a *join* is a bridge between two lines.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +40,8 @@ pub(super) struct MediaControl<'a> {
     pub(super) streams: &'a mut OpenStreams,
 }
 
-/// The engine's SDP offer for a fork, whose INVITE can now be sent.
+/// The engine's SDP offer for a fork, whose INVITE can now be sent. A *fork* is an outgoing INVITE
+/// that has no final response yet, and has a line of its own.
 pub(super) struct ForkOffer {
     pub(super) line: LineId,
     pub(super) sdp: String,
@@ -124,9 +121,11 @@ impl MediaControl<'_> {
             return Some(step);
         }
 
-        // `MediaStep::Recorded` makes the engine close its file, which still belongs to the current
-        // parts. In that case the uploads are queued when the step has returned the file's
-        // location. In any other case, the complete parts can be queued now.
+        // The engine writes one file at a time, which all running recordings share. Each recording
+        // is uploaded in numbered parts of whole files (see `uploads`). `MediaStep::Recorded` makes
+        // the engine close its file, which still belongs to the current parts. In that case the
+        // uploads are queued when the step has returned the file's location. In any other case, the
+        // complete parts can be queued now.
         let removal = self.next_removal(joins);
         if !matches!(removal, Some((MediaStep::Recorded(_), _))) {
             self.uploads.queue_complete_parts(&mut self.legs);
@@ -319,7 +318,7 @@ impl MediaControl<'_> {
     /// Returns the step that produces the SDP a party waits for, or gives the engine the party's
     /// answer.
     fn next_sdp_step(&mut self, index: usize) -> NextStep {
-        let request = self.legs.open_offer(index);
+        let request = self.legs.request_awaiting_sdp(index);
         let leg = self.legs.leg(index);
         let early_invite = self.legs.awaits_early_media(index);
         let party = &mut self.legs.parties[index];
@@ -506,7 +505,7 @@ impl MediaControl<'_> {
         let party = &legs.parties[index];
 
         if party.sdp.request == Some(id) {
-            // The request waits for its final response.
+            // The request waits for its final response. `Described` carries the engine's SDP.
             if let StepResult::Described(sdp) = result {
                 legs.respond_with_sdp(index, sdp);
             } else {
@@ -514,7 +513,7 @@ impl MediaControl<'_> {
                 legs.call.explain_failure(488, outcome);
                 legs.reply_to_offer(index, Reply::new(488));
             }
-        } else if party.is_ringing() {
+        } else if party.is_unanswered_caller() {
             // The SDP was for a 183 with early media. Without it, the caller gets a 180.
             match result {
                 StepResult::Described(sdp) => legs.start_early_media(index, id, sdp),
@@ -601,7 +600,7 @@ impl MediaControl<'_> {
             for line in unsent {
                 legs.on_fork_failed(line, Some(503));
             }
-            if legs.parties[index].is_leaving {
+            if legs.parties[index].is_hangup_pending {
                 legs.hang_up(index);
             }
         }
@@ -621,7 +620,7 @@ impl MediaControl<'_> {
     fn reconcile_prompts_of(&mut self, index: usize) {
         let legs = &mut self.legs;
         let party = &legs.parties[index];
-        if !legs.settings.media && party.is_media_ready() && party.is_prompted() {
+        if !legs.settings.media && party.is_media_ready() && party.has_prompt() {
             legs.warn(NO_ENGINE, "cannot play a prompt");
             legs.ivr().fail_playing(index, NO_ENGINE);
         }
@@ -629,7 +628,7 @@ impl MediaControl<'_> {
         // A joined party stays on hold only while its partner gets a prompt.
         if legs.parties[index].is_up()
             && let Some(partner) = legs.parties.partner_of(index)
-            && !legs.parties[partner].is_prompted()
+            && !legs.parties[partner].has_prompt()
         {
             legs.parties[index].is_held = false;
         }
@@ -641,19 +640,20 @@ impl MediaControl<'_> {
             playing.start_pause(legs.now);
         }
 
-        // `is_leaving` marks a hang-up that waits for the prompt, and then until `audible_until`,
-        // by when the UA has played out its jitter buffer. It does not wait for the prompt if the
-        // UA has put the call on hold, because the UA would never receive the prompt.
+        // A pending hang-up waits for the prompt, and then until `audible_until`, by when the UA
+        // has played out its jitter buffer. It does not wait for the prompt if the UA has put the
+        // call on hold, because the UA would never receive the prompt.
         clear_if_due(&mut party.audible_until, legs.now);
-        let awaits_playout = party.is_leaving && party.audible_until.is_some();
-        let awaits_prompt = party.is_prompted() && !(party.is_leaving && party.sdp.has_put_on_hold);
+        let awaits_playout = party.is_hangup_pending && party.audible_until.is_some();
+        let awaits_prompt =
+            party.has_prompt() && !(party.is_hangup_pending && party.sdp.has_put_on_hold);
         if awaits_playout || awaits_prompt {
             party.silence_at = None;
             legs.ivr().start_recordings(index);
             return;
         }
 
-        if party.is_leaving {
+        if party.is_hangup_pending {
             legs.hang_up(index);
         }
         let filler = filler::select(legs, index);

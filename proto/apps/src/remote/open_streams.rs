@@ -1,9 +1,9 @@
 //! Keeps the streams that are open at their hosts in line with those that the parties request
 //! (SIP.md S12).
 //!
-//! A *party* is a leg as the application sees it, and its *line* is its connection to the media
-//! engine. A *stream* carries the party's audio to a bot (a WebSocket server), a speech recogniser
-//! or a conference room. A [`Slot`] selects one of a party's streams.
+//! A *party* is a leg as the application sees it. A *stream* carries the party's audio to a bot (a
+//! WebSocket server), a speech recogniser or a conference room. A [`Slot`] selects one of a party's
+//! streams.
 //!
 //! A stream's *host* is the member that has its sockets. The call reaches the host in *steps*, the
 //! media requests that `media_control` runs one at a time. A `Stream` step opens or updates a
@@ -12,10 +12,6 @@
 //! A step is due when the party's request differs from that record, or when the record may be out
 //! of date: after a takeover, a move to another engine, or a signal from the host. A stream that no
 //! party wants any more is closed.
-//!
-//! Three values identify a stream. Its *ID* names it in steps and signals. Its *number* identifies
-//! the application's request, so a later request that reuses the ID has another number. Its *token*
-//! identifies it at its host, and changes when another host resumes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,9 +38,11 @@ use crate::media::line_session::{NextStep, step_without_result};
 /// A stream that a host has, or will have after the step in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct OpenStream {
-    /// The number of the party's stream that it serves.
+    /// The number of the party's stream that it serves. The number identifies the application's
+    /// request, so a later request that reuses the stream's ID has another number.
     number: u32,
-    /// The host's identifier for the stream, or 0 until a step has returned one.
+    /// The host's identifier for the stream, or 0 until a step has returned one. It changes when
+    /// another host resumes the stream.
     token: u64,
     /// The token and the number of the connection that was last reported.
     connection: Option<(u64, u32)>,
@@ -53,7 +51,7 @@ struct OpenStream {
     /// Whether a step has been started since the last event that may have changed the stream. If
     /// not, a step is due.
     is_current: bool,
-    /// Whether the engine may be sending the line's audio to a stream that another owner of the
+    /// Whether the engine may be sending the party's audio to a stream that another owner of the
     /// call has opened, before a takeover or during a partition. The next step then takes the audio
     /// back.
     reclaims: bool,
@@ -112,7 +110,7 @@ impl From<RunningStep> for (LineId, bool) {
     }
 }
 
-/// The call's streams at their hosts, by ID.
+/// The call's streams at their hosts, by the ID that names them in steps and signals.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OpenStreams {
     open: BTreeMap<LineId, OpenStream>,
@@ -142,11 +140,13 @@ fn locate(parties: &Parties, id: LineId, number: u32) -> Option<Location> {
 }
 
 /// Returns how the stream in this slot must be connected, or `None` if it cannot be yet. `lines`
-/// are the lines that exist on the engine.
+/// are the legs' connections that exist on the media engine.
 fn attachment(party: &Party, slot: Slot, lines: &BTreeSet<LineId>) -> Option<Attachment> {
     let has_line = lines.contains(&party.line);
     let role = match slot {
-        Slot::Ringing if has_line && party.ringing() == Ringing::EarlyMedia => StreamRole::Main,
+        Slot::Ringing if has_line && party.audio_while_dialled() == Ringing::EarlyMedia => {
+            StreamRole::Main
+        }
         // Without early media the stream gets no RTP, and any line serves to identify the engine.
         Slot::Ringing => return Some(Attachment::new(*lines.first()?, StreamRole::Detached)),
         _ if !has_line || !party.is_up() => return None,
@@ -183,7 +183,7 @@ fn may_begin(party: &Party, slot: Slot) -> bool {
         true
     } else if party.room().is_some() {
         // A participant enters its room after its prompt, even if it is on hold.
-        !party.is_prompted()
+        !party.has_prompt()
     } else {
         !is_paused(party, slot)
     }
@@ -223,21 +223,22 @@ impl OpenStreams {
     /// that stream.
     pub(super) fn on_signal(&mut self, signal: StreamSignal) -> bool {
         let (id, token) = signal.media_stream;
-        let is_running = self.running.is_some_and(|step| step.id == id);
+        let has_running_step = self.running.is_some_and(|step| step.id == id);
         let Some(open) = self.open.get_mut(&id) else {
             return false;
         };
 
-        // A step that has not completed may have assigned a new token.
-        let may_use = open.token == token || is_running || !open.is_current;
+        // A step that has not completed may have assigned a new token. While a step is running or
+        // due, a signal with an unknown token is therefore accepted too.
+        let is_accepted = open.token == token || has_running_step || !open.is_current;
         open.is_current &= !signal.has_changed;
         // A signal with another token comes from a stream that the call does not know. That stream
         // may have taken the line's audio, so the next step takes the audio back.
-        if !may_use {
+        if !is_accepted {
             open.is_current = false;
             open.reclaims = true;
         }
-        may_use
+        is_accepted
     }
 
     /// Returns the next step for a stream that has ended: its [final update](super::final_update),
@@ -309,7 +310,7 @@ impl OpenStreams {
     ) -> NextStep {
         let is_paused = is_paused(party, slot);
         let may_begin = may_begin(party, slot);
-        let ringing = (slot == Slot::Ringing).then(|| party.ringing());
+        let ringing = (slot == Slot::Ringing).then(|| party.audio_while_dialled());
         let speech = party.speech_options(slot);
         let is_held = party.is_held;
 

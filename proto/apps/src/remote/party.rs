@@ -5,11 +5,9 @@
 //! references use its number, which is unique within the call. Functions take its index in
 //! [`Parties`], which is valid only until a party is removed.
 //!
-//! To *join* two parties is to bridge them, and each is then the other's *partner*. A party's
-//! *line* is its connection to the media engine, and a *step* is one request to the engine. A
-//! *stream* carries the party's audio to a bot (a WebSocket server), a speech recogniser or a
-//! conference room. A *listener* is a stream that only receives audio, and a stream's *host* is the
-//! member that has its sockets.
+//! To *join* two parties is to bridge them, and each is then the other's *partner*. A *stream*
+//! carries the party's audio to a bot (a WebSocket server), a speech recogniser or a conference
+//! room.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut, Range};
@@ -134,12 +132,12 @@ pub(super) struct Party {
     pub(super) partner: Option<PartyNumber>,
     /// The partners that this party outlives, as `keep` has requested. The end of any other partner
     /// hangs it up.
-    pub(super) survives: BTreeSet<PartyNumber>,
+    pub(super) outlived_partners: BTreeSet<PartyNumber>,
     /// Whether it has answered and been bridged while an event was being delivered. The
     /// application's response to that event is then written without knowledge of the bridge.
-    pub(super) is_answer_unseen: bool,
+    pub(super) has_unreported_bridge: bool,
     /// Whether it is hung up when the current prompt ends.
-    pub(super) is_leaving: bool,
+    pub(super) is_hangup_pending: bool,
     /// Whether the `hold` prompt plays whenever nothing else does.
     pub(super) is_held: bool,
 
@@ -158,7 +156,7 @@ pub(super) struct Party {
     pub(super) is_dialled_by_number: bool,
 
     // Media negotiation
-    /// Its line on the media engine.
+    /// Its *line*, which is its connection to the media engine.
     pub(super) line: LineId,
     pub(super) profile: MediaProfile,
     pub(super) sdp: Negotiation,
@@ -176,7 +174,7 @@ pub(super) struct Party {
     /// after the prompt.
     pub(super) replaced_music: Option<Playback>,
     /// Whether its prompt plays to the end, even if a party that is dialled for it answers.
-    pub(super) is_announcing: bool,
+    pub(super) prompt_delays_join: bool,
     /// When to warn that a callee is still waiting for that prompt.
     pub(super) wait_warning_at: Option<Ms>,
     /// A prompt's failure that has not been reported to the application yet.
@@ -193,7 +191,8 @@ pub(super) struct Party {
     pub(super) digits_hidden_until: Option<Ms>,
     /// Set if its `collect` takes speech.
     pub(super) speech_input: Option<Box<SpeechInput>>,
-    /// The stream whose host recognises its speech.
+    /// The listen-only stream whose *host*, the member that has the stream's sockets, recognises
+    /// its speech.
     pub(super) speech_listener: Option<Box<SpeechListener>>,
     /// Its latest prompts, if the application has a recogniser.
     pub(super) last_prompts: Option<RepeatablePrompts>,
@@ -227,12 +226,12 @@ impl Party {
     }
 
     /// Returns whether its leg has not ended.
-    pub(super) fn is_present(&self) -> bool {
+    pub(super) fn is_live(&self) -> bool {
         self.stage != PartyStage::Gone
     }
 
     /// Returns whether it is an incoming leg that is not answered yet.
-    pub(super) fn is_ringing(&self) -> bool {
+    pub(super) fn is_unanswered_caller(&self) -> bool {
         self.stage == PartyStage::Ringing
     }
 
@@ -251,7 +250,7 @@ impl Party {
     }
 
     /// Returns whether a prompt that the application requested is playing.
-    pub(super) fn is_prompted(&self) -> bool {
+    pub(super) fn has_prompt(&self) -> bool {
         self.playing.as_ref().is_some_and(Playback::is_prompt)
     }
 
@@ -278,7 +277,7 @@ impl Party {
         let is_first_prompt_loading =
             self.is_loading() && playback.is_prompt() && !playback.has_started();
         let bridge_must_wait =
-            self.is_announcing || self.is_leaving || self.replaced_music.is_some();
+            self.prompt_delays_join || self.is_hangup_pending || self.replaced_music.is_some();
         !is_first_prompt_loading || bridge_must_wait
     }
 
@@ -308,7 +307,7 @@ impl Party {
     }
 
     /// Returns the speech input of its `collect`, unless a digit has come first.
-    pub(super) fn speech(&self) -> Option<&SpeechInput> {
+    pub(super) fn active_speech_input(&self) -> Option<&SpeechInput> {
         if !self.collecting.as_ref()?.digits.is_empty() {
             return None;
         }
@@ -320,8 +319,8 @@ impl Party {
     pub(super) fn is_listening(&self) -> bool {
         !self.sdp.has_put_on_hold
             && self
-                .speech()
-                .is_some_and(|input| input.may_barge_in || !self.is_prompted())
+                .active_speech_input()
+                .is_some_and(|input| input.may_barge_in || !self.has_prompt())
     }
 
     /// Returns whether it has a `collect` that takes this digit.
@@ -329,7 +328,7 @@ impl Party {
         let Some(collector) = &self.collecting else {
             return false;
         };
-        let Some(input) = self.speech() else {
+        let Some(input) = self.active_speech_input() else {
             return true;
         };
 
@@ -375,7 +374,7 @@ impl Party {
             .as_ref()
             .map(|input| input.options.clone());
         Some(SpeechOptions {
-            is_prompted: self.is_prompted(),
+            is_prompted: self.has_prompt(),
             ..current.unwrap_or_default()
         })
     }
@@ -395,7 +394,7 @@ impl Party {
     }
 
     /// Returns the streams that must be open for this party, in the order in which they are
-    /// connected. Each is given by its [`Slot`], and by the ID that it has in media steps.
+    /// connected. Each is given by its [`Slot`], and by the ID that it has in media requests.
     pub(super) fn slots(&self) -> impl Iterator<Item = (Slot, LineId)> {
         let listeners = (0..self.listeners.len()).map(Slot::Listener);
         let slots = [Slot::RoomBot, Slot::Main, Slot::Ringing, Slot::Speech].into_iter();
@@ -403,7 +402,7 @@ impl Party {
         slots.chain(listeners).filter_map(|slot| {
             let stream = self.stream(slot)?;
             let id = match slot {
-                Slot::Speech if !self.is_present() => return None,
+                Slot::Speech if !self.is_live() => return None,
                 Slot::Ringing if !self.is_dialing() => return None,
                 Slot::Ringing if stream.began.is_some() => return None,
                 Slot::Ringing => stream.room.as_ref()?.ringing?.id,
@@ -433,7 +432,7 @@ impl Party {
     }
 
     /// Returns the audio that its conference room gets from it while it is being dialled.
-    pub(super) fn ringing(&self) -> Ringing {
+    pub(super) fn audio_while_dialled(&self) -> Ringing {
         if !self.passes_early_media {
             Ringing::Silent
         } else if self.has_early_media() {
@@ -457,7 +456,7 @@ impl Party {
         Some(&self.membership()?.participant.room)
     }
 
-    /// Returns whether a step has asked the room's host to admit it as a participant.
+    /// Returns whether a media request has asked the room's host to admit it as a participant.
     pub(super) fn has_entered_room(&self) -> bool {
         self.main_stream
             .as_ref()
@@ -532,7 +531,7 @@ impl Party {
             self.pending_referral.map(|referral| referral.until),
             self.playing.as_ref().and_then(|playback| playback.ends_at),
             self.replaced_music.as_ref().and_then(|music| music.ends_at),
-            if self.is_leaving {
+            if self.is_hangup_pending {
                 self.audible_until
             } else {
                 None
@@ -621,7 +620,7 @@ impl Parties {
         });
 
         for other in &mut self.all {
-            other.survives.remove(&number);
+            other.outlived_partners.remove(&number);
         }
 
         Some(event.with_prompt_failure(party.prompt_failure))
@@ -630,7 +629,7 @@ impl Parties {
     /// Returns the stage of each party that has not ended, by name.
     pub(super) fn stages(&self) -> BTreeMap<&str, PartyStage> {
         self.iter()
-            .filter(|party| party.is_present())
+            .filter(|party| party.is_live())
             .map(|party| (party.name(), party.stage))
             .collect()
     }
@@ -661,7 +660,7 @@ impl Parties {
     /// Notes that the application is sent the current legs.
     pub(super) fn on_legs_sent(&mut self) {
         for party in &mut self.all {
-            party.is_answer_unseen = false;
+            party.has_unreported_bridge = false;
         }
     }
 
@@ -713,9 +712,9 @@ impl Parties {
         for (index, partner) in [(first, self[second].number), (second, self[first].number)] {
             let party = &mut self[index];
             if keep.iter().any(|name| name == party.name()) {
-                party.survives.insert(partner);
+                party.outlived_partners.insert(partner);
             } else {
-                party.survives.remove(&partner);
+                party.outlived_partners.remove(&partner);
             }
         }
     }

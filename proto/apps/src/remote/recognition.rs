@@ -32,7 +32,7 @@ pub(super) fn start(
     let party = &mut legs.parties[index];
     // Prompts that ended more than a few seconds ago do not belong to this `collect`. They are
     // forgotten, so that they are not repeated.
-    if !party.is_prompted() {
+    if !party.has_prompt() {
         party
             .last_prompts
             .take_if(|prompts| !prompts.has_just_ended(legs.now));
@@ -69,13 +69,13 @@ pub(super) fn on_status(
 ) {
     let party = &mut legs.parties[index];
     let is_current = party
-        .speech()
+        .active_speech_input()
         .is_some_and(|input| input.options.number == number && !input.is_finished());
     if !is_current {
         return;
     }
 
-    let is_prompted = party.is_prompted();
+    let is_prompted = party.has_prompt();
     let Some(input) = &mut party.speech_input else {
         return;
     };

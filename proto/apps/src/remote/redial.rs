@@ -25,7 +25,7 @@ pub(super) enum NextTarget {
 /// being hung up, was dialled without `redial`, or has had too many redials.
 pub(super) fn try_start(legs: &mut Legs<'_>, index: usize) -> bool {
     let party = &mut legs.parties[index];
-    if party.is_leaving {
+    if party.is_hangup_pending {
         return false;
     }
     let Some(redial) = &mut party.redial else {

@@ -82,7 +82,7 @@ fn dial_command(
 ) -> Command {
     // A transferee that would stay after the transferor's hang-up also stays after the target's.
     let mut keep = StringList::default();
-    if transferee.survives.contains(&transferor.number) {
+    if transferee.outlived_partners.contains(&transferor.number) {
         keep.0.push(transferee.name().to_owned());
     }
 
@@ -247,7 +247,7 @@ impl EventContext<'_> {
         });
 
         // The call must have room for another leg, and for the event that reports the REFER.
-        if self.state.check(&mut commands).is_err() {
+        if self.state.check_commands(&mut commands).is_err() {
             return retry_later();
         }
         if !self.state.events.inbox.try_push(InboxEntry::Event(event)) {

@@ -12,7 +12,7 @@ use super::legs::Legs;
 use super::negotiation::Negotiation;
 use super::party::{Parties, PartyStage};
 use super::setup::LegSetup;
-use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, note_joined};
+use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, log_joined_call};
 use crate::media::commands::MediaProfile;
 
 /// Returns the leg that is bridged to `leg`, or one that is being dialled for it. If the partner is
@@ -34,7 +34,9 @@ fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(usize, LegId), u
     let party = &legs.parties[index];
     let partner_leg = other_leg(legs.parties, leg);
 
-    if partner_leg.is_none() || party.is_leaving || request.may_close_cycle(&legs.call, partner_leg)
+    if partner_leg.is_none()
+        || party.is_hangup_pending
+        || request.may_close_cycle(&legs.call, partner_leg)
     {
         return Err(NOT_REPLACEABLE);
     }
@@ -65,10 +67,10 @@ pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Messag
         call.push_command(Command::ContinueCall);
     }
 
-    note_joined(call);
+    log_joined_call(call);
     match call.at(old_leg).open_invite() {
         // RFC 3891 3: an early dialog ends with a 487.
-        Some((old_id, _)) if party.is_ringing() => {
+        Some((old_id, _)) if party.is_unanswered_caller() => {
             call.at(old_leg).respond(old_id, Reply::new(487));
         }
         _ => call.at(old_leg).hang_up(),

@@ -32,7 +32,7 @@ use crate::b2bua::identity::{self, IdentityFilter, Trust};
 use crate::b2bua::{HeaderPolicy, peers};
 use crate::common::{Ms, check_limits, header_uri, uri_of};
 use crate::dialler::forking::UserBindings;
-use crate::dialler::internal::{NOT_REPLACEABLE, TransferPolicy, note_joined};
+use crate::dialler::internal::{NOT_REPLACEABLE, TransferPolicy, log_joined_call};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::media::commands::LineId;
 use crate::media::line_session::LineSession;
@@ -155,7 +155,7 @@ impl LegSetup<'_> {
             user: source.user,
             headers: headers_by_name(filter.filter_fields(HeaderPolicy::default().passed(invite))),
         };
-        // The caller is the first party.
+        // The caller is the first party, with index 0.
         self.legs.queue_event(0, &event);
     }
 
@@ -167,7 +167,7 @@ impl LegSetup<'_> {
             .take()
             .and_then(|name| self.legs.parties.by_name(&name.0))
             .map(|index| &self.legs.parties[index])
-            .filter(|party| party.is_present())
+            .filter(|party| party.is_live())
             .map(|party| party.number);
 
         let caller = self
@@ -176,6 +176,7 @@ impl LegSetup<'_> {
             .iter()
             .find(|party| party.cdr.incoming)
             .map(|party| &*party.cdr.from);
+        // The seed orders weighted targets. The argument of `random` is a salt.
         let seed = self.legs.call.random(0);
         if let Err(reason) = routed::expand(&mut dial, caller, self.legs.router, seed) {
             self.legs.warn(&reason, "target skipped");
@@ -213,7 +214,7 @@ impl LegSetup<'_> {
                 if !self.legs.settings.media
                     && let Some(fork) = unsent
                 {
-                    self.invite(fork.line, self.legs.direct_offer(index));
+                    self.invite(fork.line, self.legs.offer_without_engine(index));
                 } else if dialing.needs_target()
                     && redial::advance(&mut self.legs, index) == NextTarget::Proceed
                 {
@@ -496,7 +497,7 @@ impl LegSetup<'_> {
         legs.on_sdp_answer(index, &dialog.session.remote);
         legs.queue_event(index, &event);
         legs.end_referral(index);
-        note_joined(&mut legs.call);
+        log_joined_call(&mut legs.call);
 
         if let Some(partner) = partner {
             self.join_answered(index, partner);
@@ -507,7 +508,7 @@ impl LegSetup<'_> {
     fn join_answered(&mut self, index: usize, partner: usize) {
         let legs = &mut self.legs;
         legs.join(index, partner);
-        legs.parties[index].is_answer_unseen = legs.events.is_delivering();
+        legs.parties[index].has_unreported_bridge = legs.events.is_delivering();
 
         // If several parties were dialled for one partner, the first to answer wins.
         for rival in legs.parties.paired_with(partner) {
@@ -520,10 +521,10 @@ impl LegSetup<'_> {
         // A prompt that was requested together with the join plays to its end. Any other was only
         // meant to fill the wait, and stops now.
         let partner = &mut legs.parties[partner];
-        if !partner.is_announcing {
+        if !partner.prompt_delays_join {
             partner.stop_prompt();
         }
-        let callee_waits = partner.playing.is_some() && partner.is_announcing;
+        let callee_waits = partner.playing.is_some() && partner.prompt_delays_join;
         partner.wait_warning_at = callee_waits.then_some(legs.now + WAIT_WARNING_MS);
     }
 

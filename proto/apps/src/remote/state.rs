@@ -175,12 +175,12 @@ impl fmt::Debug for State {
 
 impl State {
     /// Checks that all commands can be executed, and assigns names to unnamed new legs.
-    pub(super) fn check(&self, commands: &mut [Command]) -> Result<(), String> {
+    pub(super) fn check_commands(&self, commands: &mut [Command]) -> Result<(), String> {
         // Track the legs and timers that the call would have after each command of the list.
         let mut present: BTreeSet<String> = self
             .parties
             .iter()
-            .filter(|party| party.is_present() && !party.is_leaving)
+            .filter(|party| party.is_live() && !party.is_hangup_pending)
             .map(|party| party.name().to_owned())
             .collect();
         let mut timers: BTreeSet<String> = self.timers.keys().cloned().collect();
@@ -189,7 +189,7 @@ impl State {
 
         for (index, Command { verb, leg }) in commands.iter_mut().enumerate() {
             let invalid = |reason: &str| Err(format!("do[{index}]: {reason}"));
-            let mut named = verb.joined().iter().chain(leg.as_ref());
+            let mut named = verb.legs_to_join().iter().chain(leg.as_ref());
             let has_existed = |name: &str| present.contains(name) || self.parties.has_had(name);
             if let Some(Name(name)) = named.find(|name| !has_existed(&name.0)) {
                 return invalid(&format!("the call has never had a leg {name:?}"));
@@ -247,13 +247,16 @@ impl State {
     /// Returns the first party that waits only for the application. That excludes a party that is
     /// bridged, has a party dialled for it, is about to be hung up, is connected to a bot or a
     /// room, or has a prompt or music from the fallback.
-    pub(super) fn first_waiting(&self) -> Option<usize> {
+    pub(super) fn first_waiting_for_app(&self) -> Option<usize> {
         self.parties.indexes().find(|&index| {
             let party = &self.parties[index];
             let is_alone = party.leg.is_some() && self.parties.paired_with(index).is_empty();
             let has_fallback_audio =
-                self.events.in_fallback && (party.is_prompted() || party.is_held);
-            is_alone && !party.is_leaving && !has_fallback_audio && party.two_way_stream().is_none()
+                self.events.in_fallback && (party.has_prompt() || party.is_held);
+            is_alone
+                && !party.is_hangup_pending
+                && !has_fallback_audio
+                && party.two_way_stream().is_none()
         })
     }
 
@@ -271,7 +274,7 @@ impl State {
                 party.renew_listener(&mut self.numbers);
             }
 
-            if party.speech().is_some()
+            if party.active_speech_input().is_some()
                 && let Some(collector) = &mut party.collecting
             {
                 collector.stop_timer();

@@ -57,7 +57,7 @@ pub(super) fn replace(legs: &mut Legs<'_>, index: usize, mut stream: Stream, con
 
     let is_source = stream.is_two_way() && legs.settings.media;
     let is_unanswered =
-        legs.parties[index].is_ringing() && legs.parties[index].sdp.request.is_none();
+        legs.parties[index].is_unanswered_caller() && legs.parties[index].sdp.request.is_none();
     stream.is_connecting = is_source && is_unanswered && connects_first;
     if stream.is_connecting {
         let payload = postcard::to_stdvec(&(legs.settings.name, &stream.spec.urls));
@@ -65,7 +65,7 @@ pub(super) fn replace(legs: &mut Legs<'_>, index: usize, mut stream: Stream, con
         let task = Task::new(CONNECT_BOT, payload.unwrap_or_default()).timeout(limit);
         legs.call.run_task(CONNECT_TASK, task);
     } else if is_source {
-        legs.answer_call(index);
+        legs.schedule_answer(index);
     }
 
     if is_source {
@@ -157,9 +157,9 @@ pub(super) fn on_connected(legs: &mut Legs<'_>, outcome: TaskOutcome) {
     match result {
         // A failure ends the stream only while the call is unanswered. If another command has
         // answered the call meanwhile, the stream keeps trying to connect.
-        Err(reason) if legs.parties[index].is_ringing() => {
+        Err(reason) if legs.parties[index].is_unanswered_caller() => {
             legs.end_main_stream(index, StreamEnd::Failed(&reason));
         }
-        _ => legs.answer_call(index),
+        _ => legs.schedule_answer(index),
     }
 }

@@ -128,7 +128,7 @@ impl EventContext<'_> {
 
         let parties = &self.state.parties;
         let party = parties.by_name(leg).map(|index| &parties[index]);
-        party.is_none_or(|party| !party.is_present() || party.is_leaving)
+        party.is_none_or(|party| !party.is_live() || party.is_hangup_pending)
     }
 
     /// Starts the delivery in progress again if the update in this queued signal interrupts it.

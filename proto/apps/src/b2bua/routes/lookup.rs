@@ -298,16 +298,16 @@ impl<'t> Lookup<'t> {
             input,
             source,
         };
-        let caller = (source.address, input.peer);
+        let address_and_peer = (source.address, input.peer);
         let mut plan = Plan {
             targets: self.targets(&route, &variables)?,
             ring_timeout: route.ring_timeout,
             weights: route.weights.to_vec(),
             rules: expand_policy(route.header_policy, &variables)?,
             redirects: route.redirects,
-            ask: route
-                .webhook
-                .map(|hook| route_webhook::task(&hook.url, hook.timeout, request, caller)),
+            ask: route.webhook.map(|hook| {
+                route_webhook::task(&hook.url, hook.timeout, request, address_and_peer)
+            }),
         };
 
         if let Some(template) = &route.options.hash_on {
@@ -323,9 +323,9 @@ impl<'t> Lookup<'t> {
         route: &RouteEntry<'_>,
         variables: &Variables<'_>,
     ) -> Result<Vec<String>, RouteRejection> {
-        // An empty `${uri.user}` would make the target invalid. A PBX has a rule for a Request-URI
-        // without a user, such as Asterisk's extension `s`, so its target is sent without a user
-        // part.
+        // If the Request-URI has no user, `sip:${uri.user}@HOST` would expand to an invalid URI. A
+        // PBX has a rule for such calls, such as Asterisk's extension `s`, so on a route to a PBX
+        // the target becomes `sip:HOST`.
         let omits_user = route.options.server_authenticates
             && matches!(variables.get("uri.user"), Value::Decoded(user) if user.is_empty());
 

@@ -10,7 +10,7 @@ use callring_sip::registrar::aor_in;
 
 use super::DialPlan;
 use super::lookup::RoutedPlan;
-use crate::b2bua::balance::{is_spread, order_by_hash};
+use crate::b2bua::balance::{is_load_balanced, order_by_hash};
 use crate::b2bua::identity::Party;
 use crate::common::header_uri;
 use crate::dialler::router::Router as _;
@@ -65,7 +65,7 @@ pub(super) fn decide(dial_plan: &DialPlan, request: &Message, source: Source<'_>
 
     // A retry with credentials, and a PUBLISH with an entity tag, must reach the same server as the
     // sender's previous request. A route that spreads its load therefore hashes From.
-    let spreads = is_spread(route.farm, &plan);
+    let spreads = is_load_balanced(route.farm, &plan);
     if spreads {
         order_by_hash(&mut plan, header_uri(request, "From"));
     }
@@ -88,6 +88,7 @@ pub(super) fn decide(dial_plan: &DialPlan, request: &Message, source: Source<'_>
         headers: proxied.headers,
         peer: peer.map(str::to_owned),
         is_unverified,
+        // Without load balancing, the targets after the first are spares.
         has_spares: !spreads,
     })
 }

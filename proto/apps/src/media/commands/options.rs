@@ -6,8 +6,7 @@
 //! left out.
 //!
 //! A *step* is one request to the media engine, and a *line* is a leg's connection to the engine. A
-//! *stream* carries a line's audio to a bot (a WebSocket server) or a conference room. Its *host*
-//! is the member that has its sockets.
+//! *stream* carries a line's audio to a bot (a WebSocket server) or a conference room.
 
 use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
 use serde::de::DeserializeOwned;
@@ -134,7 +133,8 @@ pub struct StepOptions {
     pub attachment: Option<Attachment>,
     /// For `Play`: whether a recording includes the prompt.
     pub is_recorded: bool,
-    /// For `Stream`: set if its host recognises speech, in place of connecting to a bot.
+    /// For `Stream`: set if its host (the member that has its sockets) recognises speech, in place
+    /// of connecting to a bot.
     pub speech: Option<SpeechOptions>,
 }
 

@@ -9,10 +9,7 @@
 //! meanwhile take the last place. A participant that has moved from the failed host takes
 //! precedence, so the newest participant is then *evicted*: it is rejected after all.
 //!
-//! A *coach* is a participant whose audio goes to one other participant, and not to the room. A
-//! participant may bring a *bot*, a WebSocket server that exchanges audio with the room. The host
-//! connects to a *hosted* bot, while a *following* bot keeps the stream that it had with the leg
-//! before.
+//! A participant may bring a *bot*, a WebSocket server that exchanges audio with the room.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -67,6 +64,8 @@ impl Seat {
         (self.call, self.participant.number)
     }
 
+    /// Returns the number of its bot. The host connects to a *hosted* bot, while a *following* bot
+    /// keeps the stream that it had with the leg before.
     fn bot_number(&self) -> Option<u32> {
         let hosted = self.participant.bot.as_ref().map(|bot| bot.number);
         hosted.or(self.participant.following_bot)
@@ -84,7 +83,8 @@ pub struct RoomEffects {
     pub tone: Option<bool>,
     /// Lists of prompts to play, each with the call to which a failure is reported.
     pub prompts: Vec<(CallId, Vec<String>)>,
-    /// The same as `tone` for coaches, each with its audience.
+    /// The same as `tone` for coaches, each with its audience. A *coach* is a participant whose
+    /// audio goes to one other participant, and not to the room.
     pub private_tones: Vec<(bool, RoomAudience)>,
     /// The same as `prompts` for coaches, each with its audience.
     pub private_prompts: Vec<(CallId, Vec<String>, RoomAudience)>,
@@ -535,11 +535,11 @@ impl Room {
         speakers().count() + bots >= 2 && speakers().any(|(_, seat)| seat.participant.starts)
     }
 
-    /// Adds a seat. `had_place` is whether it replaces a participant on the same line.
-    pub(super) fn admit(&mut self, token: u64, seat: Seat, had_place: bool, now: u64) {
+    /// Adds a seat. `replaces_participant` is whether it replaces a participant on the same line.
+    pub(super) fn admit(&mut self, token: u64, seat: Seat, replaces_participant: bool, now: u64) {
         // Only a participant that another host has admitted knows the room's ID.
         let has_moved = seat.participant.state.id != 0;
-        let needs_place = seat.is_counted() && !had_place;
+        let needs_place = seat.is_counted() && !replaces_participant;
         let has_tone = needs_place && !has_moved && seat.participant.has_tone;
 
         self.newcomers

@@ -173,8 +173,9 @@ impl Rooms {
 
         // Only a new participant can be rejected as too many. One that knows the room's ID has
         // already been admitted, perhaps by another host.
-        let had_place = previous.is_some_and(Seat::is_counted);
-        let is_new_participant = seat.is_counted() && seat.participant.state.id == 0 && !had_place;
+        let replaces_participant = previous.is_some_and(Seat::is_counted);
+        let is_new_participant =
+            seat.is_counted() && seat.participant.state.id == 0 && !replaces_participant;
         let is_full = !has_space || room.is_some_and(|room| room.is_full(&seat));
         if is_new_participant && is_full {
             return Err(JoinError::Full);
@@ -191,7 +192,7 @@ impl Rooms {
         }
 
         let room = self.rooms.entry(key.clone()).or_default();
-        room.admit(token, seat, had_place, now);
+        room.admit(token, seat, replaces_participant, now);
         self.room_by_token.insert(token, key.clone());
         Ok(key)
     }

@@ -102,7 +102,7 @@ impl<'a> StoredParty<'a> {
             profile: party.profile,
             partner: party.partner,
             has_rung: party.has_rung,
-            is_leaving: party.is_leaving,
+            is_leaving: party.is_hangup_pending,
             is_held: party.is_held,
             dialing: party.dialing.as_ref().map(StoredDialing::of),
             sdp: Cow::Borrowed(&party.sdp),
@@ -128,7 +128,7 @@ impl<'a> StoredParty<'a> {
             profile: self.profile,
             partner: self.partner,
             has_rung: self.has_rung,
-            is_leaving: self.is_leaving,
+            is_hangup_pending: self.is_leaving,
             is_held: self.is_held,
             dialing: self
                 .dialing
@@ -140,8 +140,8 @@ impl<'a> StoredParty<'a> {
             referrer: self.referrer,
             requests: self.pending.into_owned(),
             cdr: self.cdr.into_owned(),
-            survives: extension.survives.into_owned(),
-            is_announcing: extension.is_announcing,
+            outlived_partners: extension.survives.into_owned(),
+            prompt_delays_join: extension.is_announcing,
             wait_warning_at: extension.wait_warning_at,
             prompt_failure: extension.prompt_failure.into_owned(),
             from_name: extension.from_name.into_owned(),
@@ -163,7 +163,7 @@ impl<'a> StoredParty<'a> {
                 to: to.into_owned(),
             }),
             pending_referral: extension.referral,
-            is_answer_unseen: extension.is_answer_unseen,
+            has_unreported_bridge: extension.is_answer_unseen,
             loading_playback: extension.loading,
             replaced_music: extension.music.into_owned(),
             audible_until: extension.audible_until,
@@ -231,8 +231,8 @@ pub(super) struct PartyExtension<'a> {
 impl<'a> PartyExtension<'a> {
     pub(super) fn of(party: &'a Party) -> Self {
         Self {
-            survives: Cow::Borrowed(&party.survives),
-            is_announcing: party.is_announcing,
+            survives: Cow::Borrowed(&party.outlived_partners),
+            is_announcing: party.prompt_delays_join,
             wait_warning_at: party.wait_warning_at,
             prompt_failure: Cow::Borrowed(&party.prompt_failure),
             from_name: Cow::Borrowed(&party.from_name),
@@ -254,7 +254,7 @@ impl<'a> PartyExtension<'a> {
                 .as_ref()
                 .map(|uris| [Cow::from(&uris.by), Cow::from(&uris.to)]),
             referral: party.pending_referral,
-            is_answer_unseen: party.is_answer_unseen,
+            is_answer_unseen: party.has_unreported_bridge,
             loading: party.loading_playback,
             music: Cow::Borrowed(&party.replaced_music),
             audible_until: party.audible_until,
