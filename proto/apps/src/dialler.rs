@@ -71,5 +71,5 @@ pub(crate) fn resolve_local<S>(call: &Call<'_, S>, target: String) -> String {
 /// Returns whether a failure replaces the best one so far (RFC 3261 16.7): the best is a 6xx, or
 /// else the latest of the lowest class.
 pub(crate) fn is_better(status: u16, best: Option<u16>) -> bool {
-    best.is_none_or(|best| status / 100 <= best / 100 || status >= 600)
+    best.is_none_or(|best| status >= 600 || (best < 600 && status / 100 <= best / 100))
 }

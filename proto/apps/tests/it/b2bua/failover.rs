@@ -44,6 +44,15 @@ fn retry_on_lists_the_responses_that_lead_to_the_next_target() {
 }
 
 #[test]
+fn caller_gets_a_6xx_although_a_later_target_fails_too() {
+    let mut shard = dialling(|policy| policy.retry_on = Some(vec![600..=699]));
+    shard.reply(CALLEE, &Method::Invite, 603, "");
+
+    let sent = shard.reply(OTHER, &Method::Invite, 480, "");
+    assert!(sent.ends_with("603 INVITE to caller"), "{sent}");
+}
+
+#[test]
 fn target_that_has_rung_can_be_the_last() {
     for (provisional, retries) in [(100, true), (180, false), (183, false)] {
         let mut shard = dialling(|policy| policy.stops_after_ringing = true);
