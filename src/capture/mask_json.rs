@@ -37,9 +37,11 @@ const PROTOCOL_KEYS: &str = "answer app as body call collect dial do dtmf early_
     reason record refuse reinvite reject request ring ring_s ring_timeout_s say secret signal_id \
     silence_s state status stop stream tell timer to transfer type url version what barge_in \
     channels digits error hints language next_offset pause_s prompts scope speech text transcribe \
-    voice";
+    voice bot coach conference connect_first cut_prompt end_on_exit if_version music muted \
+    pass_digits pause_recording resume_recording shared start_on_entry tone ttl_s value";
 /// Keys whose string values are protocol keywords or come from the configuration.
-const SAFE_STRING_KEYS: &str = "app end language listen media method on_lost scope type what";
+const SAFE_STRING_KEYS: &str =
+    "app end if_version language listen media method on_lost scope type what";
 /// Keys whose numbers are not personal data, in addition to the `_s` durations.
 const SAFE_NUMBER_KEYS: &str = "channels max media_key media_stream n refuse status timer";
 
@@ -170,9 +172,9 @@ pub(super) fn mask_value(mask: &mut Mask, key: &str, json: &mut Value) {
         Value::String(text) if key_is("url") => "wss://masked.invalid/".clone_into(text),
         // `w` is a pause between digits.
         Value::String(text) if key_is("dtmf") => *text = text.replace(|key| key != 'w', "0"),
-        // This removes the application's state, and any `body` that the arms above have not
-        // matched.
-        _ if key_is("state body") => *json = 0.into(),
+        // This removes the application's state, the value of a shared record, and any `body` that
+        // the arms above have not matched.
+        _ if key_is("state value body") => *json = 0.into(),
         // Any number that is not known to be safe may be a PIN or a telephone number.
         Value::Number(_) if key_is(SAFE_NUMBER_KEYS) || is_duration_key(key) => {}
         Value::Number(_) => *json = 0.into(),
@@ -183,7 +185,7 @@ pub(super) fn mask_value(mask: &mut Mask, key: &str, json: &mut Value) {
             edit_bytes(text, |text| mask_name(mask, text));
         }
         // A list of prompts may spell out a number.
-        Value::String(text) if key_is("play") => "masked.wav".clone_into(text),
+        Value::String(text) if key_is("play music") => "masked.wav".clone_into(text),
         // A received DTMF digit may be part of a PIN.
         Value::String(text) if key_is("media_key") => {
             *text = text.replace(|key| key != '#' && key != '*', "0");

@@ -261,6 +261,10 @@ fn masked_responses_keep_their_commands() {
             {"say": "jenny"}, {"dtmf": "8675309#"}, {"record": {"silence_s": 5}},
             {"dial": {"to": "sip:a@b", "from_name": "jenny", "on_lost": "redial"}},
             {"join": ["caller", "jenny"], "keep": "jenny"},
+            {"conference": {"name": "jenny", "music": "jenny.wav", "coach": {"leg": "jenny"}}},
+            {"conference": {"name": "jenny", "max": 5, "bot": {"url": "wss://jenny/"}}},
+            {"pause_recording": {"name": "jenny"}},
+            {"shared": {"name": "jenny", "value": ["hunter"], "if_version": "1f", "ttl_s": 60}},
         ],
     });
     let media = MediaResponse {
@@ -296,6 +300,34 @@ fn masked_responses_keep_their_commands() {
     let media: MediaResponse = postcard::from_bytes(&texts[1].bytes()).unwrap();
     let described = "v=0\r\na=ice-pwd:xxxxxx\r\n";
     assert_eq!(media.done, StepResult::Described(described.into()));
+}
+
+/// A replay cannot parse a command in which a key has been masked.
+#[test]
+fn every_key_of_a_documented_command_survives_masking() {
+    fn collect_keys(schema: &Value, keys: &mut serde_json::Map<String, Value>) {
+        let children = match schema {
+            Value::Object(fields) => Vec::from_iter(fields.values()),
+            Value::Array(items) => Vec::from_iter(items),
+            _ => return,
+        };
+        if let Some(properties) = schema["properties"].as_object() {
+            keys.extend(properties.keys().map(|key| (key.clone(), Value::Null)));
+        }
+        for child in children {
+            collect_keys(child, keys);
+        }
+    }
+
+    let schema = include_str!("../../docs/api/exchange.schema.json");
+    let schema: Value = serde_json::from_str(schema).unwrap();
+    let mut keys = serde_json::Map::new();
+    collect_keys(&schema["$defs"]["command"], &mut keys);
+    assert!(keys.contains_key("conference") && keys.contains_key("coach"));
+
+    let keys = Value::Object(keys);
+    let (_, texts) = masked(vec![task("http-post", keys.to_string().as_bytes())]);
+    assert_eq!(serde_json::from_str::<Value>(&texts[0].0).unwrap(), keys);
 }
 
 #[test]
