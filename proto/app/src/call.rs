@@ -1,14 +1,11 @@
 //! [`Call`], through which an application queries its call, and the commands that it queues.
 //!
 //! A `Call` exists for one event. Its queries read a [`CallContext`], and its actions only append a
-//! [`Command`], which the *shard* (the worker thread that runs the call) executes after the event.
-//! An application therefore does no IO, and never sees the effect of its own commands within the
-//! same event.
+//! [`Command`], which callring executes after the event. An application therefore does no IO, and
+//! never sees the effect of its own commands within the same event.
 //!
-//! A *leg* is one SIP dialog of the call. The call's *owner* is the cluster member that runs it,
-//! and a *takeover* is a change of owner after a failure. A *peer* is a trunk or another configured
-//! endpoint, and a *server* is one address of a peer. A *redial* replaces an outgoing leg whose
-//! server was lost.
+//! A *leg* is one SIP dialog of the call. The call's *owner* is the cluster member that runs it. A
+//! *peer* is a trunk or another configured endpoint.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -101,7 +98,8 @@ pub enum Command {
     InvalidResponse(String),
     /// Adds a problem that the application has logged to `callring why`.
     Warning(String),
-    /// Reports the stage that a redial has reached. The number counts the call's redials.
+    /// Reports the stage that a *redial* has reached. A redial replaces an outgoing leg whose
+    /// server was lost. The number counts the call's redials.
     Redial(u8, RedialStage),
     /// Reports a change of an audio stream to the log and the trace.
     StreamChanged(String),
@@ -117,8 +115,9 @@ pub enum Command {
     ContinueCall,
     /// Adds the outcome of a transfer to the CDR.
     Transfer(Box<CdrTransfer>),
-    /// Reports a server's verdict on the credentials of the leg's endpoint: a hash of the claimed
-    /// identity, and whether the server has rejected the credentials.
+    /// Reports the verdict of a server (one address of a peer) on the credentials of the leg's
+    /// endpoint: a hash of the claimed identity, and whether the server has rejected the
+    /// credentials.
     #[doc(hidden)]
     ServerLogin(u64, bool),
     /// Records which server has sent a digest challenge that is forwarded to the caller: a hash
@@ -169,7 +168,7 @@ pub struct CallContext<'a> {
     pub legs: &'a SipCall,
     /// See [`Call::is_looped_back`].
     pub came_back: bool,
-    /// The shard's [`PeerTable`], with the peers' call counts and health.
+    /// The worker thread's [`PeerTable`], with the peers' call counts and health.
     pub books: &'a PeerTable,
     /// The current time, used for the peer table. `Call` does not expose it.
     pub now: Instant,

@@ -108,7 +108,7 @@ struct PeerEntry {
     /// The merged reports of the other shards and members.
     remote: PeerReport,
     /// The addresses that do not respond to OPTIONS.
-    down: Vec<SocketAddr>,
+    failing_pings: Vec<SocketAddr>,
     /// Whether this shard sends the OPTIONS pings to the peer.
     pings: bool,
     /// The resolved addresses of each of the peer's host names, in configuration order.
@@ -153,7 +153,7 @@ impl PeerEntry {
         PeerStatus {
             rules: &self.rules,
             calls: self.calls,
-            down: &self.down,
+            down: &self.failing_pings,
             pings: self.pings,
             addresses: self.addresses(),
         }
@@ -166,7 +166,7 @@ impl PeerEntry {
             calls: 0,
             rate: CallRate::new(),
             remote: PeerReport::default(),
-            down: Vec::new(),
+            failing_pings: Vec::new(),
             pings: false,
         }
     }
@@ -188,16 +188,16 @@ impl PeerEntry {
 
         // Without pings, a down address would never be marked up again.
         if self.rules.options_interval.is_some() {
-            self.down = previous.down;
+            self.failing_pings = previous.failing_pings;
             self.forget_former_addresses();
         }
     }
 
-    /// Removes from `down` the addresses that no longer belong to the peer. They are not pinged, so
-    /// they would stay down for ever.
+    /// Removes from `failing_pings` the addresses that no longer belong to the peer. They are not
+    /// pinged, so they would stay down for ever.
     fn forget_former_addresses(&mut self) {
         let current = self.addresses();
-        self.down.retain(|address| {
+        self.failing_pings.retain(|address| {
             current
                 .iter()
                 .any(|destination| destination.target.address == *address)
@@ -245,6 +245,7 @@ impl PeerEntry {
             all.extend(self.rules.addresses.iter().map(by_udp));
         }
 
+        // A name that is not `called` only identifies incoming calls, so it is no destination.
         for (name, resolved) in self
             .host_names()
             .filter(|(name, _)| (name.called && is_direct) || name.is_proxy())
@@ -266,7 +267,7 @@ impl PeerEntry {
         if !self.pings
             && let Some(down) = &self.remote.down
         {
-            self.down.clone_from(down);
+            self.failing_pings.clone_from(down);
         }
     }
 
@@ -276,7 +277,7 @@ impl PeerEntry {
         PeerReport {
             calls: self.calls,
             rates: if reports_rate { vec![rate] } else { Vec::new() },
-            down: self.pings.then(|| self.down.clone()),
+            down: self.pings.then(|| self.failing_pings.clone()),
         }
     }
 }
@@ -452,7 +453,7 @@ impl PeerTable {
 
         self.peers.iter().any(|entry| {
             let is_down = |target: &Target| {
-                entry.down.contains(&target.address) || self.is_drained(target.address)
+                entry.failing_pings.contains(&target.address) || self.is_drained(target.address)
             };
             entry.host_names().any(|(name, resolved)| {
                 name.is_of(host)
@@ -566,9 +567,9 @@ impl PeerTable {
             resolved.targets = targets;
         }
 
-        let down_before = entry.down.len();
+        let down_before = entry.failing_pings.len();
         entry.forget_former_addresses();
-        if entry.down.len() < down_before {
+        if entry.failing_pings.len() < down_before {
             self.schedule_report(now);
         }
     }
@@ -679,17 +680,17 @@ impl PeerTable {
         let Some(entry) = self.peers.get_mut(index) else {
             return;
         };
-        if entry.down.contains(&address) == down {
+        if entry.failing_pings.contains(&address) == down {
             return;
         }
 
         let peer = &entry.rules.name;
         if down {
             tracing::warn!(peer, %address, "peer address is down; calls avoid it until it responds");
-            entry.down.push(address);
+            entry.failing_pings.push(address);
         } else {
             tracing::info!(peer, %address, "peer address is up again");
-            entry.down.retain(|other| *other != address);
+            entry.failing_pings.retain(|other| *other != address);
         }
         self.schedule_report(now);
     }

@@ -90,7 +90,9 @@ pub const LEGS_PER_CALL_MAX: usize = 64;
 /// to each replica. A call that exceeds it is ended and an error is logged.
 pub const APP_STATE_BYTES_MAX: usize = 64 * 1_024;
 
-/// The maximum number of outstanding durable tasks per call. Further tasks fail immediately.
+/// The maximum number of outstanding durable tasks per call. A *durable task* is work outside the
+/// core, such as an HTTP request, that is stored in the record so that the next owner restarts it.
+/// Further tasks fail immediately.
 pub const TASKS_PER_CALL_MAX: usize = 16;
 /// The maximum size in bytes of a durable task's name and payload, and of its result. A larger task
 /// fails.
@@ -130,11 +132,13 @@ pub const QUEUED_INPUTS_PER_CALL_MAX: usize = 16;
 /// The number of local CSeq numbers that an owner reserves in the record at a time. The next owner
 /// starts above the reserved block, so that it repeats no CSeq (PROTOCOL.md rule 23).
 pub const CSEQ_LEASE: u32 = 16;
-/// The maximum number of transactions of the last 32 s that a shard tracks for connections. Beyond
-/// it, a message is forwarded only once, and can be lost where UDP would retransmit.
+/// The maximum number of recent transactions on connections that a shard tracks. A UA on a
+/// connection does not retransmit, so the shard that has the connection resends the UA's messages
+/// to the call's owner. Beyond this limit a message goes to the owner only once, and can be lost
+/// inside the cluster.
 pub const STREAM_TRANSACTIONS_MAX: usize = 131_072;
-/// The maximum number of a dialog's requests queued for ordering on a connection. Further ones
-/// bypass the queue.
+/// The maximum number of one dialog's requests from a connection that are queued so that they reach
+/// the call's owner in CSeq order. Further ones bypass the queue.
 pub const ORDERED_REQUESTS_MAX: usize = 16;
 /// The pacing interval of the in-dialog requests with which a shard checks whether calls that were
 /// restored from disk or Redis still exist.

@@ -7,11 +7,8 @@
 //! is as long as it would be without pauses. That length is the bot's *lead*: how far it has sent
 //! ahead of real time.
 //!
-//! A bot with a short lead is *paced*. One with a long lead has sent a *burst*, such as a whole
-//! sentence at once, and more of its silence is kept.
-//!
 //! All lengths are in samples. A *position* counts the samples of the bot's audio from its start,
-//! as in [`crate::playout::Playout`]. A *slot* is a numbered 20 ms interval of the clock.
+//! as in [`crate::playout::Playout`].
 
 use std::ops::Range;
 
@@ -19,7 +16,8 @@ use crate::timeline::is_quiet;
 use crate::{FRAME_SAMPLES, SAMPLES_PER_MS};
 
 const FRAME: u64 = FRAME_SAMPLES as u64;
-/// A bot that is further ahead of real time than this sends a burst.
+/// A bot whose lead is at most this is *paced*: it sends in about real time. One with a longer lead
+/// has sent a *burst*, such as a whole sentence at once, and more of its silence is kept.
 const PACED_LEAD_MAX: u64 = 1_200 * SAMPLES_PER_MS;
 /// The silence that is kept after queued speech.
 const GAP_KEPT: u64 = 300 * SAMPLES_PER_MS;
@@ -43,7 +41,8 @@ struct UnbrokenSound {
 pub(crate) struct CatchUp {
     /// The length that the queue would have without pauses.
     lead: u64,
-    /// The first slot that has not been subtracted from `lead`.
+    /// The number of the first slot (20 ms interval of the clock) that has not been subtracted from
+    /// `lead`.
     next_slot: u64,
     /// For how long `lead` has been zero.
     underrun: u64,

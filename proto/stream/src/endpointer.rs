@@ -71,13 +71,13 @@ pub struct Endpointer {
     state: Turn,
     is_suspended: bool,
     /// The blocks since the end of the last suspension.
-    since_suspended: usize,
-    is_prompted: bool,
+    since_suspension_end: usize,
+    is_prompt_playing: bool,
     /// The blocks since the end of the last prompt.
-    since_prompted: usize,
+    since_prompt_end: usize,
     /// The time from which audio goes to the voice detector: the arrival of the first packet, or
     /// [`FIRST_PACKET_MAX_MS`] if that is earlier.
-    audio_from: u64,
+    detect_from: u64,
     /// The samples that do not fill a block yet.
     partial_block: Vec<i16>,
     /// The current utterance, or the blocks that would begin one.
@@ -105,10 +105,10 @@ impl Endpointer {
             detector: VoiceDetector::new(),
             state: Turn::Waiting,
             is_suspended: false,
-            since_suspended: ECHO_MAX,
-            is_prompted: false,
-            since_prompted: QUIET_ECHO_MAX,
-            audio_from: FIRST_PACKET_MAX_MS,
+            since_suspension_end: ECHO_MAX,
+            is_prompt_playing: false,
+            since_prompt_end: QUIET_ECHO_MAX,
+            detect_from: FIRST_PACKET_MAX_MS,
             partial_block: Vec::new(),
             audio: VecDeque::new(),
             pause_blocks: blocks(pause_ms),
@@ -145,13 +145,13 @@ impl Endpointer {
         if is_suspended {
             self.state = Turn::Waiting;
             self.finished = None;
-            self.since_suspended = 0;
+            self.since_suspension_end = 0;
         }
     }
 
     /// Sets whether a prompt is playing to the endpoint. Its echo is quieter than real speech.
     pub const fn set_prompted(&mut self, is_prompted: bool) {
-        self.is_prompted = is_prompted;
+        self.is_prompt_playing = is_prompted;
     }
 
     /// Handles an RTP packet. `events` is the payload type of telephone-event.
@@ -164,7 +164,7 @@ impl Endpointer {
             self.settle();
         }
 
-        self.audio_from = self.audio_from.min(now);
+        self.detect_from = self.detect_from.min(now);
         self.receiver.on_packet(bytes, events, now);
         follows_outage
     }
@@ -177,7 +177,7 @@ impl Endpointer {
             while let Some(&block) = self.partial_block.first_chunk() {
                 self.partial_block.drain(..BLOCK);
                 // The silence before the first packet is not the line's noise floor.
-                if time >= self.audio_from {
+                if time >= self.detect_from {
                     self.detector.push(&block);
                 }
                 self.on_block(block);
@@ -193,12 +193,12 @@ impl Endpointer {
     fn on_block(&mut self, block: [i16; BLOCK]) {
         self.audio.push_back(block);
         if !self.is_suspended {
-            self.since_suspended += 1;
+            self.since_suspension_end += 1;
         }
-        self.since_prompted = if self.is_prompted {
+        self.since_prompt_end = if self.is_prompt_playing {
             0
         } else {
-            self.since_prompted + 1
+            self.since_prompt_end + 1
         };
         self.measure_pause();
 
@@ -259,12 +259,12 @@ impl Endpointer {
         let count = self
             .audio
             .len()
-            .min(self.since_suspended.saturating_sub(ECHO_MAX));
+            .min(self.since_suspension_end.saturating_sub(ECHO_MAX));
 
         // The number of consecutive blocks that count as speech.
         let mut run = 0;
         for (age, sound) in self.detector.sounds().take(count).enumerate() {
-            let may_be_echo = age + QUIET_ECHO_MAX >= self.since_prompted;
+            let may_be_echo = age + QUIET_ECHO_MAX >= self.since_prompt_end;
             let weakest = if may_be_echo {
                 Sound::Loud
             } else {

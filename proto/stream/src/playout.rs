@@ -1,15 +1,14 @@
 //! Queues a bot's audio and marks, and releases one frame per 20 ms slot.
 //!
 //! A *bot* is the WebSocket server that sends audio for a call. A *mark* is a name that the bot
-//! places in its audio. It is returned to the bot once the audio before it has been played. A
-//! *position* counts the samples of the bot's audio from its start.
+//! places in its audio. It is returned to the bot once the audio before it has been played.
 //!
 //! Silence in place of a late frame would delay all audio behind it. A frame may therefore be sent
 //! a few slots late, which the endpoint's jitter buffer absorbs.
 //!
-//! Frames go to the endpoint through a media relay, the *engine*, which can fail. Only a later
+//! Frames go to the endpoint through a media relay (the engine), which can fail. Only a later
 //! packet from the engine shows that it was alive to receive a frame. Until then the frame is
-//! *unconfirmed*, and is kept so that a *rewind* can queue it again.
+//! *unconfirmed*, and is kept so that [`Playout::rewind`] can queue it again.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -63,7 +62,8 @@ pub(crate) struct Playout {
     /// The samples of silence that have been sent since that audio.
     silence_sent: usize,
     catch_up: CatchUp,
-    /// The number of samples that have been sent or cleared.
+    /// The number of samples that have been sent or cleared. Every position in this file counts the
+    /// samples of the bot's audio from its start.
     position: u64,
     /// The position up to which the endpoint has had time to play the audio.
     played: u64,

@@ -2,16 +2,12 @@
 //!
 //! A *stream* connects a call's audio to a *bot*, a WebSocket server that implements Twilio's Media
 //! Streams protocol. The RTP comes from the call's media *engine*, the relay between callring and
-//! the endpoint. A *track* is one direction of the endpoint's audio.
+//! the endpoint.
 //!
-//! Towards the bot, each track's RTP is put in order, cut into frames and encoded as messages. What
-//! the endpoint sends before the first bot connects is kept in a backlog. Towards the endpoint, the
-//! bot's audio is queued in a [`Playout`] and sent as RTP.
-//!
-//! The engine can fail, and the audio that was sent to it is then lost. A bot places *marks* in its
-//! audio, and each is returned to the bot when the audio before it has been played. While it is
-//! unclear whether the engine is alive, a mark is returned only if a packet from the engine has
-//! arrived after that audio was sent.
+//! Towards the bot, the RTP of each track (direction of the endpoint's audio) is put in order, cut
+//! into frames and encoded as messages. What the endpoint sends before the first bot connects is
+//! kept in a backlog. Towards the endpoint, the bot's audio is queued in a [`Playout`] and sent as
+//! RTP.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -278,13 +274,17 @@ impl Session {
         }
 
         self.playout.on_slot(now / FRAME_MS);
+        // A bot places marks in its audio, and gets each back when the audio before it has been
+        // played. If the engine has failed, the audio that was sent to it is lost. So while it is
+        // unclear whether the engine is alive, a mark is returned only if a packet from the engine
+        // has arrived after that audio was sent.
         let silent_for = self.receivers[INBOUND]
             .arrived_at
             .map(|arrived_at| now.saturating_sub(arrived_at));
-        let is_in_doubt =
+        let may_engine_have_failed =
             self.is_suspended || silent_for.is_some_and(|ms| ENGINE_IN_DOUBT_MS.contains(&ms));
 
-        let condition = if is_in_doubt {
+        let condition = if may_engine_have_failed {
             MarkCondition::Confirmed
         } else {
             MarkCondition::Played

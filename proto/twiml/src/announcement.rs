@@ -53,7 +53,7 @@ impl Announcement {
         announcement.warnings = document.warnings;
         for verb in &document.verbs {
             if let Err(reason) = announcement.add(&target.url, verb) {
-                announcement.warnings.push(verb.fault(&reason));
+                announcement.warnings.push(verb.diagnostic(&reason));
             }
             if announcement.next.is_some() {
                 break;

@@ -14,7 +14,7 @@ use crate::session::Room;
 use crate::sid::{FIRST_LEG, is_sid};
 
 /// The name of a coached leg's shared record is this word, a space and the leg's SID.
-pub(crate) const COACHED: &str = "leg";
+pub(crate) const COACHED_LEG_RECORD: &str = "leg";
 
 impl Room {
     /// Returns the option `coach` of the `conference` command.
@@ -40,7 +40,7 @@ impl Interpreter<'_> {
     /// needs no record.
     pub(crate) fn publish_leg(&mut self, leg: &str) {
         if leg != FIRST_LEG {
-            let name = format!("{COACHED} {}", self.sid(leg));
+            let name = format!("{COACHED_LEG_RECORD} {}", self.sid(leg));
             let value = json!({"call": self.event_text("call"), "leg": leg});
             self.command(json!({"shared": {"name": name, "value": value, "if_version": null}}));
         }
@@ -49,7 +49,7 @@ impl Interpreter<'_> {
     /// Reads the record of the leg that this participant coaches, if any.
     pub(crate) fn read_coached_record(&mut self, room: &Room) {
         if let Some(sid) = room.coached_sid().filter(|sid| is_sid(sid, "CA")) {
-            self.command(json!({"shared": {"name": format!("{COACHED} {sid}")}}));
+            self.command(json!({"shared": {"name": format!("{COACHED_LEG_RECORD} {sid}")}}));
         }
     }
 

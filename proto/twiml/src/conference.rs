@@ -4,18 +4,18 @@
 //! (docs/conferences.md). The participants belong to different calls, so they coordinate through
 //! *shared records*, which are named values that all calls of the application can read and write.
 //! The record `room ID` has the callback URLs that all participants use, and `start ID` selects the
-//! one participant that reports the start. A write with `"if_version": null` succeeds only if the
-//! record does not exist yet. To *report* an event is to send its callback to the application.
+//! one participant that sends the callback for the start. A write with `"if_version": null`
+//! succeeds only if the record does not exist yet. The methods named `report_*` send callbacks to
+//! the application.
 //!
 //! While it is in the room, a participant can run a *side document*: the TwiML from `waitUrl`,
 //! `HoldUrl` or `AnnounceUrl`. The remaining verbs of its own document are kept in
-//! [`Room::suspended`] meanwhile. If `waitUrl` or `HoldUrl` names an audio file, the room plays it
-//! as music, and no document runs.
+//! [`Room::suspended`] meanwhile.
 
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-use crate::coaching::COACHED;
+use crate::coaching::COACHED_LEG_RECORD;
 use crate::conference_callbacks::{RoomEvent, SEQUENCE};
 use crate::conference_end::ENDING;
 use crate::document::Element;
@@ -138,7 +138,7 @@ impl Interpreter<'_> {
 
         let noun = &verb.children[0];
         // An invalid `action` fails the verb now, before the leg enters.
-        self.action(leg_name, &verb)?;
+        self.resolve_action(leg_name, &verb)?;
         let is_recorded = matches!(noun.get("record"), Some("true" | "record-from-start"));
         let callbacks = RoomCallbacks {
             status: self.callback(leg_name, noun, "statusCallback", "start end"),
@@ -321,7 +321,7 @@ impl Interpreter<'_> {
         match kind {
             SEQUENCE => self.on_sequence_record(),
             ENDING => self.on_ending_read(id),
-            COACHED => self.on_coached_read(id),
+            COACHED_LEG_RECORD => self.on_coached_read(id),
             START_RECORD => self.on_start_claimed(id),
             _ => self.on_callbacks_read(id),
         }

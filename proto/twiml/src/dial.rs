@@ -223,7 +223,7 @@ impl Interpreter<'_> {
     /// Runs a `Dial` whose nouns are numbers, SIP URIs or clients.
     pub(crate) fn start_dial(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
         // An invalid `action` fails the verb now, before anything is dialled.
-        self.action(leg_name, &verb)?;
+        self.resolve_action(leg_name, &verb)?;
 
         if verb
             .get("record")
@@ -234,7 +234,7 @@ impl Interpreter<'_> {
 
         let caller_id = verb.get("callerId").filter(|id| !id.is_empty());
         if let Some(Err(reason)) = caller_id.map(|id| caller_uri(self.settings, id)) {
-            self.warn(verb.fault(&reason));
+            self.warn(verb.diagnostic(&reason));
             self.fail_dial(leg_name, &verb);
             return Ok(());
         }
@@ -586,7 +586,8 @@ impl Interpreter<'_> {
 
     /// Runs a `Refer`, which answers the leg and sends it a REFER.
     pub(crate) fn start_refer(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
-        self.action(leg_name, &verb)?;
+        // An invalid `action` fails the verb now, before the REFER is sent.
+        self.resolve_action(leg_name, &verb)?;
         let destination = Destination::of(self.settings, &verb.children[0])?;
 
         self.command_for(leg_name, "answer", json!({}));

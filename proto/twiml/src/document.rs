@@ -64,7 +64,7 @@ impl Element {
     }
 
     /// Returns the text of a warning or an error: the element's line and name, and then `reason`.
-    pub(crate) fn fault(&self, reason: &str) -> String {
+    pub(crate) fn diagnostic(&self, reason: &str) -> String {
         format!("line {}: <{}>: {reason}", self.line, self.name)
     }
 

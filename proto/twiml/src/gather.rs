@@ -99,23 +99,23 @@ impl Interpreter<'_> {
             if !has_input(verb, "dtmf") {
                 return Err(reason.to_owned());
             }
-            self.warn(verb.fault(&format!("it collects only digits: {reason}")));
+            self.warn(verb.diagnostic(&format!("it collects only digits: {reason}")));
             verb.attributes.insert(WITHOUT_SPEECH.into(), String::new());
         }
 
         if !verb.get("language").is_none_or(is_language) {
-            self.warn(verb.fault("`language` must be a tag such as en-US, and is ignored"));
+            self.warn(verb.diagnostic("`language` must be a tag such as en-US, and is ignored"));
             verb.attributes.remove("language");
         }
         if !verb
             .get("speechTimeout")
             .is_none_or(is_valid_speech_timeout)
         {
-            self.warn(verb.fault("`speechTimeout` must be seconds or auto, and is ignored"));
+            self.warn(verb.diagnostic("`speechTimeout` must be seconds or auto, and is ignored"));
             verb.attributes.remove("speechTimeout");
         }
         if hints(verb).len() < phrases(verb).count() {
-            self.warn(verb.fault("`hints` beyond 2 KiB are ignored"));
+            self.warn(verb.diagnostic("`hints` beyond 2 KiB are ignored"));
         }
         Ok(())
     }

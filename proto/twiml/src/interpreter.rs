@@ -102,7 +102,7 @@ impl DocumentKind {
         if allowed.split(' ').any(|name| name == verb.name) {
             Ok(())
         } else {
-            Err(verb.fault(&format!("this document can have only {allowed}")))
+            Err(verb.diagnostic(&format!("this document can have only {allowed}")))
         }
     }
 }
@@ -168,9 +168,10 @@ pub struct Interpreter<'a> {
     commands: Vec<Value>,
     pub(crate) output: Output,
     /// The leg whose request is to be sent now, and that request.
-    pub(crate) fetching: Option<(String, Fetch)>,
-    /// Whether this event has started a request. Unlike `fetching`, it stays set after the reply.
-    pub(crate) has_fetched: bool,
+    pub(crate) request_to_send: Option<(String, Fetch)>,
+    /// Whether this event has started a request. Unlike `request_to_send`, it stays set after the
+    /// reply.
+    pub(crate) has_started_request: bool,
     /// Why the call needs its `fallback` commands.
     failure: Option<String>,
 }
@@ -200,8 +201,8 @@ impl<'a> Interpreter<'a> {
             },
             session,
             commands: Vec::new(),
-            fetching: None,
-            has_fetched: false,
+            request_to_send: None,
+            has_started_request: false,
             failure,
         };
 
@@ -222,7 +223,7 @@ impl<'a> Interpreter<'a> {
         }
 
         let state = serde_json::to_string(&self.session).map_err(|error| error.to_string())?;
-        if self.has_fetched && state.len() > STATE_BYTES_MAX {
+        if self.has_started_request && state.len() > STATE_BYTES_MAX {
             return Err("the documents and cookies of the call's legs exceed 32 KiB".to_owned());
         }
 
@@ -307,7 +308,7 @@ impl<'a> Interpreter<'a> {
     /// may the event request a document, because earlier outputs would have to wait for the
     /// application's response to that request.
     pub(crate) fn has_no_output(&self) -> bool {
-        self.commands.is_empty() && self.output.callbacks.is_empty() && !self.has_fetched
+        self.commands.is_empty() && self.output.callbacks.is_empty() && !self.has_started_request
     }
 
     /// Returns whether an update from the REST API waits behind this event, and will replace the
@@ -363,7 +364,11 @@ impl<'a> Interpreter<'a> {
     }
 
     /// Resolves the `action` of a verb.
-    pub(crate) fn action(&mut self, leg: &str, verb: &Element) -> Result<Option<Target>, String> {
+    pub(crate) fn resolve_action(
+        &mut self,
+        leg: &str,
+        verb: &Element,
+    ) -> Result<Option<Target>, String> {
         self.target(leg, verb, "action", "method")
     }
 
@@ -378,7 +383,7 @@ impl<'a> Interpreter<'a> {
     ) -> Option<Target> {
         self.target(leg, element, url_attribute, method_attribute)
             .unwrap_or_else(|reason| {
-                self.warn(element.fault(&format!("{reason}, and is ignored")));
+                self.warn(element.diagnostic(&format!("{reason}, and is ignored")));
                 None
             })
     }
@@ -631,7 +636,7 @@ impl<'a> Interpreter<'a> {
                 .retain(|noun| match self.check_noun(leg_name, &verb.name, noun) {
                     Ok(()) => true,
                     Err(reason) => {
-                        self.warn(noun.fault(&format!("{reason}; skipping it")));
+                        self.warn(noun.diagnostic(&format!("{reason}; skipping it")));
                         false
                     }
                 });

@@ -168,7 +168,7 @@ impl Interpreter<'_> {
         let mut is_playable = |element: &Element| match prompts_of(&document_url, element) {
             Ok(_) => true,
             Err(reason) => {
-                self.warn(element.fault(&format!("{reason}; skipping it")));
+                self.warn(element.diagnostic(&format!("{reason}; skipping it")));
                 false
             }
         };
@@ -179,7 +179,8 @@ impl Interpreter<'_> {
             return Ok(());
         }
 
-        self.action(leg_name, &verb)?;
+        // An invalid `action` fails the verb now, before any prompt is played.
+        self.resolve_action(leg_name, &verb)?;
         self.check_speech(&mut verb)?;
         self.play_next_batch(leg_name, verb, PromptCursor::START);
         Ok(())

@@ -401,7 +401,7 @@ impl Interpreter<'_> {
     /// Runs a `Record` verb.
     pub(crate) fn run_record_verb(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
         // An invalid `action` or missing storage fails the verb now, before the beep.
-        self.action(leg_name, &verb)?;
+        self.resolve_action(leg_name, &verb)?;
         self.check_recording(leg_name, &verb)?;
         if verb.flag("playBeep", true) {
             self.command_for(leg_name, "play", json!("tone:beep"));

@@ -104,7 +104,7 @@ impl Interpreter<'_> {
     /// verb, they compute the same token, so the application can detect the duplicate.
     #[must_use]
     pub fn request(&self) -> Option<(Request, String)> {
-        let (leg, fetch) = self.fetching.as_ref()?;
+        let (leg, fetch) = self.request_to_send.as_ref()?;
         let number = self.session.legs.get(leg)?.token_number;
         let url_digest = digest(&fetch.target.url);
         let token = format!("{}-{number}-{url_digest:016x}", self.sid(leg));
@@ -133,8 +133,8 @@ impl Interpreter<'_> {
         let delay_ms = leg.request_delay_ms(&fetch, now);
 
         if delay_ms == 0 && self.has_no_output() && !self.has_interrupting_update(leg_name) {
-            self.fetching = Some((leg_name.to_owned(), fetch));
-            self.has_fetched = true;
+            self.request_to_send = Some((leg_name.to_owned(), fetch));
+            self.has_started_request = true;
         } else {
             self.leg(leg_name).activity = Activity::Fetch(fetch);
             self.command(json!({"timer": {leg_name: delay_ms as f64 / 1e3}}));
@@ -150,7 +150,7 @@ impl Interpreter<'_> {
         params: Params,
         without_action: WithoutAction,
     ) {
-        let action = match self.action(leg_name, verb) {
+        let action = match self.resolve_action(leg_name, verb) {
             Ok(action) => action,
             Err(reason) => return self.fail_verb(leg_name, verb, &reason),
         };
@@ -182,7 +182,7 @@ impl Interpreter<'_> {
     /// Handles the result of [`Self::request`]. An error is the reason why there is no response.
     pub fn on_reply(&mut self, reply: Result<Reply, String>, now: u64) {
         self.now = now;
-        let Some((leg_name, fetch)) = self.fetching.take() else {
+        let Some((leg_name, fetch)) = self.request_to_send.take() else {
             return;
         };
 
@@ -281,7 +281,7 @@ impl Interpreter<'_> {
             leg_name,
             &Fetch::of(target),
             ErrorCode::InvalidVerb,
-            &verb.fault(reason),
+            &verb.diagnostic(reason),
         );
     }
 
@@ -301,15 +301,15 @@ impl Interpreter<'_> {
         leg.reset_loop_detection();
 
         // A verb of the fallback document must not request that document again.
-        let fallback = leg.fallback.clone();
-        let fallback =
-            fallback.filter(|target| !fetch.is_fallback && target.url != fetch.target.url);
+        let fallback_url = leg.fallback.clone();
+        let fallback_url =
+            fallback_url.filter(|target| !fetch.is_fallback && target.url != fetch.target.url);
 
         if leg.room.is_some() {
             // Only the document of `waitUrl`, `HoldUrl` or `AnnounceUrl` has failed, so the
             // participant stays in its conference.
             self.on_side_document_ended(leg_name);
-        } else if let Some(target) = fallback {
+        } else if let Some(target) = fallback_url {
             // The fallback URL gets the failed request's parameters and supplies a new document.
             let mut extra_params = fetch.params.clone();
             extra_params.extend(params([

@@ -81,7 +81,7 @@ impl Interpreter<'_> {
 
         let noun = &verb.children[0];
         // An invalid `action` fails the verb now, before the stream starts.
-        self.action(leg_name, &verb)?;
+        self.resolve_action(leg_name, &verb)?;
         let stream = self.new_stream(leg_name, noun);
 
         let arguments = json!({"url": noun.get("url"), "parameters": noun.parameters()});

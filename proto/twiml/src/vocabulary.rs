@@ -185,7 +185,9 @@ fn skip_reason(element: &Element) -> Option<&'static str> {
 fn limit_nouns(verb: &mut Element, warnings: &mut Vec<String>) {
     let is_room = |noun: &Element| noun.name == "Conference";
     let limit = match &*verb.name {
-        "Dial" if verb.children.is_empty() => return warnings.push(verb.fault("it has no target")),
+        "Dial" if verb.children.is_empty() => {
+            return warnings.push(verb.diagnostic("it has no target"));
+        }
         "Dial" if !is_room(&verb.children[0]) => NOUNS_MAX,
         "Dial" | "Refer" | "Connect" | "Start" | "Stop" => 1,
         _ => return,
@@ -197,7 +199,7 @@ fn limit_nouns(verb: &mut Element, warnings: &mut Vec<String>) {
         if fits {
             count += 1;
         } else {
-            warnings.push(noun.fault("its verb has too many nouns; skipping it"));
+            warnings.push(noun.diagnostic("its verb has too many nouns; skipping it"));
         }
         fits
     });
@@ -236,7 +238,7 @@ pub(crate) fn check(element: &mut Element, warnings: &mut Vec<String>) -> Result
     let line = element.line;
     let found = ELEMENTS.iter().find(|(name, ..)| *name == element.name);
     let &(name, children, attribute_rules) =
-        found.ok_or_else(|| element.fault("it is not supported"))?;
+        found.ok_or_else(|| element.diagnostic("it is not supported"))?;
 
     element.attributes.retain(|attribute, value| {
         match check_value(attribute_rules, attribute, value) {

@@ -1,9 +1,8 @@
 //! Selects the active server of a PBX from the outages of its servers (NAMES.md N27).
 //!
-//! A route lists the servers in order of preference. The *active* one is the first that is not
-//! *lost*, and the others are *spares*. A server that stops responding to OPTIONS pings is at first
-//! only *stalled*, and *keeps its endpoints*: their requests still go to that server. It is lost
-//! after [`STALL_PERIOD`], or at once if its port is closed.
+//! A route lists the servers in order of preference, and the *active* one is the first that is not
+//! *lost*. When a server stops responding to OPTIONS pings, the requests of its endpoints still go
+//! to it for [`GRACE_PERIOD`]. After that it is lost. It is lost at once if its port is closed.
 //!
 //! A server that returns may have restarted without its registrations. While a later server has a
 //! registration that it lacks, that later server stays active as its *substitute*.
@@ -16,8 +15,9 @@ use callring_base::time::{Duration, Instant};
 use super::PeerTable;
 use super::counters::{Counter, Substitution};
 
-/// How long a silent server keeps its endpoints after the pings have found it down.
-const STALL_PERIOD: Duration = Duration::from_secs(4);
+/// How long a silent server keeps its endpoints, which means that it still gets their requests,
+/// after the pings have found it down.
+const GRACE_PERIOD: Duration = Duration::from_secs(4);
 /// A server that is down for this long, while another of its peer is up, may have restarted.
 const RESTART_PERIOD: Duration = Duration::from_secs(10);
 /// How long substitutions stay in force after a cluster member has failed. The failed member's
@@ -33,8 +33,8 @@ const REQUALIFY_PERIOD: Duration = Duration::from_secs(63);
 /// Whether a server that is down still keeps its endpoints.
 #[derive(Clone, Copy, Debug)]
 enum Phase {
-    /// The server may keep its endpoints until the end of its [`STALL_PERIOD`].
-    Stalled { until: Instant },
+    /// The server may keep its endpoints until the end of its [`GRACE_PERIOD`].
+    Grace { until: Instant },
     /// The server does not keep its endpoints for the rest of this outage.
     Lost,
 }
@@ -42,7 +42,7 @@ enum Phase {
 impl Phase {
     fn deadline(self) -> Option<Instant> {
         match self {
-            Self::Stalled { until } => Some(until),
+            Self::Grace { until } => Some(until),
             Self::Lost => None,
         }
     }
@@ -82,25 +82,25 @@ struct Outage {
 impl Outage {
     fn new(now: Instant) -> Self {
         Self {
-            phase: Phase::Stalled {
-                until: now + STALL_PERIOD,
+            phase: Phase::Grace {
+                until: now + GRACE_PERIOD,
             },
             restart_assumed_at: None,
             was_closed: false,
         }
     }
 
-    /// Starts the [`STALL_PERIOD`] again, unless the server is already lost.
-    fn extend_stall(&mut self, now: Instant) {
-        if let Phase::Stalled { until } = &mut self.phase {
-            *until = now + STALL_PERIOD;
+    /// Starts the [`GRACE_PERIOD`] again, unless the server is already lost.
+    fn extend_grace(&mut self, now: Instant) {
+        if let Phase::Grace { until } = &mut self.phase {
+            *until = now + GRACE_PERIOD;
         }
     }
 
-    /// Marks the server as lost if its [`STALL_PERIOD`] has ended or its port is closed.
+    /// Marks the server as lost if its [`GRACE_PERIOD`] has ended or its port is closed.
     fn update_phase(&mut self, is_closed: bool, now: Instant) {
         self.was_closed |= is_closed;
-        if let Phase::Stalled { until } = self.phase
+        if let Phase::Grace { until } = self.phase
             && (until <= now || is_closed)
         {
             self.phase = Phase::Lost;
@@ -153,24 +153,29 @@ impl PeerTable {
         let before = std::mem::take(&mut self.outages.by_server);
         self.outages.update_requalifying(&before, now);
 
-        for entry in self.peers.iter().filter(|entry| !entry.down.is_empty()) {
+        for entry in self
+            .peers
+            .iter()
+            .filter(|entry| !entry.failing_pings.is_empty())
+        {
             // All servers can seem down although none has failed, as while a virtual IP moves.
             let is_another_up = self
                 .addresses_of(&entry.rules.name)
-                .any(|address| !entry.down.contains(&address));
+                .any(|address| !entry.failing_pings.contains(&address));
 
-            for &server in &entry.down {
+            for &server in &entry.failing_pings {
                 let mut outage = before
                     .get(&server)
                     .copied()
                     .unwrap_or_else(|| Outage::new(now));
 
-                // A stalled server becomes lost only if a spare can replace it. Its stall period
-                // therefore restarts at each update, until an update has found another server of
-                // the peer up.
+                // While all servers of the peer are down, none can replace this one, so its grace
+                // period restarts at each update. That stops once an update has found another
+                // server up, or once this one has been down for `STALL_MAX`, when `is_stalled`
+                // becomes false.
                 let was_another_up = outage.restart_assumed_at.is_some();
                 if !was_another_up && self.is_stalled(server) {
-                    outage.extend_stall(now);
+                    outage.extend_grace(now);
                 }
                 outage.update_phase(self.servers.closed.contains(server), now);
                 outage.update_restart_period(is_another_up, now);
@@ -192,9 +197,9 @@ impl PeerTable {
     }
 
     /// Records that a server's port is closed. Once it is down, it is then lost without waiting for
-    /// the [`STALL_PERIOD`].
+    /// the [`GRACE_PERIOD`].
     pub fn set_closed(&mut self, server: SocketAddr, now: Instant) {
-        self.servers.closed.insert(server, now + STALL_PERIOD);
+        self.servers.closed.insert(server, now + GRACE_PERIOD);
         self.schedule_report(now);
     }
 
@@ -267,11 +272,12 @@ impl PeerTable {
         self.any_server(target, |address| address == server)
     }
 
-    /// Returns whether a server has stopped responding so recently that no spare replaces it yet.
+    /// Returns whether a server has stopped responding so recently that no other server replaces it
+    /// yet.
     #[must_use]
     pub fn keeps_endpoints(&self, server: SocketAddr) -> bool {
         let outage = self.outages.by_server.get(&server);
-        outage.is_none_or(|outage| matches!(outage.phase, Phase::Stalled { .. }))
+        outage.is_none_or(|outage| matches!(outage.phase, Phase::Grace { .. }))
             && self.is_stalled(server)
             && !self.is_drained(server)
             && !self.is_overloaded(server)

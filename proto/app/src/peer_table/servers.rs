@@ -5,13 +5,6 @@
 //! *redial* replaces a call's outgoing leg whose server was lost. The *shards* (worker threads) of
 //! all nodes exchange this state in their peer reports, as [`Counters`], drain settings and
 //! [`TimedAddresses`].
-//!
-//! The terms for a server that does not respond are:
-//! - It has *missed* an OPTIONS ping, and may have restarted. This lasts for [`MISSED_PERIOD`].
-//! - It *fails pings* while it is marked down for not responding to them.
-//! - It is *stalled* while it fails pings and may only be slow, for at most [`STALL_MAX`].
-//! - It is *replaced* for [`STALL_MAX`] after one of its calls was redialled because the server did
-//!   not respond.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -40,17 +33,19 @@ pub(super) struct Servers {
     pub(super) counters: Counters,
     /// The operator's drain settings.
     drains: BTreeMap<SocketAddr, DrainMode>,
-    /// The servers that have just missed a ping.
+    /// The servers that have missed an OPTIONS ping within [`MISSED_PERIOD`], and may have
+    /// restarted.
     missed: TimedAddresses,
-    /// The servers that have recently stopped responding, and may only be slow.
+    /// The servers that were marked down within [`STALL_MAX`], and may only be slow.
     stalled: TimedAddresses,
-    /// The silent servers whose calls are being redialled.
-    replaced: TimedAddresses,
+    /// The servers from which a call was redialled within [`STALL_MAX`], because they did not
+    /// respond.
+    redialled_from: TimedAddresses,
     /// The servers whose port has just been found closed.
     pub(super) closed: TimedAddresses,
     /// The peers whose `max_calls` or `max_cps` delays a redial. Each is represented by its lowest
     /// address.
-    redials: TimedAddresses,
+    peers_delaying_redials: TimedAddresses,
 }
 
 impl Servers {
@@ -64,8 +59,9 @@ impl Servers {
         self.missed.on_report(reports.get(MISSED_REPORT));
         self.stalled.on_report(reports.get(STALLED_REPORT));
         self.closed.on_report(reports.get(CLOSED_REPORT));
-        self.replaced.on_report(reports.get(REPLACED_REPORT));
-        self.redials.on_report(reports.get(REDIALS_REPORT));
+        self.redialled_from.on_report(reports.get(REPLACED_REPORT));
+        self.peers_delaying_redials
+            .on_report(reports.get(REDIALS_REPORT));
     }
 
     /// Adds this shard's reports, and returns when the next of its timed addresses expires.
@@ -76,8 +72,8 @@ impl Servers {
             (MISSED_REPORT, &mut self.missed),
             (STALLED_REPORT, &mut self.stalled),
             (CLOSED_REPORT, &mut self.closed),
-            (REPLACED_REPORT, &mut self.replaced),
-            (REDIALS_REPORT, &mut self.redials),
+            (REPLACED_REPORT, &mut self.redialled_from),
+            (REDIALS_REPORT, &mut self.peers_delaying_redials),
         ];
         let mut next_change = None;
         for (name, set) in sets {
@@ -243,7 +239,9 @@ impl PeerTable {
     /// Returns whether the OPTIONS pings have found a server down.
     #[must_use]
     pub fn fails_pings(&self, server: SocketAddr) -> bool {
-        self.peers.iter().any(|entry| entry.down.contains(&server))
+        self.peers
+            .iter()
+            .any(|entry| entry.failing_pings.contains(&server))
     }
 
     /// Records that a server is being marked down because it has not responded to its pings.
@@ -281,7 +279,7 @@ impl PeerTable {
     /// Records that a call is being redialled because this server does not respond.
     #[doc(hidden)]
     pub fn set_replaced(&mut self, server: SocketAddr, now: Instant) {
-        self.servers.replaced.insert(server, now + STALL_MAX);
+        self.servers.redialled_from.insert(server, now + STALL_MAX);
         self.schedule_report(now);
     }
 
@@ -290,7 +288,7 @@ impl PeerTable {
     #[doc(hidden)]
     #[must_use]
     pub fn is_replaced(&self, server: SocketAddr) -> bool {
-        self.servers.replaced.contains(server)
+        self.servers.redialled_from.contains(server)
     }
 
     /// Makes all shards briefly reject new calls with `peer`, so that a redial that waits for the
@@ -301,7 +299,9 @@ impl PeerTable {
         self.wanted(peer, is_admitted, now);
 
         if let Some(address) = self.addresses_of(peer).min() {
-            self.servers.redials.insert(address, now + REDIAL_PRIORITY);
+            self.servers
+                .peers_delaying_redials
+                .insert(address, now + REDIAL_PRIORITY);
             self.schedule_report(now);
         }
     }
@@ -310,6 +310,6 @@ impl PeerTable {
     #[must_use]
     pub fn has_waiting_redials(&self, peer: &str) -> bool {
         self.addresses_of(peer)
-            .any(|address| self.servers.redials.contains(address))
+            .any(|address| self.servers.peers_delaying_redials.contains(address))
     }
 }
