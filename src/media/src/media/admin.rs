@@ -64,6 +64,7 @@ pub trait MediaCluster: Clone + Send + Sync + 'static {
     /// Returns `None` on a node whose application is embedded.
     fn streams(&self) -> Option<&Arc<Streams>>;
     /// Merges the drain flags of `remote`, and returns this node's report on each media server.
+    /// `merge(&[])` thus only reads those reports.
     fn merge(&self, remote: &[EngineReport]) -> Vec<EngineReport>;
     /// Sends this node's reports to all members, and returns theirs.
     async fn exchange_all(&self) -> Replies<Vec<EngineReport>>;

@@ -80,6 +80,7 @@ async fn probe(engine: &Engine) -> Capacity {
         }
         Err(MediaError::Full(_)) => Capacity::Full,
         _ => {
+            // Delete the session without a delay.
             session.free(0).await;
             Capacity::Available
         }

@@ -69,6 +69,7 @@ pub fn validate(check: &mut Validator, tables: &[RawMedia]) -> Vec<EngineConfig>
             ng_host,
             ng_tcp,
             ng_tcp_host,
+            // The numbers are the minimum, the maximum and the default.
             dead: Duration::from_millis(check.number(raw.dead_ms.as_ref(), 150, 60_000, 600)),
             sweep: Duration::from_secs(check.number(raw.sweep_s.as_ref(), 1, 3_600, 60)),
             sounds_port: check.number(raw.sounds_port.as_ref(), 0, 65_535, 0),

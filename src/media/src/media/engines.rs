@@ -139,14 +139,14 @@ pub struct Engine {
     /// engine loses them.
     pub(super) tracked_calls: Mutex<BTreeSet<CallId>>,
     /// Those of `tracked_calls` that are signalled when their callee stops sending media.
-    pub(super) monitored: Mutex<BTreeSet<CallId>>,
+    pub(super) inactivity_checked_calls: Mutex<BTreeSet<CallId>>,
     /// The calls of all members, from the engine's last listing.
-    pub(super) listed: Mutex<HashSet<CallId>>,
+    pub(super) last_listed_calls: Mutex<HashSet<CallId>>,
     pub(super) dtmf: DtmfBuffer,
     /// A long prompt is sent in several segments. These tasks send the segments after the first.
     pub(super) feeds: Feeds,
     /// The pacing and the size of the datagrams that carry prompt segments.
-    pub(super) segments: SegmentPath,
+    pub(super) segment_path: SegmentPath,
     /// The counters for [`EngineReport`]: `deaths`, `swept` and `refused`.
     pub(super) deaths: AtomicU64,
     pub(super) swept: AtomicU64,
@@ -172,11 +172,11 @@ impl Engine {
             connectivity_changed: Notify::new(),
             drain: Mutex::default(),
             tracked_calls: Mutex::default(),
-            monitored: Mutex::default(),
-            listed: Mutex::default(),
+            inactivity_checked_calls: Mutex::default(),
+            last_listed_calls: Mutex::default(),
             dtmf: DtmfBuffer::default(),
             feeds: Feeds::default(),
-            segments: SegmentPath::default(),
+            segment_path: SegmentPath::default(),
             deaths: AtomicU64::default(),
             swept: AtomicU64::default(),
             rejected: AtomicU64::default(),

@@ -214,7 +214,7 @@ pub(super) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: N
         lost.retain(|key| locked(&engine.tracked_calls).contains(key));
         signal_lost_in_batches(&engine, &node, lost).await;
         if let Some(listed) = listed {
-            *locked(&engine.listed) = listed;
+            *locked(&engine.last_listed_calls) = listed;
         }
     }
 }
@@ -228,7 +228,7 @@ async fn signal_tracked_and_listed_calls(
 ) {
     signal_lost_in_batches(engine, node, tracked.iter().copied().collect()).await;
 
-    let mut others = std::mem::take(&mut *locked(&engine.listed));
+    let mut others = std::mem::take(&mut *locked(&engine.last_listed_calls));
     others.retain(|key| !tracked.contains(key));
     if !others.is_empty() {
         sleep(HEAD_START).await;

@@ -14,8 +14,8 @@
 //! - It sends to a stream during a recording, because the engine records only what it receives.
 //!
 //! A hop is also used when a line that has a bot enters a conference room. It connects the bot's
-//! stream to the line's *seat*, which is its stream at the member that mixes the room. The two
-//! streams may be at different members, which then need no RTP between them.
+//! stream to the line's stream at the member that mixes the room. The two streams may be at
+//! different members, which then need no RTP between them.
 //!
 //! A hop is never modified. [`Hops::update`] deletes it and creates another if its plan changes.
 
@@ -29,7 +29,7 @@ use serde_json::json;
 use super::sdp::{INNER_FLAGS, Law, inner_sdp};
 use super::{EngineSession, MediaError};
 
-/// The first dynamic payload type that an engine assigns. callring release 3bb3eee uses no other
+/// The first dynamic payload type that an engine assigns. callring release 0.1.0 uses no other
 /// for the telephone-event of inner ends.
 pub(super) const DEFAULT_PAYLOAD_TYPE: u8 = 96;
 
@@ -53,7 +53,8 @@ pub(super) const STREAM_SIDE: LineId = 0;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HopPlan {
     /// The two lines, the lower first. A hop to a stream has the same line twice. A hop between a
-    /// bot and a seat has the seat's ID twice.
+    /// bot and a room has twice the ID of the line's *seat*, which is its stream at the member that
+    /// mixes the room.
     pub(super) lines: [LineId; 2],
     /// The address to which each side sends.
     pub(super) targets: [SocketAddr; 2],

@@ -52,7 +52,7 @@ pub(super) async fn monitor(engine: Arc<Engine>, node: Node) {
         tokio::time::sleep(INTERVAL).await;
 
         let calls: Vec<CallId> = {
-            let mut monitored = locked(&engine.monitored);
+            let mut monitored = locked(&engine.inactivity_checked_calls);
             let tracked = locked(&engine.tracked_calls);
             monitored.retain(|key| tracked.contains(key));
             signalled.retain(|key, _| monitored.contains(key));

@@ -4,16 +4,13 @@
 //! and [`lines`](super::lines) applies them to the engine (rtpengine).
 //!
 //! A *line* is the audio connection to one UA. Its *inner end* is the side that faces away from the
-//! UA and always uses G.711. Its *partner* is the line that it is bridged to. The table is stored
-//! in the *memo*, which is the media state in the call's replicated record.
+//! UA and always uses G.711. The table is stored in the call's replicated record.
 //!
 //! A *stream* is an RTP socket at some member, which leads to a bot, a speech recogniser or a
 //! conference room. A line has at most one main stream, and can have listen-only ones beside it.
-//! Streams are identified by a [`LineId`] too: by default, that of the line to which they belong. A
-//! stream's [`Route`] gives that member the addresses from which the engine sends to the socket.
 //!
-//! A *hop* is an extra relay inside the engine, between an inner end and its destination. A *tap*
-//! copies one direction of a hop's audio to a listen-only stream (see [`hop`](super::hop)).
+//! A *hop* is an extra relay inside the engine, between an inner end and its destination (see
+//! [`hop`](super::hop)).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -42,7 +39,7 @@ pub(super) struct AttachedStream {
     pub(super) attachment: Attachment,
 }
 
-/// One line on the engine. Its fields are stored in the memo in this order.
+/// One line on the engine. Its fields are stored in the call's record in this order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct LineState {
     /// The address at which the engine receives from the line's inner end.
@@ -116,9 +113,10 @@ pub(super) struct LineTable {
     /// Whether DTLS fingerprints use SHA-384 in place of SHA-256. It is toggled when the lines are
     /// rebuilt on the same engine. That engine still has the same certificate, and a browser
     /// repeats the DTLS handshake only for a new fingerprint.
-    pub(super) has_other_digest: bool,
+    pub(super) uses_sha384: bool,
     pub(super) hops: Hops,
-    /// The attached streams, by ID.
+    /// The attached streams, by ID. That is a [`LineId`] too: by default, that of the line to which
+    /// the stream belongs.
     pub(super) streams: BTreeMap<LineId, StreamEnd>,
     /// How each stream is connected, unless it is the main stream of the line with its ID.
     pub(super) attachments: BTreeMap<LineId, Attachment>,
@@ -128,7 +126,7 @@ pub(super) struct LineTable {
     pub(super) digit_source: Option<DigitSource>,
     /// Maps a destination in this table to the address at which the engine really sends. They
     /// differ if another owner of the call has attached its own stream during a partition.
-    pub(super) replaced: BTreeMap<SocketAddr, SocketAddr>,
+    pub(super) other_owner_destinations: BTreeMap<SocketAddr, SocketAddr>,
 }
 
 impl LineTable {
@@ -155,7 +153,7 @@ impl LineTable {
         self.attachments.clear();
         self.prompt_copies.clear();
         self.hops = Hops::default();
-        self.has_other_digest = is_same_engine && !self.has_other_digest;
+        self.uses_sha384 = is_same_engine && !self.uses_sha384;
     }
 
     /// Returns the `a=crypto` attribute to offer for this line after a move to another engine.
@@ -251,8 +249,9 @@ impl LineTable {
         stream.end.listen.is_none().then_some(stream.attachment)
     }
 
-    /// Returns the taps of the line's listen-only streams. `far_side` is the sender of the audio
-    /// that the UA receives: the line's partner, or [`STREAM_SIDE`] if it has none.
+    /// Returns the taps of the line's listen-only streams. A *tap* copies one direction of a hop's
+    /// audio to such a stream. `far_side` is the sender of the audio that the UA receives: the
+    /// line's partner, or [`STREAM_SIDE`] if it has none.
     fn taps(&self, line: LineId, far_side: LineId) -> Vec<Tap> {
         let mut taps = Vec::new();
         for (_, AttachedStream { end, attachment }) in self.streams_of(line) {
@@ -339,7 +338,8 @@ impl LineTable {
         Some([hop.near, hop.far])
     }
 
-    /// Returns the route of the stream with this ID. The route has no sources if the stream is not
+    /// Returns the route of the stream with this ID, which gives the stream's member the addresses
+    /// from which the engine sends to its socket. The route has no sources if the stream is not
     /// attached.
     pub(super) fn route(&self, id: LineId, is_paused: bool) -> Route {
         let Attachment { line, role, .. } = self.attachment(id);

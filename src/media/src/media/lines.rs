@@ -2,21 +2,13 @@
 //!
 //! A *line* is the audio connection to one UA. rtpengine names each party of a session by a *tag*,
 //! and each line is a pair of tags: the UA, and an *inner end* that uses plain G.711 with
-//! telephone-event, whatever the UA's codec. An inner end sends to the inner end of its *partner*,
-//! which is the line that it is bridged to. Without a partner it sends to its audio stream, or else
-//! to itself, where the media is blocked. Bridging thus changes only where inner ends send, and a
-//! recording contains every UA in G.711.
-//!
-//! A *filter* is a switch of the engine that blocks or silences what a tag sends. A *hop* is a
-//! further pair of tags that some lines need between the inner end and its destination (see
-//! [`hop`](super::hop)).
+//! telephone-event, whatever the UA's codec. An inner end sends to the inner end of its partner,
+//! the line that it is bridged to. Without a partner it sends to its *stream* (an RTP socket at a
+//! cluster member, for a bot, a speech recogniser or a conference room), or else to itself, where
+//! the media is blocked. Bridging thus changes only where inner ends send, and a recording contains
+//! every UA in G.711.
 //!
 //! The methods change the [`LineTable`], and then send the commands that make the engine match it.
-//!
-//! A *stream* is an RTP socket at a cluster member, which leads to a bot, a speech recogniser or a
-//! conference room. During a partition, each side can have an *owner* of the call, which is the
-//! member that runs it. A stream is *replaced* if the other owner has attached a different stream
-//! to the line. The engine then differs from this owner's table.
 
 use std::net::SocketAddr;
 
@@ -81,7 +73,8 @@ impl Lines<'_> {
         self.table.lines.contains_key(&line)
     }
 
-    /// Opens or closes a filter for the packets that the engine receives from this tag.
+    /// Opens or closes a *filter*: a switch of the engine that, while closed, blocks or silences
+    /// what the engine receives from this tag.
     async fn set_filter(
         &mut self,
         filter: &str,
@@ -224,14 +217,19 @@ impl Lines<'_> {
         &mut self,
         line: LineId,
         mode: StreamMode,
-        events: u8,
+        dtmf_payload_type: u8,
     ) -> Result<Value, MediaError> {
         let to = self.table.destination(line);
         let law = self.table.law();
-        let to = self.table.replaced.get(&to).copied().unwrap_or(to);
+        let to = self
+            .table
+            .other_owner_destinations
+            .get(&to)
+            .copied()
+            .unwrap_or(to);
         let answer = json!({
             "from-tag": ua_tag(line), "to-tag": inner_tag(line),
-            "sdp": inner_sdp(to, law, &[events], mode.answer()),
+            "sdp": inner_sdp(to, law, &[dtmf_payload_type], mode.answer()),
             "flags": INNER_FLAGS, "replace": OWN_ADDRESS,
         });
         self.session.ask("answer", answer).await
@@ -244,8 +242,8 @@ impl Lines<'_> {
             return Ok(Value::Null);
         };
 
-        let events = self.table.hops.payload_type(line);
-        self.answer_from_inner(line, mode, events).await
+        let dtmf_payload_type = self.table.hops.payload_type(line);
+        self.answer_from_inner(line, mode, dtmf_payload_type).await
     }
 
     /// Submits the UA's offer, and returns the payload type that the engine offers to the inner end
@@ -294,7 +292,7 @@ impl Lines<'_> {
         let may_use_default = sdp.mode.has_events && uses_default_payload_type(sdp);
         if may_use_default && offered != DEFAULT_PAYLOAD_TYPE && current == DEFAULT_PAYLOAD_TYPE {
             // Try to keep the default payload type, because a member that runs callring release
-            // 3bb3eee uses no other after it takes the call over. rtpengine 10.5 accepts the
+            // 0.1.0 uses no other after it takes the call over. rtpengine 10.5 accepts the
             // default even if it offered another number. Later engines drop telephone-event from
             // the answer, and then get the offer again.
             let response = self.answer_from_inner(line, sdp.mode, current).await?;
@@ -308,7 +306,8 @@ impl Lines<'_> {
         Ok(offered)
     }
 
-    /// Creates, replaces or deletes the line's hop, as the table requires.
+    /// Creates, replaces or deletes the line's *hop*, as the table requires. A hop is a further
+    /// pair of tags between the inner end and its destination (see [`hop`](super::hop)).
     async fn update_hop(&mut self, line: LineId) -> Result<HopUpdate, MediaError> {
         let lines = [line, self.line_mut(line)?.partner.unwrap_or(line)];
         self.set_hop(lines, self.table.wanted_hop(line)).await
@@ -332,9 +331,13 @@ impl Lines<'_> {
         Ok(self.line_mut(line)?.inner)
     }
 
-    /// Returns the address to which the line's inner end really sends, if another owner has
-    /// replaced a stream of this line or of its partner.
-    async fn replacement_address(&self, line: LineId) -> Result<Option<SocketAddr>, MediaError> {
+    /// During a partition, a member on each side can own the call, and the other owner may attach
+    /// its own stream to this line or to its partner. The engine then differs from this owner's
+    /// table. In that case, returns the address to which the line's inner end really sends.
+    async fn other_owner_destination(
+        &self,
+        line: LineId,
+    ) -> Result<Option<SocketAddr>, MediaError> {
         let expected = self.table.destination(line);
         let partner = self.table.lines.get(&line).and_then(|state| state.partner);
         let has_stream = |line| self.table.streams_of(line).next().is_some();
@@ -347,9 +350,10 @@ impl Lines<'_> {
         Ok(actual.filter(|actual| *actual != expected))
     }
 
-    /// Returns whether another owner has replaced any stream of the line.
-    pub(super) async fn is_replaced(&self, line: LineId) -> Result<bool, MediaError> {
-        if self.replacement_address(line).await?.is_some() {
+    /// Returns whether another owner of the call has attached its own stream in place of any of the
+    /// line's.
+    pub(super) async fn has_other_owners_stream(&self, line: LineId) -> Result<bool, MediaError> {
+        if self.other_owner_destination(line).await?.is_some() {
             return Ok(true);
         }
         match self.table.wanted_bot_hop(line) {
@@ -363,15 +367,16 @@ impl Lines<'_> {
         }
     }
 
-    /// Keeps this step from attaching a replaced stream again, which would take the audio away from
-    /// the other owner's stream (SIP.md S12). It notes where the engine now sends, and
-    /// [`Self::answer_from_inner`] uses that address in place of the table's.
+    /// Another owner may have attached its own stream in place of this owner's. This keeps the step
+    /// from attaching this owner's stream again, which would take the audio away from the other one
+    /// (SIP.md S12). It notes where the engine now sends, and [`Self::answer_from_inner`] uses that
+    /// address in place of the table's.
     pub(super) async fn keep_other_owners_streams(&mut self) {
         for line in Vec::from_iter(self.table.lines.keys().copied()) {
             // An error is ignored, because the step's own commands detect a failed engine.
-            if let Ok(Some(actual)) = self.replacement_address(line).await {
+            if let Ok(Some(actual)) = self.other_owner_destination(line).await {
                 self.table
-                    .replaced
+                    .other_owner_destinations
                     .insert(self.table.destination(line), actual);
             }
         }
@@ -445,10 +450,11 @@ impl Lines<'_> {
         }
 
         let is_reoffer = self.line_mut(line).is_ok_and(|state| state.mode.is_some());
-        let events = self.negotiate_events(line, &sdp, is_reoffer).await?;
+        let dtmf_payload_type = self.negotiate_events(line, &sdp, is_reoffer).await?;
         if !self.has_line(line) {
             // The engine knows the inner end's tag only after an answer.
-            self.answer_from_inner(line, sdp.mode, events).await?;
+            self.answer_from_inner(line, sdp.mode, dtmf_payload_type)
+                .await?;
         }
 
         let is_renumbered = !uses_default_payload_type(&sdp);
@@ -459,7 +465,7 @@ impl Lines<'_> {
             self.set_filter("block DTMF", ua_tag(line), false).await?;
         }
 
-        self.table.hops.set_payload_type(line, events);
+        self.table.hops.set_payload_type(line, dtmf_payload_type);
         self.set_filters().await?;
 
         let response = self.update_hop_and_connect(line).await?;
@@ -543,7 +549,7 @@ impl Lines<'_> {
         }
 
         if params.has_dtls {
-            let hash = ["sha-256", "sha-384"][usize::from(self.table.has_other_digest)];
+            let hash = ["sha-256", "sha-384"][usize::from(self.table.uses_sha384)];
             offer["DTLS-fingerprint"] = hash.into();
             offer["SDES"] = json!(["off"]);
         } else {

@@ -71,7 +71,7 @@ impl Memo {
         let table = LineTable {
             lines: base.lines,
             is_alaw: base.is_alaw,
-            has_other_digest: base.has_other_digest,
+            uses_sha384: base.has_other_digest,
             hops: section.hops,
             streams: section.stream_ends,
             attachments: fields.get(ATTACHMENTS)?.unwrap_or_default(),
@@ -79,7 +79,7 @@ impl Memo {
             is_recording: base.recording.is_some(),
             // These two fields are valid for only one step, and are not stored.
             digit_source: None,
-            replaced: BTreeMap::new(),
+            other_owner_destinations: BTreeMap::new(),
         };
         let recording = match base.recording {
             Some(stored) => Some(RecordingFile {
@@ -110,7 +110,7 @@ impl Memo {
             engine: self.engine,
             lines: self.table.lines,
             is_alaw: self.table.is_alaw,
-            has_other_digest: self.table.has_other_digest,
+            has_other_digest: self.table.uses_sha384,
             recording: self.recording.map(|recording| StoredRecording {
                 engine: recording.engine,
                 file: recording.file,
@@ -169,7 +169,7 @@ struct StoredRecording {
     sources: Vec<SocketAddr>,
 }
 
-/// The second part of a stored memo. Release 3bb3eee omits and ignores it.
+/// The second part of a stored memo. Release 0.1.0 omits and ignores it.
 #[derive(Default, Serialize, Deserialize)]
 struct StoredSection {
     hops: Hops,
@@ -192,7 +192,7 @@ mod tests {
     use crate::media::line_table::OpenFilters;
     use crate::media::prompt_copy::PromptCopy;
 
-    /// Engine 7 with line 1 at 10.0.0.5:2000, and no recording, as release 3bb3eee encodes it.
+    /// Engine 7 with line 1 at 10.0.0.5:2000, and no recording, as release 0.1.0 encodes it.
     const RELEASED: &[u8] = &[
         1, 7, 1, 1, 0, 10, 0, 0, 5, 0xd0, 0x0f, 0, 0, 0, 0, 0, 1, 1, 1, 1, 0, 0, 0, 1, 0, 0, 0, 0,
         0,
@@ -282,7 +282,7 @@ mod tests {
         memo.table = LineTable {
             lines: BTreeMap::from([(1, line)]),
             is_alaw: true,
-            has_other_digest: false,
+            uses_sha384: false,
             hops: from_json(json!({
                 "payload_types": {"1": 101},
                 "hops": [{"name": "h", "plan": plan, "addresses": [address(2_012)]}],

@@ -121,6 +121,7 @@ async fn test_call(
     };
 
     let result = timeout(CALL_TIMEOUT, call).await;
+    // Delete the session without a delay.
     let _ = timeout(TIMEOUT, lines.session.free(0)).await;
     let timed_out = "it responds to pings, but not to the commands of a test call";
     result.unwrap_or_else(|_| Err(Problem::Failure(timed_out.into())))?;
@@ -148,6 +149,7 @@ async fn set_up(engine: &Arc<Engine>, lines: &mut Lines<'_>) -> Result<(), Media
     player.start_loop(AudioFile::silence(100), 32_000).await?;
     lines.stop(CALLER).await?;
 
+    // The last argument selects IPv4.
     lines.offer(CALLEE, MediaProfile::Rtp, false).await?;
     lines.accept(CALLEE, sdp(Law::Pcma)?).await?;
     lines.bridge(CALLER, CALLEE).await?;

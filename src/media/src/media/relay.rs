@@ -42,7 +42,7 @@ struct RelayMemo {
     engine: EngineId,
     /// The number of the request that created the session. It is part of the callee's tag.
     number: u32,
-    /// It is `None` for a session that release 3bb3eee has created. That release ignores it.
+    /// It is `None` for a session that release 0.1.0 has created. That release ignores it.
     branch: Option<Branch>,
 }
 
@@ -123,6 +123,7 @@ pub(super) fn add(tasks: Tasks, engines: &Engines, prompts: Arc<PromptCache>) ->
     let errors = tasks.errors().clone();
     let hold = Arc::new(HoldPlayer { prompts, errors });
 
+    // A fenced task runs only while no other member may have taken its call over.
     let tasks = tasks.fenced(&[TASK]);
     tasks.with(TASK, move |task| run(engines.clone(), hold.clone(), task))
 }
@@ -202,7 +203,7 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
         && let Some(engine) = engines.arc_by_id(memo.engine)
     {
         if context.is_monitored {
-            locked(&engine.monitored).insert(run.key);
+            locked(&engine.inactivity_checked_calls).insert(run.key);
         }
 
         // A request that creates its session starts no hold prompt.
@@ -319,6 +320,7 @@ async fn free(
     let shares_caller = |other: &&RelayMemo| other.caller_tag() == memo.caller_tag();
 
     if on_engine.is_empty() {
+        // No other session uses this engine, so the whole call is deleted, without a delay.
         session.free(0).await;
     } else if on_engine.iter().any(shares_caller) {
         // The branch's ports would otherwise still forward to the caller.
@@ -496,7 +498,7 @@ mod tests {
         assert_eq!(RelayMemo::new(7, 2, None).encode().unwrap(), golden);
         let caller = |bytes| RelayMemo::decode(bytes).map(|memo| Some(memo?.branch?.caller));
         assert_eq!(caller(&golden[..]), Ok(Some(2)));
-        // Release 3bb3eee writes only the engine and the number.
+        // Release 0.1.0 writes only the engine and the number.
         assert_eq!(caller(&golden[..2]), Ok(None));
         for cut in [1, 3, 4] {
             assert!(caller(&golden[..cut]).is_err(), "{cut} bytes");

@@ -9,8 +9,7 @@
 //! [`StepResult::Lost`]. It then requests a *move*, which rebuilds its lines on another engine.
 //!
 //! An *engine* is an rtpengine instance, and a *line* is its audio connection to one UA. A *stream*
-//! is an RTP socket that leads to a bot, a speech recogniser or a conference room. The member that
-//! has that socket is the stream's *host*.
+//! is an RTP socket that leads to a bot, a speech recogniser or a conference room.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -96,6 +95,7 @@ pub fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Streams>) 
         move |run| Box::pin(leave(streams.clone(), run))
     };
 
+    // A fenced task runs only while no other member may have taken its call over.
     super::relay::add(tasks, engines, streams.prompts.clone())
         .with(LOAD_PROMPT, load_prompt)
         .fenced(&[
@@ -118,7 +118,8 @@ impl MediaRunner {
         let (request, options) = MediaRequest::decode(&run.task.payload)?;
         let mut previous = Memo::decode(&request.memo)?;
 
-        // A step that loses its engine is undone, but its streams remain at their hosts.
+        // A step that loses its engine is undone, but its streams remain at their hosts, the
+        // members that have their sockets.
         let mut stored_streams = std::mem::take(&mut previous.streams);
         let mut streams = StreamSteps {
             hosts: &self.streams,
@@ -230,9 +231,9 @@ impl<'a> StepRun<'a> {
         self.lines()
     }
 
-    /// Keeps a step that only renegotiates or reconnects a line from overwriting the streams that
-    /// another owner of the call has attached during a partition. See
-    /// [`Lines::keep_other_owners_streams`].
+    /// During a partition, another owner of the call may have attached its own streams to the
+    /// lines. This keeps a step that only renegotiates or reconnects a line from overwriting those.
+    /// See [`Lines::keep_other_owners_streams`].
     async fn keep_other_owners_streams(&mut self) {
         use MediaStep::{Accept, Answer, Offer, Record, SendDigit};
 
@@ -288,6 +289,7 @@ impl<'a> StepRun<'a> {
             }
             MediaStep::Free => {
                 if let Some(engine) = self.engine() {
+                    // Delete the call on the engine without a delay.
                     self.session(engine).free(0).await;
                 }
                 self.memo = Memo::default();
@@ -364,6 +366,7 @@ impl<'a> StepRun<'a> {
     /// the engine's memory.
     async fn play_silence(&mut self, line: LineId) -> Result<StepResult, MediaError> {
         self.memo.segmented_lines.remove(&line);
+        // Silence is not copied into a recording.
         self.lines()?.set_prompt_copy(line, false).await?;
 
         let player = self.player(line, SILENCE)?;

@@ -114,7 +114,7 @@ impl ConcurrencyLimit {
         &'a self,
         call: CallId,
         is_new: bool,
-        capacity: &'a Semaphore,
+        node_capacity: &'a Semaphore,
     ) -> Result<RunPermit<'a>, DeliveryOutcome> {
         let mut state = locked(&self.state);
         // Removing the call's previous run cancels it.
@@ -124,9 +124,9 @@ impl ConcurrencyLimit {
         // earlier, once there are twice as many runs as requests may be in flight.
         let count = state.runs.len();
         let is_busy = count >= 2 * self.max_in_flight;
-        let fits = count < capacity.available_permits() && !(is_new && is_busy);
+        let fits = count < node_capacity.available_permits() && !(is_new && is_busy);
 
-        match capacity.try_acquire() {
+        match node_capacity.try_acquire() {
             Ok(_capacity) if fits => {
                 let (cancel, replaced) = oneshot::channel();
                 let next_try = next_try.unwrap_or_default();
@@ -209,18 +209,18 @@ mod tests {
 
     #[test]
     fn dead_applications_leave_capacity_for_others() {
-        let (capacity, limits) = (
+        let (node_capacity, limits) = (
             Semaphore::new(RUNS_MAX),
             [256; 4].map(ConcurrencyLimit::new),
         );
         let permits = [(0, true), (1, false), (2, false), (3, true)].map(|(at, is_new)| {
             let all =
-                (0..10_000).flat_map(|nonce| limits[at].admit(call(nonce), is_new, &capacity));
+                (0..10_000).flat_map(|nonce| limits[at].admit(call(nonce), is_new, &node_capacity));
             all.collect::<Vec<_>>()
         });
         assert_eq!(permits.map(|all| all.len()), [512, 1_280, 640, 320]);
         assert_eq!(
-            (capacity.available_permits(), limits[1].load()),
+            (node_capacity.available_permits(), limits[1].load()),
             (
                 RUNS_MAX,
                 Load {
@@ -233,9 +233,9 @@ mod tests {
 
     #[test]
     fn new_run_supersedes_the_previous_one() {
-        let (capacity, limit) = (Semaphore::new(RUNS_MAX), ConcurrencyLimit::new(1));
+        let (node_capacity, limit) = (Semaphore::new(RUNS_MAX), ConcurrencyLimit::new(1));
         let [mut old, mut new] =
-            [1, 1].map(|number| limit.admit(call(number), false, &capacity).unwrap());
+            [1, 1].map(|number| limit.admit(call(number), false, &node_capacity).unwrap());
         assert_eq!(
             old.replaced.try_recv(),
             Err(oneshot::error::TryRecvError::Closed)

@@ -80,7 +80,7 @@ pub(super) async fn deliver_event(
     let is_new = delivery.event == "incoming" && delivery.tries == 0;
 
     let (outcome, tries) = match destination.limit.admit(call, is_new, &apps.capacity) {
-        // The node responds itself, so the limit does not apply.
+        // The node responds itself, which counts as one attempt. The limit does not apply.
         _ if cdr_destination.is_none() && app.config.is_agent() => (
             Box::pin(super::agent::respond(&apps, app, call, &delivery)).await,
             1,
@@ -237,6 +237,7 @@ impl DeliveryRun<'_> {
         let mut connection_has_broken = false;
         loop {
             if self.is_outdated() {
+                // The call starts another run at once, with the changed event.
                 return DeliveryOutcome::Later(0);
             }
 
@@ -345,6 +346,7 @@ impl DeliveryRun<'_> {
             body: self.body(),
             timeout: settings.timeout,
             waited: began - self.began,
+            // `Lease::send` decides whether the job may wait for a slot.
             queues: false,
         };
 

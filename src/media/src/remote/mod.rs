@@ -269,6 +269,7 @@ impl RemoteApps {
         let for_refreshes = self.clone();
         let for_callbacks = self.clone();
 
+        // A fenced task runs only while no other member may have taken its call over.
         tasks
             .fenced(&[DELIVER_EVENT, SEND_CALLBACK, SEND_SIGNAL])
             .with_service(DELIVER_EVENT, |_| None)

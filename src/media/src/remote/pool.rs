@@ -329,6 +329,7 @@ impl Lease {
                 return None;
             }
             worker.jobs.insert(job.key.clone(), waiter);
+            // If the worker was just reported as full, the job may wait for a slot at its member.
             job.queues = worker.recently_full_at().is_some();
             Some(worker.route.clone())
         })??;

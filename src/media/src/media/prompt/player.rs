@@ -173,7 +173,7 @@ impl Player {
     }
 
     /// Also ends the feed when `node` no longer owns the call. The label alone is not enough,
-    /// because a new owner that runs release 2c442610 or earlier sets none.
+    /// because a new owner that runs release 0.1.1 or earlier sets none.
     pub(in crate::media) fn while_owned_by(self, node: Option<Node>) -> Self {
         Self { node, ..self }
     }
@@ -189,7 +189,7 @@ impl Player {
         let first = offset_ms / FRAME_MS;
         let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
-            let segment = Segment::cut(&audio, first, self.engine.segments.size());
+            let segment = Segment::cut(&audio, first, self.engine.segment_path.size());
             let SendOutcome::Started(started) = self.send(&segment).await? else {
                 continue;
             };
@@ -219,7 +219,7 @@ impl Player {
         self.command["repeat-times"] = repeats.into();
 
         let copies = duration_ms.div_ceil(audio.duration_ms());
-        if copies > 1 && !self.engine.segments.size().holds(&audio, 0) {
+        if copies > 1 && !self.engine.segment_path.size().holds(&audio, 0) {
             audio.bytes = audio.bytes.repeat(copies as usize).into();
         }
         self.start(audio, 0).await.map(drop)
@@ -312,7 +312,7 @@ impl Player {
             let segment = Segment::cut(
                 &schedule.audio,
                 schedule.next_frame,
-                self.engine.segments.size(),
+                self.engine.segment_path.size(),
             );
             match self.send(&segment).await {
                 Ok(SendOutcome::Started(started)) => match segment.boundary {

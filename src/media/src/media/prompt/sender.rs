@@ -81,7 +81,7 @@ pub(super) async fn send(
     let mut request = std::pin::pin!(request);
 
     // The response shows that the engine has read the datagram, so the next may follow at once.
-    let pacing_guard = engine.segments.pacing.lock().await;
+    let pacing_guard = engine.segment_path.pacing.lock().await;
     let mut response = timeout(spacing, &mut request).await;
     drop(pacing_guard);
 
@@ -91,7 +91,7 @@ pub(super) async fn send(
     }
 
     let Ok(result) = response else {
-        engine.segments.loss.notify_one();
+        engine.segment_path.loss.notify_one();
         return Ok(SendOutcome::TimedOut);
     };
     result.map(|_| SendOutcome::Started(Instant::now() - engine.ng.min_round_trip()))
@@ -119,7 +119,7 @@ pub(in crate::media) async fn drops_fragments(engine: &Engine) -> bool {
 
 /// Tests the path at startup, after a loss, and for as long as it drops fragments.
 pub(in crate::media) async fn probe_loop(engine: Arc<Engine>) {
-    let path = &engine.segments;
+    let path = &engine.segment_path;
     let address = engine.config.name();
     loop {
         let drops = drops_fragments(&engine).await;

@@ -70,6 +70,7 @@ fn max_age(response: &Response<Bytes>) -> Option<Duration> {
 /// Separates the login (`USER:PASSWORD`) from a URL, if it has one. Only a TwiML application may
 /// use logins.
 fn parse_url(app: &RemoteConfig, name: &str) -> Result<(Url, Option<String>), &'static str> {
+    // The name has no base URL, and is requested with GET.
     if app.twiml.is_some()
         && let Ok(target) = Target::resolve("", name, true)
         && let (url, Some(login)) = target.split_login()

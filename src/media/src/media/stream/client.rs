@@ -200,6 +200,7 @@ impl HostMonitor {
         address: SocketAddr,
     ) -> bool {
         sleep(INTERVAL / 2).await;
+        // The probe is a datagram of one zero byte.
         if !is_port_closed(address, &[0]).await {
             return false;
         }

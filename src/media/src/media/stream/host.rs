@@ -1,8 +1,8 @@
 //! The audio streams that this member hosts, and the requests with which their calls control them.
 //!
-//! A *stream* exchanges RTP with a call's media engine (rtpengine). It leads to a *bot* (an
-//! external WebSocket server), to a speech recogniser or to a *seat*, which is a leg's place in a
-//! conference room. The member that has its sockets is its *host*.
+//! A *stream* exchanges RTP with a call's media engine (rtpengine). It leads to a bot (an external
+//! WebSocket server), to a speech recogniser or to a conference room. The member that has its
+//! sockets is its *host*.
 //!
 //! A stream stays at its host when its call moves to another owner, so the owner addresses it by a
 //! random *token* in a [`HostRequest`]. A request never waits for the stream's task. It changes the
@@ -245,7 +245,8 @@ impl HostedStream {
         async move { is_attached && has_detached(&engines, call, port).await }
     }
 
-    /// Applies an update to a participant. Returns `None` if it has lost its seat.
+    /// Applies an update to a conference participant. Returns `None` if it has lost its *seat*,
+    /// which is its place in the room.
     fn update_seat(
         &self,
         rooms: &RoomHost,

@@ -6,9 +6,7 @@
 //! (rtpengine) to one UA.
 //!
 //! A stream has two ends that fail independently: its socket at the host, and its line on the
-//! engine. [`StreamSteps::ensure`] therefore repairs whichever is missing. The *route* gives the
-//! host the engine's addresses for that line. A stream is *replaced* if another owner of the call,
-//! on the other side of a partition, has attached a different one to the line.
+//! engine. [`StreamSteps::ensure`] therefore repairs whichever is missing.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -39,7 +37,7 @@ pub(in crate::media) struct StoredStream {
     handle: StreamHandle,
     /// The URL of its latest connection.
     url: String,
-    /// The route that its host was last sent.
+    /// The route that its host was last sent. A route has the engine's addresses for the line.
     route: Route,
 }
 
@@ -129,9 +127,12 @@ impl StreamSteps<'_> {
         let line = attachment.line;
         let stored = self.streams.get(&id).cloned();
         let engine = lines.stored_inner_address(line)?;
-        // A replaced stream is opened again only if the call requests that with `reclaims`.
-        // Otherwise two owners would keep taking the audio from each other (SIP.md S12).
-        let is_replaced = stored.is_some() && wanted.reclaims && lines.is_replaced(line).await?;
+        // During a partition, another owner of the call may have *replaced* this stream by
+        // attaching its own to the line. This stream is then opened again only if the call requests
+        // that with `reclaims`. Otherwise two owners would keep taking the audio from each other
+        // (SIP.md S12).
+        let is_replaced =
+            stored.is_some() && wanted.reclaims && lines.has_other_owners_stream(line).await?;
         let existing = match &stored {
             Some(stored) if !is_replaced => Some(stored.handle),
             _ => None,
@@ -140,6 +141,7 @@ impl StreamSteps<'_> {
         let placement = self.find_host(id, engine, existing, wanted, options).await;
         let (handle, address) = match placement.map_err(MediaError::Refused)? {
             Placement::Hosted { handle, address } => (handle, address),
+            // No host has the stream, so its status has the token 0.
             Placement::Declined(phase) => return Ok(HostStatus::in_phase(phase, 0)),
         };
 
@@ -187,7 +189,7 @@ impl StreamSteps<'_> {
             StreamPhase::Connecting | StreamPhase::Connected
         );
         let has_ended = !is_open || report.has_ended;
-        if has_ended && !options.has_ended && lines.is_replaced(line).await? {
+        if has_ended && !options.has_ended && lines.has_other_owners_stream(line).await? {
             status.phase = StreamPhase::Connecting;
             report.has_ended = false;
         }
@@ -203,7 +205,7 @@ impl StreamSteps<'_> {
         line: LineId,
     ) -> Result<(), MediaError> {
         let ids = Vec::from_iter(lines.table.streams_of(line).map(|(id, _)| id));
-        if ids.len() > 1 && lines.is_replaced(line).await? {
+        if ids.len() > 1 && lines.has_other_owners_stream(line).await? {
             for (_, stream) in self.streams.iter_mut().filter(|(id, _)| ids.contains(id)) {
                 stream.handle.invalidate();
             }

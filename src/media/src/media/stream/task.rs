@@ -312,6 +312,8 @@ impl StreamTask {
         connection: &mut Connection,
         url: &BotUrl,
     ) -> Result<Disconnect, Release> {
+        // A bot may close a call's older connection when it gets a new one. So wait for evidence
+        // that the call still uses this stream before starting the bot protocol.
         let mut now = self.now();
         while !self.reporter.state.may_start(now) {
             self.next_input().await?;

@@ -159,6 +159,7 @@ impl RawTwiml {
     fn api_url(&self, check: &mut Validator, listener: Option<&str>) -> String {
         let public = self.public_url.as_ref();
         if let Some(given) = public {
+            // Plain HTTP is allowed in this URL, whatever `allow_plain` is.
             allowed_url(given, true, &mut check.problems);
         }
 

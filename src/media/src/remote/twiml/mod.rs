@@ -304,6 +304,7 @@ impl Twiml {
             settings.api_url, settings.account_sid
         );
 
+        // The URL has no base, and its method (GET) is unused here.
         let (bare, _) = Target::resolve("", url, true).ok()?.split_login();
         let name = url.strip_prefix(&start).or(bare.strip_prefix(&start))?;
         let sid = name

@@ -129,12 +129,13 @@ async fn probe(
 }
 
 /// Returns the index of the member that a participant asks first: the first that serves the room,
-/// or else the host of the seat that the leg already has (`kept`), or else the first of all.
+/// or else the host of the seat that the leg already has (`current_seat`), or else the first of
+/// all.
 async fn preferred_index(
     streams: &Streams,
     candidates: &[Candidate],
     join: &Join,
-    kept: Option<StreamHandle>,
+    current_seat: Option<StreamHandle>,
 ) -> usize {
     // All candidates are asked at once. No reply is awaited from a member that ranks after the
     // room's host.
@@ -159,8 +160,8 @@ async fn preferred_index(
         };
 
         let is_served = probed.presence == Presence::Served;
-        let has_kept_seat = kept.is_some_and(|kept| kept.host == candidates[index].host);
-        if is_served || has_kept_seat {
+        let has_current_seat = current_seat.is_some_and(|seat| seat.host == candidates[index].host);
+        if is_served || has_current_seat {
             // If that member runs release 0.1.1, the room goes to the first member that accepts it.
             preferred_index = if probed.can_keep_room { index } else { 0 };
         }
@@ -203,12 +204,12 @@ pub(super) async fn ask_all(
     replies.join_all().await
 }
 
-/// Seats a participant at the room's host. `kept` is the seat that the leg already has, which is
-/// reused if it is at that host.
+/// Seats a participant at the room's host. `current_seat` is the seat that the leg already has,
+/// which is reused if it is at that host.
 pub(in crate::media::stream) async fn join(
     streams: &Streams,
     join: Join,
-    kept: Option<StreamHandle>,
+    current_seat: Option<StreamHandle>,
 ) -> Result<Placement, String> {
     let found = streams.apps.app(&join.new.app).zip(streams.apps.node());
     let (app, node) = found.ok_or("this node does not have the application")?;
@@ -219,12 +220,14 @@ pub(in crate::media::stream) async fn join(
     // The members that are not draining form the first group, and the others the second.
     for group in all.chunk_by(|left, right| left.is_draining == right.is_draining) {
         // The preferred member moves to the front, and the others keep their order.
-        let first = preferred_index(streams, group, &join, kept).await;
+        let first = preferred_index(streams, group, &join, current_seat).await;
         let mut order = group.to_vec();
         order[..=first].rotate_right(1);
 
         for Candidate { host, is_draining } in order {
-            let token = kept.filter(|kept| kept.host == host).map(|kept| kept.token);
+            let token = current_seat
+                .filter(|seat| seat.host == host)
+                .map(|seat| seat.token);
             let seat = Box::new(join.clone());
             let message = HostRequest::Room(match join.participant.ringing {
                 Some(_) => RoomRequest::JoinRinging(seat, token, is_draining),
@@ -386,6 +389,7 @@ pub(in crate::media) async fn leave(
     let node = streams.apps.node().ok_or("the node is starting")?;
     let name = (exit.app.clone(), exit.room.clone());
 
+    // This leg's exit ends the room for all participants.
     if exit.ends {
         ask_all(&streams, RoomRequest::End(name.clone(), exit.state.id)).await;
     }

@@ -44,7 +44,7 @@ pub(in crate::media::stream) struct Join {
 type RoomName = (String, String);
 
 /// The token of a seat that the leg already has at this member, and would keep.
-type KeptSeat = Option<u64>;
+type CurrentSeat = Option<u64>;
 
 /// Whether this member must serve the request even if it is draining.
 type DespiteDrain = bool;
@@ -53,7 +53,7 @@ type DespiteDrain = bool;
 #[derive(Serialize, Deserialize)]
 pub(in crate::media::stream) enum RoomRequest {
     /// Asks for a seat.
-    Join(Box<Join>, KeptSeat, DespiteDrain),
+    Join(Box<Join>, CurrentSeat, DespiteDrain),
     /// Like `Locate`, from or to release 0.1.1.
     Probe(RoomName, DespiteDrain),
     /// Removes a call's leg, and asks whether the room has ended with it.
@@ -65,7 +65,7 @@ pub(in crate::media::stream) enum RoomRequest {
     /// Lists the rooms of one application or all. With a name, it lists their participants too.
     List(Option<String>, Option<String>),
     /// Like `Join` for a ringing leg, which release 0.1.1 would seat as a participant.
-    JoinRinging(Box<Join>, KeptSeat, DespiteDrain),
+    JoinRinging(Box<Join>, CurrentSeat, DespiteDrain),
     /// Asks whether the member would accept the room, and whether it has it.
     Locate(RoomName, DespiteDrain),
     /// Starts, pauses, resumes or stops the room's recording.
@@ -186,8 +186,9 @@ impl RoomHost {
         }
 
         HostReply::Room(match request {
-            RoomRequest::Join(join, kept, _) | RoomRequest::JoinRinging(join, kept, _) => {
-                match self.join(streams, join, *kept) {
+            RoomRequest::Join(join, current_seat, _)
+            | RoomRequest::JoinRinging(join, current_seat, _) => {
+                match self.join(streams, join, *current_seat) {
                     Ok(reply) => reply,
                     Err(error) => return HostReply::Refused(error.to_string()),
                 }
@@ -286,11 +287,15 @@ impl RoomHost {
         })
     }
 
-    /// Seats a participant, unless it still has its previous seat `kept` or the request is a
-    /// repetition.
-    fn join(&self, streams: &Streams, join: &Join, kept: Option<u64>) -> io::Result<RoomReply> {
+    /// Seats a participant, unless it still has its `current_seat` or the request is a repetition.
+    fn join(
+        &self,
+        streams: &Streams,
+        join: &Join,
+        current_seat: Option<u64>,
+    ) -> io::Result<RoomReply> {
         let Join { new, engine, .. } = join;
-        for token in kept.into_iter().chain([new.token]) {
+        for token in current_seat.into_iter().chain([new.token]) {
             if let Some(stream) = streams.host.find(token)
                 && self.with_rooms(|rooms, _| rooms.status(token)).is_some()
             {
@@ -302,6 +307,7 @@ impl RoomHost {
         let (stream, socket) = streams.host.create(streams, new, *engine, Vec::new())?;
         let app = stream.app.clone();
         let address = stream.address_towards(*engine)?;
+        // `open` already counts the new stream.
         let has_space = locked(&app.stream_counters).open <= app.config.streams.max;
 
         let seat = Seat {
