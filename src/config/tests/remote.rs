@@ -126,6 +126,17 @@ fn docs_example_loads_unchanged() {
 }
 
 #[test]
+fn pin_of_a_webhook_application_is_reported_as_ignored() {
+    let warns = |url: &str| {
+        let room = "conference = {}\npin = '4711'\n[[media]]\nng = '127.0.0.1:2223'";
+        let config = load(&format!("[app.a]\n{url}\n{room}")).unwrap();
+        config.warnings.concat().contains("asks for no PIN")
+    };
+    assert!(warns("url = ['http://127.0.0.1/']"));
+    assert!(!warns(""));
+}
+
+#[test]
 fn dial_to_that_allows_any_host_is_a_warning_and_is_not_in_the_manual() {
     let warns = |line: &str| {
         let config = load(&format!("[app.a]\n{line}")).unwrap();

@@ -98,6 +98,12 @@ impl RawRoom {
                 given,
                 "an application with `url` ignores this; use the `conference` command",
             );
+            if let Some(pin) = &self.pin {
+                check.warn(
+                    pin,
+                    "an application with `url` asks for no PIN; use the `collect` command",
+                );
+            }
         }
 
         let is_pin = |text: &str| {
