@@ -4,8 +4,9 @@
 //!
 //! A node divides its calls among *shards*, each of which has a thread. The *fabric* is the set of
 //! QUIC links to the other members, which a standalone node does not have. The *sealer* holds the
-//! secrets that the members share. It encrypts a call's key into SIP tags and decrypts it again,
-//! and computes the keyed hashes by which members agree on the key of a user or call.
+//! secrets that the members share. It encrypts a call's *key*, its cluster-wide [`CallId`], into
+//! SIP tags and decrypts it again, and computes the keyed hashes by which members agree on the key
+//! of a user or call.
 
 #[cfg(feature = "server")]
 pub mod coverage;
@@ -150,7 +151,7 @@ impl Node {
     }
 
     /// Removes all bindings of `user` (such as `alice@example.com`), or only the one with the
-    /// contact `uri`. The UA may register again.
+    /// contact `uri`. The endpoint may register again.
     ///
     /// # Errors
     /// [`SignalError::NoCall`] if there is no such binding, or another [`SignalError`] if the
@@ -173,6 +174,7 @@ impl Node {
     #[cfg(feature = "server")]
     #[doc(hidden)]
     pub fn keyed_hash(&self, bytes: &[u8]) -> u64 {
+        // `position` is the keyed hash that also places calls on the consistent hash ring.
         self.runtime.sealer.borrow().position(bytes)
     }
 

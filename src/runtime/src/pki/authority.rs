@@ -33,10 +33,10 @@ pub(crate) struct Authority {
     /// All CA certificates that members trust.
     pub(super) ca_pem: String,
     /// The CA certificate that matches `ca.key`.
-    pub(super) own_pem: String,
+    pub(super) signing_ca_pem: String,
     key_pem: String,
     /// Signs certificates with `ca.key`.
-    issuer: Issuer<'static, KeyPair>,
+    certificate_signer: Issuer<'static, KeyPair>,
     pub(super) revoked: Revocations,
 }
 
@@ -98,7 +98,7 @@ impl Authority {
         let no_ca =
             |error| PkiError::new(&ca_path, format!("is not a valid CA certificate: {error}"));
         Issuer::from_ca_cert_pem(&ca_pem, &key).map_err(no_ca)?;
-        let own_pem = split_pem(&ca_pem)
+        let signing_ca_pem = split_pem(&ca_pem)
             .find(|pem| matches_key(pem, &key))
             .ok_or_else(|| PkiError::new(&key_path, format!("is not the key of {CA_PEM}")))?
             .to_owned();
@@ -108,9 +108,9 @@ impl Authority {
 
         Ok(Self {
             dir: dir.into(),
-            issuer: Issuer::from_ca_cert_pem(&own_pem, key).map_err(no_ca)?,
+            certificate_signer: Issuer::from_ca_cert_pem(&signing_ca_pem, key).map_err(no_ca)?,
             ca_pem,
-            own_pem,
+            signing_ca_pem,
             key_pem,
             revoked,
         })
@@ -143,7 +143,10 @@ impl Authority {
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
 
-        Ok(params.signed_by(key, &self.issuer).map_err(failed)?.pem())
+        Ok(params
+            .signed_by(key, &self.certificate_signer)
+            .map_err(failed)?
+            .pem())
     }
 
     /// Returns the certificate issued to `name` in this directory, unless it is revoked.
@@ -182,7 +185,8 @@ impl Authority {
     /// Renews the certificate of `name` if it expires soon or was issued by a former CA. Returns
     /// true if it did.
     pub(crate) fn renew(&self, name: &str, now: SystemTime) -> Result<bool, PkiError> {
-        let ca_subject = with_certificate(&self.own_pem, |ca| ca.subject().as_raw().to_vec());
+        let ca_subject =
+            with_certificate(&self.signing_ca_pem, |ca| ca.subject().as_raw().to_vec());
         let soon = (now + RENEWAL_MARGIN).duration_since(UNIX_EPOCH);
         let soon = i64::try_from(soon.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
 

@@ -1,8 +1,8 @@
 //! The generation of a cluster's keys, which rises with each stage of a rotation.
 //!
-//! It is the last line of `cluster.key`: a comment with the number and the CA's signature. Release
-//! 3bb3eee ignores comments, so it reads the file as before. A file without the line has
-//! generation 0.
+//! It is the last line of `cluster.key`: a comment with the number and the CA's signature. A
+//! release from before generations ignores comments, so it can still read the file. A file without
+//! the line has generation 0.
 //!
 //! The generation protects against an *issuer* (the node with the CA's key) that was restored from
 //! an old backup. Members reject its keys as outdated, and the issuer then adopts a member's file.

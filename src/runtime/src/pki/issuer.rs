@@ -133,10 +133,10 @@ impl Keyring {
     /// Returns the seconds until the certificates of this node and of the CA expire.
     pub fn expiries(&self) -> Vec<(String, i64)> {
         let seconds = |at: SystemTime| {
-            let since = at
+            let since_epoch = at
                 .duration_since(SystemTime::UNIX_EPOCH)
                 .unwrap_or_default();
-            i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
+            i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX)
         };
         let now = seconds(SystemTime::now());
 
@@ -223,7 +223,7 @@ pub fn spawn(
         let issuer = Issuer {
             cluster: cluster.clone(),
             keyring: keyring.clone(),
-            sent: BTreeMap::new(),
+            installed: BTreeMap::new(),
             new_key_used_since: None,
             was_last_scan_empty: false,
         };
@@ -239,7 +239,7 @@ struct Issuer {
     cluster: Arc<dyn IssuerCluster>,
     keyring: Arc<Keyring>,
     /// The bundle that each member has installed, and the incarnation that installed it.
-    sent: BTreeMap<String, InstalledBundle>,
+    installed: BTreeMap<String, InstalledBundle>,
     /// When all members began to use the new locator key.
     new_key_used_since: Option<Instant>,
     /// Whether the previous scan found no call that uses the old key.
@@ -307,9 +307,9 @@ impl Issuer {
 
         let view = self.cluster.view();
         let is_listed = |name: &str| bundles.iter().any(|(listed, _)| listed == name);
-        self.sent.retain(|name, _| is_listed(name));
+        self.installed.retain(|name, _| is_listed(name));
         // The nodes that lack their current bundle, each with the reason. They hold up a rotation.
-        let mut missing: Vec<String> = view
+        let mut nodes_without_bundle: Vec<String> = view
             .live()
             .filter(|member| !is_listed(&member.name))
             .map(|member| format!("{} (the issuer does not have its .pem file)", member.name))
@@ -317,44 +317,47 @@ impl Issuer {
 
         for (name, bundle) in bundles {
             let member = view.node(NodeId::of(&name));
-            let sent = match member.filter(|member| member.state.is_live()) {
+            let delivery = match member.filter(|member| member.state.is_live()) {
                 Some(member) => self.send(&authority, &name, member.id, bundle).await,
                 // A node that is down is up to date if it installed this bundle before.
                 None if self.has_installed(&name, &bundle) => Ok(()),
                 None => Err("not running: start it, or revoke it".to_owned()),
             };
-            if sent.as_ref().is_err_and(|reason| reason.contains(OUTDATED)) {
+            if delivery
+                .as_ref()
+                .is_err_and(|reason| reason.contains(OUTDATED))
+            {
                 return self.adopt_member_keys(authority, &name).await;
             }
-            if let Err(reason) = sent {
-                missing.push(format!("{name} ({reason})"));
+            if let Err(reason) = delivery {
+                nodes_without_bundle.push(format!("{name} ({reason})"));
             }
         }
 
         match rotation {
-            Some(rotation) => self.continue_rotation(rotation, missing).await,
+            Some(rotation) => self.continue_rotation(rotation, nodes_without_bundle).await,
             None => Ok(()),
         }
     }
 
     /// Whether some incarnation of node `name` has installed `bundle` as its latest.
     fn has_installed(&self, name: &str, bundle: &CredentialBundle) -> bool {
-        self.sent
+        self.installed
             .get(name)
-            .is_some_and(|sent| sent.bundle == *bundle)
+            .is_some_and(|installed| installed.bundle == *bundle)
     }
 
-    /// Advances the rotation to its next stage, or saves what it is waiting for. `missing`
-    /// describes the nodes that lack their current bundle.
+    /// Advances the rotation to its next stage, or saves what it is waiting for.
+    /// `nodes_without_bundle` describes the nodes that lack their current bundle.
     async fn continue_rotation(
         &mut self,
         rotation: Rotation,
-        missing: Vec<String>,
+        nodes_without_bundle: Vec<String>,
     ) -> Result<(), String> {
-        let obstacle = if missing.is_empty() {
+        let obstacle = if nodes_without_bundle.is_empty() {
             self.scan_for_old_key(&rotation).await
         } else {
-            Some(missing.join(", "))
+            Some(nodes_without_bundle.join(", "))
         };
 
         let dir = self.keyring.dir.clone();
@@ -403,9 +406,9 @@ impl Issuer {
         member: MemberId,
         bundle: CredentialBundle,
     ) -> Result<(), String> {
-        if let Some(sent) = self.sent.get(name)
-            && sent.member == member
-            && sent.bundle == bundle
+        if let Some(installed) = self.installed.get(name)
+            && installed.member == member
+            && installed.bundle == bundle
         {
             return Ok(());
         }
@@ -413,7 +416,7 @@ impl Issuer {
         let mut signed = bundle.clone();
         authority.sign(&mut signed, member.incarnation.boot);
         self.cluster.install(member.node, signed).await?;
-        self.sent
+        self.installed
             .insert(name.to_owned(), InstalledBundle { member, bundle });
         Ok(())
     }
@@ -427,18 +430,18 @@ impl Issuer {
             return None;
         }
 
-        let since = self
+        let new_key_age = self
             .new_key_used_since
             .get_or_insert_with(Instant::now)
             .elapsed();
         let waits = Some("calls and transactions that use the old locator key".to_owned());
         // Transactions that began under the old key last for up to 64*T1.
-        if since < T1_X64 {
+        if new_key_age < T1_X64 {
             return waits;
         }
 
         // A call that is older than the new key has tags that were encrypted with the old one.
-        let age = since.saturating_sub(AGE_SLACK);
+        let age = new_key_age.saturating_sub(AGE_SLACK);
         let (call, is_complete) = self.cluster.call_older_than(age).await;
         let is_scan_empty = call.is_none() && is_complete;
         let was_scan_empty = std::mem::replace(&mut self.was_last_scan_empty, is_scan_empty);

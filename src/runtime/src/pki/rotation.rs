@@ -4,11 +4,12 @@
 //! The stage is saved in the file `rotation` and each step is idempotent, so the *issuer* (the node
 //! with the CA's key) resumes after a restart. The issuer decides when to advance.
 //!
-//! A request only creates that file, at [`Stage::Asked`]. The keys change in [`Stage::Known`],
-//! [`Stage::Used`] and [`Stage::Alone`]. Each of these begins only when all members have the files
-//! of the stage before, so no member meets a key that it does not trust. The CA and the *locator
-//! key*, which protects the call key in tags, change in all three. The secret for stateless tags is
-//! simply replaced in [`Stage::Used`].
+//! A request only creates that file, at [`Stage::Asked`]. The new keys become trusted in
+//! [`Stage::Known`], are put to use in [`Stage::Used`], and are the only ones left in
+//! [`Stage::Alone`]. Each of these begins only when all members have the files of the stage before,
+//! so no member meets a key that it does not trust. The CA and the *locator key*, which protects
+//! the call key in tags, change in all three. The secret for stateless tags is simply replaced in
+//! [`Stage::Used`].
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -134,8 +135,9 @@ impl Rotation {
         self.write(dir)
     }
 
-    /// Changes the locator keys and the stateless secret for the stage that has just begun. Fails
-    /// if the system's random number generator does.
+    /// Changes the locator keys and the stateless secret for the stage that has just begun.
+    /// `secrets.seals` lists the locator keys, and `secrets.current` is the ID of the one in use.
+    /// Fails if the system's random number generator does.
     fn rotate_secrets(&self, secrets: &mut ClusterSecrets) -> Result<(), String> {
         match (self.locator, self.stage) {
             // If this step is repeated after a crash, the second key may exist already.
@@ -179,8 +181,8 @@ impl Rotation {
                 std::fs::rename(&next, dir.join(CA_KEY)).map_err(|error| failed(&error))?;
             }
             Stage::Alone => {
-                replace_file(&dir.join(CA_PEM), &current.own_pem)?;
-                prune_revocations(dir, "", &current.own_pem)?;
+                replace_file(&dir.join(CA_PEM), &current.signing_ca_pem)?;
+                prune_revocations(dir, "", &current.signing_ca_pem)?;
             }
             Stage::Asked | Stage::Used => {}
         }

@@ -214,7 +214,7 @@ impl Token {
         let (issuer, address) = issuer_and_address;
         let (uses, lifetime) = uses_and_lifetime;
 
-        let ca = CertificateDer::from_pem_slice(Authority::read(dir)?.own_pem.as_bytes())
+        let ca = CertificateDer::from_pem_slice(Authority::read(dir)?.signing_ca_pem.as_bytes())
             .map_err(|error| PkiError::new(dir, error.to_string()))?;
         let secret = random().map_err(|reason| PkiError::new(dir, reason))?;
 

@@ -67,6 +67,7 @@ pub(super) async fn join_cluster(
     clock: Clock,
     runtime: Handle,
 ) -> Result<Joined, StartError> {
+    // A standalone node keeps the number 1. A cluster member replaces it below.
     let mut incarnation =
         join::new_incarnation(1).map_err(|source| system_error("randomness", source))?;
     let identity = |addr, incarnation| Identity {
@@ -91,7 +92,7 @@ pub(super) async fn join_cluster(
 
     // The store may have a higher number than the seeds, for example after all members were down.
     let highest_used = responses
-        .known
+        .highest_incarnation_number
         .max(recovery.map_or(0, Recovery::incarnation));
     incarnation.number = highest_used.saturating_add(1);
     parts.fabric.set_incarnation(incarnation);
@@ -152,8 +153,8 @@ pub(super) fn sealer(config: &NodeConfig) -> Result<Arc<Sealer>, StartError> {
 }
 
 pub(super) fn random_keys() -> Result<SealKeys, StartError> {
-    let key = seed()?;
-    let secrets = seed()?;
+    let key = random_seed()?;
+    let secrets = random_seed()?;
     let (position, stateless) = secrets.split_at(16);
     let half = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).unwrap_or_default();
 
@@ -212,7 +213,7 @@ pub(super) fn wire_max(config: &NodeConfig) -> u8 {
 }
 
 /// Draws a random seed from the operating system.
-pub(super) fn seed() -> Result<Seed, StartError> {
+pub(super) fn random_seed() -> Result<Seed, StartError> {
     let mut seed = Seed::default();
     getrandom::fill(&mut seed)
         .map_err(|error| system_error("randomness", std::io::Error::other(error)))?;

@@ -5,8 +5,8 @@
 //!
 //! Three mechanisms meet here. The *fabric* is the set of QUIC links to other nodes. `Membership`
 //! decides which members are alive, and a *view* is its current list of them. *Metadata*, such as a
-//! member's load and listeners, is spread by a separate gossip protocol. An *incarnation* is one
-//! run of a node, and a node that the others have declared down rejoins as a new one.
+//! member's load and listeners, is spread by a separate gossip protocol. A node that the others
+//! have declared down rejoins as a new incarnation.
 //!
 //! All periodic work runs from one tick, and slower jobs run at every n-th tick.
 
@@ -43,9 +43,9 @@ const TICK: Duration = Duration::from_millis(100);
 /// other in a tight loop.
 const REJOIN_INTERVAL: Duration = Duration::from_secs(10);
 /// Ticks between extra gossip rounds after a metadata change.
-const SPREAD_TICKS: u64 = 2;
+const EXTRA_GOSSIP_TICKS: u64 = 2;
 /// Ticks between gossip exchanges with members whose metadata is still unknown.
-const FETCH_TICKS: u64 = 5;
+const MISSING_METADATA_TICKS: u64 = 5;
 /// Ticks between two checks whether the port of a member that is down is closed.
 const PORT_CHECK_TICKS: u64 = 5;
 /// Ticks between samples of the node's call load.
@@ -81,7 +81,7 @@ pub(super) struct ClusterParts {
 pub(super) struct ControlParts {
     pub(super) identity: Identity,
     pub(super) config: MembershipConfig,
-    pub(super) seed: rng::Seed,
+    pub(super) rng_seed: rng::Seed,
     pub(super) meta: Metadata,
     pub(super) clock: Clock,
     pub(super) inboxes: Arc<[ShardInbox]>,
@@ -150,7 +150,7 @@ enum Wakeup {
 impl ControlTask {
     /// Creates a membership that contains only this node, and sends its view to the shards.
     pub(super) async fn start(parts: ControlParts) -> anyhow::Result<Self> {
-        let mut rng = rng::from_seed(parts.seed);
+        let mut rng = rng::from_seed(parts.rng_seed);
         let now = parts.clock.now();
         let membership_rng = rng::fork(&mut rng);
         let membership = Membership::new(parts.identity, parts.config, membership_rng, now);
@@ -181,7 +181,7 @@ impl ControlTask {
             ticks: 0,
         };
 
-        control.start_gossip().await?;
+        control.start_metadata_gossip().await?;
         control.apply_own_metadata();
         control.apply_effects().await;
         Ok(control)
@@ -250,7 +250,9 @@ impl ControlTask {
         self.membership.set_ceiling(max_plausible_number());
 
         match event {
-            FabricEvent::Gossip(from, bytes) => self.membership.handle_gossip(from, &bytes, now),
+            FabricEvent::MembershipDatagram(from, bytes) => {
+                self.membership.handle_gossip(from, &bytes, now)
+            }
             FabricEvent::LinkUp(remote) => {
                 if let Some(gossip) = &mut self.gossip {
                     gossip.on_link_up(&remote);
@@ -357,7 +359,7 @@ impl ControlTask {
             return;
         };
 
-        for (member, meta) in gossip.read() {
+        for (member, meta) in gossip.read_metadata() {
             if self.applied_metadata.get(&member) != Some(&meta) {
                 self.applied_metadata.insert(member, meta.clone());
                 self.membership.set_metadata(member, meta);
@@ -366,7 +368,7 @@ impl ControlTask {
         }
 
         let view = self.membership.view();
-        if self.ticks.is_multiple_of(SPREAD_TICKS) {
+        if self.ticks.is_multiple_of(EXTRA_GOSSIP_TICKS) {
             let own_address = self.membership.identity().addr;
             let others: Vec<SocketAddr> = view
                 .live()
@@ -375,7 +377,7 @@ impl ControlTask {
                 .collect();
             gossip.spread(&others, now);
         }
-        if self.ticks.is_multiple_of(FETCH_TICKS) {
+        if self.ticks.is_multiple_of(MISSING_METADATA_TICKS) {
             // A member is `known` once its metadata has arrived.
             for member in view.live().filter(|member| !member.known) {
                 gossip.gossip_with(member.cluster_addr);
@@ -464,10 +466,11 @@ impl ControlTask {
             match effect {
                 MembershipEffect::Send { to, bytes } => {
                     if let Some(cluster) = &self.cluster {
-                        cluster.fabric.send_gossip(to, bytes);
+                        cluster.fabric.send_membership_datagram(to, bytes);
                     }
                 }
                 MembershipEffect::View(view) => self.publish_view(view).await,
+                // The node keeps its name, and only its incarnation changes.
                 MembershipEffect::Renamed(me) => self.on_new_incarnation(me).await,
             }
         }
@@ -509,7 +512,7 @@ impl ControlTask {
         }
         self.report_tracker.reset();
 
-        if let Err(error) = self.start_gossip().await {
+        if let Err(error) = self.start_metadata_gossip().await {
             log::error!(
                 %error,
                 "cannot restart metadata gossip; restart this node"
@@ -519,8 +522,8 @@ impl ControlTask {
     }
 
     /// Rejoins with an incarnation above `superseding`, a later incarnation of this node's name
-    /// that another member knows. That member refuses to link to this node, so the membership
-    /// protocol, which needs a link, cannot resolve the conflict.
+    /// that another member knows. That member refuses to link to this node. The membership protocol
+    /// needs a link, so it cannot resolve the conflict itself.
     async fn rejoin(&mut self, superseding: Incarnation) {
         let now = self.clock.now();
         let own = self.membership.identity();
@@ -576,7 +579,7 @@ impl ControlTask {
         }
     }
 
-    async fn start_gossip(&mut self) -> anyhow::Result<()> {
+    async fn start_metadata_gossip(&mut self) -> anyhow::Result<()> {
         if let Some(cluster) = &self.cluster {
             let gossip = MetadataGossip::start(
                 self.membership.identity(),

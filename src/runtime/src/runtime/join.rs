@@ -22,7 +22,7 @@ use crate::log;
 /// How long to wait for the first response from a seed.
 const SEEDS_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long to wait for further responses after the first. Another seed may know a higher number.
-const MORE_TIMEOUT: Duration = Duration::from_millis(200);
+const FURTHER_RESPONSES_TIMEOUT: Duration = Duration::from_millis(200);
 /// The delay between attempts to reach one seed.
 const RETRY: Duration = Duration::from_millis(150);
 /// The timeout for resolving a seed's name.
@@ -34,7 +34,7 @@ const SEEDS_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SeedResponses {
     /// The highest number known for this node's name.
-    pub(super) known: u32,
+    pub(super) highest_incarnation_number: u32,
     /// How many seeds responded.
     pub(super) count: usize,
     /// How many of those are already members.
@@ -51,7 +51,7 @@ pub(super) async fn query_seeds(fabric: &Arc<Fabric>, seeds: &[String]) -> SeedR
 
     let first = timeout(SEEDS_TIMEOUT, collect_next(&mut queries, &mut responses)).await;
     if first == Ok(true) {
-        let _ = timeout(MORE_TIMEOUT, async {
+        let _ = timeout(FURTHER_RESPONSES_TIMEOUT, async {
             while collect_next(&mut queries, &mut responses).await {}
         })
         .await;
@@ -66,7 +66,9 @@ async fn collect_next(
 ) -> bool {
     while let Some(response) = queries.join_next().await {
         if let Ok(Some(response)) = response {
-            responses.known = responses.known.max(response.known);
+            responses.highest_incarnation_number = responses
+                .highest_incarnation_number
+                .max(response.highest_incarnation_number);
             responses.count += 1;
             responses.members += usize::from(response.is_member);
             return true;

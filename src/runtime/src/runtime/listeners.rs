@@ -34,7 +34,7 @@ pub(super) struct BoundListeners {
     /// The UDP sockets of each shard.
     pub(super) sockets: Vec<Sockets>,
     /// The listeners for connection-oriented transports.
-    pub(super) streams: connections::PendingListeners,
+    pub(super) stream_listeners: connections::PendingListeners,
 }
 
 /// A listener whose address has been bound.
@@ -117,7 +117,7 @@ pub(super) fn listen(
         addresses,
         urls,
         sockets,
-        streams: connections::prepare(stream_listeners, config, sealer)?,
+        stream_listeners: connections::prepare(stream_listeners, config, sealer)?,
     })
 }
 
@@ -159,6 +159,7 @@ fn bind(listener: &SipListener, shards: u16) -> Result<BoundListener, StartError
 
 /// Binds a TCP listener. Connections wait in the kernel's backlog until accepting starts.
 fn bind_tcp(listen: SocketAddr) -> io::Result<(SocketAddr, TcpListener)> {
+    // Try without `freebind` first, so that an address that this host lacks gets a warning.
     let bound = match open(listen, false) {
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
             log::warn!(

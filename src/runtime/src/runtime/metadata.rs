@@ -58,7 +58,7 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(5);
 /// This key is written last, so its presence means that all other keys have arrived.
 const COMPLETE_KEY: &str = "complete";
 /// The key prefix for reports on SIP peers, such as trunks. The name of the peer follows it.
-const PEER: &str = "peer.";
+const PEER_KEY_PREFIX: &str = "peer.";
 /// The key of the nonce epoch, the cluster-wide counter by which digest nonces age.
 const NONCE_EPOCH_KEY: &str = "era";
 /// The maximum number of SIP listeners, and of labels, read from a member's metadata.
@@ -78,13 +78,13 @@ pub(crate) struct MetadataGossip {
     me: Identity,
     signer: Signer,
     /// This node's keys and values.
-    own: Keys,
-    /// Counts the changes of `own`. It is signed with them, so that an older state cannot replace a
-    /// newer one.
+    own_keys: Keys,
+    /// Counts the changes of `own_keys`. It is signed with them, so that an older state cannot
+    /// replace a newer one.
     serial: u64,
     /// chitchat's versions of this node's state. An unexpected change means that another member
     /// wrote to it.
-    versions: StateVersions,
+    expected_versions: StateVersions,
     verified: VerifiedMetadata,
     /// Changes when a certificate is revoked, which causes a restart of chitchat.
     revoked: watch::Receiver<Revocations>,
@@ -137,9 +137,9 @@ impl MetadataGossip {
             transport,
             me: me.clone(),
             signer,
-            own: Keys::new(),
+            own_keys: Keys::new(),
             serial: 0,
-            versions: (0, 0),
+            expected_versions: (0, 0),
             verified: VerifiedMetadata::default(),
             revoked,
             last_restart: None,
@@ -151,40 +151,46 @@ impl MetadataGossip {
 
     /// Adds or updates `keys` and signs the whole state. Only changed keys are gossiped.
     async fn set_keys(&mut self, keys: impl IntoIterator<Item = (String, String)>) {
-        self.own.extend(keys);
+        self.own_keys.extend(keys);
         self.serial += 1;
-        let proof = proof(&self.signer, self.me.incarnation, self.serial, &self.own);
+        let proof = proof(
+            &self.signer,
+            self.me.incarnation,
+            self.serial,
+            &self.own_keys,
+        );
 
         let chitchat = self.handle.chitchat();
         let mut chitchat = chitchat.lock().await;
         let state = chitchat.self_node_state();
         // A forged state may have the maximum version, which cannot be incremented. It is left
         // alone, and `refresh` publishes the keys after it has restarted chitchat.
-        let is_forged = state.monotonic_property() != self.versions;
+        let is_forged = state.monotonic_property() != self.expected_versions;
         if is_forged {
             return;
         }
 
         // `COMPLETE_KEY` goes after the other keys, and the signature after all of them.
-        let other_keys = self.own.iter().filter(|(key, _)| *key != COMPLETE_KEY);
-        for (key, value) in other_keys.chain(self.own.get_key_value(COMPLETE_KEY)) {
+        let other_keys = self.own_keys.iter().filter(|(key, _)| *key != COMPLETE_KEY);
+        for (key, value) in other_keys.chain(self.own_keys.get_key_value(COMPLETE_KEY)) {
             state.set(key, value);
         }
         state.set(SIGNATURE_KEY, proof);
-        self.versions = state.monotonic_property();
+        self.expected_versions = state.monotonic_property();
     }
 
     /// Verifies the states received from the members of `view`, and restarts chitchat if necessary.
     ///
-    /// A forged state is ignored, but it blocks genuine updates. Gossip also delivers it to the
-    /// node whose state was forged, which then restarts chitchat under a new ID. All members
-    /// restart chitchat after a certificate has been revoked.
+    /// A member may forge another node's state with a higher version. The forgery fails
+    /// verification, but chitchat then discards the genuine updates as older. Gossip also delivers
+    /// the forged state to the node that it belongs to, which then restarts chitchat under a new
+    /// ID. All members restart chitchat after a certificate has been revoked.
     pub(crate) async fn refresh(&mut self, view: &View, now: Instant) {
         let is_forged = self
             .handle
             .with_chitchat(|chitchat| {
                 self.verified.refresh(chitchat.node_states(), view);
-                chitchat.self_node_state().monotonic_property() != self.versions
+                chitchat.self_node_state().monotonic_property() != self.expected_versions
             })
             .await;
         // chitchat panics on inconsistent input, so a task that has ended also indicates forgery.
@@ -217,7 +223,7 @@ impl MetadataGossip {
         match spawn(&self.me, &name, &self.transport).await {
             Ok(handle) => {
                 self.handle = handle;
-                self.versions = (0, 0);
+                self.expected_versions = (0, 0);
             }
             Err(error) => {
                 return log::warn!(%error, "cannot publish this node's metadata for now");
@@ -245,12 +251,12 @@ impl MetadataGossip {
 
     /// Publishes this node's metadata.
     pub(crate) async fn publish(&mut self, meta: &Metadata) {
-        self.set_keys(write(meta)).await;
+        self.set_keys(encode_metadata(meta)).await;
     }
 
     /// Returns the known metadata of every other member.
-    pub(crate) fn read(&self) -> Vec<(MemberId, Metadata)> {
-        let meta = |keys: &Keys| read(|key| keys.get(key).map(String::as_str));
+    pub(crate) fn read_metadata(&self) -> Vec<(MemberId, Metadata)> {
+        let meta = |keys: &Keys| decode_metadata(|key| keys.get(key).map(String::as_str));
         self.verified
             .all()
             .filter_map(|(id, keys)| Some((id, meta(keys)?)))
@@ -261,7 +267,7 @@ impl MetadataGossip {
     pub(crate) async fn publish_peers(&mut self, reports: &PeerReportMap) {
         let keys = reports
             .iter()
-            .map(|(name, peer)| (format!("{PEER}{name}"), peer_gossip::write(peer)));
+            .map(|(name, peer)| (format!("{PEER_KEY_PREFIX}{name}"), peer_gossip::write(peer)));
         self.set_keys(keys.collect::<Keys>()).await;
     }
 
@@ -270,7 +276,7 @@ impl MetadataGossip {
         let reports_of = |keys: &Keys| -> PeerReportMap {
             keys.iter()
                 .filter_map(|(key, value)| {
-                    let name = key.strip_prefix(PEER)?;
+                    let name = key.strip_prefix(PEER_KEY_PREFIX)?;
                     if value == peer_gossip::IDLE && peer_gossip::is_peer_name(name) {
                         return None;
                     }
@@ -358,7 +364,7 @@ fn generation(incarnation: Incarnation) -> u64 {
 
 /// Returns the member that a chitchat ID belongs to. After a restart of chitchat, the ID's name has
 /// a random suffix that begins with a slash.
-fn member(id: &ChitchatId) -> MemberId {
+fn member_of(id: &ChitchatId) -> MemberId {
     let low = |value: u64| u32::try_from(value & u64::from(u32::MAX)).unwrap_or_default();
     MemberId {
         node: NodeId::of(id.node_id.split('/').next().unwrap_or_default()),
@@ -372,7 +378,7 @@ fn member(id: &ChitchatId) -> MemberId {
 /// Encodes metadata as keys and values. The key names are shared with earlier releases: `intake` is
 /// the percentage of its normal share of new calls that the member accepts, `telling` is whether it
 /// is sending target refreshes, and `night` is the state of recovery from the store.
-fn write(meta: &Metadata) -> Vec<(String, String)> {
+fn encode_metadata(meta: &Metadata) -> Vec<(String, String)> {
     let role = match meta.role {
         Role::Member => "member",
         Role::Edge => "edge",
@@ -380,9 +386,9 @@ fn write(meta: &Metadata) -> Vec<(String, String)> {
 
     let cold_start = &meta.night;
     let is_unread = cold_start.is_store_unread();
-    // In memory, an unread store is `Woke` with a placeholder member in its list. Release 3bb3eee
-    // would mistake the placeholder for a real member, so the list is sent empty, and the key
-    // `store_unread` carries the flag.
+    // In memory, an unread store is `Woke` with a placeholder member in its list. A release that
+    // does not know the placeholder would mistake it for a real member, so the list is sent empty,
+    // and the key `store_unread` carries the flag.
     let published_cold_start = if is_unread {
         ColdStartState::Woke([].into())
     } else {
@@ -414,7 +420,7 @@ fn write(meta: &Metadata) -> Vec<(String, String)> {
 
 /// Parses metadata, using the default for any value that this build cannot read. Returns `None` if
 /// the keys are incomplete.
-fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
+fn decode_metadata<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
     get(COMPLETE_KEY)?;
     let default = Metadata::default();
     let number = |key: &str| get(key).and_then(|value| value.parse::<u64>().ok());
@@ -465,9 +471,9 @@ mod tests {
         meta: &Metadata,
         change: impl Fn(&mut BTreeMap<String, String>),
     ) -> Option<Metadata> {
-        let mut keys: BTreeMap<_, _> = write(meta).into_iter().collect();
+        let mut keys: BTreeMap<_, _> = encode_metadata(meta).into_iter().collect();
         change(&mut keys);
-        read(|key| keys.get(key).map(String::as_str))
+        decode_metadata(|key| keys.get(key).map(String::as_str))
     }
 
     /// Values that cannot be parsed fall back to their defaults.
@@ -518,6 +524,6 @@ mod tests {
             node: NodeId::of("a"),
             incarnation: incarnation(7, 9),
         };
-        assert_eq!(member(&id), expected);
+        assert_eq!(member_of(&id), expected);
     }
 }

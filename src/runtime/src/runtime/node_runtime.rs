@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use super::admission_weight::AdmissionWeight;
 use super::assemble::{
-    Joined, join_cluster, link_runtime, membership_timing, own_metadata, sealer, seed,
+    Joined, join_cluster, link_runtime, membership_timing, own_metadata, random_seed, sealer,
     system_error, threads, wire_max,
 };
 use super::config::{NodeConfig, SipLimits, StartError};
@@ -74,7 +74,7 @@ pub struct NodeRuntime {
     /// State shared by all SIP connections. It is set before the shards start.
     pub(crate) connection_context: OnceLock<Arc<ConnectionContext>>,
     /// The connection listeners. They are started last.
-    pub(super) streams: OnceLock<ListenerTasks>,
+    pub(super) listener_tasks: OnceLock<ListenerTasks>,
     pub peer_reports: Arc<PeerReports>,
     pub(crate) duplicates: Arc<DuplicateDetector>,
     /// The sink of the most recent capture.
@@ -114,8 +114,8 @@ impl NodeRuntime {
     ) -> Result<Self, StartError> {
         check(&config)?;
         let clock = Clock::start();
-        let (sealer, keys) = watch::channel(sealer(&config)?);
-        let listening = listen(&config, &keys)?;
+        let (sealer, sealer_receiver) = watch::channel(sealer(&config)?);
+        let listening = listen(&config, &sealer_receiver)?;
 
         let listeners = &listening.descriptors;
         let threads = threads(config.shards)?;
@@ -123,14 +123,21 @@ impl NodeRuntime {
         let inboxes: Arc<[ShardInbox]> = inboxes.into();
 
         let counters = Arc::<NodeCounters>::default();
-        let first_keys = keys.borrow().clone();
-        let recovery = read_store(&config, &first_keys, &counters).await;
-        let links = link_runtime(&threads);
+        let initial_sealer = sealer_receiver.borrow().clone();
+        let recovery = read_store(&config, &initial_sealer, &counters).await;
+        let link_runtime_handle = link_runtime(&threads);
         let Joined {
             identity,
             has_members,
             cluster,
-        } = join_cluster(&config, recovery.as_ref(), &inboxes, clock, links).await?;
+        } = join_cluster(
+            &config,
+            recovery.as_ref(),
+            &inboxes,
+            clock,
+            link_runtime_handle,
+        )
+        .await?;
 
         let me = identity.member();
         let (failed, failed_receiver) = watch::channel(None);
@@ -147,9 +154,9 @@ impl NodeRuntime {
             store: recovery.as_ref().map(Recovery::health),
             is_hang_up_requested: AtomicBool::new(false),
             connection_counters: Arc::default(),
-            certificates: listening.streams.certificates(),
+            certificates: listening.stream_listeners.certificates(),
             connection_context: OnceLock::new(),
-            streams: OnceLock::new(),
+            listener_tasks: OnceLock::new(),
             peer_reports: Arc::default(),
             duplicates: Arc::default(),
             capture: Mutex::default(),
@@ -171,9 +178,13 @@ impl NodeRuntime {
         let context = node.init_connection_context(me, config.limits);
         // If other members may exist, the shards drop SIP until their links are up or this deadline
         // has passed.
-        let joined_by = (has_members || recovery.is_some()).then(|| clock.now() + JOIN_TIMEOUT);
-        let dialer = Dialer::new(&context, &listening.streams, node.bound());
-        let launcher = node.launcher(listeners, me, joined_by, dialer);
+        let join_deadline = (has_members || recovery.is_some()).then(|| clock.now() + JOIN_TIMEOUT);
+        let dialer = Dialer::new(
+            &context,
+            &listening.stream_listeners,
+            node.bound_addresses(),
+        );
+        let launcher = node.launcher(listeners, me, join_deadline, dialer);
         let shards = threads.into_iter().zip(queues).zip(listening.sockets).map(
             |((thread, queues), sockets)| ShardResources {
                 thread,
@@ -186,7 +197,7 @@ impl NodeRuntime {
         let parts = ControlParts {
             identity,
             config: membership_timing(config.cluster.as_ref()),
-            seed: seed()?,
+            rng_seed: random_seed()?,
             meta: own_metadata(&config, version, listeners, recovery.as_ref()),
             clock,
             inboxes,
@@ -200,7 +211,7 @@ impl NodeRuntime {
         };
         node.start_control(parts, &config, has_members).await?;
 
-        node.start_accepting(recovery, listening.streams, &context)
+        node.start_accepting(recovery, listening.stream_listeners, &context)
             .await?;
         Ok(node)
     }
@@ -227,7 +238,7 @@ impl NodeRuntime {
 
         // This runs only once.
         let _ = self
-            .streams
+            .listener_tasks
             .set(ListenerTasks::open(listeners, context, &self.views));
         Ok(())
     }
@@ -237,7 +248,7 @@ impl NodeRuntime {
         &self,
         listeners: &[Listener],
         me: MemberId,
-        joined_by: Option<Instant>,
+        join_deadline: Option<Instant>,
         dialer: Dialer,
     ) -> ShardLauncher<'_> {
         let listener_count = u16::try_from(listeners.len()).unwrap_or(u16::MAX);
@@ -249,7 +260,7 @@ impl NodeRuntime {
             peer_reports: self.peer_reports.clone(),
             me,
             listeners: listeners.to_vec(),
-            joined_by,
+            join_deadline,
         }
     }
 
@@ -321,7 +332,7 @@ impl NodeRuntime {
     }
 
     /// The bound addresses of the SIP listeners.
-    pub(super) fn bound(&self) -> Arc<[SocketAddr]> {
+    pub(super) fn bound_addresses(&self) -> Arc<[SocketAddr]> {
         self.sip.iter().map(|(address, _)| *address).collect()
     }
 
@@ -420,7 +431,7 @@ struct ShardLauncher<'a> {
     me: MemberId,
     listeners: Vec<Listener>,
     /// Until when the shards may drop SIP while they wait for links to other members.
-    joined_by: Option<Instant>,
+    join_deadline: Option<Instant>,
 }
 
 impl ShardLauncher<'_> {
@@ -484,6 +495,8 @@ impl ShardLauncher<'_> {
     }
 
     fn shard_config(&self, shard: u16, config: &NodeConfig) -> Result<ShardConfig, StartError> {
+        // `granted` returns the configured per-source quotas, and `shares` sets them. Without them,
+        // a shard would enforce none, so the defaults are filled in.
         let quotas = config.apps.granted().cloned().unwrap_or_default();
         Ok(ShardConfig {
             shard,
@@ -493,9 +506,9 @@ impl ShardLauncher<'_> {
             sealer: self.runtime.sealer.borrow().clone(),
             apps: config.apps.clone().shares(quotas),
             view: Arc::new(View::new(0, self.me, Vec::new())),
-            seed: seed()?,
+            seed: random_seed()?,
             wire_max: wire_max(config),
-            joined_by: self.joined_by,
+            joined_by: self.join_deadline,
             move_rate: config.limits.move_rate / u32::from(config.shards.max(1)),
         })
     }

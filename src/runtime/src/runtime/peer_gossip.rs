@@ -112,16 +112,16 @@ impl ReportTracker {
     /// Returns this node's aggregate if it has changed, and records it as published.
     /// A peer that has become idle has an empty report, which replaces the published one.
     pub(crate) fn take_own_change(&mut self, peer_reports: &PeerReports) -> Option<PeerReportMap> {
-        let mut own = peer_reports.node_aggregate();
-        if own == self.published {
+        let mut node_reports = peer_reports.node_aggregate();
+        if node_reports == self.published {
             return None;
         }
 
-        let before = std::mem::replace(&mut self.published, own.clone());
+        let before = std::mem::replace(&mut self.published, node_reports.clone());
         for name in before.into_keys().filter(|name| is_peer_name(name)) {
-            own.entry(name).or_default();
+            node_reports.entry(name).or_default();
         }
-        Some(own)
+        Some(node_reports)
     }
 
     /// Forgets what was published, because a new incarnation starts with empty metadata.
@@ -139,21 +139,21 @@ impl ReportTracker {
         is_live: impl Fn(MemberId) -> bool,
     ) -> Vec<(usize, Arc<PeerReportMap>)> {
         let reports = locked(&peer_reports.reports).clone();
-        let of_live = members
+        let live_member_reports = members
             .iter()
             .filter(|(member, _)| is_live(*member))
             .map(|(_, report)| report);
-        let live = peer_reports.update_members(&merge_reports(of_live));
+        let of_other_members = peer_reports.update_members(&merge_reports(live_member_reports));
 
         self.sent.resize_with(shards, Arc::default);
         let mut changed = Vec::new();
         for (shard, sent) in self.sent.iter_mut().enumerate() {
-            let siblings = reports
+            let of_other_shards = reports
                 .iter()
                 .enumerate()
                 .filter(|(index, _)| *index != shard)
                 .map(|(_, report)| report);
-            let report = merge_reports(std::iter::once(&live).chain(siblings));
+            let report = merge_reports(std::iter::once(&of_other_members).chain(of_other_shards));
             if report != **sent {
                 *sent = Arc::new(report);
                 changed.push((shard, Arc::clone(sent)));
@@ -231,9 +231,10 @@ mod tests {
                     .map(|(name, calls)| (name.into(), PeerReport::counter(calls)))
                     .into(),
             );
-            let own = tracker.take_own_change(&peer_reports).unwrap_or_default();
+            let node_reports = tracker.take_own_change(&peer_reports).unwrap_or_default();
             Vec::from_iter(
-                own.iter()
+                node_reports
+                    .iter()
                     .map(|(name, report)| format!("{name} {}", write(report))),
             )
         };

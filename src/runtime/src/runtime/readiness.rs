@@ -19,7 +19,7 @@ pub(super) const DISCONNECT_AFTER_S: u32 = 4;
 /// The longer delay for a listener that is bound to a virtual IP and advertises it. Its endpoints
 /// have no other address to try until that IP moves. With the default settings, the node is ready
 /// again before this delay has passed.
-pub(super) const DISCONNECT_SHARED_AFTER_S: u32 = 12;
+pub(super) const DISCONNECT_VIRTUAL_IP_AFTER_S: u32 = 12;
 
 /// Whether this node serves SIP.
 #[derive(Debug, Default)]

@@ -1,9 +1,9 @@
 //! Captures the shards' inputs from outside the cluster and their SIP output. Shards never wait:
 //! events that do not fit in the queue are dropped and counted.
 //!
-//! A capture lets a node's behaviour be replayed. All shards share one unbounded channel, and a
-//! semaphore limits its size in bytes: each event holds permits until the reader takes it. The
-//! capture ends when the reader closes the channel.
+//! A capture lets a node's behaviour be replayed. Its reader holds a [`Recording`]. All shards
+//! share one unbounded channel, and a semaphore limits its size in bytes: each event holds permits
+//! until the reader takes it. The capture ends when the reader closes the channel.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -101,7 +101,7 @@ pub(super) struct ShardRecorder {
     dns_results: VecDeque<(Question, Reply)>,
     /// The function names of running tasks, by call key, task number and the epoch of the call's
     /// owner. Every run completes, which removes its entry.
-    runs: BTreeMap<(CallId, u32, u32), String>,
+    running_task_functions: BTreeMap<(CallId, u32, u32), String>,
 }
 
 impl ShardRecorder {
@@ -146,7 +146,8 @@ impl ShardRecorder {
                 epoch,
                 outcome,
             } => {
-                if let Some(function) = self.runs.remove(&(*key, *number, *epoch)) {
+                if let Some(function) = self.running_task_functions.remove(&(*key, *number, *epoch))
+                {
                     let bytes = outcome.as_ref().map_or(0, Bytes::len);
                     self.record(bytes, || RecordedEvent::Done(function, input.clone()));
                 }
@@ -171,7 +172,8 @@ impl ShardRecorder {
         let is_cdr = |sink: &CdrSink| sink.function() == run.task.name;
         if self.sink.is_some() && !run.key.is_name() && !CdrSink::ALL.iter().any(is_cdr) {
             let function = run.task.name.clone();
-            self.runs.insert((run.key, run.number, run.epoch), function);
+            self.running_task_functions
+                .insert((run.key, run.number, run.epoch), function);
         }
     }
 

@@ -68,7 +68,7 @@ const DATAGRAMS_PER_TURN: usize = 64;
 const STREAMS_PER_TURN: usize = 64;
 /// The datagram limit while the shard has a backlog of queued REGISTERs. It is higher, because the
 /// shard can prioritise the messages that it has read, whereas a socket buffer cannot.
-const DATAGRAMS_PER_BACKLOG_TURN: usize = 1_024;
+const DATAGRAMS_PER_REGISTER_BURST_TURN: usize = 1_024;
 /// The limit per turn on datagrams that admission control drops unparsed.
 const DROPPED_PER_TURN: usize = 1_024;
 /// After this many turns without waiting, the loop yields so that tokio polls its sockets.
@@ -96,7 +96,7 @@ pub(crate) trait ShardMachine: Send {
     }
     /// Whether the shard has queued REGISTERs. Further ones are then only queued too, which is
     /// cheap.
-    fn has_backlog(&self) -> bool {
+    fn has_queued_registers(&self) -> bool {
         false
     }
     /// Whether admission control accepts this message. Otherwise it is dropped.
@@ -104,7 +104,7 @@ pub(crate) trait ShardMachine: Send {
         true
     }
     /// Whether any source is being limited to its quota.
-    fn is_shedding(&self) -> bool {
+    fn is_throttling_sources(&self) -> bool {
         false
     }
     /// Enables `Output::Ended` for each call that ends.
@@ -134,13 +134,13 @@ impl ShardMachine for Shard {
     fn is_refreshing_targets(&self) -> bool {
         self.is_telling()
     }
-    fn has_backlog(&self) -> bool {
+    fn has_queued_registers(&self) -> bool {
         self.has_backlog()
     }
     fn admits(&mut self, now: Instant, flow: &Flow, bytes: &[u8]) -> bool {
         self.admits(now, flow, bytes)
     }
-    fn is_shedding(&self) -> bool {
+    fn is_throttling_sources(&self) -> bool {
         self.is_shedding()
     }
     fn report_call_ends(&mut self) {
@@ -319,10 +319,10 @@ pub(super) struct ShardLoop<M> {
     writers: HashMap<u64, ConnectionWriter>,
     /// The numbers of the connections that were reported to the shard as congested.
     congested: BTreeSet<u64>,
-    /// The channels for the responses to control requests, by request number.
+    /// The channels for the responses to control requests, by request ID.
     pending_requests: HashMap<u64, oneshot::Sender<ControlResponse>>,
-    /// The number of the latest control request.
-    next_request: u64,
+    /// The ID of the latest control request.
+    last_request_id: u64,
     /// The inputs that `wait` has taken from the three queues for the next turn.
     fabric_inputs: Vec<FabricInput>,
     stream_inputs: Vec<StreamInput>,
@@ -391,7 +391,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             writers: HashMap::new(),
             congested: BTreeSet::new(),
             pending_requests: HashMap::new(),
-            next_request: 0,
+            last_request_id: 0,
             fabric_inputs: Vec::with_capacity(FRAMES_PER_TURN),
             stream_inputs: Vec::new(),
             local_inputs: Vec::with_capacity(LOCALS_PER_TURN),

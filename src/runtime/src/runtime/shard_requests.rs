@@ -128,8 +128,8 @@ impl NodeRuntime {
     pub(crate) async fn trace(&self, rules: TraceRules, to: mpsc::Sender<TraceEvent>) {
         let tap = TraceTap {
             to,
-            messages: !rules.is_empty(),
-            bound: self.bound(),
+            traces_messages: !rules.is_empty(),
+            bound: self.bound_addresses(),
             counters: self.counters.clone(),
         };
         let rules = Arc::new(rules);
@@ -138,6 +138,8 @@ impl NodeRuntime {
     }
 
     pub(crate) async fn reload_apps(&self, apps: Apps, config_hash: u64) {
+        // `granted` returns the configured per-source quotas, and `shares` sets them. Without them,
+        // a shard would enforce none, so the defaults are filled in.
         let quotas = apps.granted().cloned().unwrap_or_default();
         let apps = Box::new(apps.shares(quotas));
         self.broadcast_and_wait(|done| LocalInput::ReloadApps(apps.clone(), done))

@@ -43,8 +43,8 @@ pub(crate) async fn shut_down(runtime: &NodeRuntime) {
 
 async fn stop_components(runtime: &NodeRuntime) {
     runtime.finish_recording().await;
-    if let Some(streams) = runtime.streams.get() {
-        streams.close();
+    if let Some(listeners) = runtime.listener_tasks.get() {
+        listeners.close();
     }
 
     let (done, has_left) = oneshot::channel();

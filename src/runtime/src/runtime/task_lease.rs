@@ -3,7 +3,7 @@
 //! rule 24).
 //!
 //! A *task* is an operation that an application has the node perform, such as an HTTP request. A
-//! *run* is one execution of it, outside the shard (worker thread) that has the call.
+//! *run* is one execution of it, outside the shard's thread.
 //!
 //! The shard renews a short lease for each run, and the run is polled only under a valid lease. The
 //! check thus precedes every retry within the run, and follows every wait in a queue. After a stall

@@ -62,7 +62,7 @@ pub(super) enum Direction {
 pub(crate) struct TraceTap {
     pub(super) to: mpsc::Sender<TraceEvent>,
     /// Whether any trace rule is set, so that messages may match.
-    pub(super) messages: bool,
+    pub(super) traces_messages: bool,
     /// The listeners' bound addresses.
     pub(super) bound: Arc<[SocketAddr]>,
     pub(super) counters: Arc<NodeCounters>,

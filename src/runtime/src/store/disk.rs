@@ -1,9 +1,10 @@
 //! A store in one append-only file, which is compacted when more than half of it is obsolete.
 //!
-//! The file begins with [`FORMAT`] and a random key. Each entry is [`MARK`], its length, a checksum
-//! under that key, the record's key, and its value; an empty value is a deletion. After damage,
-//! reading resumes at the next mark. A record can contain text from SIP messages, so a caller could
-//! place a forged entry in it, which that search would find. The checksum is keyed to prevent that.
+//! The file begins with [`FORMAT`] and a random secret. Each entry is [`MARK`], its length, a
+//! checksum under that secret, the record's key, and its value; an empty value is a deletion. After
+//! damage, reading resumes at the next mark. A record can contain text from SIP messages, so their
+//! sender could embed a forged entry, at which reading would resume. The secret in the checksum
+//! prevents that.
 //!
 //! Memory holds only an index of where each record's newest entry is. A write appends its entries
 //! and flushes once. Compaction copies the live entries to a new file and renames that over the old
@@ -22,7 +23,7 @@ use crate::log;
 
 const FORMAT: &[u8] = b"callring records 1\n";
 const MARK: [u8; 4] = [0xc7, 0x11, 0x9e, 0x5a];
-/// The bytes before the first entry: the format line and the checksum key.
+/// The bytes before the first entry: the format line and the secret.
 const FILE_HEAD_BYTES: usize = FORMAT.len() + 16;
 /// The bytes before an entry's key: the mark (4), the length (4) and the checksum (8).
 const ENTRY_HEAD_BYTES: usize = 16;
@@ -63,7 +64,7 @@ impl Log {
 
 #[derive(Debug)]
 struct Index {
-    /// The key of the checksums.
+    /// The secret with which the checksums are computed.
     secret: [u8; 16],
     /// The entry with each record's newest value.
     locations: BTreeMap<Key, Location>,
@@ -209,7 +210,7 @@ impl Index {
 fn write_compacted(path: &Path, old: Option<&Log>) -> io::Result<Log> {
     let mut secret = [0; 16];
     getrandom::fill(&mut secret).map_err(|error| io::Error::other(error.to_string()))?;
-    // Entries are copied with their checksums, so an existing file passes on its key.
+    // Entries are copied with their checksums, so an existing file passes on its secret.
     let mut index = Index::empty(old.map_or(secret, |old| old.index.secret));
 
     let file = open_truncated(path)?;
@@ -305,7 +306,8 @@ impl Disk {
     }
 
     fn append(&mut self, changes: &[(Key, Option<Vec<u8>>)]) -> io::Result<()> {
-        // The log is put back only after a successful write, because its index is updated first.
+        // The index is updated before the write, so it is wrong if the write fails. The log is
+        // therefore taken out here, and put back only after a success.
         let mut log = self
             .log
             .take()

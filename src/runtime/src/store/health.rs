@@ -1,8 +1,8 @@
 //! The state of a store, shared by its writer, the shards and the admin interface.
 //!
-//! A store can be degraded in two ways. If it is not *responsive*, it still receives changes, but
-//! *outputs* (the outgoing messages of calls) do not wait until those are written. If it is not
-//! *tracking*, changes are dropped, and the writer later writes all records again.
+//! A store can be degraded in two ways. Without `may_hold_outputs`, it still receives changes, but
+//! *outputs* (the outgoing messages of calls) do not wait until those are written. Without
+//! `accepts_changes`, changes are dropped, and the writer later writes all records again.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -16,8 +16,8 @@ pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The state of a store. No lock here is held during IO.
 #[derive(Debug, Default)]
 pub struct Health {
-    tracking: AtomicBool,
-    responsive: AtomicBool,
+    accepts_changes: AtomicBool,
+    may_hold_outputs: AtomicBool,
     /// The loaded records that the shards have neither restored nor dropped yet.
     pending: AtomicUsize,
     /// Why the store does not work, for the status.
@@ -29,22 +29,24 @@ pub struct Health {
 impl Health {
     /// Whether the writer takes changes. Otherwise they are dropped, and all records are written
     /// again later.
-    pub(crate) fn is_tracking(&self) -> bool {
-        self.tracking.load(Ordering::SeqCst)
+    pub(crate) fn accepts_changes(&self) -> bool {
+        self.accepts_changes.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn set_tracking(&self, tracking: bool) {
-        self.tracking.store(tracking, Ordering::SeqCst);
+    pub(crate) fn set_accepts_changes(&self, accepts_changes: bool) {
+        self.accepts_changes
+            .store(accepts_changes, Ordering::SeqCst);
     }
 
     /// Whether outputs may wait for a write.
-    pub(crate) fn is_responsive(&self) -> bool {
-        self.responsive.load(Ordering::SeqCst) && self.is_tracking()
+    pub(crate) fn may_hold_outputs(&self) -> bool {
+        self.may_hold_outputs.load(Ordering::SeqCst) && self.accepts_changes()
     }
 
     /// Sets whether outputs may wait for a write, and returns the previous value.
-    pub(crate) fn set_responsive(&self, responsive: bool) -> bool {
-        self.responsive.swap(responsive, Ordering::SeqCst)
+    pub(crate) fn set_may_hold_outputs(&self, may_hold_outputs: bool) -> bool {
+        self.may_hold_outputs
+            .swap(may_hold_outputs, Ordering::SeqCst)
     }
 
     /// Updates the count of pending records when one shard's own count has changed from `before` to

@@ -1,6 +1,6 @@
 //! Starts a node that has a store: reads it, waits for the other members, collects their reports
 //! and passes the records to the shards (PROTOCOL.md rule 31). Afterwards it keeps the store's head
-//! up to date. The decisions are those of [`callring_proto::cluster::recovery`].
+//! up to date. The logic that assesses records is in [`callring_proto::cluster::recovery`].
 //!
 //! A *record* is the replicated state of a call, or of a user's registrations or similar. A stored
 //! record may be stale, because its call may have gone on at other members while this node was
@@ -11,9 +11,10 @@
 //! The node advertises its progress as a [`ColdStartState`]:
 //!
 //! - `Waits`: it is still recovering.
-//! - `Woke`: it has loaded its records. A node that serves without having been able to read its
-//!   store also advertises `Woke`, in the form of [`ColdStartState::store_unread`].
-//! - `Over`: it has been in the state `Woke` for [`LATE_JOIN`].
+//! - `Woke`: it has recently loaded its records, and is serving. A node that serves without having
+//!   been able to read its store advertises a special `Woke`: [`ColdStartState::store_unread`].
+//! - `Over`: it has been serving for [`LATE_JOIN`], after which other nodes with a store are no
+//!   longer expected back.
 
 use std::io;
 use std::sync::mpsc::SyncSender;
@@ -146,7 +147,8 @@ pub(crate) struct Recovery {
 }
 
 impl Recovery {
-    /// Reads the store, which may start later than the node.
+    /// Reads the store. It may start later than the node, so this retries for the time in
+    /// `options.patience`.
     pub(crate) async fn read(
         options: StoreOptions,
         sealer: &Sealer,
@@ -179,7 +181,7 @@ impl Recovery {
     /// The number of the incarnation that wrote the store.
     pub(crate) fn incarnation(&self) -> u32 {
         self.last_members()
-            .map_or(0, |last| last.me.incarnation.number)
+            .map_or(0, |last_members| last_members.me.incarnation.number)
     }
 
     /// The recovery state that the node publishes first. `lives` lists the members that the store's
@@ -187,7 +189,7 @@ impl Recovery {
     pub(crate) fn first_state(&self) -> ColdStartState {
         ColdStartState::Waits(
             self.last_members()
-                .map_or(&[][..], |last| &last.lives)
+                .map_or(&[][..], |last_members| &last_members.lives)
                 .into(),
         )
     }
@@ -241,7 +243,8 @@ impl Recovery {
 
         let all_serve =
             |view: &Arc<View>| !view.live().any(|member| cold_start_state(member).waits());
-        // If this times out, startup continues, but the shards go on waiting.
+        // Give the other members time to leave the state `Waits`. If this times out, startup
+        // continues, but the shards go on waiting.
         let _ = timeout(PROGRESS_TIMEOUT, views.wait_for(all_serve)).await;
         Ok(())
     }
@@ -290,10 +293,10 @@ impl RecoveryContext {
 
     /// Passes the stored records to the shards, and starts the writer.
     async fn recover(&self, loaded: Loaded, read_time: ReadTime) {
-        let last = &loaded.head.members;
+        let last_members = &loaded.head.members;
         let deadline = Instant::now() + self.options.patience;
         if read_time == ReadTime::AtStart {
-            self.wait_for_members(last, deadline).await;
+            self.wait_for_members(last_members, deadline).await;
         }
 
         let changes = if loaded.integrity == Integrity::Foreign {
@@ -324,7 +327,7 @@ impl RecoveryContext {
         let me = view.member(view.me);
         if me.is_some_and(|me| *cold_start_state(me) != ColdStartState::Over) {
             self.host
-                .publish(ColdStartState::Woke(last.lives.as_slice().into()))
+                .publish(ColdStartState::Woke(last_members.lives.as_slice().into()))
                 .await;
         }
     }
@@ -371,16 +374,16 @@ impl RecoveryContext {
 
     /// Waits until the members in the store's head are back, or others already serve, or the
     /// deadline has passed.
-    async fn wait_for_members(&self, last: &LastMembership, deadline: Instant) {
+    async fn wait_for_members(&self, last_members: &LastMembership, deadline: Instant) {
         let mut views = self.views.clone();
         let mut logged_missing = 0;
-        let of = last.lives.len();
+        let of = last_members.lives.len();
         let limit_s = self.options.patience.as_secs();
 
         loop {
             let view = views.borrow_and_update().clone();
-            let missing = missing_nodes(last, &view).len();
-            if missing == 0 || others_serve(last, &view) {
+            let missing = missing_nodes(last_members, &view).len();
+            if missing == 0 || others_serve(last_members, &view) {
                 break;
             }
 
@@ -414,7 +417,7 @@ impl RecoveryContext {
     /// Requests the report of every live member, retrying for up to [`REPORTS_TIMEOUT`]. A member
     /// that sends none is added with `Evidence::add_silent`, which assumes that it is serving
     /// unless it is known to have just started.
-    async fn collect_evidence(&self, last: &LastMembership) -> Evidence {
+    async fn collect_evidence(&self, last_members: &LastMembership) -> Evidence {
         let mut evidence = Evidence::default();
         let deadline = Instant::now() + REPORTS_TIMEOUT;
         evidence.add_own(self.view().me.node, locked(&self.activity).report(wall()));
@@ -424,8 +427,8 @@ impl RecoveryContext {
             let mut requests = JoinSet::new();
             // A member is `known` once its metadata has arrived. One in the state `None` has no
             // store, and thus no report.
-            let is_missing = |member: &&MemberInfo| member.known && !evidence.has(member.id.node);
-            for member in view.live().filter(is_missing) {
+            let needs_report = |member: &&MemberInfo| member.known && !evidence.has(member.id.node);
+            for member in view.live().filter(needs_report) {
                 let host = self.host.clone();
                 let member = member.clone();
                 requests.spawn_boxed(async move {
@@ -440,7 +443,7 @@ impl RecoveryContext {
             while let Some(Ok((member, report, at))) = requests.join_next().await {
                 match report {
                     Ok(Some(report)) => evidence.add(member.id.node, report, at),
-                    Ok(None) => evidence.add_silent(&member, last, at),
+                    Ok(None) => evidence.add_silent(&member, last_members, at),
                     Err(error) => log::debug!(member = %member.name, %error, "no store report"),
                 }
             }
@@ -452,7 +455,7 @@ impl RecoveryContext {
                 .collect();
             if without_report.is_empty() || Instant::now() >= deadline {
                 for member in without_report {
-                    evidence.add_silent(member, last, wall());
+                    evidence.add_silent(member, last_members, wall());
                 }
                 break;
             }
@@ -480,10 +483,10 @@ impl RecoveryContext {
         }
 
         for (shard, records) in (0..).zip(by_shard) {
-            let (done, loaded) = oneshot::channel();
+            let (done, taken) = oneshot::channel();
             let input = StoreInput::Load(records, deadline - Instant::now(), done);
             self.host.send(shard, input).await;
-            let _ = loaded.await;
+            let _ = taken.await;
         }
     }
 

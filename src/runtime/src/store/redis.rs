@@ -23,13 +23,13 @@ use crate::util::text_file::{PEM_MAX, read_bytes};
 
 const URL_FORM: &str = "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] is expected, or rediss:// \
                         for TLS";
-/// A field that is written only for release 3bb3eee, which takes its absence to mean that Redis has
-/// dropped the hash.
-const MARKER: &str = "whole";
+/// A field that this release writes but never checks. An earlier release, which may read the hash
+/// after a downgrade, takes its absence to mean that Redis has dropped the hash.
+const LEGACY_MARKER: &str = "whole";
 /// The prefix of the field that numbers the latest write. Each write replaces the field, so its
-/// absence shows that Redis has lost writes. This check needs no Redis command that release 3bb3eee
-/// did not use.
-const LATEST_WRITE: &str = "latest write number ";
+/// absence shows that Redis has lost writes. This check needs no further Redis command, so it also
+/// works for a Redis user that may run only the commands of earlier releases.
+const LATEST_WRITE_PREFIX: &str = "latest write number ";
 /// Commands per pipeline, so that a large write does not time out.
 const PIPELINE_MAX: usize = 2_000;
 
@@ -225,7 +225,7 @@ pub struct Redis {
     name: String,
     /// The open connection and its server, which may be a master that a Sentinel has named.
     connection: Option<(Server, Connection)>,
-    /// The numbers of the hash's [`LATEST_WRITE`] fields. A failed write can leave two.
+    /// The numbers of the hash's [`LATEST_WRITE_PREFIX`] fields. A failed write can leave two.
     latest_writes: BTreeSet<u64>,
     /// Whether the user may copy keys, once that is known.
     may_archive: Option<bool>,
@@ -396,8 +396,8 @@ impl Redis {
             .latest_writes
             .last()
             .map_or(0, |last| last.wrapping_add(1));
-        let field = |number: &u64| format!("{LATEST_WRITE}{number}");
-        commands.hset(name, MARKER, "").ignore();
+        let field = |number: &u64| format!("{LATEST_WRITE_PREFIX}{number}");
+        commands.hset(name, LEGACY_MARKER, "").ignore();
         commands.hset(name, field(&next), "").ignore();
         for earlier in &self.latest_writes {
             commands.hdel(name, field(earlier));
@@ -486,7 +486,7 @@ impl Store for Redis {
                 .arg(1_000);
             let ((next, fields),): ((u64, Fields),) = self.query(&scan)?;
             for (field, value) in fields {
-                if let Some(number) = field.strip_prefix(LATEST_WRITE.as_bytes()) {
+                if let Some(number) = field.strip_prefix(LATEST_WRITE_PREFIX.as_bytes()) {
                     let number = String::from_utf8_lossy(number).parse::<u64>();
                     self.latest_writes.extend(number.ok());
                 } else if let Ok(key) = Key::try_from(field) {

@@ -7,13 +7,11 @@
 //! requests one such write at a time. If that takes longer than [`WRITE_TIMEOUT`], outputs stop
 //! waiting for the store.
 //!
-//! In a *resynchronisation*, the writer has the shard send all of its records again. The store is
-//! *tracking* while the writer takes changes, and *responsive* while outputs may wait for it.
+//! In a *resynchronisation*, the writer has the shard send all of its records again.
 //!
 //! In each pass, the shard's loop calls [`StoreLink::update`] to learn of a completed write, and
-//! [`StoreLink::send_changes`] after its outputs. A change is *unstored* while only the shard knows
-//! of it, then part of the *unsent* batch until the writer's queue has room, and *durable* once the
-//! store has written it.
+//! [`StoreLink::send_changes`] after its outputs. A change moves from the shard, which calls it
+//! *unstored*, to an [`UnsentBatch`], and from there to the writer's queue when that has room.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -62,15 +60,15 @@ pub(crate) struct StoreLink {
     /// Whether `ack` is `"disk"`.
     is_synchronous: bool,
     /// The write for which the shard is holding back outputs and acknowledgements of replication.
-    awaited: Option<AwaitedWrite>,
-    unsent: Option<UnsentBatch>,
+    awaited_write: Option<AwaitedWrite>,
+    unsent_batch: Option<UnsentBatch>,
     /// Whether a batch has been queued since the last durable write, so that the store may lack it.
     has_unconfirmed_changes: bool,
     /// The number of the resynchronisation under way.
     resync: Option<u64>,
     /// The number of loaded records that the shard has neither restored nor dropped yet, as last
     /// reported to `health`.
-    pending: usize,
+    pending_records: usize,
     /// When changes that nothing waits for are sent next.
     next_send_at: Instant,
 }
@@ -102,6 +100,7 @@ impl StoreInput {
     pub(crate) fn apply(self, shard: &mut Shard, link: &mut Option<StoreLink>, now: Instant) {
         match self {
             Self::Attach(attached) => {
+                // From now on, the shard tracks which of its records have changed.
                 shard.store_all();
                 *link = Some(attached);
             }
@@ -113,7 +112,7 @@ impl StoreInput {
             Self::Resync(number, keys) => {
                 shard.resync_store(&keys);
                 if let Some(link) = link {
-                    link.unsent = None;
+                    link.unsent_batch = None;
                     link.resync = Some(number);
                 }
             }
@@ -127,26 +126,26 @@ impl StoreLink {
             writer,
             health,
             is_synchronous,
-            awaited: None,
-            unsent: None,
+            awaited_write: None,
+            unsent_batch: None,
             has_unconfirmed_changes: false,
             resync: None,
-            pending: 0,
+            pending_records: 0,
             next_send_at: Instant::START,
         }
     }
 
     /// When changes are to be sent next, or the awaited write times out.
     pub(crate) fn next_deadline(&self, shard: &Shard) -> Option<Instant> {
-        let is_pending = self.unsent.is_some() || self.resync.is_some();
-        let next = (is_pending || shard.has_unstored()).then_some(self.next_send_at);
-        let timeout = self.awaited.as_ref().map(|write| write.deadline);
+        let is_sending = self.unsent_batch.is_some() || self.resync.is_some();
+        let next = (is_sending || shard.has_unstored()).then_some(self.next_send_at);
+        let timeout = self.awaited_write.as_ref().map(|write| write.deadline);
         next.into_iter().chain(timeout).min()
     }
 
     /// Returns `Ready` once the awaited write has ended.
     pub(crate) fn poll_written(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Some(write) = &mut self.awaited else {
+        let Some(write) = &mut self.awaited_write else {
             return Poll::Pending;
         };
 
@@ -162,28 +161,29 @@ impl StoreLink {
     /// Passes the outcome of the awaited write to the shard, and sets whether it waits for further
     /// writes.
     pub(crate) fn update(&mut self, shard: &mut Shard, now: Instant) {
-        if let Some(write) = &self.awaited {
+        if let Some(write) = &self.awaited_write {
             if write.written.is_none() {
-                self.awaited = None;
+                self.awaited_write = None;
                 shard.end_durable_write(now);
             } else if write.deadline <= now {
                 self.on_write_timeout();
             }
         }
 
-        let waits = self.is_synchronous && self.health.is_responsive();
-        if !waits && self.awaited.is_some() {
+        let holds_outputs = self.is_synchronous && self.health.may_hold_outputs();
+        if !holds_outputs && self.awaited_write.is_some() {
             // The write is abandoned, so it is unknown whether the store has its changes.
-            self.awaited = None;
+            self.awaited_write = None;
             self.has_unconfirmed_changes = true;
         }
-        shard.wait_for_store(waits, now);
+        shard.wait_for_store(holds_outputs, now);
     }
 
-    /// Marks the store as unresponsive, and reports that unless it already was.
+    /// Stops all shards from holding outputs for the store, and reports that unless they had
+    /// already stopped.
     fn on_write_timeout(&self) {
-        let was_responsive = self.health.set_responsive(false);
-        if was_responsive {
+        let was_holding_outputs = self.health.set_may_hold_outputs(false);
+        if was_holding_outputs {
             let problem = format!("a write took more than {} s", WRITE_TIMEOUT.as_secs());
             log::warn!("{problem}; outputs no longer wait for the store");
             self.health.set_problem(Some(problem));
@@ -197,10 +197,11 @@ impl StoreLink {
         shard: &mut Shard,
         now: Instant,
     ) -> HeldOutputs {
-        let pending = shard.recovery_counts().pending;
-        if pending != self.pending {
-            self.health.replace_pending(self.pending, pending);
-            self.pending = pending;
+        let pending_records = shard.recovery_counts().pending;
+        if pending_records != self.pending_records {
+            self.health
+                .replace_pending(self.pending_records, pending_records);
+            self.pending_records = pending_records;
         }
 
         if let Some(changes) = shard.begin_durable_write(now) {
@@ -208,7 +209,7 @@ impl StoreLink {
                 shard.end_durable_write(now);
                 return HeldOutputs::Released;
             }
-            self.awaited = Some(AwaitedWrite {
+            self.awaited_write = Some(AwaitedWrite {
                 written: Some(self.add_awaited_to_batch(&changes, now)),
                 deadline: now + WRITE_TIMEOUT,
             });
@@ -224,22 +225,22 @@ impl StoreLink {
     /// Writes the last changes before the shard ends.
     pub(crate) async fn close(&mut self, shard_index: u16, shard: &mut Shard, now: Instant) {
         self.add_unstored_to_batch(shard_index, shard, usize::MAX, now);
-        let is_needed = self.has_unconfirmed_changes || self.awaited.is_some();
+        let needs_final_write = self.has_unconfirmed_changes || self.awaited_write.is_some();
         let written = self.add_awaited_to_batch(&[], now);
-        let is_tracking = self.health.is_tracking();
+        let accepts_changes = self.health.accepts_changes();
 
         let write = async {
             self.send_batch_to_writer(now);
-            while self.unsent.is_some() {
+            while self.unsent_batch.is_some() {
                 sleep(PAUSE).await;
                 self.send_batch_to_writer(now);
             }
             written.await
         };
 
-        let is_stored = if !is_tracking {
+        let is_stored = if !accepts_changes {
             false
-        } else if is_needed {
+        } else if needs_final_write {
             matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(())))
         } else {
             true
@@ -251,7 +252,7 @@ impl StoreLink {
 
     /// Adds changes to the unsent batch.
     fn add_to_batch(&mut self, changes: &[(CallId, Option<Record>)], now: Instant) -> &mut Batch {
-        let UnsentBatch { batch, .. } = self.unsent.get_or_insert_with(|| UnsentBatch {
+        let UnsentBatch { batch, .. } = self.unsent_batch.get_or_insert_with(|| UnsentBatch {
             batch: Batch::default(),
             since: now,
         });
@@ -304,7 +305,7 @@ impl StoreLink {
     /// Passes the unsent batch to the writer. If its queue is full, keeps the batch and schedules
     /// another attempt.
     fn send_batch_to_writer(&mut self, now: Instant) {
-        let Some(UnsentBatch { batch, since }) = self.unsent.take() else {
+        let Some(UnsentBatch { batch, since }) = self.unsent_batch.take() else {
             return;
         };
         let Err(TrySendError::Full(Job::Write(batch))) = self.writer.try_send(Job::Write(batch))
@@ -314,10 +315,10 @@ impl StoreLink {
 
         let is_awaited = batch.durable.is_some();
         let pause = if is_awaited { PAUSE } else { BATCH_DELAY };
-        self.unsent = Some(UnsentBatch { batch, since });
+        self.unsent_batch = Some(UnsentBatch { batch, since });
         self.next_send_at = now + pause;
         if now.since(since) > BACKLOG_MAX {
-            self.health.set_tracking(false);
+            self.health.set_accepts_changes(false);
         }
     }
 
@@ -325,16 +326,16 @@ impl StoreLink {
     fn send_unawaited_changes(&mut self, shard_index: u16, shard: &mut Shard, now: Instant) {
         // The writer will resynchronise, which sends every record again, so the changes are
         // dropped.
-        if !self.health.is_tracking() {
+        if !self.health.accepts_changes() {
             shard.take_unstored(SCAN_BATCH, now);
-            self.unsent = None;
+            self.unsent_batch = None;
             self.resync = None;
-        } else if self.unsent.is_none() {
+        } else if self.unsent_batch.is_none() {
             self.add_unstored_to_batch(shard_index, shard, SCAN_BATCH, now);
         }
 
         self.send_batch_to_writer(now);
-        if self.unsent.is_none() {
+        if self.unsent_batch.is_none() {
             let pause = if shard.has_unstored() {
                 PAUSE
             } else {

@@ -11,11 +11,11 @@
 //!
 //! The writer shares two flags with the shards, in [`Health`](super::Health):
 //!
-//! - *Tracking* means that the writer takes changes. It is set when a resynchronisation begins. A
-//!   failure clears it, and so does a shard that has found the writer's queue full for too long.
-//! - *Responsive* means that *outputs* (outgoing messages) may wait for a write. A failure clears
-//!   it, and so does a shard whose write has timed out. After a failure, it is set again by a fast
-//!   write, once the shards have completed the resynchronisation.
+//! - `accepts_changes` is set when a resynchronisation begins. A failure clears it, and so does a
+//!   shard that has found the writer's queue full for too long.
+//! - `may_hold_outputs` means that *outputs* (outgoing messages) may wait for a write. A failure
+//!   clears it, and so does a shard whose write has timed out. After a failure, it is set again by
+//!   a fast write, once the shards have completed the resynchronisation.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -120,7 +120,7 @@ enum Condition {
     /// No error has occurred, or the store has recovered from the last one.
     Working,
     /// The store has returned an error. This lasts beyond the retry, until the resynchronisation is
-    /// complete and, if outputs wait for the store, it is responsive again.
+    /// complete and, with synchronous persistence, outputs may wait for the store again.
     Failed {
         /// The earliest time of the next attempt.
         retry_at: Instant,
@@ -227,7 +227,7 @@ impl StoreWriter {
     }
 
     fn next_step(&mut self) -> Step {
-        if self.options.health.is_tracking() && !self.detect_clock_step() {
+        if self.options.health.accepts_changes() && !self.detect_clock_step() {
             return Step::Write;
         }
 
@@ -247,8 +247,8 @@ impl StoreWriter {
 
     fn on_failure(&mut self, error: &io::Error, began: Instant) {
         let health = &self.options.health;
-        health.set_tracking(false);
-        health.set_responsive(false);
+        health.set_accepts_changes(false);
+        health.set_may_hold_outputs(false);
         self.host.count_failure();
 
         // An attempt reads the whole store, which must not keep a core busy.
@@ -294,9 +294,10 @@ impl StoreWriter {
         // Outputs wait for the store again only after a real write has been well within the
         // timeout.
         if is_complete && !changes.is_empty() && began.elapsed() < WRITE_TIMEOUT / 2 {
-            health.set_responsive(true);
+            health.set_may_hold_outputs(true);
         }
-        if is_complete && (health.is_responsive() || !self.options.waits) {
+        // `waits` enables synchronous persistence. Without it, a slow store is no problem.
+        if is_complete && (health.may_hold_outputs() || !self.options.waits) {
             self.condition = Condition::Working;
             if health.set_problem(None).is_some() {
                 log::info!("records are stored again");
@@ -360,9 +361,9 @@ impl StoreWriter {
         drop(store);
 
         self.resync.number += 1;
-        options.health.set_tracking(true);
+        options.health.set_accepts_changes(true);
         // After a failure, outputs are not held while all records are written again.
-        options.health.set_responsive(!has_failed);
+        options.health.set_may_hold_outputs(!has_failed);
 
         self.request_records(&keys);
         Ok(())

@@ -6,7 +6,8 @@
 //! source and performs the handshakes. [`run_connection`] then runs it in a new task, so that the
 //! memory of the handshakes is freed.
 //!
-//! While the node is cut off from most members, the listener refuses connections.
+//! While most other cluster members do not respond, the node is *cut off*, and the listener refuses
+//! connections.
 
 use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr};
@@ -36,12 +37,13 @@ use super::handshakes::HANDSHAKE_TIMEOUT;
 use super::tls::{self, SipCertificates};
 use super::websocket::{HEAD_BYTES_MAX, SipWebSocket, UpgradePolicy};
 use super::{
-    BoundStreamListener, ConnectionContext, Endpoints, all_support_connections, proxy_protocol,
+    BoundStreamListener, ConnectionAddresses, ConnectionContext, all_support_connections,
+    proxy_protocol,
 };
 use crate::log;
 use crate::runtime::config::StartError;
 use crate::runtime::listeners::BACKLOG;
-use crate::runtime::readiness::{DISCONNECT_AFTER_S, DISCONNECT_SHARED_AFTER_S};
+use crate::runtime::readiness::{DISCONNECT_AFTER_S, DISCONNECT_VIRTUAL_IP_AFTER_S};
 use crate::util::spawn;
 
 /// The idle time before TCP keep-alive probes start, and their interval.
@@ -104,7 +106,7 @@ impl StreamListener {
         // for longer.
         let advertises_bound_virtual_ip = virtual_ip.is_some() && bound_ip == advertised_ip;
         let disconnect_after_s = if advertises_bound_virtual_ip {
-            DISCONNECT_SHARED_AFTER_S
+            DISCONNECT_VIRTUAL_IP_AFTER_S
         } else {
             DISCONNECT_AFTER_S
         };
@@ -233,24 +235,26 @@ async fn set_up(
     context: Arc<ConnectionContext>,
     listener: Arc<StreamListener>,
     mut stream: TcpStream,
-    peer: SocketAddr,
+    tcp_source: SocketAddr,
     pending_slot: OwnedSemaphorePermit,
 ) {
     let Ok(local) = configure_socket(&stream) else {
         return; // already closed
     };
 
-    let proxied = listener.proxies.contains(&peer.ip().to_canonical());
-    let mut remote = peer;
+    let proxied = listener.proxies.contains(&tcp_source.ip().to_canonical());
+    let mut remote = tcp_source;
     if proxied {
         match timeout(HANDSHAKE_TIMEOUT, proxy_protocol::read_source(&mut stream)).await {
-            Ok(Ok(source)) => remote = source.unwrap_or(peer),
-            Ok(Err(error)) => return record_failure(&context, "proxy", peer, &error.to_string()),
+            Ok(Ok(source)) => remote = source.unwrap_or(tcp_source),
+            Ok(Err(error)) => {
+                return record_failure(&context, "proxy", tcp_source, &error.to_string());
+            }
             Err(_) => {
                 return record_failure(
                     &context,
                     "proxy",
-                    peer,
+                    tcp_source,
                     "timed out waiting for the PROXY header",
                 );
             }
@@ -280,7 +284,7 @@ async fn set_up(
         context: context.clone(),
         listener: listener.clone(),
         permit,
-        endpoints: Endpoints { local, remote },
+        addresses: ConnectionAddresses { local, remote },
         proxied,
         started: context.clock.now(),
     };
@@ -297,7 +301,7 @@ struct IncomingConnection {
     context: Arc<ConnectionContext>,
     listener: Arc<StreamListener>,
     permit: Box<ConnectionPermit>,
-    endpoints: Endpoints,
+    addresses: ConnectionAddresses,
     /// Whether the connection comes through one of the listener's load balancers.
     proxied: bool,
     /// When the handshakes began, after all waiting.
@@ -308,7 +312,7 @@ impl IncomingConnection {
     /// Performs the TLS handshake, then continues with `establish`.
     async fn accept_tls(self, tls: &TlsAcceptor, stream: TcpStream) {
         let context = &self.context;
-        let remote = self.endpoints.remote;
+        let remote = self.addresses.remote;
 
         // Move the socket to the handshake runtime and back. Otherwise each step would wake two
         // threads.
@@ -355,7 +359,7 @@ impl IncomingConnection {
         client_identity: TlsIdentity,
     ) {
         let context = &self.context;
-        let remote = self.endpoints.remote;
+        let remote = self.addresses.remote;
 
         let upgraded = tokio::select! {
             upgraded = timeout(HANDSHAKE_TIMEOUT, self.upgrade(&mut stream)) => upgraded,
@@ -377,7 +381,7 @@ impl IncomingConnection {
         let transport = self.listener.transport;
         let flow = context.new_flow(
             &self.listener,
-            self.endpoints,
+            self.addresses,
             self.proxied,
             client_identity,
         );

@@ -5,9 +5,9 @@
 //! buffers, and rarely awaited futures are boxed.
 //!
 //! Reading and writing are two futures of one task, and the connection ends when either does.
-//! Reading pauses while the shard has too many of this connection's messages queued. A [`Flow`]
-//! describes the connection to the shard. A connection is *known* once it has carried a
-//! registration or a call, and then has higher limits (see [`super::admission`]).
+//! Reading pauses while the shard has too many of this connection's messages queued. A connection
+//! is *known* once it has carried a registration or a call, and then has higher limits (see
+//! [`super::admission`]).
 //!
 //! The reason for the end is a [`FlowEnd`], in which `Ours` means that this node has closed the
 //! connection for reasons of its own.
@@ -37,7 +37,7 @@ use crate::log;
 /// A connection that accepts no bytes for this long is considered broken.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long reading continues after this node has closed only its sending side, as a `Close` with
-/// `quietly` requests.
+/// `keep_reading` requests.
 const LINGER: Duration = Duration::from_secs(5);
 /// The maximum number of one connection's messages queued for its shard. Reading then pauses.
 const QUEUED_MESSAGES_MAX: usize = 8;
@@ -45,7 +45,7 @@ const QUEUED_MESSAGES_MAX: usize = 8;
 const READ_BYTES: usize = 4 << 10;
 /// The total bytes of incomplete messages across all connections. Unknown connections are closed at
 /// three quarters of it.
-const UNFINISHED_BYTES_MAX: usize = 64 << 20;
+const INCOMPLETE_BYTES_MAX: usize = 64 << 20;
 /// The interval of WebSocket pings. The server sends them because browsers cannot.
 const PING_INTERVAL: Duration = Duration::from_secs(25);
 
@@ -134,9 +134,9 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
     let is_websocket = matches!(framing, Framing::WebSocket(_));
     let mut read_task = pin!(read(context, reading, framing, permit, &flow, &writer));
     let now = context.clock.now();
-    let registration = context.registry.insert(&flow, permit, now);
+    let registry_entry = context.registry.insert(&flow, permit, now);
     let mut write_task = pin!(write(writing, commands, is_websocket, || {
-        registration.mark_known();
+        registry_entry.mark_known();
         if permit.mark_known() {
             context.counters.count_known(flow.transport());
         }
@@ -154,8 +154,8 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
         }
         outcome = &mut write_task => match outcome {
             WriteOutcome::Broken => FlowEnd::Broken,
-            WriteOutcome::Complete { quietly } => {
-                if quietly {
+            WriteOutcome::Complete { keep_reading } => {
+                if keep_reading {
                     let _ = Box::pin(timeout(LINGER, &mut read_task)).await;
                 }
                 FlowEnd::Ours
@@ -199,7 +199,7 @@ async fn read(
     let stalls_at_start = context.stall_detector.stalls();
     let queue_permits = Arc::new(Semaphore::new(QUEUED_MESSAGES_MAX));
     let mut usage = BufferUsage {
-        total: &context.unfinished,
+        total: &context.incomplete_bytes,
         own: 0,
     };
     // Only inbound connections must send a first message promptly. `is_ours` is true for outbound
@@ -253,10 +253,10 @@ async fn read(
             }
         }
 
-        let unfinished = framing.unfinished();
-        let total_unfinished = usage.set(unfinished);
+        let incomplete_bytes = framing.incomplete_bytes();
+        let total_incomplete_bytes = usage.set(incomplete_bytes);
         // Above the limit, only a connection that itself holds an incomplete message is closed.
-        if total_unfinished > buffer_limit(permit) && unfinished > 0 {
+        if total_incomplete_bytes > buffer_limit(permit) && incomplete_bytes > 0 {
             log::warn!(
                 %remote,
                 "closing a SIP connection: too much memory is held by incomplete messages"
@@ -298,9 +298,9 @@ async fn read(
 /// The total of incomplete bytes above which this connection may not buffer any.
 fn buffer_limit(permit: &ConnectionPermit) -> usize {
     if permit.is_known() {
-        UNFINISHED_BYTES_MAX
+        INCOMPLETE_BYTES_MAX
     } else {
-        UNFINISHED_BYTES_MAX / 4 * 3
+        INCOMPLETE_BYTES_MAX / 4 * 3
     }
 }
 
@@ -347,9 +347,9 @@ async fn read_some(
 
 /// How the write side of a connection ended.
 enum WriteOutcome {
-    /// Everything was written and the stream was shut down. With `quietly`, reading continues for
-    /// [`LINGER`].
-    Complete { quietly: bool },
+    /// Everything was written and the stream was shut down. With `keep_reading`, reading continues
+    /// for [`LINGER`].
+    Complete { keep_reading: bool },
     /// A write failed or timed out.
     Broken,
 }
@@ -400,15 +400,17 @@ async fn write(
                     buffer.extend_from_slice(&bytes);
                 }
                 WriteCommand::MarkKnown => mark_known(),
-                WriteCommand::Finish => {
-                    outcome = Some(WriteOutcome::Complete { quietly: false });
+                WriteCommand::CloseAfterReadEnd => {
+                    outcome = Some(WriteOutcome::Complete {
+                        keep_reading: false,
+                    });
                     break;
                 }
-                WriteCommand::Close { quietly } => {
+                WriteCommand::Close { keep_reading } => {
                     if is_websocket {
                         buffer.extend_from_slice(websocket::CLOSE_RESTART);
                     }
-                    outcome = Some(WriteOutcome::Complete { quietly });
+                    outcome = Some(WriteOutcome::Complete { keep_reading });
                     break;
                 }
             }

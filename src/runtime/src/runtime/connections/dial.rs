@@ -98,8 +98,8 @@ impl Dialer {
         }
     }
 
-    /// Makes a UA reconnect whose connection died with another member. It sends a *TCP tickle*: a
-    /// stray segment that leads to a reset of that connection.
+    /// Makes a UA reconnect after the member that had its connection has died. It sends a *TCP
+    /// tickle*: a stray segment that leads to a reset of that connection.
     pub(crate) fn tickle(&self, flow: &Flow) {
         self.tickler.tickle(flow);
     }

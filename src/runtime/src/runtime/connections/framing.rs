@@ -34,7 +34,7 @@ pub(super) struct WebSocketFraming {
     /// When the first byte of the incomplete message arrived.
     started: Option<Instant>,
     /// The bytes received since then.
-    unfinished: usize,
+    incomplete_bytes: usize,
 }
 
 /// One unit of input from a connection.
@@ -60,7 +60,7 @@ impl Framing {
         Self::WebSocket(WebSocketFraming {
             socket: Box::new(socket),
             started: None,
-            unfinished: 0,
+            incomplete_bytes: 0,
         })
     }
 
@@ -98,10 +98,10 @@ impl Framing {
     }
 
     /// The size of the incomplete message.
-    pub(super) fn unfinished(&self) -> usize {
+    pub(super) fn incomplete_bytes(&self) -> usize {
         match self {
             Self::Plain(framer) => framer.unfinished(),
-            Self::WebSocket(websocket) => websocket.unfinished,
+            Self::WebSocket(websocket) => websocket.incomplete_bytes,
         }
     }
 }
@@ -109,7 +109,7 @@ impl Framing {
 impl WebSocketFraming {
     fn push(&mut self, bytes: &[u8], now: Instant) {
         self.started.get_or_insert(now);
-        self.unfinished += bytes.len();
+        self.incomplete_bytes += bytes.len();
         self.socket.push(bytes);
     }
 
@@ -138,14 +138,14 @@ impl WebSocketFraming {
         }
     }
 
-    /// Stops counting the bytes of a complete event as unfinished.
+    /// Removes the bytes of a complete event from `incomplete_bytes`.
     fn discount(&mut self, event: &WebSocketEvent) {
-        self.unfinished = match event {
+        self.incomplete_bytes = match event {
             // A control frame may arrive between fragments of a message, which stays incomplete.
-            WebSocketEvent::Control(length) => self.unfinished.saturating_sub(*length),
+            WebSocketEvent::Control(length) => self.incomplete_bytes.saturating_sub(*length),
             WebSocketEvent::Sip(_) | WebSocketEvent::Closed => 0,
         };
-        if self.unfinished == 0 {
+        if self.incomplete_bytes == 0 {
             self.started = None;
         }
     }
@@ -175,8 +175,8 @@ mod tests {
         framing.push(bytes, Instant::START);
         let items = std::iter::from_fn(|| framing.poll().expect("valid framing"));
         let items = items.collect();
-        let (waits, unfinished) = (framing.deadline().is_some(), framing.unfinished() > 0);
-        assert_eq!(waits, unfinished);
+        let (waits, is_incomplete) = (framing.deadline().is_some(), framing.incomplete_bytes() > 0);
+        assert_eq!(waits, is_incomplete);
         (items, waits)
     }
 

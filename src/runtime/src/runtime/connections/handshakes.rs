@@ -21,12 +21,12 @@ use tokio::time::timeout;
 /// The total time that a handshake may wait for the remote end.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for a whole handshake, including its waits for a permit. A client that sends its
-/// bytes one by one causes many such waits. A real UA has given up after 64*T1.
+/// bytes one by one causes many such waits. A real client has given up after 64*T1.
 const HANDSHAKE_MAX: Duration = T1_X64;
 /// Concurrent handshake steps per core. More would only slow all of them down.
 const PERMITS_PER_CORE: usize = 2;
 /// The niceness of handshake threads, which gives them a tenth of a contended core. The idle class
-/// would be too low, because reconnecting UAs may be in calls.
+/// would be too low, because reconnecting clients may be in calls.
 #[cfg(target_os = "linux")]
 const NICENESS: i32 = 10;
 
@@ -99,7 +99,7 @@ fn start(threads: usize) -> Option<Runtime> {
 /// others.
 ///
 /// Returns `None` if the remote end is too slow. Time spent waiting for a permit does not count,
-/// because it can be seconds when all UAs reconnect at once.
+/// because it can be seconds when all clients reconnect at once.
 async fn poll_with_permits<F: Future + Unpin>(
     permits: &Semaphore,
     mut work: F,

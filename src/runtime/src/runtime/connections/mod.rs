@@ -84,7 +84,7 @@ pub(crate) enum StreamInput {
 
 /// The two addresses of a connection.
 #[derive(Clone, Copy)]
-struct Endpoints {
+struct ConnectionAddresses {
     local: SocketAddr,
     remote: SocketAddr,
 }
@@ -109,7 +109,7 @@ pub(crate) struct ConnectionContext {
     /// The number of inbound connections so far.
     accepted_count: AtomicU64,
     /// The total bytes of incomplete messages.
-    unfinished: AtomicUsize,
+    incomplete_bytes: AtomicUsize,
 }
 
 impl ConnectionContext {
@@ -128,7 +128,7 @@ impl ConnectionContext {
             readiness: Readiness::default(),
             move_rate: parts.limits.move_rate,
             accepted_count: AtomicU64::new(0),
-            unfinished: AtomicUsize::new(0),
+            incomplete_bytes: AtomicUsize::new(0),
         }
     }
 
@@ -154,7 +154,7 @@ impl ConnectionContext {
     fn new_flow(
         &self,
         listener: &StreamListener,
-        endpoints: Endpoints,
+        addresses: ConnectionAddresses,
         proxied: bool,
         proven: TlsIdentity,
     ) -> Flow {
@@ -164,9 +164,10 @@ impl ConnectionContext {
         let shards = u16::try_from(self.inboxes.len()).unwrap_or(u16::MAX).max(1);
         let shard = u16::try_from(count % u64::from(shards)).unwrap_or_default();
 
-        let Endpoints { local, remote } = endpoints;
+        let ConnectionAddresses { local, remote } = addresses;
         let connection = Connection {
             transport: listener.transport,
+            // The connection belongs to this incarnation of the node.
             life: self.me.incarnation,
             // The last argument marks the number as that of an accepted connection.
             number: Connection::number(count / u64::from(shards), (shard, shards), true),

@@ -8,8 +8,8 @@
 //!
 //! A connection cannot work if its local address has left this host, or if the node is *cut off*:
 //! most members do not respond to it, so it serves no SIP (PROTOCOL.md rule 39). A node that is cut
-//! off may lose its virtual IP only for a while, so it postpones closing the connections at that
-//! address.
+//! off may lose its virtual IP and get it back when it is ready again, so it postpones closing the
+//! connections at that address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -39,7 +39,8 @@ const LAST_SURVIVOR_CHECKS: u32 = 8;
 /// After a cut-off of [`LAST_SURVIVOR_CHECKS`] or more has ended, the virtual IP gets this many
 /// checks to return. The connections at that address are kept meanwhile.
 const ADDRESS_RETURN_CHECKS: u32 = 9;
-/// The interval while waiting for an address to arrive. It is shorter because UAs are waiting.
+/// The interval while waiting for an address to arrive. It is shorter because endpoints are
+/// waiting.
 const ARRIVAL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A snapshot of an established SIP connection.

@@ -47,8 +47,9 @@ impl StallDetector {
 
     fn tick(&self, now: Instant) {
         let stalls = self.stalls_at(now);
-        // In this order, a reader between the two stores sees one stall too many, and closes a
-        // connection that must close anyway.
+        // A connection may read between the two stores. In this order, it then counts the stall
+        // twice, which is harmless because one stall already closes it. In the other order, it
+        // would miss the stall.
         self.stalls.store(stalls, Ordering::Release);
         self.last_tick_ns.store(now.as_nanos(), Ordering::Release);
     }

@@ -32,9 +32,10 @@ pub(super) enum WriteCommand {
     /// 200. This protects it from eviction.
     MarkKnown,
     /// Shut down after writing, without a WebSocket close frame. The read side has already ended.
-    Finish,
-    /// Close after writing all earlier commands. With `quietly`, reading continues for a while.
-    Close { quietly: bool },
+    CloseAfterReadEnd,
+    /// Close after writing all earlier commands. With `keep_reading`, reading continues for a
+    /// while.
+    Close { keep_reading: bool },
 }
 
 /// A signal to close a connection immediately, with the reason.
@@ -147,13 +148,13 @@ impl ConnectionWriter {
     /// Closes the connection after everything queued is written, without a WebSocket close frame.
     /// The connection's task calls this once reading has ended.
     pub(super) fn close_after_read_end(&self) {
-        self.push_command(WriteCommand::Finish, 0);
+        self.push_command(WriteCommand::CloseAfterReadEnd, 0);
     }
 
-    /// Closes the connection after everything queued is written. With `quietly`, only the sending
-    /// side is closed at first, and reading continues for a while.
-    pub(crate) fn close(&self, quietly: bool) {
-        self.push_command(WriteCommand::Close { quietly }, 0);
+    /// Closes the connection after everything queued is written. With `keep_reading`, only the
+    /// sending side is closed at first, and reading continues for a while.
+    pub(crate) fn close(&self, keep_reading: bool) {
+        self.push_command(WriteCommand::Close { keep_reading }, 0);
     }
 
     /// Closes the connection immediately, without writing what is queued.

@@ -4,7 +4,10 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, from_value, json};
 
-use super::{Keys, NONCE_EPOCH_KEY, PEER, SIGNATURE_KEY, Signer, peer_gossip, proof, read, write};
+use super::{
+    Keys, NONCE_EPOCH_KEY, PEER_KEY_PREFIX, SIGNATURE_KEY, Signer, decode_metadata,
+    encode_metadata, peer_gossip, proof,
+};
 use crate::golden_tests::files::{self, RELEASES};
 use crate::golden_tests::json::{assert_contains, lines};
 use crate::pki::is_signed;
@@ -18,8 +21,8 @@ fn metadata_round_trips() {
     {
         let name = format!("{release}/members/gossip.jsonl");
         for mut golden in lines(&files::read(&name)) {
-            let metadata = read(|key| golden.get(key)?.as_str()).expect(&name);
-            let mut written = json!(Keys::from_iter(write(&metadata)));
+            let metadata = decode_metadata(|key| golden.get(key)?.as_str()).expect(&name);
+            let mut written = json!(Keys::from_iter(encode_metadata(&metadata)));
             // This value is JSON itself, and may gain fields.
             for keys in [&mut golden, &mut written] {
                 if let Some(value) = keys.get_mut("night") {
@@ -38,11 +41,14 @@ fn signed() -> Value {
 #[test]
 fn peer_and_era_keys_are_unchanged() {
     assert_eq!(
-        [NONCE_EPOCH_KEY, PEER, SIGNATURE_KEY],
+        [NONCE_EPOCH_KEY, PEER_KEY_PREFIX, SIGNATURE_KEY],
         ["era", "peer.", "proof"]
     );
     let keys: Keys = from_value(signed()["keys"].take()).unwrap();
-    for (_, value) in keys.iter().filter(|(key, _)| key.starts_with(PEER)) {
+    for (_, value) in keys
+        .iter()
+        .filter(|(key, _)| key.starts_with(PEER_KEY_PREFIX))
+    {
         assert_eq!(peer_gossip::write(&peer_gossip::read(value)), *value);
     }
 }

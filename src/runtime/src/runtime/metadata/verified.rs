@@ -15,7 +15,7 @@ use callring_proto::cluster::view::View;
 use chitchat::{ChitchatId, NodeState};
 use rustls::pki_types::CertificateDer;
 
-use super::{StateVersions, generation, member};
+use super::{StateVersions, generation, member_of};
 use crate::pki::{Signer, is_signed};
 use crate::runtime::quic::RemoteMember;
 
@@ -43,7 +43,7 @@ fn statement(incarnation: Incarnation, serial: u64, keys: &Keys) -> Vec<u8> {
 struct MemberKeys {
     incarnation: Incarnation,
     /// Whether the signature was checked. It is not if the member's certificate is unknown.
-    signed: bool,
+    is_verified: bool,
     serial: u64,
     keys: Keys,
 }
@@ -51,8 +51,8 @@ struct MemberKeys {
 impl MemberKeys {
     /// Whether these keys take precedence over `other` keys of the same node.
     fn outranks(&self, other: &Self) -> bool {
-        (self.incarnation, self.signed, self.serial)
-            > (other.incarnation, other.signed, other.serial)
+        (self.incarnation, self.is_verified, self.serial)
+            > (other.incarnation, other.is_verified, other.serial)
     }
 }
 
@@ -69,8 +69,8 @@ pub(super) struct VerifiedMetadata {
     /// Each node's latest certificate.
     certificates: BTreeMap<NodeId, LinkCertificate>,
     accepted: BTreeMap<NodeId, MemberKeys>,
-    /// The versions at which each chitchat state was last verified.
-    checked: BTreeMap<ChitchatId, StateVersions>,
+    /// The versions at which each chitchat state was last examined, whether or not it was accepted.
+    examined_versions: BTreeMap<ChitchatId, StateVersions>,
 }
 
 impl VerifiedMetadata {
@@ -85,18 +85,21 @@ impl VerifiedMetadata {
                 der: certificate.clone(),
             };
             self.certificates.insert(node, certificate);
-            self.checked.retain(|id, _| member(id).node != node);
+            self.examined_versions
+                .retain(|id, _| member_of(id).node != node);
         }
     }
 
-    /// Verifies the states that have changed. The state of an incarnation that is not yet in `view`
-    /// is skipped for now, because it would outrank all of its node's other states.
+    /// Verifies the states that have changed. A state with a later incarnation outranks all other
+    /// states of its node, even if it is unverified. It is therefore skipped until `view` has that
+    /// incarnation.
     pub(super) fn refresh(&mut self, states: &BTreeMap<ChitchatId, NodeState>, view: &View) {
-        self.checked.retain(|id, _| states.contains_key(id));
+        self.examined_versions
+            .retain(|id, _| states.contains_key(id));
         self.accepted.retain(|node, _| view.node(*node).is_some());
 
         for (id, state) in states {
-            let owner = member(id);
+            let owner = member_of(id);
             let versions = state.monotonic_property();
             let is_in_view = view
                 .node(owner.node)
@@ -105,8 +108,8 @@ impl VerifiedMetadata {
                 continue;
             }
 
-            let last_checked = self.checked.insert(id.clone(), versions);
-            if last_checked != Some(versions) {
+            let previous_versions = self.examined_versions.insert(id.clone(), versions);
+            if previous_versions != Some(versions) {
                 self.verify(owner, state);
             }
         }
@@ -144,7 +147,7 @@ impl VerifiedMetadata {
 
         let entry = MemberKeys {
             incarnation,
-            signed: certificate.is_some(),
+            is_verified: certificate.is_some(),
             serial,
             keys,
         };

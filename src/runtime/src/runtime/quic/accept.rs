@@ -66,7 +66,7 @@ fn source(fabric: &Fabric, incoming: &quinn::Incoming) -> HandshakeSource {
     } else if fabric.table().is_member_address(remote) {
         HandshakeSource::Member(remote)
     } else {
-        HandshakeSource::other(remote)
+        HandshakeSource::non_member(remote)
     }
 }
 
@@ -200,6 +200,7 @@ async fn refuse(send: &mut quinn::SendStream, refusal: HelloRefusal) -> Result<(
 /// is too low.
 fn superseded_by(fabric: &Fabric, remote_hello: &Hello) -> Option<Incarnation> {
     let own = fabric.table().incarnation?;
+    // `known` is the incarnation number that the remote end reports as used by this node's name.
     let number = remote_hello.known;
     (number > own.number).then_some(Incarnation { number, boot: 0 })
 }

@@ -180,7 +180,7 @@ pub(super) async fn query_incarnation(
         hello::write(&mut send, &Greeting::WhoAmI).await?;
         match hello::read_plausible(&name, &mut receive).await? {
             Greeting::YouAre { known, me } => Ok(SeedResponse {
-                known,
+                highest_incarnation_number: known,
                 is_member: me.is_some(),
             }),
             _ => Err(HelloError::Unexpected),

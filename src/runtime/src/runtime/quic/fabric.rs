@@ -51,7 +51,7 @@ pub(crate) enum FabricEvent {
     /// A link was closed.
     LinkDown(RemoteMember),
     /// A membership datagram arrived from the given node.
-    Gossip(NodeId, Bytes),
+    MembershipDatagram(NodeId, Bytes),
     /// A member knows a later incarnation with this node's name.
     Superseded(Incarnation),
     /// The given member's process has ended: its cluster port is closed, or belongs to another
@@ -63,7 +63,7 @@ pub(crate) enum FabricEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SeedResponse {
     /// The highest incarnation number known for the starting node's name.
-    pub(crate) known: u32,
+    pub(crate) highest_incarnation_number: u32,
     /// Whether the seed itself already has an incarnation.
     pub(crate) is_member: bool,
 }
@@ -118,7 +118,7 @@ pub(crate) struct Fabric {
     service: RwLock<Option<AdminService>>,
     /// Produces the report on when each node last served, which a restarted member requests to
     /// assess its stored records. It is set if this node has a store.
-    pub(super) reporter: std::sync::OnceLock<crate::store::Reporter>,
+    pub(super) store_reporter: std::sync::OnceLock<crate::store::Reporter>,
     /// The links and the state of dialling. The lock is never held across an `await`.
     table: Mutex<LinkTable>,
 }
@@ -178,7 +178,7 @@ impl Fabric {
             save_lock: tokio::sync::Mutex::default(),
             closing: watch::Sender::new(false),
             service: RwLock::default(),
-            reporter: std::sync::OnceLock::new(),
+            store_reporter: std::sync::OnceLock::new(),
             table: Mutex::default(),
         });
 
@@ -245,7 +245,7 @@ impl Fabric {
     }
 
     /// Sends a membership datagram. Without a link, drops it and dials in the background.
-    pub(crate) fn send_gossip(self: &Arc<Self>, to: SocketAddr, bytes: Bytes) {
+    pub(crate) fn send_membership_datagram(self: &Arc<Self>, to: SocketAddr, bytes: Bytes) {
         let table = self.table();
         let Some(entry) = table.link_at(to) else {
             drop(table);
@@ -482,7 +482,7 @@ impl Fabric {
             };
             table.record_incarnation(node, remote.member.incarnation);
             table.reset_backoff();
-            let displaced = table.on_link(&remote, connection.remote_address());
+            let displaced = table.record_link_address(&remote, connection.remote_address());
             for member in displaced {
                 self.check_port(remote.address, member);
             }

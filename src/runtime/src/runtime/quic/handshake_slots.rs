@@ -1,6 +1,6 @@
 //! Limits concurrent QUIC handshakes per source, so that a flood cannot keep a node from joining.
 //!
-//! Each member's address has its own slots. Among other sources, the one with the most slots is
+//! Each member's address has its own slots. Among non-members, the one with the most slots is
 //! evicted first. An unvalidated address, which may be spoofed, never causes an eviction.
 
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use callring_proto::base::time::Instant;
 use tokio::sync::oneshot;
 
 /// The limits on concurrent handshakes from all non-members together, and from one source.
-const OTHERS_MAX: usize = 64;
+const NON_MEMBERS_MAX: usize = 64;
 const SOURCE_MAX: usize = 16;
 /// With this many handshakes in progress, an address must first be validated by a QUIC Retry.
 const RETRY_THRESHOLD: usize = 16;
@@ -27,14 +27,14 @@ pub(super) enum HandshakeSource {
     /// The address of a current or former member. Nodes dial from their listening port.
     Member(SocketAddr),
     /// A validated address of no member: its network, and on loopback also its port.
-    Other(Net, Option<u16>),
+    NonMember(Net, Option<u16>),
 }
 
 impl HandshakeSource {
     /// A non-member source. On loopback, each port counts as a separate source.
-    pub(super) fn other(remote: SocketAddr) -> Self {
+    pub(super) fn non_member(remote: SocketAddr) -> Self {
         let is_local = remote.ip().to_canonical().is_loopback();
-        Self::Other(Net::source(remote.ip()), is_local.then_some(remote.port()))
+        Self::NonMember(Net::source(remote.ip()), is_local.then_some(remote.port()))
     }
 }
 
@@ -63,7 +63,7 @@ impl HandshakeSlots {
         let available = match source {
             HandshakeSource::Unvalidated => self.0.len() < RETRY_THRESHOLD,
             HandshakeSource::Member(_) => self.count(source) < SOURCE_MAX,
-            HandshakeSource::Other(..) => {
+            HandshakeSource::NonMember(..) => {
                 self.count(source) < SOURCE_MAX && self.try_make_room(source, now)
             }
         };
@@ -87,26 +87,28 @@ impl HandshakeSlots {
     /// Makes room for another non-member, by evicting one if they are at their limit. Returns false
     /// if none may be evicted for `newcomer`.
     fn try_make_room(&mut self, newcomer: HandshakeSource, now: Instant) -> bool {
-        let others = self
+        let non_members = self
             .0
             .iter()
             .enumerate()
-            .filter(|(_, slot)| matches!(slot.source, HandshakeSource::Other(..)));
-        if others.clone().count() < OTHERS_MAX {
+            .filter(|(_, slot)| matches!(slot.source, HandshakeSource::NonMember(..)));
+        if non_members.clone().count() < NON_MEMBERS_MAX {
             return true;
         }
 
         // `max_by_key` returns the last maximum, so reversing selects the oldest slot of the source
         // with the most.
-        let Some((index, heaviest)) = others.rev().max_by_key(|(_, slot)| self.count(slot.source))
+        let Some((index, victim)) = non_members
+            .rev()
+            .max_by_key(|(_, slot)| self.count(slot.source))
         else {
             return false;
         };
         // The victim's source must have more slots than the newcomer's, and two more while the slot
         // is young.
-        let is_young = now.since(heaviest.since) < EVICTION_GRACE;
-        let required_lead = if is_young { 2 } else { 1 };
-        if self.count(heaviest.source) < self.count(newcomer) + required_lead {
+        let is_young = now.since(victim.since) < EVICTION_GRACE;
+        let required_surplus = if is_young { 2 } else { 1 };
+        if self.count(victim.source) < self.count(newcomer) + required_surplus {
             return false;
         }
 
@@ -122,7 +124,7 @@ mod tests {
     use super::*;
 
     fn host(last: u8, port: u16) -> HandshakeSource {
-        HandshakeSource::other(([192, 0, 2, last], port).into())
+        HandshakeSource::non_member(([192, 0, 2, last], port).into())
     }
 
     #[test]
@@ -135,12 +137,15 @@ mod tests {
         let mut held: Vec<_> = attempts
             .filter_map(|source| slots.acquire(source, now))
             .collect();
-        assert_eq!((forged.len(), held.len()), (RETRY_THRESHOLD, OTHERS_MAX));
+        assert_eq!(
+            (forged.len(), held.len()),
+            (RETRY_THRESHOLD, NON_MEMBERS_MAX)
+        );
         let mut joiner = slots.acquire(host(5, 1), now).expect("a free slot");
         assert_eq!(held[0].try_recv(), Err(TryRecvError::Closed));
         held.extend((0..999).filter_map(|port| slots.acquire(host(1, port), now + EVICTION_GRACE)));
         assert_eq!(joiner.try_recv(), Err(TryRecvError::Empty));
-        assert_eq!(slots.0.len(), RETRY_THRESHOLD + OTHERS_MAX);
+        assert_eq!(slots.0.len(), RETRY_THRESHOLD + NON_MEMBERS_MAX);
     }
 
     #[test]
@@ -149,7 +154,7 @@ mod tests {
         let crowd: Vec<_> = (0..200)
             .filter_map(|last| slots.acquire(host(last, 1), now))
             .collect();
-        assert_eq!(crowd.len(), OTHERS_MAX);
+        assert_eq!(crowd.len(), NON_MEMBERS_MAX);
         assert!(
             slots
                 .acquire(HandshakeSource::Member(([192, 0, 2, 1], 7060).into()), now)

@@ -105,6 +105,7 @@ pub(super) async fn read_plausible(
 fn highest_number(greeting: &Greeting) -> u64 {
     match greeting {
         Greeting::Hello(hello) | Greeting::Welcome(hello) => {
+            // `known` is the incarnation number that the sender reports as used by the receiver.
             let incarnation = hello.incarnation.number.max(hello.known);
             // A session number rises with every attempt to link the two nodes, so it may be 2^16
             // times as high as an incarnation number.
@@ -131,6 +132,7 @@ pub(super) fn check(
     if NodeId::of(name) == me {
         return Err(HelloRefusal::Yourself);
     }
+    // The two nodes need a common version of the wire protocol.
     if !hello.speaks_with_us() {
         return Err(HelloRefusal::Version {
             min: VERSION_MIN,

@@ -505,7 +505,7 @@ async fn read_datagrams(
         match connection.read_datagram().await {
             Ok(bytes) => {
                 fabric.counters.datagrams_in.increment();
-                let event = FabricEvent::Gossip(member.node, bytes);
+                let event = FabricEvent::MembershipDatagram(member.node, bytes);
                 if fabric.events.try_send(event).is_err() {
                     fabric.counters.datagrams_dropped.increment();
                 }

@@ -1,16 +1,13 @@
 //! The bookkeeping for this node's QUIC links to other nodes: current and wanted links, known
 //! incarnations and dial back-off.
 //!
-//! An *incarnation* is one run of a node. A *session* is the number of a link, and rises with each
-//! new link between two nodes. Of two links to the same node, the one with the later incarnation
-//! and then the higher session wins. Both ends compare the same numbers, so they agree.
+//! A *session* is the number of a link, and rises with each new link between two nodes. Of two
+//! links to the same node, the one with the later incarnation and then the higher session wins.
+//! Both ends compare the same numbers, so they agree.
 //!
 //! The *wanted* members are the live ones in the current membership view. Each is dialled until
 //! there is a link, with a back-off per address. The node with the lower ID dials first, so that
 //! duplicates are rare.
-//!
-//! A member is *displaced* once another node has linked from its cluster address, which counts as
-//! evidence that the member has stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -28,7 +25,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The maximum back-off of a node that reaches half of the members or fewer. Until a link is back,
 /// it may serve calls from an outdated state.
-const BACKOFF_ISOLATED: Duration = Duration::from_millis(400);
+const MINORITY_BACKOFF_MAX: Duration = Duration::from_millis(400);
 /// How long the node with the higher ID waits, so that the lower one dials first.
 const TIE_BREAK_DELAY: Duration = Duration::from_millis(400);
 /// The minimum time between two rounds of checks whether the members' cluster ports are closed.
@@ -72,7 +69,7 @@ pub(super) struct LinkTable {
     /// The cluster addresses of current and former members. Several may have had the same one.
     pub(super) member_addresses: BTreeMap<MemberId, SocketAddr>,
     /// The members in `member_addresses` at whose address another node has since presented its
-    /// certificate.
+    /// certificate. That counts as evidence that they have stopped.
     pub(super) displaced: BTreeSet<MemberId>,
     /// When packets last arrived from each member.
     pub(super) last_packets: BTreeMap<MemberId, Instant>,
@@ -212,9 +209,13 @@ impl LinkTable {
         self.nodes_by_address.insert(address, node);
     }
 
-    /// Updates the addresses for a new link whose packets come from `source`. Returns the members
-    /// that had this address before, and closes their links.
-    pub(super) fn on_link(&mut self, remote: &RemoteMember, source: SocketAddr) -> Vec<MemberId> {
+    /// Updates the addresses for a new link whose packets come from `source`. Members that had this
+    /// address before become `displaced`: they are returned, and their links are closed.
+    pub(super) fn record_link_address(
+        &mut self,
+        remote: &RemoteMember,
+        source: SocketAddr,
+    ) -> Vec<MemberId> {
         let node = remote.member.node;
         let source = SocketAddr::new(source.ip().to_canonical(), source.port());
         self.nodes_by_address
@@ -317,8 +318,9 @@ impl LinkTable {
         now: Instant,
         jitter: u32,
     ) {
-        // A node that has never had a link is still starting, and is not cut off.
-        let is_cut_off = self.is_minority(self.links.len()) && !self.highest_sessions.is_empty();
+        // A node that has never had a link is still starting, and has not lost the majority.
+        let has_lost_majority =
+            self.is_minority(self.links.len()) && !self.highest_sessions.is_empty();
         let dial = self.dials.entry(address).or_default();
         dial.in_progress = false;
         if linked {
@@ -326,8 +328,8 @@ impl LinkTable {
             return;
         }
 
-        let max = if is_cut_off {
-            BACKOFF_ISOLATED
+        let max = if has_lost_majority {
+            MINORITY_BACKOFF_MAX
         } else {
             BACKOFF_MAX
         };
@@ -431,10 +433,10 @@ mod tests {
             certificate: None,
         };
 
-        assert_eq!(table.on_link(&remote, other), []);
+        assert_eq!(table.record_link_address(&remote, other), []);
         assert_eq!(table.nodes_by_address[&address], NodeId(2));
 
-        assert_eq!(table.on_link(&remote, address), [member(2)]);
+        assert_eq!(table.record_link_address(&remote, address), [member(2)]);
         assert_eq!(table.nodes_by_address, [(address, NodeId(3))].into());
     }
 
@@ -498,7 +500,7 @@ mod tests {
         for _ in 0..12 {
             table.end_dial(address, false, Instant::START, u32::MAX);
         }
-        assert!(table.may_dial(address, Instant::START + BACKOFF_ISOLATED));
+        assert!(table.may_dial(address, Instant::START + MINORITY_BACKOFF_MAX));
         assert!(table.is_minority(1) && !table.is_minority(2));
     }
 

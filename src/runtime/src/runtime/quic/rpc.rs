@@ -76,19 +76,22 @@ pub(super) async fn request(
     request: &[u8],
 ) -> Result<Bytes, FabricError> {
     let exchange = async {
-        let link = |error: &dyn std::fmt::Display| FabricError::Link(error.to_string());
-        let (send, mut receive) = connection.open_bi().await.map_err(|error| link(&error))?;
+        let link_error = |error: &dyn std::fmt::Display| FabricError::Link(error.to_string());
+        let (send, mut receive) = connection
+            .open_bi()
+            .await
+            .map_err(|error| link_error(&error))?;
         let mut send = RequestStream(send);
         send.0
             .write_all(request)
             .await
-            .map_err(|error| link(&error))?;
-        send.0.finish().map_err(|error| link(&error))?;
+            .map_err(|error| link_error(&error))?;
+        send.0.finish().map_err(|error| link_error(&error))?;
 
         let response = receive.read_to_end(RESPONSE_BYTES_MAX).await;
         let mut response = Bytes::from(response.map_err(|error| match error {
             quinn::ReadToEndError::TooLong => FabricError::TooLarge(RESPONSE_BYTES_MAX),
-            quinn::ReadToEndError::Read(error) => link(&error),
+            quinn::ReadToEndError::Read(error) => link_error(&error),
         })?);
 
         let kind = response.split_to(response.len().min(1));

@@ -1,7 +1,11 @@
 //! The UDP socket of the QUIC endpoint. Unlike quinn's own, it reports closed ports.
 //!
-//! A Linux host sends six ICMP errors to an address in a burst, and then one per second. The
-//! packets of a link use those up when a member dies, so a separate probe would get no error.
+//! When a member's process dies, its host responds to this node's next packet with an ICMP port
+//! unreachable. That reveals the failure much sooner than a timeout would.
+//!
+//! The error must be read on this socket. A Linux host sends only six ICMP errors to an address in
+//! a burst, and then one per second. The QUIC packets to the dead member use those up, so a
+//! separate probe would get no error.
 //!
 //! With `IP_RECVERR`, such an error makes the next send or receive fail. The socket then reads the
 //! error queue, reports the closed ports and repeats the operation, so quinn never sees the error.

@@ -247,10 +247,11 @@ async fn datagrams_and_requests() {
         7;
         callring_proto::cluster::membership::GOSSIP_BYTES_MAX
     ]);
-    a.fabric.send_gossip(b.fabric.address(), full.clone());
+    a.fabric
+        .send_membership_datagram(b.fabric.address(), full.clone());
     let got = timeout(Duration::from_secs(5), async {
         loop {
-            if let Some(FabricEvent::Gossip(from, bytes)) = b.events.recv().await {
+            if let Some(FabricEvent::MembershipDatagram(from, bytes)) = b.events.recv().await {
                 return (from, bytes);
             }
         }
@@ -338,7 +339,7 @@ async fn later_incarnation_replaces_the_earlier() {
     assert_eq!(
         known,
         Ok(SeedResponse {
-            known: 2,
+            highest_incarnation_number: 2,
             is_member: true
         })
     );

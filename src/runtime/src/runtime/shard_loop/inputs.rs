@@ -20,8 +20,9 @@ use super::coalescing::count_messages;
 use super::outputs::trace;
 use super::overload::OverloadLevel;
 use super::{
-    DATAGRAMS_PER_BACKLOG_TURN, DATAGRAMS_PER_TURN, DROPPED_PER_TURN, FabricInput, LocalInput,
-    MemberLink, REQUESTS_MAX, STREAMS_PER_TURN, ShardLoop, ShardMachine, SipSocket, StreamInput,
+    DATAGRAMS_PER_REGISTER_BURST_TURN, DATAGRAMS_PER_TURN, DROPPED_PER_TURN, FabricInput,
+    LocalInput, MemberLink, REQUESTS_MAX, STREAMS_PER_TURN, ShardLoop, ShardMachine, SipSocket,
+    StreamInput,
 };
 use crate::log;
 use crate::runtime::trace_tap::Direction;
@@ -74,14 +75,15 @@ impl<M: ShardMachine> ShardLoop<M> {
                         self.pending_requests.retain(|_, reply| !reply.is_closed());
                     }
 
-                    self.next_request += 1;
-                    let id = self.next_request;
+                    self.last_request_id += 1;
+                    let id = self.last_request_id;
                     self.pending_requests.insert(id, reply);
                     let input = Input::Ask { ask: id, request };
                     self.recorder.record_input(&input);
                     self.machine.handle(now, input);
                 }
                 LocalInput::ReloadApps(apps, done) => {
+                    // `granted` returns the configured quotas.
                     self.memory =
                         MemoryMonitor::new(apps.granted().and_then(|quotas| quotas.memory_mb));
                     if let Some(shard) = self.machine.shard() {
@@ -114,7 +116,7 @@ impl<M: ShardMachine> ShardLoop<M> {
     /// Processes the fabric's inputs. Returns true if so many frames passed on SIP messages
     /// (`is_submit`) that more are probably waiting.
     pub(super) fn process_fabric_inputs(&mut self, now: Instant) -> bool {
-        let mut submits = 0;
+        let mut forwarded_sip_messages = 0;
         for fabric in self.fabric_inputs.drain(..) {
             let input = match fabric {
                 FabricInput::Frame {
@@ -128,7 +130,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     }
                     // In a submit frame, another node passes on a SIP message: a request that may
                     // start a call, or a message that follows up on one.
-                    submits +=
+                    forwarded_sip_messages +=
                         usize::from(wire::peek(&bytes).is_ok_and(|header| header.is_submit()));
                     Input::Frame {
                         from,
@@ -151,6 +153,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                         wire,
                     }
                 }
+                // The shard's name for a closed cluster port is `Refused`.
                 FabricInput::PortClosed(member) => Input::Refused(member),
                 FabricInput::Down { member, session } => {
                     if is_current_link(&self.links, member, session) {
@@ -164,7 +167,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             self.machine.handle(now, input);
         }
 
-        submits >= DATAGRAMS_PER_TURN / 2
+        forwarded_sip_messages >= DATAGRAMS_PER_TURN / 2
     }
 
     /// Processes input from connections, ignoring those that this shard has closed. Returns true if
@@ -219,12 +222,12 @@ impl<M: ShardMachine> ShardLoop<M> {
         is_batch_full
     }
 
-    /// Reads and processes datagrams, and then updates the overload level. `has_other_backlog` is
-    /// true if the links or the connections have input left.
-    pub(super) fn process_datagrams(&mut self, has_other_backlog: bool, now: Instant) {
-        let mut behind = has_other_backlog;
-        let max = if self.machine.has_backlog() {
-            DATAGRAMS_PER_BACKLOG_TURN
+    /// Reads and processes datagrams, and then updates the overload level. `has_other_unread_input`
+    /// is true if the links or the connections have input left.
+    pub(super) fn process_datagrams(&mut self, has_other_unread_input: bool, now: Instant) {
+        let mut behind = has_other_unread_input;
+        let max = if self.machine.has_queued_registers() {
+            DATAGRAMS_PER_REGISTER_BURST_TURN
         } else {
             DATAGRAMS_PER_TURN
         };
@@ -290,7 +293,7 @@ impl<M: ShardMachine> ShardLoop<M> {
     /// Notifies the shard when an overload begins or ends. `behind` is true if this turn has
     /// probably left input unread.
     fn update_overload(&mut self, behind: bool, now: Instant) {
-        let is_throttling = self.machine.is_shedding();
+        let is_throttling = self.machine.is_throttling_sources();
         let before = self.overload.level;
         let Some(level) = self.overload.update(behind, is_throttling, now) else {
             return;

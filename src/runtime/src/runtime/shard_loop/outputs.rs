@@ -29,7 +29,7 @@ pub(super) fn trace(
     flow: &Flow,
     bytes: &Bytes,
 ) {
-    if let Some(tap) = tap.filter(|tap| tap.messages)
+    if let Some(tap) = tap.filter(|tap| tap.traces_messages)
         && let Some(key) = machine.shard().and_then(|shard| shard.traced(flow, bytes))
     {
         tap.send_message(key, direction, flow, bytes, local_addresses);
@@ -151,9 +151,9 @@ impl<M: ShardMachine> ShardLoop<M> {
             socket.flush(&self.counters);
         }
 
-        // A running task continues only while its lease is renewed here. This must follow the
-        // outputs, because the shard detects a stall of the process only when it is polled, and
-        // after a stall another member may have the task's call.
+        // A running task continues only while its lease is renewed here. After a stall of the
+        // process, another member may have the task's call. The shard detects the stall only when
+        // it is polled for outputs, so the renewal must come after that.
         self.leases.renew(self.clock, now, |run| {
             let shard = self.machine.shard();
             shard.map_or(TaskRight::Granted, |shard| shard.task_right(run, now))

@@ -141,13 +141,13 @@ async fn forged_metadata_is_ignored_and_does_not_block_updates() {
     };
     let view = |me: &Node| View::new(1, me.info(1).id, vec![a.info(1), b.info(1)]);
     let converged = async {
-        while at_b.read() != [(a.info(1).id, genuine.clone())] {
+        while at_b.read_metadata() != [(a.info(1).id, genuine.clone())] {
             at_a.publish(&genuine).await;
             at_a.gossip_with(b.fabric.address());
             tokio::time::sleep(Duration::from_millis(20)).await;
             at_a.refresh(&view(&a), Instant::START).await;
             at_b.refresh(&view(&b), Instant::START).await;
-            assert!(at_b.read().iter().all(|(_, meta)| !meta.draining));
+            assert!(at_b.read_metadata().iter().all(|(_, meta)| !meta.draining));
             assert_eq!(at_b.read_nonce_epoch().await, 0);
         }
     };
