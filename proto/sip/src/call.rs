@@ -375,7 +375,8 @@ impl SipCall {
         rejection: &Message,
         login: &dyn Fn(&Flow) -> Option<Arc<Login>>,
     ) -> Option<ChallengeOutcome> {
-        // Each fork has its own copy of the INVITE transaction.
+        // Each fork has its own copy of the INVITE transaction, so every leg must see the
+        // challenge. Unlike `next`, `last` visits them all.
         let challenge = |leg: &mut Leg| leg.on_challenge(rejection, login);
         self.legs_mut().filter_map(challenge).last()
     }

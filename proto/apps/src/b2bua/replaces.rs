@@ -64,6 +64,7 @@ pub(super) fn start_lookup(
     }
 
     let leg = call.leg();
+    // The response repeats `mark`, which identifies the lookup within this call.
     let mark = call.state.next_mark();
     call.state.lookups.push(PendingLookup { leg, id, mark });
     call.set_timer(LOOKUP_TIMER, LOOKUP_TIMEOUT);
@@ -110,7 +111,7 @@ pub(super) fn on_signal(
     match serde_json::from_slice(body).ok()? {
         LookupSignal::Request {
             dialog,
-            requester,
+            requester: reply_to,
             mark,
         } => {
             let mut found = locate(router, call, dialog.name);
@@ -120,7 +121,7 @@ pub(super) fn on_signal(
                     found = None;
                 }
             }
-            dialog_lookup::respond(call, &requester, mark, found);
+            dialog_lookup::respond(call, &reply_to, mark, found);
             None
         }
         LookupSignal::Response { found, mark } => {
@@ -149,7 +150,7 @@ fn open_referral_window(call: &mut Call<'_>, by: Option<Requester>) {
     }
 }
 
-/// Returns whether the requester may look up this call.
+/// Returns whether the requester may look up this call. `None` is a trusted requester.
 fn may_look_up(call: &Call<'_>, by: Option<Requester>) -> bool {
     match by {
         Some(Requester::Restricted(address)) => {
@@ -164,6 +165,7 @@ pub(super) fn on_adopted(router: &dyn Router, call: &mut Call<'_>) {
     for PendingLookup { leg, id, .. } in std::mem::take(&mut call.state.lookups) {
         let mut call = call.at(leg);
         if let Some(message) = call.open_request(id) {
+            // A pending request that is not kept is rejected at a takeover.
             call.keep(id);
             start_lookup(router, &mut call, id, &message);
         }

@@ -39,8 +39,9 @@ fn interrupted_by(body: &Value) -> impl Iterator<Item = &Value> {
     legs.into_iter().flatten()
 }
 
-/// Returns the event's field with the legs that a queued update is about to interrupt. The
-/// interpreter starts nothing for them until it has handled that update.
+/// Returns the JSON text to append to an event's fields, with its leading comma. It lists the legs
+/// that a queued update is about to interrupt, and is empty if there are none. The interpreter
+/// starts nothing for those legs until it has handled that update.
 pub(super) fn interrupted_field(inbox: &Inbox) -> String {
     let mut legs = Vec::new();
     for signal in inbox.events("signal") {
@@ -68,6 +69,7 @@ impl State {
 
     /// Notes whether the interpreter's state has a URL with a password.
     pub(super) fn note_password(&mut self) {
+        // `hide_passwords` copies the text only if it has something to hide.
         self.has_password = matches!(hide_passwords(self.app.json()), Cow::Owned(_));
     }
 }
@@ -110,9 +112,11 @@ impl EventContext<'_> {
             state.parties[index].passes_early_media = true;
         }
 
+        // A recording that is paused with `PauseBehavior=skip` continues without the silence.
         for recording in &mut state.recordings {
             if output.skipped_pause.as_ref() == Some(&recording.name) {
-                recording.skip_pause(state.numbers.next());
+                let next_part = state.numbers.next();
+                recording.skip_pause(next_part);
             }
         }
     }
@@ -131,8 +135,9 @@ impl EventContext<'_> {
         party.is_none_or(|party| !party.is_live() || party.is_hangup_pending)
     }
 
-    /// Starts the delivery in progress again if the update in this queued signal interrupts it.
-    /// That ends its request, and discards a response that is already on its way.
+    /// Delivers the current event to the interpreter again if the update in this queued signal
+    /// interrupts it. That ends the HTTP request for the event, and discards a response that is
+    /// already on its way.
     pub(super) fn interrupt_request(&mut self, body: &Value) {
         let events = &self.state.events;
         if !self.is_twiml || !events.is_delivering() {
@@ -167,7 +172,9 @@ impl EventContext<'_> {
             .leg
             .is_some_and(|leg| is_internal_leg(&self.call, leg))
         {
-            return false; // Only the other call knows which party that is.
+            // After an attended transfer or a pickup, this leg leads to another call in the
+            // cluster. Only that call knows which party has sent the REFER.
+            return false;
         }
         let leg = match party.leg {
             Some(leg) if !party.cdr.incoming => leg,

@@ -2,7 +2,7 @@
 //! with the majority (PROTOCOL.md rules 9 and 19, section 4).
 //!
 //! An *orphan* is a replica whose owner is gone or has been confirmed as failed (rule 34). Its
-//! *successor* is the first member in the record's list that is reachable, and *claims* the call to
+//! *successor* is the first member of its replica list that is reachable, and *claims* the call to
 //! become its owner. The ring is scanned in steps, and is scanned again until a whole scan finds no
 //! orphan.
 //!
@@ -30,7 +30,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(2);
 /// may wait for other members at a time. Each causes further waits once it is won, and is
 /// retransmitted until then.
 const UNDECIDED_SHARE: usize = 4;
-/// For each place in the record's list, a member lets this many scans pass before it claims an
+/// For each place in the replica list, a member lets this many scans pass before it claims an
 /// orphan in place of the successor.
 const SCANS_PER_PLACE: usize = 3;
 /// The longest random delay, in milliseconds, added to `RESCAN_INTERVAL`.
@@ -39,7 +39,8 @@ const RESCAN_JITTER_MS: u64 = 200;
 /// The progress of adoption.
 #[derive(Debug, Default)]
 pub(super) struct Adoption {
-    /// The scan for orphans.
+    /// The scan for orphans. Each step of it queues the orphans that it finds, and `claim_orphans`
+    /// pops them. Once it is over, `resume` starts the next scan.
     cursor: RingCursor,
     /// The current scan has found an orphan.
     found_any: bool,
@@ -155,8 +156,9 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// Returns whether this member should claim an orphan now. It must be the successor (rule 9),
     /// or have waited long enough for the successor. Each check counts towards that wait.
     ///
-    /// It must also be allowed to claim without a message. A leave or a restart proves that the
-    /// owner is gone, but `Down` may mean that this member is the one cut off.
+    /// It must also be allowed to claim a call for which it has no SIP message, which `may_claim`
+    /// decides. A leave or a restart proves that the owner is gone. If the owner has only been
+    /// declared down, this member may be the one that is cut off.
     fn consider_adoption(&mut self, key: CallId, now: Instant) -> bool {
         let Some(replica) = self.records.replica(key) else {
             return false;
@@ -172,7 +174,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     }
 
     /// Counts a scan that an orphan has survived. Returns whether its successor is so overdue that
-    /// it probably has no replica. Each member further down the record's list waits a little longer
+    /// it probably has no replica. Each member further down the replica list waits a little longer
     /// before it claims. Any replica may safely claim; the order only avoids competing claims (rule
     /// 9).
     fn count_survived_scan(&mut self, key: CallId) -> bool {
