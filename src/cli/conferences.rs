@@ -101,7 +101,8 @@ fn control(args: &ConferencesArgs, action: Action, env: &Env) -> Outcome {
 fn list(args: &ConferencesArgs, env: &Env) -> Outcome {
     let path = Client::path("/v1/conferences", &args.room_parameters());
     args.watched.print(env, |query| {
-        let response: ConferencesResponse = query.get(env, &path)?;
+        // The node asks all members twice, and waits up to 5 s for one that is rejoining.
+        let response: ConferencesResponse = query.search(env, &path)?;
         let is_missing = response.conferences.is_empty() && response.unreachable.is_empty();
         if let Some(room) = &args.room
             && is_missing

@@ -19,7 +19,7 @@ use callring_apps::media_commands::{LineId, Release, StreamPhase, StreamSignal, 
 use callring_proto::app::{SignalError, SignalRejection};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::base::sort::DynSort as _;
-use callring_proto::cluster::view::MemberState;
+use callring_proto::cluster::view::{MemberInfo, MemberState, View};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -177,7 +177,7 @@ impl HostMonitor {
             }
         };
 
-        let silence = self.await_silence(node, host, [host_info.id, before.me]);
+        let silence = self.await_silence(node, host_info, before.me);
         let is_closed = Self::confirm_closed_port(node, paths, host, address);
 
         let reply = tokio::select! {
@@ -212,15 +212,18 @@ impl HostMonitor {
         !paths.is_indirect(node, host)
     }
 
-    /// Returns once `host` has replied to no request for too long. `incarnations` are those of the
-    /// host and of this member when the request began.
-    async fn await_silence(&self, node: &Node, host: NodeId, incarnations: [MemberId; 2]) {
+    /// Returns once the host has replied to no request for too long. `host_info` and `me` are the
+    /// host and this member as they were when the request began.
+    async fn await_silence(&self, node: &Node, host_info: &MemberInfo, me: MemberId) {
+        let host = host_info.id.node;
         let mut silent_intervals = 0;
         let mut limit = SILENT_INTERVALS;
         while silent_intervals < limit {
             let view = node.view();
-            let has_new_incarnation = incarnations.iter().any(|member| view.is_gone(*member));
-            if has_new_incarnation || self.has_reconnected(view.me) {
+            if view.is_gone(me)
+                || may_be_rejoining(&view, host_info)
+                || self.has_reconnected(view.me)
+            {
                 limit = MERGE_INTERVALS;
             }
 
@@ -254,6 +257,14 @@ impl HostMonitor {
             },
         );
     }
+}
+
+/// Returns whether the member that was `earlier` is gone from `view` only in order to rejoin as a
+/// new incarnation, as after a partition. A suspect that has been declared down has failed instead.
+fn may_be_rejoining(view: &View, earlier: &MemberInfo) -> bool {
+    let is_same_incarnation = view.member(earlier.id).is_some();
+    let has_failed = earlier.state == MemberState::Suspect && is_same_incarnation;
+    view.is_gone(earlier.id) && !has_failed
 }
 
 /// Sends a request to a host, which may be this member. Returns `None` if the host has failed, if
@@ -498,5 +509,43 @@ async fn signal_loss(node: Node, call: CallId, signal: StreamSignal) {
             _ if attempt > FAST_SIGNAL_ATTEMPTS => sleep(10 * INTERVAL).await,
             _ => sleep(INTERVAL).await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use callring_proto::base::ids::Incarnation;
+    use callring_proto::cluster::view::Metadata;
+
+    use super::*;
+
+    fn member(name: &str, number: u32, state: MemberState) -> MemberInfo {
+        MemberInfo {
+            id: MemberId {
+                node: NodeId::of(name),
+                incarnation: Incarnation { number, boot: 1 },
+            },
+            name: name.into(),
+            state,
+            cluster_addr: ([127, 0, 0, 1], 7946).into(),
+            meta: Metadata::default(),
+            known: true,
+        }
+    }
+
+    #[test]
+    fn request_does_not_wait_for_a_suspect_that_is_declared_down() {
+        use MemberState::{Alive, Down, Suspect};
+        let rejoins = |earlier, incarnation, state| {
+            let me = member("me", 1, Alive);
+            let view = View::new(1, me.id, vec![me, member("host", incarnation, state)]);
+            may_be_rejoining(&view, &member("host", 1, earlier))
+        };
+
+        assert!(!rejoins(Suspect, 1, Down));
+        assert!(!rejoins(Alive, 1, Suspect));
+        // The other side of a partition has declared the host down, or the host has rejoined.
+        assert!(rejoins(Alive, 1, Down));
+        assert!(rejoins(Suspect, 2, Alive));
     }
 }
