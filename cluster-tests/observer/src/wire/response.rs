@@ -10,6 +10,7 @@ use callring_sip::{HeaderName, Message, Method};
 use super::trace::Sender::{Cluster, Endpoint};
 use super::trace::{Entry, Trace};
 use super::{Finding, Listeners};
+use crate::event::Fault;
 use crate::faults::Faults;
 use crate::report::Check;
 
@@ -83,12 +84,20 @@ pub(super) fn check(
                 let mut finding = entry.finding(Check::FinalResponseDiffers, problem);
                 finding.is_stale_rejection = status >= 400
                     && *entry.message.method() != Method::Invite
-                    && entry.source() != first.source()
+                    && (entry.source() != first.source() || follows_pause(faults, first, entry))
                     && entry.at > first.at + TIMER_K;
                 findings.push(finding);
             }
         }
     }
+}
+
+/// Whether a node was paused at the `first` response, and has just resumed at the `later` one. It
+/// may then have returned its copy of the request to the node that had forwarded it.
+fn follows_pause(faults: &Faults, first: &Entry, later: &Entry) -> bool {
+    faults.during(first.at, first.at).any(|period| {
+        period.fault == Fault::Pause && (period.ended..=period.reconnected()).contains(&later.at)
+    })
 }
 
 fn check_path(

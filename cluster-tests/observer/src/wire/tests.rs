@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use self::Direction::{Received, Sent};
-use crate::{Check, Event, Listener, Observer, Path, Report, Settings, Tap};
+use crate::{Check, Event, Fault, Listener, Observer, Path, Report, Settings, Tap};
 
 const PHONE: &str = "127.0.0.1:40000";
 const N1: &str = "127.0.0.1:5061";
@@ -116,6 +116,12 @@ fn ended_by_bye() -> Vec<Line> {
 }
 
 fn report_of(lines: &[Line], n1_down_at_ms: Option<u64>) -> Report {
+    let mut observer = observer(n1_down_at_ms);
+    let end = record(&mut observer, Duration::ZERO, lines);
+    observer.finish(end, &[])
+}
+
+fn observer(n1_down_at_ms: Option<u64>) -> Observer {
     let listener = |name: &str, address: &str, down: Option<u64>| Listener {
         node: name.into(),
         address: address.parse().unwrap(),
@@ -132,9 +138,11 @@ fn report_of(lines: &[Line], n1_down_at_ms: Option<u64>) -> Report {
         has_callees: false,
         ..Settings::default()
     };
-    let mut observer = Observer::with_listeners(settings, listeners);
+    Observer::with_listeners(settings, listeners)
+}
 
-    let mut now = Duration::ZERO;
+/// Records one line per millisecond from `now`, and returns the time after the last.
+fn record(observer: &mut Observer, mut now: Duration, lines: &[Line]) -> Duration {
     for line in lines {
         let tap = match line.direction {
             Sent => Tap::EndpointSent,
@@ -147,7 +155,7 @@ fn report_of(lines: &[Line], n1_down_at_ms: Option<u64>) -> Report {
         observer.record_datagram(now, tap, path, Bytes::from(line.text.clone()));
         now += Duration::from_millis(1);
     }
-    observer.finish(now, &[])
+    now
 }
 
 /// Corrupts the valid call and asserts that only `rule` is broken.
@@ -270,6 +278,28 @@ fn two_finals_are_found() {
         lines.insert(9, response(&lines[7], 403));
     });
     check_edit(Check::FinalResponseDiffers, [5], "200 X", "200 Y");
+}
+
+#[test]
+fn a_completed_request_may_be_rejected_only_when_a_paused_node_resumes() {
+    let lines = good();
+    let resumed_at = Duration::from_secs(40);
+    for (fault, rejected_at_s, expected) in [
+        (Fault::Pause, 41, false),
+        (Fault::Pause, 45, true),
+        (Fault::Kill, 41, true),
+    ] {
+        let mut observer = observer(None);
+        observer.record(Duration::ZERO, Event::FaultBegan { id: 1, fault });
+        record(&mut observer, Duration::ZERO, &lines);
+        observer.record(resumed_at, Event::FaultEnded { id: 1 });
+        let rejected_at = Duration::from_secs(rejected_at_s);
+        let end = record(&mut observer, rejected_at, &[response(&lines[7], 481)]);
+
+        let counts = observer.finish(end, &[]).counts();
+        let is_found = counts.contains_key(&Check::FinalResponseDiffers);
+        assert_eq!(is_found, expected, "{rejected_at_s}");
+    }
 }
 
 #[test]
