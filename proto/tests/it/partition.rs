@@ -347,6 +347,32 @@ fn both_sides_served_so_each_leg_gets_a_new_offer() {
     assert_eq!(offers.len(), 2, "{:?}", site.world.labels());
 }
 
+/// The owner reads the discarded record and a copy of its re-INVITE in one batch. The copy then
+/// reaches the call after the states have been compared, but before the repair.
+#[test]
+fn reinvite_that_overtakes_the_repair_gets_no_491() {
+    let mut world = World::new(3);
+    world.establish("");
+    world.cut_off(&[0]);
+    let tag = format!("To-tag: {}\n", world.tag_of("c"));
+    world.datagram(1, request("INFO", "c", 2, "info", &tag));
+    assert!(world.advance(300 * MS).contains("200 INFO"));
+    let owner = *world.owners().last().unwrap();
+
+    let invite = request("INVITE", "c", 3, "hold", &tag).sdp(OFFER);
+    world.datagram(0, &invite);
+    world.freeze(owner);
+    world.heal();
+    world.advance(10 * MS);
+    world.datagram(0, &invite);
+    world.advance(10 * MS);
+    world.thaw(owner, (usize::MAX, usize::MAX), |_| {});
+
+    let sent = world.advance(3 * SECOND);
+    assert!(sent.contains("200 INVITE"), "{sent}");
+    assert!(!sent.contains("491 INVITE"), "{sent}");
+}
+
 #[test]
 fn reinvite_of_the_discarded_state_gets_491() {
     // It is pending, accepted or rejected, and the caller has missed the final response.

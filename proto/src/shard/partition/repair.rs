@@ -23,7 +23,7 @@ use callring_base::time::Instant;
 use callring_cluster::wire::Ending;
 use callring_sip::dialog::{Dialog, DialogRole, DialogState};
 use callring_sip::effect::EndCause;
-use callring_sip::leg::Leg;
+use callring_sip::leg::{Leg, server_key};
 use callring_sip::message::Message;
 
 /// The prefix of the signal. A member of an earlier release reads it as an empty `SupersededLegs`,
@@ -63,6 +63,16 @@ fn must_repeat_bye(kept: &Branch, leg: &Leg) -> bool {
     let has_dropped_own_bye = kept_leg.ended() == Some(EndCause::OwnBye)
         && kept_leg.dialog().local_seq < leg.dialog().local_seq;
     has_dropped_own_bye && leg.awaits_bye_response()
+}
+
+/// Returns whether a copy of `invite` has reached the call since its states were compared. The call
+/// then responds to it, and a transaction has only one final response (RFC 3261 17.2.1).
+fn has_received(handler: &CallsHandler<'_>, key: CallId, invite: &Message) -> bool {
+    let transaction = server_key(invite);
+    handler.calls.get(key).is_some_and(|call| {
+        let mut legs = call.sip.legs();
+        legs.any(|(_, leg)| leg.has_server_transaction(&transaction))
+    })
 }
 
 impl DialogRepair {
@@ -252,7 +262,9 @@ impl DialogRepair {
 
         for (flow, bytes) in self.unanswered_reinvites {
             let flow = handler.cx.flows(key).reply_path(&flow);
-            if let Some((flow, invite)) = flow.zip(Message::parse(bytes).ok()) {
+            if let Some((flow, invite)) = flow.zip(Message::parse(bytes).ok())
+                && !has_received(handler, key, &invite)
+            {
                 orphans.reject_reinvite(handler.cx, invite, flow, now);
             }
         }
