@@ -798,7 +798,7 @@ mod tests {
     fn worst_finding_decides_and_comes_first() {
         let members = [member("a", Alive), member("b", Down)];
         let (verdict, advice) = advise(&members, |seen| {
-            (seen.copies, seen.sent_unreplicated) = (3, 1)
+            (seen.copies, seen.sent_unreplicated) = (3, 1);
         });
         assert_eq!(verdict, Critical);
         let prefix: Vec<&str> = advice.iter().map(|text| &text[..6]).collect();

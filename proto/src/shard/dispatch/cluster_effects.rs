@@ -225,7 +225,7 @@ impl Shard {
 
         match output {
             GatedOutput::Sip(leg, outgoing) => {
-                self.calls().send_output_and_drive(key, leg, outgoing, now)
+                self.calls().send_output_and_drive(key, leg, outgoing, now);
             }
             GatedOutput::Task(number) => match self.duties.schedules.find(key) {
                 Some(task) => task.on_release(&mut self.cx, number, now),

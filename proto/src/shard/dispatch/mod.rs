@@ -462,7 +462,7 @@ impl Shard {
             Input::Users(users) => self.cx.set_users(users),
             Input::Era(era) => self.cx.auth.set_nonce_epoch(era),
             Input::Overloaded(overloaded) => {
-                self.cx.admission_state.set_overloaded(overloaded, now)
+                self.cx.admission_state.set_overloaded(overloaded, now);
             }
             Input::Room(bytes) => self.cx.admission_state.free_bytes = bytes,
             Input::Ban(ban) => self.cx.admission_state.on_ban(ban, now),

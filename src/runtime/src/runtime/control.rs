@@ -251,7 +251,7 @@ impl ControlTask {
 
         match event {
             FabricEvent::MembershipDatagram(from, bytes) => {
-                self.membership.handle_gossip(from, &bytes, now)
+                self.membership.handle_gossip(from, &bytes, now);
             }
             FabricEvent::LinkUp(remote) => {
                 if let Some(gossip) = &mut self.gossip {
