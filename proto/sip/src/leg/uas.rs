@@ -266,8 +266,9 @@ impl RequestHandler<'_> {
         let method = request.method();
         let is_invite = *method == Method::Invite;
 
-        let admission = if is_invite && self.has_open_invite {
-            // The peer's INVITE crosses ours (RFC 3261 14.2).
+        let admission = if is_invite && (self.has_open_invite || self.is_dialing) {
+            // The peer's INVITE crosses ours (RFC 3261 14.2). That includes an initial INVITE that
+            // the ring timeout has cancelled, until it has a final response.
             OfferAdmission::Glare
         } else if self.responder.servers.has_open(method) {
             // Only one may be pending at a time (RFC 3261 14.2, RFC 3311 5.2).
