@@ -135,6 +135,8 @@ fn rare_histories_pass() {
         (7_707, "a spare leg answers after the caller has hung up"),
         (8_180, "two nodes acknowledge one 2xx differently"),
         (8_184, "an owner is fenced before its 200 to a re-INVITE"),
+        (8_504, "a paused owner has a re-INVITE of an ended call"),
+        (8_891, "a callee's re-INVITE follows the ring timeout"),
         (9_244, "a callee of an ended call retransmits its 2xx"),
         (
             9_886,

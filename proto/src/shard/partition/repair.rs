@@ -65,16 +65,6 @@ fn must_repeat_bye(kept: &Branch, leg: &Leg) -> bool {
     has_dropped_own_bye && leg.awaits_bye_response()
 }
 
-/// Returns whether a copy of `invite` has reached the call since its states were compared. The call
-/// then responds to it, and a transaction has only one final response (RFC 3261 17.2.1).
-fn has_received(handler: &CallsHandler<'_>, key: CallId, invite: &Message) -> bool {
-    let transaction = server_key(invite);
-    handler.calls.get(key).is_some_and(|call| {
-        let mut legs = call.sip.legs();
-        legs.any(|(_, leg)| leg.has_server_transaction(&transaction))
-    })
-}
-
 impl DialogRepair {
     /// Returns the repair of a call that continues from `kept` under a new ballot.
     pub(super) fn new(kept: &Branch, lost: &Branch) -> Self {
@@ -260,16 +250,31 @@ impl DialogRepair {
             }
         }
 
+        handler.resume(key, now);
         for (flow, bytes) in self.unanswered_reinvites {
             let flow = handler.cx.flows(key).reply_path(&flow);
-            if let Some((flow, invite)) = flow.zip(Message::parse(bytes).ok())
-                && !has_received(handler, key, &invite)
-            {
+            let Some((flow, invite)) = flow.zip(Message::parse(bytes).ok()) else {
+                continue;
+            };
+
+            // A transaction has only one final response (RFC 3261 17.2.1), so the repair must
+            // agree with what the call sends for a copy of the re-INVITE.
+            let transaction = server_key(&invite);
+            let has_leg = |test: &dyn Fn(&Leg) -> bool| {
+                let call = handler.calls.get(key);
+                call.is_some_and(|call| call.sip.legs().any(|(_, leg)| test(leg)))
+            };
+            if has_leg(&|leg| leg.has_server_transaction(&transaction)) {
+                continue; // A copy has reached the call since the states were compared.
+            }
+
+            if has_leg(&|leg| leg.dialog().call_id == invite.call_id() && leg.ended().is_none()) {
                 orphans.reject_reinvite(handler.cx, invite, flow, now);
+            } else {
+                handler.cx.sender().respond(&invite, &flow, 481);
             }
         }
 
-        handler.resume(key, now);
         handler.on_ended_elsewhere(key, &self.ended, now);
         if self.needs_offers {
             handler.renegotiate(key, now);
