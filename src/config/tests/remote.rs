@@ -128,8 +128,9 @@ fn docs_example_loads_unchanged() {
 #[test]
 fn pin_of_a_webhook_application_is_reported_as_ignored() {
     let warns = |url: &str| {
-        let room = "conference = {}\npin = '4711'\n[[media]]\nng = '127.0.0.1:2223'";
-        let config = load(&format!("[app.a]\n{url}\n{room}")).unwrap();
+        let room = "conference = {}\npin = '4711'";
+        let media = "[[media]]\nng = '127.0.0.1:2223'\nng_tcp = '127.0.0.1:2224'";
+        let config = load(&format!("[app.a]\n{url}\n{room}\n{media}")).unwrap();
         config.warnings.concat().contains("asks for no PIN")
     };
     assert!(warns("url = ['http://127.0.0.1/']"));
