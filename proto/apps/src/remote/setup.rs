@@ -235,7 +235,7 @@ impl LegSetup<'_> {
         };
 
         // In an attended transfer, the first target is the call that has the consulted party. If
-        // that call cannot replace its dialog, the consulted party is dialled anew as the next
+        // that call cannot replace its dialog, the consulted party is dialled again as the next
         // target, without Replaces. Any other failure is final.
         let has_tried_target = !dialing.target.is_empty();
         if party.internal_target.is_some() && has_tried_target {
