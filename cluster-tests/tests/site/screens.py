@@ -258,6 +258,8 @@ async def page(site):
     await page.shows("#ladder .note", f"took the call over from {owner.name}")
     page.picture("takeover-dark")
     page.type("1")
+    # The browser reloads the last URL that the tab has reported to it, and that report is asynchronous.
+    await until("the browser has the URL", lambda: page.order("Page.getNavigationHistory")["entries"][-1]["url"].endswith("#cluster"))
     page.order("Page.reload")
     await page.shows("#timeline", f"{owner.name} is down")
     asked.kill()
