@@ -37,7 +37,7 @@ impl ControllerFactory for MinWindowConfig {
 /// Wraps a congestion controller and enforces the minimum window.
 struct MinWindow {
     inner: Box<dyn Controller>,
-    /// When the first packet after the latest acknowledgement was sent.
+    /// Since when packets have been in flight without any acknowledgement.
     unacknowledged_since: Option<Instant>,
     /// The bytes in flight after the latest acknowledgement, which can exceed the window.
     in_flight: u64,
@@ -67,7 +67,10 @@ impl Controller for MinWindow {
         app_limited: bool,
         largest_packet_num_acked: Option<u64>,
     ) {
-        self.unacknowledged_since = None;
+        // The first acknowledgement after an outage can be that of a packet from before it. The
+        // window is then still full, and the RTT sample postpones the next probe by seconds. No
+        // packet is sent, not even an ACK, unless the window keeps growing.
+        self.unacknowledged_since = (in_flight > 0).then_some(now);
         self.in_flight = in_flight;
         self.inner
             .on_end_acks(now, in_flight, app_limited, largest_packet_num_acked);
@@ -135,6 +138,14 @@ mod tests {
         assert!(link.window() >= 4 * MIN_WINDOW_BYTES + 3 * OUTAGE_BYTES_PER_SECOND);
         link.on_end_acks(now, 0, true, Some(1));
         assert_eq!(link.window(), MIN_WINDOW_BYTES);
+    }
+
+    #[test]
+    fn window_that_is_still_full_after_an_ack_opens_without_a_packet() {
+        let acked_at = Instant::now().checked_sub(OUTAGE_AFTER).unwrap();
+        let mut link = Arc::new(MinWindowConfig::default()).build(acked_at, 1_232);
+        link.on_end_acks(acked_at, 4 * MIN_WINDOW_BYTES, false, Some(1));
+        assert!(link.window() > 4 * MIN_WINDOW_BYTES + 1_232);
     }
 
     #[test]
