@@ -65,6 +65,34 @@ fn must_repeat_bye(kept: &Branch, leg: &Leg) -> bool {
     has_dropped_own_bye && leg.awaits_bye_response()
 }
 
+/// Rejects a re-INVITE that only the discarded state has received.
+///
+/// A transaction has only one final response (RFC 3261 17.2.1), so the rejection must agree with
+/// what the call sends for a copy of the re-INVITE.
+fn reject_reinvite(
+    handler: &mut CallsHandler<'_>,
+    orphans: &mut OrphanDialogs,
+    key: CallId,
+    invite: Message,
+    flow: Flow,
+    now: Instant,
+) {
+    let transaction = server_key(&invite);
+    let has_leg = |test: &dyn Fn(&Leg) -> bool| {
+        let call = handler.calls.get(key);
+        call.is_some_and(|call| call.sip.legs().any(|(_, leg)| test(leg)))
+    };
+    if has_leg(&|leg| leg.has_server_transaction(&transaction)) {
+        return; // A copy has reached the call since the states were compared.
+    }
+
+    if has_leg(&|leg| leg.dialog().call_id == invite.call_id() && leg.ended().is_none()) {
+        orphans.reject_reinvite(handler.cx, invite, flow, now);
+    } else {
+        handler.cx.sender().respond(&invite, &flow, 481);
+    }
+}
+
 impl DialogRepair {
     /// Returns the repair of a call that continues from `kept` under a new ballot.
     pub(super) fn new(kept: &Branch, lost: &Branch) -> Self {
@@ -253,25 +281,8 @@ impl DialogRepair {
         handler.resume(key, now);
         for (flow, bytes) in self.unanswered_reinvites {
             let flow = handler.cx.flows(key).reply_path(&flow);
-            let Some((flow, invite)) = flow.zip(Message::parse(bytes).ok()) else {
-                continue;
-            };
-
-            // A transaction has only one final response (RFC 3261 17.2.1), so the repair must
-            // agree with what the call sends for a copy of the re-INVITE.
-            let transaction = server_key(&invite);
-            let has_leg = |test: &dyn Fn(&Leg) -> bool| {
-                let call = handler.calls.get(key);
-                call.is_some_and(|call| call.sip.legs().any(|(_, leg)| test(leg)))
-            };
-            if has_leg(&|leg| leg.has_server_transaction(&transaction)) {
-                continue; // A copy has reached the call since the states were compared.
-            }
-
-            if has_leg(&|leg| leg.dialog().call_id == invite.call_id() && leg.ended().is_none()) {
-                orphans.reject_reinvite(handler.cx, invite, flow, now);
-            } else {
-                handler.cx.sender().respond(&invite, &flow, 481);
+            if let Some((flow, invite)) = flow.zip(Message::parse(bytes).ok()) {
+                reject_reinvite(handler, orphans, key, invite, flow, now);
             }
         }
 
