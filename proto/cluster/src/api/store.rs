@@ -26,6 +26,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     pub fn resync_store(&mut self, keys: &[CallId]) {
         let in_memory = self.records.iter().map(|(key, _)| key);
         self.records.store_tracker = Some(Box::new(StoreTracker::new(in_memory, keys)));
+        self.cx.writes.has_store = true;
     }
 
     /// Returns whether [`Cluster::take_unstored`] has any keys to check.

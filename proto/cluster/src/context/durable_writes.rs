@@ -24,6 +24,8 @@ pub(crate) struct DurableWrite {
 /// The write under way and the next one.
 #[derive(Debug, Default)]
 pub(crate) struct DurableWrites {
+    /// This member has a store.
+    pub(crate) has_store: bool,
     /// Commits and acks wait for the store.
     pub(crate) is_enabled: bool,
     /// The write that the store is performing.
@@ -38,6 +40,12 @@ impl DurableWrites {
         if self.is_enabled {
             self.next.keys.insert(key);
         }
+    }
+
+    /// Returns whether a record is stored only after it has been acknowledged. All members are
+    /// assumed to be configured like this one.
+    pub(super) const fn acks_precede_writes(&self) -> bool {
+        self.has_store && !self.is_enabled
     }
 
     /// Returns whether a write must begin.

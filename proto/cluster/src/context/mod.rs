@@ -910,6 +910,26 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         }
     }
 
+    /// Releases a replica whose successors have acknowledged the record. If they have yet to store
+    /// it, the release is delayed, or a power cut could leave the call in the owner's store alone
+    /// (rule 18).
+    pub(crate) fn release_replaced_replica(
+        &mut self,
+        member: MemberId,
+        key: CallId,
+        mark: ReleaseMark,
+        now: Instant,
+    ) {
+        if self.writes.acks_precede_writes() && member != self.me() && !self.is_absent(member, key)
+        {
+            let to = self.topology.shard_of(member, key);
+            let due = now + release::STORE_DELAY;
+            self.streams.releases.delay(to, key, mark, due);
+        } else {
+            self.release_replica(member, key, mark, now);
+        }
+    }
+
     /// Releases the replicas that `record` lists, up to `mark`.
     pub(crate) fn release_listed(&mut self, record: &Record, mark: ReleaseMark, now: Instant) {
         for member in record.listed() {

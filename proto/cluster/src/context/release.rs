@@ -5,15 +5,17 @@
 //! lists are gone, the call would be taken over from that replica, even if it has ended. A release
 //! is therefore resent in every session until a later timestamp is echoed, which proves delivery
 //! because streams are ordered.
+//!
+//! A release can be *delayed*. It is then sent at the first echo after its time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::replication_stream::ReplicationStream;
 use super::topology::MemberShard;
 use crate::view::View;
 use crate::wire::{Frame, Release};
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
-use callring_base::time::Instant;
+use callring_base::time::{Duration, Instant};
 
 /// The version in the release mark of an ended call whose record has been removed. It is above
 /// every version of its ballot, and shows that the call has ended.
@@ -22,6 +24,10 @@ pub(crate) const ENDED: Version = Version::MAX;
 /// The maximum number of unconfirmed releases in flight to one member shard. A hundred thousand may
 /// be pending for a member that returns, more than a link accepts at once.
 const IN_FLIGHT_MAX: usize = 1_024;
+
+/// How long a replica is kept after it has moved, so that its successor has time to store the
+/// record. Stores are written every 50 ms.
+pub(super) const STORE_DELAY: Duration = Duration::from_millis(500);
 
 /// The ballot (epoch and owner) and the version up to which a replica is released.
 pub(crate) type ReleaseMark = (Ballot, Version);
@@ -37,6 +43,10 @@ struct SentRelease {
 /// The releases that one member shard has not confirmed.
 #[derive(Debug, Default)]
 struct ReleaseQueue {
+    /// Not yet due.
+    delayed: BTreeMap<CallId, ReleaseMark>,
+    /// When the delayed releases are due, earliest first.
+    due_times: VecDeque<(Instant, CallId)>,
     /// Not yet sent in this session.
     unsent: BTreeMap<CallId, ReleaseMark>,
     /// Sent in this session.
@@ -47,7 +57,21 @@ struct ReleaseQueue {
 
 impl ReleaseQueue {
     fn is_empty(&self) -> bool {
-        self.unsent.is_empty() && self.sent.is_empty()
+        self.delayed.is_empty() && self.unsent.is_empty() && self.sent.is_empty()
+    }
+
+    /// Returns the mark of the release of `key`, whatever its state.
+    fn mark(&self, key: CallId) -> Option<ReleaseMark> {
+        let waiting = self.delayed.get(&key).or_else(|| self.unsent.get(&key));
+        let sent = || self.sent.get(&key).map(|sent| sent.mark);
+        waiting.copied().or_else(sent)
+    }
+
+    /// Marks the delayed releases that are due as unsent.
+    fn end_delays(&mut self, now: Instant) {
+        while let Some((_, key)) = self.due_times.pop_front_if(|(due, _)| *due <= now) {
+            self.unsent.extend(self.delayed.remove_entry(&key));
+        }
     }
 
     /// Marks all releases as unsent.
@@ -81,8 +105,18 @@ pub(crate) struct PendingReleases(BTreeMap<MemberShard, ReleaseQueue>);
 impl PendingReleases {
     pub(super) fn insert(&mut self, to: MemberShard, key: CallId, mark: ReleaseMark) {
         let queue = self.0.entry(to).or_default();
+        queue.delayed.remove(&key);
         queue.sent.remove(&key);
         queue.unsent.insert(key, mark);
+    }
+
+    /// Adds a release that is not sent before `due`. It includes any earlier release of `key`.
+    pub(super) fn delay(&mut self, to: MemberShard, key: CallId, mark: ReleaseMark, due: Instant) {
+        let queue = self.0.entry(to).or_default();
+        queue.unsent.remove(&key);
+        queue.sent.remove(&key);
+        queue.delayed.insert(key, mark);
+        queue.due_times.push_back((due, key));
     }
 
     /// Sends the releases not yet sent in the stream's session, as far as the window allows.
@@ -94,6 +128,7 @@ impl PendingReleases {
             return;
         };
 
+        queue.end_delays(now);
         while let Some((key, (ballot, version))) = queue.next(session, now) {
             stream.push_control(Frame::Release(Release {
                 key,
@@ -122,9 +157,9 @@ impl PendingReleases {
 
             queue.requeue();
             let inherited = self.0.entry(MemberShard { member, ..shard }).or_default();
-            for (key, mark) in queue.unsent {
-                if !inherited.sent.contains_key(&key) {
-                    inherited.unsent.entry(key).or_insert(mark);
+            for (key, mark) in queue.unsent.into_iter().chain(queue.delayed) {
+                if inherited.mark(key).is_none() {
+                    inherited.unsent.insert(key, mark);
                 }
             }
         }
@@ -132,18 +167,14 @@ impl PendingReleases {
 
     /// Returns the mark of a release of `key` that `to` has not confirmed.
     pub(super) fn mark(&self, to: MemberShard, key: CallId) -> Option<ReleaseMark> {
-        let queue = self.0.get(&to)?;
-        let sent = || queue.sent.get(&key).map(|sent| sent.mark);
-        queue.unsent.get(&key).copied().or_else(sent)
+        self.0.get(&to)?.mark(key)
     }
 
     /// The members that have not confirmed a release of `key`.
     pub(crate) fn awaiting(&self, key: CallId) -> impl Iterator<Item = MemberId> + '_ {
         self.0
             .iter()
-            .filter(move |(_, queue)| {
-                queue.unsent.contains_key(&key) || queue.sent.contains_key(&key)
-            })
+            .filter(move |(_, queue)| queue.mark(key).is_some())
             .map(|(shard, _)| shard.member)
     }
 

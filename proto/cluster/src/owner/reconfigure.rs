@@ -208,7 +208,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         cx.stats.repaired += 1;
         self.replicate_next_version_now(cx, now);
         for member in leaving {
-            cx.release_replica(member, self.record.key, latest, now);
+            cx.release_replaced_replica(member, self.record.key, latest, now);
         }
     }
 

@@ -1,7 +1,9 @@
-//! Tests of `ack = disk` (PROTOCOL.md rule 31h). Each test decides when a write begins and ends.
+//! Tests of what waits for a store: commits under `ack = disk` (PROTOCOL.md rule 31h), and otherwise
+//! the release of a replica (rule 18). Each test decides when a write begins and ends.
 
 use super::scenario::{
-    KEY, assert_answered, assert_safe, assert_unanswered, record_at, send_step, with_call,
+    KEY, assert_answered, assert_safe, assert_soon, assert_unanswered, record_at, send_step,
+    with_call,
 };
 use super::world::{MS, World};
 use crate::policy::AckPolicy;
@@ -114,4 +116,25 @@ fn owner_that_is_replaced_during_its_write_releases_nothing() {
     world.run_for(MS * 500);
     assert!(!world.responses.contains_key(&2));
     assert_safe(&world);
+}
+
+#[test]
+fn replica_that_has_moved_is_kept_until_its_successor_can_have_stored_the_record() {
+    for has_store in [true, false] {
+        let (mut world, replicas) = with_call(3, 2, AckPolicy::One);
+        let former = replicas[0];
+        if has_store {
+            world.cluster(0).store_all();
+        }
+        world.drain_node(former, true);
+        let has_successor = |world: &World| world.replicas(KEY).iter().any(|nth| *nth != former);
+        assert_soon(&mut world, 3_000, has_successor);
+
+        world.run_for(MS * 400);
+        assert_eq!(world.replicas(KEY).contains(&former), has_store);
+        assert_soon(&mut world, 400, |world| {
+            !world.replicas(KEY).contains(&former)
+        });
+        assert_safe(&world);
+    }
 }
