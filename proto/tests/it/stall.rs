@@ -107,6 +107,28 @@ fn a_call_that_rang_and_was_ended_elsewhere_is_not_answered() {
     }
 }
 
+/// The caller sends a re-INVITE to the stalled owner, fails over, and then ends the call.
+#[test]
+fn queued_copy_of_an_accepted_request_is_not_rejected() {
+    let mut world = World::new(3);
+    let tag = world.establish("");
+    world.freeze(0);
+    for node in [0, 1] {
+        world.send(node, "INVITE", "c", 2, "re", &tag);
+    }
+    assert!((0..100).any(|_| world.advance(10 * MS).contains("200 INVITE")));
+    world.send(1, "ACK", "c", 2, "ack", &tag);
+    world.send(1, "BYE", "c", 3, "bye", &tag);
+    assert!(world.advance(20 * SECOND).contains("200 BYE"));
+
+    world.thaw(0, (0, 1), |_| {});
+    assert_eq!(world.advance(3 * SECOND), "");
+
+    // A request that an endpoint still retransmits gets its rejection.
+    world.send(0, "INFO", "c", 4, "info", &tag);
+    assert_eq!(world.advance(SECOND), "481 INFO");
+}
+
 /// Node 0 stalls while its callee rings, and a successor receives the callee's 200.
 fn answered_by_successor(call: &str) -> (World, CallId) {
     let mut world = World::early(3);

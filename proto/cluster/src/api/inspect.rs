@@ -9,6 +9,7 @@
 //! The table in `context/mod.rs` defines the predicates about members and the majority.
 
 use crate::context::MemberShard;
+use crate::context::stall::RECONNECT_TIME;
 use crate::dispatch::Cluster;
 use crate::owner::OwnedCall;
 use crate::records::Role;
@@ -347,6 +348,14 @@ impl<HeldOutput> Cluster<HeldOutput> {
     #[must_use]
     pub fn is_in_grace_period(&self) -> bool {
         self.cx.detector.is_in_grace_period()
+    }
+
+    /// Returns whether this member has just resumed after a stall so long that other members may
+    /// have responded to the requests in its buffers (PROTOCOL.md rule 26).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_have_stale_requests(&self, now: Instant) -> bool {
+        self.setup.has_resumed_within(RECONNECT_TIME, now) && self.cx.view().members().len() > 1
     }
 
     /// Returns the members that have a *silent* shard: one whose reply to this member is overdue.

@@ -86,7 +86,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         if !grace.follows_stall_of(HOLD_MAX) {
             return;
         }
-        self.setup.backlog_until = Some(now + T1);
+        self.setup.resumed_at = Some(now);
 
         // These INVITEs were read before the stall was detected.
         let is_new = |key: &CallId| self.setup.own.get(key).is_some_and(|own| !own.was_granted);

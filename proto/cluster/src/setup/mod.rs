@@ -111,9 +111,9 @@ pub(super) struct SetupState {
     minority_since: Option<Instant>,
     /// The latest tick at which this member was receiving from no other.
     isolated_at: Option<Instant>,
-    /// After a long stall, the INVITEs that are read before this time may have waited in a buffer
-    /// throughout the stall.
-    backlog_until: Option<Instant>,
+    /// When the latest long stall ended. The requests that are read just after it may have waited
+    /// in a buffer throughout.
+    resumed_at: Option<Instant>,
     /// When the reservations of this member's ringing calls are next sent again.
     refreshes: Refreshes,
     /// The time of the next tick.
@@ -140,10 +140,15 @@ impl SetupState {
             isolated_at: None,
             // The rate per second, and the burst size.
             retransmissions: TokenBucket::new(250, 2_000),
-            backlog_until: None,
+            resumed_at: None,
             refreshes: Refreshes::default(),
             next_tick: None,
         }
+    }
+
+    /// Returns whether a long stall has ended less than `span` ago.
+    pub(crate) fn has_resumed_within(&self, span: Duration, now: Instant) -> bool {
+        self.resumed_at.is_some_and(|at| now.since(at) < span)
     }
 
     /// Notes that `arbiter` has declined to decide, as it does after a stall. Returns whether it

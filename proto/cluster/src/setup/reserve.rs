@@ -44,7 +44,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         let arbiters = self.cx.view().holders(key.position, count);
         let has_others = arbiters.iter().any(|arbiter| *arbiter != self.cx.me());
         // S3.8: this INVITE may have waited in a buffer throughout a long stall.
-        if has_others && self.setup.backlog_until.is_some_and(|until| now < until) {
+        if has_others && self.setup.has_resumed_within(T1, now) {
             return self.end_held_call(key, reservation.end);
         }
 

@@ -126,6 +126,11 @@ impl TrunkAccount {
     }
 }
 
+/// Returns whether `message` is a 4xx, 5xx or 6xx response.
+fn is_rejection(message: &[u8]) -> bool {
+    matches!(message.strip_prefix(b"SIP/2.0 "), Some([b'4'..=b'6', ..]))
+}
+
 impl fmt::Debug for Shard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shard = self.cx.node.shard;
@@ -558,6 +563,14 @@ impl Shard {
                 // A dialog between two calls of the cluster. Its messages never reach a socket.
                 Some(Output::Sip { flow, bytes }) if is_internal(&flow) => {
                     self.on_sip(flow, bytes, now);
+                    continue;
+                }
+                // The request may have waited in a buffer while another member accepted a copy of
+                // it. An endpoint that still waits for a response retransmits its request.
+                Some(Output::Sip { bytes, .. })
+                    if self.cx.cluster.may_have_stale_requests(now) && is_rejection(&bytes) =>
+                {
+                    self.cx.stats.rejected.count("cut_off");
                     continue;
                 }
                 Some(Output::Task(run)) if run.task.name == shared_record::FUNCTION => {
