@@ -27,6 +27,14 @@ pub use self::report::{PeerReport, PeerReportMap, merge_reports};
 #[doc(hidden)]
 pub const STALL_MAX: Duration = Duration::from_secs(30);
 
+/// Returns whether `uri` has the sips scheme, in any case (RFC 3261 19.1.4).
+#[doc(hidden)]
+#[must_use]
+pub fn is_sips(uri: &str) -> bool {
+    uri.get(..5)
+        .is_some_and(|scheme| scheme.eq_ignore_ascii_case("sips:"))
+}
+
 /// The configuration of a peer, whose calls are counted across the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerRules {
@@ -90,10 +98,8 @@ impl PeerRules {
     #[must_use]
     pub fn route_to(&self, target: &str) -> Option<String> {
         let (scheme, rest) = self.outbound_proxy()?.uri.split_once(':')?;
-        let secure = target
-            .get(..5)
-            .is_some_and(|start| start.eq_ignore_ascii_case("sips:"));
-        Some(format!("<{}:{rest}>", if secure { "sips" } else { scheme }))
+        let scheme = if is_sips(target) { "sips" } else { scheme };
+        Some(format!("<{scheme}:{rest}>"))
     }
 
     /// Whether a request to `host` at `address` goes to this peer.

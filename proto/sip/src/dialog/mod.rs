@@ -26,6 +26,7 @@ use super::nat::{Reachability, endpoint_via, is_callee_behind_nat};
 use super::uri::Uri;
 use super::write::RequestBuilder;
 use callring_base::flow::Flow;
+use callring_base::peer::is_sips;
 
 #[allow(deprecated)]
 pub use crate::legacy::is_sdp;
@@ -128,7 +129,7 @@ impl Dialog {
     pub fn incoming(invite: &Message, local_tag: &str, flow: &Flow) -> Self {
         let value = |name| invite.header(name).unwrap_or_default();
         let flow = flow.clone();
-        let secure = invite.request_uri().starts_with("sips:");
+        let secure = is_sips(invite.request_uri());
         let mut dialog = Self {
             call_id: invite.call_id().to_owned(),
             orientation: DialogRole::Uas,
@@ -220,7 +221,7 @@ impl Dialog {
     pub fn outgoing(uris: [&str; 3], routes: &[String], ids: [&str; 2], flow: &Flow) -> Self {
         let [local_uri, remote_uri, target] = uris;
         let [call_id, local_tag] = ids;
-        let secure = target.starts_with("sips:");
+        let secure = is_sips(target);
 
         Self {
             call_id: call_id.to_owned(),

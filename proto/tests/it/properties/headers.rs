@@ -6,7 +6,7 @@ use callring_proto::sip::dialog::Dialog;
 use callring_proto::sip::header::{with_tag, without_tag};
 use callring_proto::sip::uri::user_address;
 use callring_proto::sip::{HeaderName, Message, NameAddr, ResponseBuilder};
-use callring_testkit::{CALLER, udp_flow};
+use callring_testkit::{CALLER, request, udp_flow};
 use rand::RngExt as _;
 
 fn pick<'a>(rng: &mut Rng, choices: &[&'a str]) -> &'a str {
@@ -124,5 +124,17 @@ fn written_address_parses_back() {
             ("example.com", Some("1"))
         );
         assert_eq!(without_tag(&tagged), plain);
+    }
+}
+
+#[test]
+fn case_of_the_sips_scheme_does_not_matter() {
+    for (uri, is_secure) in [("sips:b@h", true), ("SIPS:b@h", true), ("SIP:b@h", false)] {
+        let flow = udp_flow(CALLER);
+        let invite = request("INVITE", "c", 1, "i", "").uri(uri);
+        let invite = Message::parse(invite.bytes()).unwrap();
+        assert_eq!(Dialog::incoming(&invite, "2", &flow).secure, is_secure);
+        let outgoing = Dialog::outgoing([uri; 3], &[], ["c", "1"], &flow);
+        assert_eq!(outgoing.secure, is_secure);
     }
 }
