@@ -311,6 +311,16 @@ fn retry_with_credentials_goes_to_the_server_that_asked() {
 }
 
 #[test]
+fn challenge_after_a_provisional_response_still_names_its_server() {
+    let mut site = Site::new(1);
+    let message = site.send(CALLER, ("MESSAGE", INVITE.1), "");
+    site.respond(&message, 182, "");
+    let response = site.respond(&message, 401, CHALLENGE).message;
+    let challenge = response.header(HeaderName::WwwAuthenticate).unwrap();
+    assert!(!challenge.contains("opaque=\"own\""), "{challenge}");
+}
+
+#[test]
 fn hash_keeps_each_domain_on_one_server() {
     let mut site = Site::with(1, &dial_plan(Balance::Order, Some("")));
     let mut used = BTreeSet::new();

@@ -146,7 +146,8 @@ impl Proxy<'_> {
             return TransactionMatch::Unmatched;
         };
 
-        let Some(exchange) = &kept.exchange else {
+        let is_final = response.status() >= Some(200);
+        let Some(exchange) = kept.exchange.as_ref().filter(|_| is_final) else {
             let source = kept.flow.clone();
             if is_udp_message(response, flow) {
                 self.forward_by_via(response, &source);
