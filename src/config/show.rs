@@ -177,8 +177,7 @@ impl SettingList {
 }
 
 fn list_node(list: &mut SettingList, raw: &RawConfig, config: &Config) {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let shards = config.shards.map_or(cores, usize::from);
+    let shards = config.shards.unwrap_or_else(super::shards_per_core);
 
     list.begin_table("node", None);
     list.add("name", &config.name, &raw.name);
