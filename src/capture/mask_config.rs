@@ -21,7 +21,7 @@ pub const PASSWORD_FILE: &str = "{password}";
 /// Tables that do not affect calls.
 const DROPPED_TABLES: &str = "admin api http task trace";
 /// Keys that do not affect calls, or that a replay does not need.
-const DROPPED_KEYS: &str = "ca conference disk events_url origins pin pin_prompt recording_dir \
+const DROPPED_KEYS: &str = "ca conference disk events_url origins pin_prompt recording_dir \
                             redis redis_ca redis_password_file redis_sentinels seeds \
                             store_wait_s stream stream_parameters tts_url public_url storage \
                             storage_key_file storage_region status_callback twiml_fallback_url \
@@ -99,9 +99,11 @@ pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
         let keeps_default =
             setting.table == "node" && is_among("name shards", setting.key.as_bytes());
         let is_given = !setting.value.is_null() && (setting.from != "default" || keeps_default);
-        let is_dropped = is_among(DROPPED_TABLES, setting.table.as_bytes())
-            || is_among(DROPPED_KEYS, setting.key.as_bytes());
         let is_remote = setting.table.starts_with("app.");
+        // The `pin` of an application is a secret. That of a listener or peer is a source check.
+        let is_dropped = is_among(DROPPED_TABLES, setting.table.as_bytes())
+            || is_among(DROPPED_KEYS, setting.key.as_bytes())
+            || (is_remote && setting.key == "pin");
         // A remote application needs its table even if none of its keys is written.
         if is_dropped || !(is_given || is_remote) {
             continue;

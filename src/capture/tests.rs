@@ -30,6 +30,7 @@ url = "http://127.0.0.1:9000/hunter"
 numbers = ["8675309"]
 [[peer]]
 name = "carrier"
+pin = "none"
 sources = ["192.0.2.0/24"]
 user = "jenny"
 login = "8675309"
@@ -159,6 +160,12 @@ fn masked(all: Vec<CaptureEventKind>) -> (String, Vec<Text>) {
     };
     let texts = lines[1..].iter().map(|line| Text(line.what.text().into()));
     (member.config.clone(), texts.collect())
+}
+
+#[test]
+fn source_check_of_a_peer_is_kept() {
+    let (config, _) = masked(Vec::new());
+    assert!(config.contains("pin = \"none\""), "{config}");
 }
 
 #[test]
