@@ -170,6 +170,12 @@ impl PendingReleases {
         self.0.get(&to)?.mark(key)
     }
 
+    /// Returns whether a release of `key` to `to` is still being delayed.
+    pub(crate) fn is_delayed(&self, to: MemberShard, key: CallId) -> bool {
+        let queue = self.0.get(&to);
+        queue.is_some_and(|queue| queue.delayed.contains_key(&key))
+    }
+
     /// The members that have not confirmed a release of `key`.
     pub(crate) fn awaiting(&self, key: CallId) -> impl Iterator<Item = MemberId> + '_ {
         self.0

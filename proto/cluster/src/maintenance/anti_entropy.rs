@@ -257,7 +257,8 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
                     self.records.release_mark(key).max(later.map(Record::rank))
                 }
             };
-            if obsolete_up_to.is_some_and(|rank| rank >= mark) {
+            let is_obsolete = obsolete_up_to.is_some_and(|rank| rank >= mark);
+            if is_obsolete && !self.cx.streams.releases.is_delayed(shard, key) {
                 self.cx.release_replica(shard.member, key, mark, now);
             }
         }
