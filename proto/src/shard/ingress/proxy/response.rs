@@ -146,8 +146,7 @@ impl Proxy<'_> {
             return TransactionMatch::Unmatched;
         };
 
-        let is_final = response.status() >= Some(200);
-        let Some(exchange) = kept.exchange.as_ref().filter(|_| is_final) else {
+        let Some(exchange) = &kept.exchange else {
             let source = kept.flow.clone();
             if is_udp_message(response, flow) {
                 self.forward_by_via(response, &source);
@@ -158,7 +157,12 @@ impl Proxy<'_> {
         };
 
         if self.is_from_recipient(flow, exchange) {
-            self.on_final_response(key, response, now);
+            if response.status() < Some(200) {
+                let source = reply_flow(&exchange.request, &kept.flow);
+                self.forward_on(response, source);
+            } else {
+                self.on_final_response(key, response, now);
+            }
             return TransactionMatch::Handled;
         }
 
