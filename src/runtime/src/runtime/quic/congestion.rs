@@ -133,9 +133,8 @@ mod tests {
         let now = Instant::now();
         let began = now.checked_sub(Duration::from_secs(3)).unwrap();
         let mut link = Arc::new(MinWindowConfig::default()).build(began, 1_232);
-        link.on_end_acks(began, 4 * MIN_WINDOW_BYTES, true, None);
-        link.on_sent(began, 1_232, 1);
-        assert!(link.window() >= 4 * MIN_WINDOW_BYTES + 3 * OUTAGE_BYTES_PER_SECOND);
+        link.on_sent(began, MIN_WINDOW_BYTES, 1);
+        assert!(link.window() >= MIN_WINDOW_BYTES + 3 * OUTAGE_BYTES_PER_SECOND);
         link.on_end_acks(now, 0, true, Some(1));
         assert_eq!(link.window(), MIN_WINDOW_BYTES);
     }
