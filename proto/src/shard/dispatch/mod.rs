@@ -126,11 +126,6 @@ impl TrunkAccount {
     }
 }
 
-/// Returns whether `message` is a 4xx, 5xx or 6xx response.
-fn is_rejection(message: &[u8]) -> bool {
-    matches!(message.strip_prefix(b"SIP/2.0 "), Some([b'4'..=b'6', ..]))
-}
-
 impl fmt::Debug for Shard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shard = self.cx.node.shard;
@@ -568,7 +563,8 @@ impl Shard {
                 // The request may have waited in a buffer while another member accepted a copy of
                 // it. An endpoint that still waits for a response retransmits its request.
                 Some(Output::Sip { bytes, .. })
-                    if self.cx.cluster.may_have_stale_requests(now) && is_rejection(&bytes) =>
+                    if self.cx.cluster.may_have_stale_requests(now)
+                        && bytes.starts_with(b"SIP/2.0 481 ") =>
                 {
                     self.cx.stats.rejected.count("cut_off");
                     continue;
