@@ -117,6 +117,7 @@ pub(super) fn init(InitArgs { cluster, name, dir }: &InitArgs) -> Outcome {
 /// Waits for a node to run with `dir` as the issuer, and returns its name and address.
 fn await_issuer(dir: &Path) -> Result<(String, String), Failure> {
     for _ in 0..ISSUER_POLLS_MAX {
+        // The running node announces itself once the directory accepts tokens.
         if let Some(issuer) = tokens::open(dir)? {
             return Ok(issuer);
         }

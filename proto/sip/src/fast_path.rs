@@ -251,6 +251,7 @@ impl<'a> FastParser<'a> {
         }
 
         if let [b'r', b'p', b'o', b'r', b't', b';' | b'\r', ..] = self.rest {
+            // `Some(None)` is an `rport` without a value.
             via.rport = via.rport.or(Some(None));
             return self.skip(b"rport");
         }

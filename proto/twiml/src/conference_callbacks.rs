@@ -78,6 +78,7 @@ impl RoomEvent<'_> {
 impl Interpreter<'_> {
     /// Sends a callback about one participant, if the room's callback subscribes to it.
     pub(crate) fn report_participant(&mut self, room: &Room, leg: &str, event: RoomEvent<'_>) {
+        // The `<Conference>` element, a noun in TwiML's terms, has the participant's options.
         let Some(noun) = room.noun() else {
             return;
         };

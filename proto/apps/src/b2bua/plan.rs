@@ -44,6 +44,7 @@ pub(super) fn apply_plan(
     source: Source<'_>,
     invite: &Message,
 ) -> Option<Task> {
+    // A farm is the set of servers among which a route balances its calls.
     let farm = router.farm_options(request, source);
     // An INVITE with credentials returns to the server that challenged it, despite load balancing.
     let retry = challenges::targets_of_retry(call, request, &farm, &plan);
@@ -57,9 +58,9 @@ pub(super) fn apply_plan(
     call.state.redirect_history.redirects = plan.redirects;
     call.state.ring_ms = ms(plan.ring_timeout);
     let options = router.route_options(request, source);
-    call.state.tail.update(|extension| {
-        extension.failover = options.failover;
-        extension.executes_transfers |= options.executes_transfers;
+    call.state.tail.update(|added_fields| {
+        added_fields.failover = options.failover;
+        added_fields.executes_transfers |= options.executes_transfers;
     });
 
     plan.ask

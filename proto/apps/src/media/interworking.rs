@@ -25,7 +25,7 @@ pub(crate) struct Offerer<'a> {
     pub(crate) offer: &'a [u8],
     /// The SDP that we last sent to it.
     pub(crate) local: &'a [u8],
-    /// What the recipient of the offer requires.
+    /// The media profile that the configuration requires of the other leg, which gets the offer.
     pub(crate) recipient: Requirement,
 }
 
@@ -99,8 +99,9 @@ fn engine_input(
     Rewrite { sdp, profile }
 }
 
-/// Adds the streams of the `previous` SDP that an offer omits (RFC 3264 8). The engine identifies
-/// streams by position, so the description with more streams determines their order.
+/// Returns the offer with the streams of the `previous` SDP, in their order, because no stream may
+/// be omitted (RFC 3264 8) and the engine identifies streams by position. An offer that has more
+/// streams than `previous` stays as it is.
 fn with_omitted_streams(offer: &Description, previous: &Description) -> Description {
     if offer.streams.len() > previous.streams.len() {
         offer.clone()
@@ -124,6 +125,7 @@ pub(crate) fn offer(
     let is_upgrade = requires_srtp(&offer)
         && !is_webrtc(&offer)
         && !requires_srtp(&Description::parse(from.local));
+    // The profile that the recipient's leg already uses, if the offer differs from it.
     let profile = LegProfile::required(&offer, &remote, &local);
     let profile = profile.filter(|profile| !is_upgrade || profile.keys != KeyExchange::None);
 
@@ -211,7 +213,8 @@ pub(crate) fn exchange(
         payload_types::unify(offered, answered);
     }
 
-    // Passing the answer as both descriptions of the leg yields the profile that the answer uses.
+    // This is the profile of the answer, if the offer differs from it. The answer stands for both
+    // the local and the remote SDP of the leg.
     let answerer_profile = LegProfile::required(&offer, &answer, &answer);
     let mut offer_input = engine_input(
         from.side,
@@ -280,7 +283,8 @@ pub(crate) fn answer(
         return exchange(relay, to, sent, answer).map(|[_, answer]| answer);
     }
 
-    // A WebRTC client may require a BUNDLE group, which the engine does not support.
+    // A WebRTC client may require a BUNDLE group, which the engine does not support. The client
+    // discards the DTLS associations of the streams that join the group, so the engine must too.
     let offer = bundle::without_associations(&original, &local).to_string();
     let offer = offer.as_bytes();
     let [_, answer] = exchange(relay, Offerer { offer, ..to }, sent, answer)?;

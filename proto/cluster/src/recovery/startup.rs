@@ -6,7 +6,8 @@
 //! (PROTOCOL.md rule 31).
 //!
 //! Each member gossips its [`ColdStartState`]: `Waits` before it loads its store, `Woke` for a
-//! while afterwards, and then `Over`. The first two carry the members that its store listed.
+//! while afterwards, and then `Over`. The first two carry the members that its store listed. Until
+//! a member's metadata has arrived, it is not `known`, and neither is its state.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +20,8 @@ use callring_base::time::{Duration, Instant};
 /// answered with 503 instead of 481.
 pub const LATE_JOIN: Duration = Duration::from_mins(5);
 
-/// The nodes with a store that were members at the last write (`last.lives`), and have not
-/// rejoined.
+/// The nodes with a store that were members at the last write, and have not rejoined.
+/// `last.lives` has their incarnations at that time.
 #[must_use]
 pub fn missing_nodes(last: &LastMembership, view: &View) -> Vec<NodeId> {
     let is_back = |node: NodeId| view.live().any(|info| info.known && info.id.node == node);

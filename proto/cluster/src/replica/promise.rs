@@ -49,14 +49,16 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
         }
 
         // A claim of the first epoch creates a call, and the store that is still loading may have
-        // one with that key (rule 31). The claimant retransmits.
+        // one with that key (rule 31). The claimant retransmits. A named record, such as a user's
+        // bindings, need not wait, because its copies are merged.
         let creates_call = ballot.epoch == 1 && !key.is_name();
         if creates_call && self.is_loading_store() {
             return;
         }
 
-        // The call has become busy since its handover was requested. The successor would repeat the
-        // open request or task, so its claim is ignored for a while (rule 16).
+        // Since its handover was requested, the call has sent a SIP request or started a task. The
+        // successor would repeat that, so its claim is ignored for a while. The first poll starts
+        // that wait (rule 16).
         if let Some(owned) = self.records.owned_mut(key)
             && owned.has_requested_handover(from, now)
             && !owned.poll_handover_ready(now)
@@ -249,8 +251,9 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
         }
 
         let entry = self.records.entry(key, now);
-        // This member may want to claim the call too. It then backs off from this time, so that two
-        // claimants do not keep superseding each other (rule 15).
+        // With a replica, this member may want to claim the call too. It then needs a higher epoch,
+        // and backs off from this time, so that two claimants do not keep superseding each other
+        // (rule 15).
         if ballot > entry.promised && entry.replica().is_some() {
             entry.changed_at = now;
             entry.seen_epoch = entry.seen_epoch.max(ballot.epoch);
@@ -292,8 +295,9 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
                     return PromiseRecord::Released { ballot, version };
                 }
 
-                let from_store = self.recovering.promised(key, self.cx, now);
-                from_store.map_or(PromiseRecord::Unknown, PromiseRecord::Known)
+                // A record may have been loaded from the store, and not be restored yet (rule 31c).
+                let stored_record = self.recovering.promised(key, self.cx, now);
+                stored_record.map_or(PromiseRecord::Unknown, PromiseRecord::Known)
             }
         }
     }

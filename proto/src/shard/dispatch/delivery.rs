@@ -3,7 +3,8 @@
 //! A message that matches no leg normally gets a 481, or an ACK and a BYE. During and after a
 //! partition, however, another owner may have run the same call and created that leg (PROTOCOL.md
 //! rule 22). The predicates here recognise such messages, so that this owner does not end a dialog
-//! which the reconciled call will need. That other owner is called the *rival*.
+//! which the reconciled call will need. That other owner is called the *rival*. Once it
+//! is reachable again, it sends this owner its state of the call in a *report*.
 
 use super::Shard;
 use crate::shard::call_runner::note_overload;
@@ -104,17 +105,19 @@ impl Shard {
         call.accounting.answered_ms.is_some() && call.sip.invite_key() == Some(&server_key(request))
     }
 
-    /// Returns whether a new request has reached a call that a timer has ended while this member
-    /// reached neither members nor endpoints, so that the end is not committed (PROTOCOL.md rule
-    /// 36). The others may have answered the call meanwhile.
+    /// Returns whether `request` is new, and a timer has ended its call while this member was cut
+    /// off. That end is not committed, and the others may have answered the call meanwhile
+    /// (PROTOCOL.md rule 36).
     fn has_timed_out_while_cut_off(&self, key: CallId, request: &Message) -> bool {
-        if !self.cx.cluster.is_withheld(key) {
+        let are_commits_suspended = self.cx.cluster.is_withheld(key);
+        if !are_commits_suspended {
             return false;
         }
         let Some(call) = self.calls.get(key) else {
             return false;
         };
 
+        // The ring timeout has rejected the INVITE, or an ACK or a session refresh has not arrived.
         let is_timed_out =
             |leg: &Leg| leg.ended() == Some(EndCause::Refused) || leg.missed_message().is_some();
         call.sip.find(is_timed_out).is_some() && !call.sip.has_transaction(request)
@@ -130,9 +133,10 @@ impl Shard {
             return false;
         };
 
-        // A successor cancels only the legs that ring from this member's own address.
+        // A successor cancels only the legs that were not dialled from a shared address.
         let may_be_redialled = |leg: &Leg| {
-            leg.dial_flow_of(response).is_some()
+            let responds_to_dial = leg.dial_flow_of(response).is_some();
+            responds_to_dial
                 && !leg.is_cancelled()
                 && self.cx.flows(key).node_scoped_flow(leg.dialog()).is_some()
         };
@@ -191,28 +195,29 @@ impl Shard {
         let is_served = leg.is_some_and(|leg| !leg.is_refreshing());
         let is_stray = leg.is_none();
 
-        // The UA rejects our BYE if a rival has used a higher CSeq, and the BYE is then repeated. A
-        // member in a minority leaves the dialog to that rival instead.
+        // The UA rejects our BYE if a rival has used a higher CSeq. `repeat_rejected_bye` checks
+        // for such a response. A member in a minority leaves the dialog to that rival instead.
         let cluster = &self.cx.cluster;
         // Only a takeover sets a CSeq floor.
         let has_had_other_owner = call.cseq_floor > 0;
-        let may_have_rival =
-            !cluster.may_be_split() && (has_had_other_owner || cluster.awaits_report(key, now));
+        let may_have_rival = has_had_other_owner || cluster.awaits_report(key, now);
+        let must_overtake_rival = may_have_rival && !cluster.may_be_split();
         if let Some(dialog) = leg.map(Leg::dialog)
-            && (may_have_rival || dialog.local_seq > response.cseq_number())
+            && (must_overtake_rival || dialog.local_seq > response.cseq_number())
         {
             self.orphans
                 .repeat_rejected_bye(&mut self.cx, key, dialog, response, now);
         }
 
         let has_bye = has_bye_in_dialog(&call.sip, response);
-        // Once the caller has hung up, no state of the call keeps a leg.
+        // Once the caller on the first leg has hung up, no state of the call keeps a leg, unless
+        // its application lets the call outlive its legs (`lingering`).
         let has_caller_left =
             call.lingering.is_none() && call.sip.first().ended() == Some(EndCause::PeerBye);
 
         match self.calls().on_response(key, response, flow, now) {
-            // No leg has sent the request, so this may respond to a re-INVITE or BYE of a rival
-            // whose state was discarded (PROTOCOL.md rule 22).
+            // The call has ignored the response, because no leg has sent its request. That may be a
+            // re-INVITE or BYE of a rival whose state was discarded (PROTOCOL.md rule 22).
             ResponseDisposition::Taken if is_stray => {
                 OrphanDialogs::ack(&mut self.cx, key, flow, response);
                 let has_ended_leg = self.calls().on_foreign_response(key, response);
@@ -251,6 +256,7 @@ impl Shard {
             return Delivery::Withheld;
         }
         if self.orphans.has_rejected(&request, now) {
+            // This is a copy of a re-INVITE that got 491 when the states were reconciled.
             self.cx.sender().respond(&request, flow, 491);
             return Delivery::Withheld;
         }
@@ -278,7 +284,8 @@ impl Shard {
             return;
         }
 
-        // A caller that has received the fallback response has no dialog, and rejects a new offer.
+        // A new offer shows whether the caller has the dialog. After the fallback response it has
+        // none, and its rejection ends the call.
         let needs_offers = self.may_ack_fallback(key, &message, now);
         let delivery = if message.is_request() {
             self.deliver_request(key, message, flow, now)

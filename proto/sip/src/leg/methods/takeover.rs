@@ -50,6 +50,7 @@ impl Leg {
             return;
         };
 
+        // The previous owner may have failed before it released a CANCEL.
         self.clients.send_unsent_cancel(flow, &mut self.out);
         if self.dialog.stage != DialogState::Early {
             return;

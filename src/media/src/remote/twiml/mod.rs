@@ -141,8 +141,8 @@ impl RemoteApp {
         let node = apps.started_node().await;
         move |text| {
             self.outlet.keyed_hash(text).unwrap_or_else(|| {
-                // A call's key contains the hash of its Call-ID under the same cluster key. No
-                // Call-ID has a line break, so a caller cannot obtain this hash by choosing one.
+                // The ID that the admin API shows for a call contains the same hash of its Call-ID.
+                // No Call-ID has a line break, so a caller cannot make that ID reveal a SID.
                 let text = format!("recording\n{}\n{text}", self.config.settings.name);
                 node.keyed_hash(text.as_bytes())
             })
@@ -219,6 +219,7 @@ impl Twiml {
         call: CallId,
         delivery: &EventDelivery,
     ) -> DeliveryOutcome {
+        // The last event of a call takes no commands, so it needs no interpreter.
         if delivery.event == "over" {
             return DeliveryOutcome::Answered(r#"{"twiml":{"notes":[]}}"#.to_owned());
         }
@@ -304,8 +305,9 @@ impl Twiml {
             settings.api_url, settings.account_sid
         );
 
-        // The URL has no base, and its method (GET) is unused here.
-        let (bare, _) = Target::resolve("", url, true).ok()?.split_login();
+        // The URL is absolute, and is parsed only to remove a user and password from it.
+        let (base, is_get) = ("", true);
+        let (bare, _) = Target::resolve(base, url, is_get).ok()?.split_login();
         let name = url.strip_prefix(&start).or(bare.strip_prefix(&start))?;
         let sid = name
             .split(['.', '?'])

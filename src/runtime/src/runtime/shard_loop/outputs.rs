@@ -54,7 +54,8 @@ impl<M: ShardMachine> ShardLoop<M> {
                     Some(connection) => self.send_on_connection(&flow, connection, bytes),
                 }
             }
-            // Reset a UA's connection to a failed host, so that the UA reconnects.
+            // A UA still holds a connection to a host that has failed. A TCP tickle leads to its
+            // reset, so that the UA reconnects.
             Output::Wake(flow) => self.dialer.tickle(&flow),
             // A call or a REGISTER was accepted on the connection, which protects it from eviction.
             Output::Known(flow) => self.with_writer(&flow, ConnectionWriter::mark_known),
