@@ -709,8 +709,9 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Starts a *grace period*, in which the other members get time to respond before they count as
-    /// silent (rules 26 and 27). It follows a time in which this process did not run or received
-    /// from no member, so that its timeouts prove nothing.
+    /// silent (rules 26 and 27). It starts when this process has not run for a while, receives
+    /// nothing although two or more members owe it a reply, or rejoins as a new incarnation. Its
+    /// timeouts prove nothing then.
     fn start_grace_period(&mut self, grace: GracePeriod, now: Instant) {
         if self.cx.breaks(Break::WakeKnowsAll) {
             return self.cx.detector.assume_alone();

@@ -14,9 +14,9 @@
 //! shard received from this member after that time. While such echoes follow each other closely,
 //! the shard cannot have found this member silent.
 //!
-//! After a stall of this process, or while it receives from no member at all (*isolation*), its
-//! timeouts prove nothing. In the [`GracePeriod`] that follows, each shard is *unconfirmed* until
-//! it echoes a new timestamp.
+//! After a stall of this process, or while it receives nothing although two or more members owe it
+//! a reply (*isolation*), its timeouts prove nothing. In the [`GracePeriod`] that follows, each
+//! shard is *unconfirmed* until it echoes a new timestamp.
 //!
 //! The table in `context/mod.rs` defines the predicates that combine silence with other evidence.
 

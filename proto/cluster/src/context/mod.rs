@@ -910,9 +910,9 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         }
     }
 
-    /// Releases a replica whose successors have acknowledged the record. If they have yet to store
-    /// it, the release is delayed, or a power cut could leave the call in the owner's store alone
-    /// (rule 18).
+    /// Releases a replica whose replacements have acknowledged the record. If they may have yet to
+    /// store it, the release is delayed, or a power cut could leave the call in the owner's store
+    /// alone (rule 18).
     pub(crate) fn release_replaced_replica(
         &mut self,
         member: MemberId,

@@ -25,8 +25,8 @@ pub(crate) const ENDED: Version = Version::MAX;
 /// be pending for a member that returns, more than a link accepts at once.
 const IN_FLIGHT_MAX: usize = 1_024;
 
-/// How long a replica is kept after it has moved, so that its successor has time to store the
-/// record. Stores are written every 50 ms.
+/// How long a replica is kept after it has moved, so that its replacement has time to store the
+/// record. A change waits 50 ms for others before it is written to a store.
 pub(super) const STORE_DELAY: Duration = Duration::from_millis(500);
 
 /// The ballot (epoch and owner) and the version up to which a replica is released.

@@ -2,8 +2,8 @@
 //!
 //! A value is the format number, a wall-clock time, and a head or a record, all in postcard. A
 //! section may follow: for a record whether it is pinned, and for the head when each node last
-//! served. Extension fields follow that section. The earliest readers of this format know neither,
-//! and later ones know the section but ignore the extension fields.
+//! served. Extension fields follow that section. The earliest releases with this format ignore
+//! both, and some later ones read the section but ignore the extension fields.
 //!
 //! The *head* is the one entry that describes the store. It is rewritten periodically, and its time
 //! shows that all records were still current then, so unchanged records need not be rewritten. A

@@ -121,7 +121,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         // partition, so it does not count as skipped.
         let is_skipped =
             |arbiter: MemberId| !cx.may_reply(arbiter, key) && cx.may_be_partitioned(arbiter);
-        // An arbiter that has abstained has declined to decide, so it does not count either.
+        // An arbiter that has abstained gives no verdict, so it is treated as if it were absent.
         let is_alone = !others()
             .any(|arbiter| cx.is_present(arbiter, key) && !own.abstained.contains(&arbiter));
 

@@ -1,5 +1,5 @@
-//! Tests of what waits for a store: commits under `ack = disk` (PROTOCOL.md rule 31h), and otherwise
-//! the release of a replica (rule 18). Each test decides when a write begins and ends.
+//! Tests of what waits for a store: commits under `ack = disk` (PROTOCOL.md rule 31h), and
+//! otherwise the release of a replica (rule 18). Each test decides when a write begins and ends.
 
 use super::scenario::{
     KEY, assert_answered, assert_safe, assert_soon, assert_unanswered, record_at, send_step,

@@ -469,8 +469,8 @@ impl Shard {
         self.cx.cluster.may_any_run_unseen(key)
     }
 
-    /// Handles a message for a call or named record that no member has. If this member is `cut_off`
-    /// from the majority, the others may still have it.
+    /// Handles a message for a call or named record that no member has. `cut_off` means that it may
+    /// still exist, because this member is in a minority or a store is missing.
     fn on_not_found(&mut self, key: CallId, message: RelayPayload, cut_off: bool, now: Instant) {
         let (requester, body) = match message {
             RelayPayload::Sip { flow, bytes } => {
@@ -554,8 +554,8 @@ impl Shard {
         cluster.awaits_report(key, now) && !is_reported
     }
 
-    /// Returns the *hint* in our tag or branch of the message. It is a short hash of the ID of the
-    /// node that wrote that tag or branch.
+    /// Returns the *hint* in our tag or branch of the message. It is the low 16 bits of the ID of
+    /// the node that wrote that tag or branch.
     fn owner_hint(&self, message: &Message) -> Option<u16> {
         Some(self.cx.ids.locator_of(message)?.hint)
     }

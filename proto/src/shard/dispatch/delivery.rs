@@ -3,8 +3,8 @@
 //! A message that matches no leg normally gets a 481, or an ACK and a BYE. During and after a
 //! partition, however, another owner may have run the same call and created that leg (PROTOCOL.md
 //! rule 22). The predicates here recognise such messages, so that this owner does not end a dialog
-//! which the reconciled call will need. That other owner is called the *rival*. Once it
-//! is reachable again, it sends this owner its state of the call in a *report*.
+//! which the reconciled call will need. That other owner is called the *rival*. When the two meet,
+//! the one with the lower ballot yields, and may send the other its state in a *report*.
 
 use super::Shard;
 use crate::shard::call_runner::note_overload;

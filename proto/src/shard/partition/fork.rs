@@ -398,8 +398,8 @@ impl Branch {
             && self.progress(other) == Progress::HungUp
     }
 
-    /// Returns whether this branch has received a CANCEL but never replicated its effect, and
-    /// `other` has sent its CDR.
+    /// Returns whether this branch has received a CANCEL but never committed that step, so that it
+    /// has sent no 487, and `other` has sent its CDR.
     fn is_cancelled_too_late(&self, other: &Self) -> bool {
         self.has_ended_without_serving(other)
             && self.call.accounting.answered_ms.is_none()
@@ -433,8 +433,8 @@ impl Branch {
             (Progress::HungUp, Progress::HungUp) | (Progress::TimedOut, Progress::TimedOut) => {
                 self.end_rank() > owner_branch.end_rank()
             }
-            // One branch has a hang-up that was never replicated. The call continues from the
-            // branch that has served, and the hang-up is applied to that.
+            // One branch has a hang-up that was never committed. The call continues from the branch
+            // that has served, and the hang-up is applied to that.
             (Progress::HungUp, Progress::Answered) | (Progress::Answered, Progress::HungUp)
                 if self.has_ended_without_serving(owner_branch)
                     || owner_branch.has_ended_without_serving(self) =>

@@ -187,9 +187,9 @@ impl Registrar {
             Some(outcome) => outcome.binding_s,
             None => Some(accepted.max_s),
         };
-        // `binding_s` is `None` if the REGISTER has gone to a spare server instead of the one that
-        // gets the calls. Such a REGISTER must not shorten the binding. Clearing `proven` prevents
-        // that.
+        // `binding_s` is `None` unless the server that gets the calls has accepted the REGISTER, or
+        // a spare server has accepted it for an endpoint that is woken by push. Any other REGISTER
+        // must not shorten the binding. Clearing `proven` prevents that.
         policy.proven = binding_s.is_some();
 
         // The server has decided the expiry, so it replaces the registrar's own limits.

@@ -130,8 +130,9 @@ fn better_servers<'a>(peers: &'a PeerTable, group: &'a Group) -> impl Iterator<I
 fn may_move(peers: &PeerTable, group: &Group, target: &str) -> bool {
     let server = group.server;
 
-    // The current server, which is the first of `others`, keeps the calls while it knows an
-    // endpoint that `target` lacks.
+    // The current server keeps the calls while it knows an endpoint that `target` lacks. It is the
+    // first of `others`, except in a record that a refresh has created, where `others` lists all
+    // servers of the peer.
     let current_server = group.alternatives.others.first();
     let is_substitute = !peers.is_down(server)
         && current_server
