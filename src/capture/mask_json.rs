@@ -1,13 +1,15 @@
 //! Removes personal data from the JSON payloads and task results in a capture, so that the file can
-//! be shared. The payloads are the responses of webhooks, applications and media servers, and
-//! *signals*, which are JSON values that an operator or an API client sends to a call.
+//! be shared. The payloads are the responses of webhooks, applications and media servers, the
+//! requests that originate calls, and *signals*. A signal is a JSON value that is sent to a call,
+//! for example by an API client, or by callring itself to report a DTMF digit.
 //!
 //! The simulator must still be able to replay the capture. Command names, durations and statuses
 //! are therefore kept, because callring acts on them. Application state is removed, because a
 //! replay contacts no application. A value is masked according to its JSON key. Most keys are those
 //! of an application's commands, which docs/applications.md describes.
 //!
-//! Text is masked in one of three ways. The pseudonyms depend on the capture's random key.
+//! Some text, such as a stream's URL, a prompt's name or DTMF digits, is replaced by a placeholder.
+//! Other text is masked in one of three ways. The pseudonyms depend on the capture's random key.
 //!
 //! | Function            | Input                   | Possible result         |
 //! |---------------------|-------------------------|-------------------------|

@@ -29,7 +29,7 @@ use serde_json::json;
 use super::sdp::{INNER_FLAGS, Law, inner_sdp};
 use super::{EngineSession, MediaError};
 
-/// The first dynamic payload type that an engine assigns. callring release 0.1.0 uses no other
+/// The first dynamic payload type that an engine assigns. callring release 3bb3eee uses no other
 /// for the telephone-event of inner ends.
 pub(super) const DEFAULT_PAYLOAD_TYPE: u8 = 96;
 

@@ -292,7 +292,7 @@ impl Lines<'_> {
         let may_use_default = sdp.mode.has_events && uses_default_payload_type(sdp);
         if may_use_default && offered != DEFAULT_PAYLOAD_TYPE && current == DEFAULT_PAYLOAD_TYPE {
             // Try to keep the default payload type, because a member that runs callring release
-            // 0.1.0 uses no other after it takes the call over. rtpengine 10.5 accepts the
+            // 3bb3eee uses no other after it takes the call over. rtpengine 10.5 accepts the
             // default even if it offered another number. Later engines drop telephone-event from
             // the answer, and then get the offer again.
             let response = self.answer_from_inner(line, sdp.mode, current).await?;

@@ -169,7 +169,7 @@ struct StoredRecording {
     sources: Vec<SocketAddr>,
 }
 
-/// The second part of a stored memo. Release 0.1.0 omits and ignores it.
+/// The second part of a stored memo. Release 3bb3eee omits and ignores it.
 #[derive(Default, Serialize, Deserialize)]
 struct StoredSection {
     hops: Hops,
@@ -192,7 +192,7 @@ mod tests {
     use crate::media::line_table::OpenFilters;
     use crate::media::prompt_copy::PromptCopy;
 
-    /// Engine 7 with line 1 at 10.0.0.5:2000, and no recording, as release 0.1.0 encodes it.
+    /// Engine 7 with line 1 at 10.0.0.5:2000, and no recording, as release 3bb3eee encodes it.
     const RELEASED: &[u8] = &[
         1, 7, 1, 1, 0, 10, 0, 0, 5, 0xd0, 0x0f, 0, 0, 0, 0, 0, 1, 1, 1, 1, 0, 0, 0, 1, 0, 0, 0, 0,
         0,

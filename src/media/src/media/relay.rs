@@ -42,7 +42,7 @@ struct RelayMemo {
     engine: EngineId,
     /// The number of the request that created the session. It is part of the callee's tag.
     number: u32,
-    /// It is `None` for a session that release 0.1.0 has created. That release ignores it.
+    /// It is `None` for a session that release 3bb3eee has created. That release ignores it.
     branch: Option<Branch>,
 }
 
@@ -498,7 +498,7 @@ mod tests {
         assert_eq!(RelayMemo::new(7, 2, None).encode().unwrap(), golden);
         let caller = |bytes| RelayMemo::decode(bytes).map(|memo| Some(memo?.branch?.caller));
         assert_eq!(caller(&golden[..]), Ok(Some(2)));
-        // Release 0.1.0 writes only the engine and the number.
+        // Release 3bb3eee writes only the engine and the number.
         assert_eq!(caller(&golden[..2]), Ok(None));
         for cut in [1, 3, 4] {
             assert!(caller(&golden[..cut]).is_err(), "{cut} bytes");

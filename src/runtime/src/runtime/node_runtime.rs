@@ -495,8 +495,8 @@ impl ShardLauncher<'_> {
     }
 
     fn shard_config(&self, shard: u16, config: &NodeConfig) -> Result<ShardConfig, StartError> {
-        // `granted` returns the configured per-source quotas, and `shares` sets them. Without them,
-        // a shard would enforce none, so the defaults are filled in.
+        // `granted` returns the configured quotas, and `shares` sets them. Without them, a shard
+        // would enforce none, so the defaults are filled in.
         let quotas = config.apps.granted().cloned().unwrap_or_default();
         Ok(ShardConfig {
             shard,

@@ -138,8 +138,8 @@ impl NodeRuntime {
     }
 
     pub(crate) async fn reload_apps(&self, apps: Apps, config_hash: u64) {
-        // `granted` returns the configured per-source quotas, and `shares` sets them. Without them,
-        // a shard would enforce none, so the defaults are filled in.
+        // `granted` returns the configured quotas, and `shares` sets them. Without them, a shard
+        // would enforce none, so the defaults are filled in.
         let quotas = apps.granted().cloned().unwrap_or_default();
         let apps = Box::new(apps.shares(quotas));
         self.broadcast_and_wait(|done| LocalInput::ReloadApps(apps.clone(), done))

@@ -23,12 +23,12 @@ use crate::util::text_file::{PEM_MAX, read_bytes};
 
 const URL_FORM: &str = "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] is expected, or rediss:// \
                         for TLS";
-/// A field that this release writes but never checks. An earlier release, which may read the hash
+/// A field that this release writes but never checks. Release 3bb3eee, which may read the hash
 /// after a downgrade, takes its absence to mean that Redis has dropped the hash.
 const LEGACY_MARKER: &str = "whole";
 /// The prefix of the field that numbers the latest write. Each write replaces the field, so its
 /// absence shows that Redis has lost writes. This check needs no further Redis command, so it also
-/// works for a Redis user that may run only the commands of earlier releases.
+/// works for a Redis user that may run only the commands of release 3bb3eee.
 const LATEST_WRITE_PREFIX: &str = "latest write number ";
 /// Commands per pipeline, so that a large write does not time out.
 const PIPELINE_MAX: usize = 2_000;

@@ -296,7 +296,7 @@ impl StoreWriter {
         if is_complete && !changes.is_empty() && began.elapsed() < WRITE_TIMEOUT / 2 {
             health.set_may_hold_outputs(true);
         }
-        // `waits` enables synchronous persistence. Without it, a slow store is no problem.
+        // `waits` enables synchronous persistence. Without it, no output waits for a write.
         if is_complete && (health.may_hold_outputs() || !self.options.waits) {
             self.condition = Condition::Working;
             if health.set_problem(None).is_some() {

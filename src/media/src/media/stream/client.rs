@@ -259,8 +259,8 @@ impl HostMonitor {
     }
 }
 
-/// Returns whether the member that was `earlier` is gone from `view` only in order to rejoin as a
-/// new incarnation, as after a partition. A suspect that has been declared down has failed instead.
+/// Returns whether the member that was `earlier` is gone from `view`, but may be rejoining as a new
+/// incarnation, as after a partition. A suspect that has been declared down counts as failed.
 fn may_be_rejoining(view: &View, earlier: &MemberInfo) -> bool {
     let is_same_incarnation = view.member(earlier.id).is_some();
     let has_failed = earlier.state == MemberState::Suspect && is_same_incarnation;

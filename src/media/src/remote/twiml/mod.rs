@@ -305,7 +305,7 @@ impl Twiml {
             settings.api_url, settings.account_sid
         );
 
-        // The URL is absolute, and is parsed only to remove a user and password from it.
+        // Only an absolute URL can match. It is parsed to remove a user and password from it.
         let (base, is_get) = ("", true);
         let (bare, _) = Target::resolve(base, url, is_get).ok()?.split_login();
         let name = url.strip_prefix(&start).or(bare.strip_prefix(&start))?;

@@ -6,8 +6,8 @@
 //! source and performs the handshakes. [`run_connection`] then runs it in a new task, so that the
 //! memory of the handshakes is freed.
 //!
-//! While most other cluster members do not respond, the node is *cut off*, and the listener refuses
-//! connections.
+//! Once the node has been *cut off* from the cluster for some seconds, the listener refuses
+//! connections. The module `readiness` defines that state.
 
 use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr};

@@ -200,7 +200,8 @@ async fn refuse(send: &mut quinn::SendStream, refusal: HelloRefusal) -> Result<(
 /// is too low.
 fn superseded_by(fabric: &Fabric, remote_hello: &Hello) -> Option<Incarnation> {
     let own = fabric.table().incarnation?;
-    // `known` is the incarnation number that the remote end reports as used by this node's name.
+    // `known` is the highest incarnation number that the remote end knows for this node's name,
+    // plus one if this node is using the number of an earlier incarnation.
     let number = remote_hello.known;
     (number > own.number).then_some(Incarnation { number, boot: 0 })
 }
