@@ -33,8 +33,8 @@ pub(super) struct Servers {
     pub(super) counters: Counters,
     /// The operator's drain settings.
     drains: BTreeMap<SocketAddr, DrainMode>,
-    /// The servers that have missed an OPTIONS ping within [`MISSED_PERIOD`], and may have
-    /// restarted.
+    /// The servers that may have restarted. Within [`MISSED_PERIOD`], each has missed an OPTIONS
+    /// ping, responded to one late, recovered from an outage, or had one of its legs given up.
     missed: TimedAddresses,
     /// The servers that were marked down within [`STALL_MAX`], and may only be slow.
     stalled: TimedAddresses,

@@ -580,9 +580,9 @@ fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Op
         return dial_next(router, call, &invite);
     }
 
-    // If the sender of a 3xx may transfer calls, the 3xx is call forwarding: its Contact is routed
-    // as if the sender had dialled it. Any other 3xx is either followed as a redirect, further
-    // below, or counts as a failure.
+    // A 300, 301 or 302 is call forwarding if callring executes its sender's transfers: the Contact
+    // is routed as if the sender had dialled it. Any other 3xx is either followed as a redirect,
+    // further below, or counts as a failure.
     let forwarding =
         response.and_then(|response| forwarding::on_redirect(router, call, response, &invite));
     let is_call_forwarding = forwarding.is_some();

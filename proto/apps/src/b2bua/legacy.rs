@@ -7,7 +7,7 @@ use callring_app::{Message, Reply, Source};
 
 use crate::dialler::router::{Plan, Router};
 
-/// What `B2bua::new` accepts: any [`Router`], or a closure of the API before 0.1.0, which takes the
+/// What `B2bua::new` accepts: any [`Router`], or a closure of release caf3a55, which takes the
 /// source as an `IpAddr`. `Kind` is inferred, and only keeps the two impls from overlapping.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a `Router`",

@@ -186,7 +186,7 @@ fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u1
     if call.state.answered {
         replacement.replaced = Some((old, party));
         let remaining = call.state.other_leg(new).unwrap_or(new);
-        // `ContinueCall` makes the CDR record the end of this leg as the end of the call.
+        // `ContinueCall` makes the CDR record the end of `remaining` as the end of the call.
         call.at(remaining).push_command(Command::ContinueCall);
     } else if side == CallSide::Caller {
         call.push_command(Command::ContinueCall);

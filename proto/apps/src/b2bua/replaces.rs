@@ -150,7 +150,8 @@ fn open_referral_window(call: &mut Call<'_>, by: Option<Requester>) {
     }
 }
 
-/// Returns whether the requester may look up this call. `None` is a trusted requester.
+/// Returns whether the requester may look up this call. `None` is a requester that may find any
+/// call: it is trusted, or the result only selects a server that authenticates it.
 fn may_look_up(call: &Call<'_>, by: Option<Requester>) -> bool {
     match by {
         Some(Requester::Restricted(address)) => {

@@ -194,7 +194,7 @@ extension_fields!(
 );
 
 /// The encoding of [`StateTail`]. The `bool` in each variant is `expects_third_party`. The first
-/// two variants have the encoding of a plain `bool`, which release 0.1.0 reads here.
+/// two variants have the encoding of a plain `bool`, which release 3bb3eee reads here.
 #[derive(Serialize, Deserialize)]
 enum EncodedTail {
     False,

@@ -252,7 +252,7 @@ pub(super) fn on_refer(
                 .tail
                 .update(|extension| extension.transfer = transfer);
 
-            // `ContinueCall` makes the CDR record the end of this leg as the end of the call.
+            // `ContinueCall` makes the CDR record the transferee's end as the end of the call.
             call.at(transferee).push_command(Command::ContinueCall);
             if let Some(task) = webhook {
                 call.run_task(plan::ROUTE_TASK, task);

@@ -341,7 +341,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         }
     }
 
-    /// Returns whether a binding still has its flow (`is_there`) and has not been dialled.
+    /// Returns whether a binding is reachable (`is_there`) and has not been dialled.
     fn is_dialable(&self, binding: &Binding) -> bool {
         binding.is_there && !self.dialled.contains(&binding.id)
     }
@@ -401,8 +401,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         }
     }
 
-    /// Dials the Contact of a binding whose flow is lost, once, if that Contact has a listening
-    /// port.
+    /// Dials the Contact of a binding whose flow is lost, once, if that Contact advertises a TCP
+    /// listening port.
     fn dial_contact(&mut self, driver: &mut impl ForkDialler<Id>, binding: &Binding) {
         let was_tried = self.direct_forks.iter().any(|(_, id)| *id == binding.id);
         let is_ringing = self.forks.iter().any(|fork| fork.device == binding.phone);

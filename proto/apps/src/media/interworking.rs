@@ -125,7 +125,7 @@ pub(crate) fn offer(
     let is_upgrade = requires_srtp(&offer)
         && !is_webrtc(&offer)
         && !requires_srtp(&Description::parse(from.local));
-    // The profile that the recipient's leg already uses, if the offer differs from it.
+    // The profile that the recipient's leg already uses, if the offer is WebRTC or does not fit it.
     let profile = LegProfile::required(&offer, &remote, &local);
     let profile = profile.filter(|profile| !is_upgrade || profile.keys != KeyExchange::None);
 
@@ -213,8 +213,8 @@ pub(crate) fn exchange(
         payload_types::unify(offered, answered);
     }
 
-    // This is the profile of the answer, if the offer differs from it. The answer stands for both
-    // the local and the remote SDP of the leg.
+    // This is the profile of the answer, if the offer is WebRTC or does not fit it. The answer
+    // stands for both the local and the remote SDP of the leg.
     let answerer_profile = LegProfile::required(&offer, &answer, &answer);
     let mut offer_input = engine_input(
         from.side,

@@ -185,7 +185,7 @@ impl RelayedSdp {
     }
 
     /// Returns a hash that ignores the `o=` line. The hash deliberately differs from the one that
-    /// release 0.1.0 computes. That release names forks differently on the engine, so after a
+    /// release 3bb3eee computes. That release names forks differently on the engine, so after a
     /// takeover between the releases the cache must miss and the offer must be repeated.
     fn fingerprint(&self) -> u64 {
         let mut hasher = siphasher::sip::SipHasher13::new();

@@ -44,7 +44,7 @@ pub struct Negotiation {
     /// The unanswered offer, if any.
     open: Option<PendingOffer>,
     /// The CSeq of the latest INVITE of the peer whose offer/answer exchange is complete. Later
-    /// responses to that INVITE carry no SDP.
+    /// reliable provisional responses and the 2xx to that INVITE carry no SDP.
     done: Option<u32>,
     /// Whether any offer/answer exchange has completed in this dialog.
     agreed: bool,

@@ -6,9 +6,10 @@
 //! be replicated first. [`Responder::emit_final`] sends it once the gate releases it, and only then
 //! starts the wait for the ACK, the session timer and any subscription.
 //!
-//! The gate decides by a final response's [`Class`] whether it must wait: `Answer` if the dialog's
-//! state depends on it, `End` if it ends an unanswered call or confirms a call's end, and `Refusal`
-//! if no state must survive a failover.
+//! A final response's [`Class`] determines whether it waits for replication. An `Answer` always
+//! does, because the dialog's state depends on it. An `End` waits only if the call has replicas: it
+//! ends an unanswered call, or responds on a leg that has already ended. A `Refusal` leaves no
+//! state that must survive a failover, and waits only behind earlier messages.
 //!
 //! A 2xx to an INVITE may be *held* before the first step, until a reliable provisional response
 //! with SDP has its PRACK (RFC 3262 3).

@@ -9,8 +9,9 @@
 //!
 //! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end. The
 //! [`Class`] of a response determines whether it waits at the [gate](crate::effect) until the
-//! call's state is replicated: `End` if it ends an unanswered call or confirms a call's end, and
-//! `Refusal`, even for a 200, if no state must survive a failover.
+//! call's state is replicated. An `End` waits if the call has replicas. A `Refusal`, which may even
+//! be a 200, does not. The 200 to a BYE that ends a confirmed dialog is an `Answer`, which always
+//! waits.
 
 use bytes::Bytes;
 
