@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use callring::admin::api::{CallResponse, Member, State};
 use callring::demo::phone::{AckRule, CallNo, Phone};
-use callring::proto::sip::Method;
+use callring::proto::sip::{Message, Method};
 use cluster_tests::manual_ua::ManualUa;
 use cluster_tests::test_cluster::{Impairment, Network, NodeSpec, TestCluster, Traffic};
 use cluster_tests::util::{TIMEOUT, eventually, final_status, new_phone, print_note};
@@ -97,6 +97,45 @@ fn resumed_member_restores_no_ended_call() {
         assert_eq!(response.status, 481, "an INFO after the end");
     }
     cluster.finish_with(&phone);
+}
+
+/// Sends an INFO, and retransmits it until it has got 200.
+fn send_manual_info(ua: &mut ManualUa, to: std::net::SocketAddr, cseq: u32, tag: &str) {
+    let is_accepted =
+        |response: &Message| response.cseq_number() == cseq && response.status() == Some(200);
+    let is_done = eventually(TIMEOUT, || {
+        ua.send_request(to, "INFO", "paused", cseq, &format!("info{cseq}"), tag);
+        ua.listen(Duration::from_millis(500), is_accepted)
+    });
+    assert!(is_done, "INFO {cseq}: {:?}", ua.summaries());
+}
+
+#[test]
+fn request_that_waited_through_a_long_stall_gets_no_second_response() {
+    let mut cluster = TestCluster::start_together(NodeSpec::default().times(2));
+    let mut ua = ManualUa::new();
+    ua.send_request(cluster.sip(0), "INVITE", "paused", 1, "invite", "");
+    ua.expect("200 INVITE", TIMEOUT);
+    let tag = ua.latest("200 INVITE").1.to_tag().unwrap().to_owned();
+    ua.send_request(cluster.sip(0), "ACK", "paused", 1, "ack", &tag);
+    send_manual_info(&mut ua, cluster.sip(0), 2, &tag);
+
+    // One copy of the next INFO waits in the owner's socket, and one on its link. The new owner
+    // then has so many requests that it forgets that transaction.
+    cluster.freeze(0);
+    ua.send_request(cluster.sip(0), "INFO", "paused", 3, "info3", &tag);
+    for cseq in 3..100 {
+        send_manual_info(&mut ua, cluster.sip(1), cseq, &tag);
+    }
+    // The stall must outlast the idle timeout of the link.
+    std::thread::sleep(Duration::from_secs(9));
+    cluster.thaw(0);
+
+    // This INFO follows the stale ones on the same path.
+    send_manual_info(&mut ua, cluster.sip(0), 100, &tag);
+    let mut statuses = ua.received.iter().filter_map(|(_, sent)| sent.status());
+    assert!(statuses.all(|status| status < 300), "{:?}", ua.summaries());
+    cluster.finish();
 }
 
 /// Sends INVITEs to a paused member and, after `timeout`, the same datagrams to others, as a proxy

@@ -36,7 +36,7 @@ use super::dns_runner::DnsRunner;
 use super::listeners::{ShardSocket, Sockets};
 use super::local_addresses::LocalAddresses;
 use super::peer_gossip::PeerReports;
-use super::quic::LinkSender;
+use super::quic::{IDLE_TIMEOUT, LinkSender};
 use super::recorder::{CaptureSink, ShardRecorder};
 use super::stats::NodeCounters;
 use super::task_lease::TaskLeases;
@@ -493,8 +493,12 @@ impl<M: ShardMachine> ShardLoop<M> {
 
         if let Some(due) = self.machine.next_deadline().filter(|due| *due <= now) {
             self.machine.handle_timeout(now);
+            let stall = now.since(due);
             if has_stalled(due, now) {
-                self.discard_stale_input(now.since(due));
+                self.discard_stale_input(stall);
+            }
+            if stall >= IDLE_TIMEOUT && !self.links.is_empty() {
+                self.discard_input_served_elsewhere(stall);
             }
         }
 

@@ -104,6 +104,11 @@ impl LinkSender {
         }
     }
 
+    /// Closes the link, whose other end has given it up during a stall of this node.
+    pub(crate) fn close_after_stall(&self) {
+        close(&self.connection, CloseCode::Stream, "stalled");
+    }
+
     /// Queues a short frame, or drops it if the queue is full.
     pub(crate) fn send_short(&self, frame: Bytes) {
         if let Err(mpsc::error::TrySendError::Full(_)) = self.short.try_send(frame) {

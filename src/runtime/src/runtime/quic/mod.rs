@@ -36,6 +36,7 @@ pub use packet_loss::LinkLoss;
 pub use probe::{ProbeError, probe};
 pub use revoke::{RevocationReport, RevokeError};
 pub use rpc::{AdminService, FabricError};
+pub(crate) use tls::IDLE_TIMEOUT;
 #[cfg(feature = "server")]
 pub use tls::MTU_BYTES;
 #[cfg(test)]

@@ -25,6 +25,8 @@ pub(super) const ANY_NAME: &str = "member.callring.invalid";
 
 /// The QUIC idle timeout.
 const IDLE_TIMEOUT_MS: u32 = 8_000;
+/// The same timeout, after which the other nodes have closed their links to a silent one.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_millis(IDLE_TIMEOUT_MS as u64);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// A UDP payload size that every IPv6 path carries and that fits a membership datagram. It is
 /// fixed, because QUIC's black-hole detection would otherwise reduce it until such a datagram no

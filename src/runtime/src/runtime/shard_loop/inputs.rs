@@ -55,6 +55,23 @@ impl<M: ShardMachine> ShardLoop<M> {
         );
     }
 
+    /// Discards queued datagrams and frames after a stall in which the links have timed out. The
+    /// other members have served copies of the requests among them, and may no longer have those
+    /// transactions, so they would reject the stale ones. An endpoint that still waits retransmits.
+    pub(super) fn discard_input_served_elsewhere(&mut self, stall: Duration) {
+        let discarded: usize = self.sockets.iter_mut().map(SipSocket::discard).sum();
+        // The frames of a link that is not in `links` are ignored.
+        for (_, link) in self.links.drain() {
+            link.sender.close_after_stall();
+        }
+
+        log::info!(
+            ?stall,
+            discarded,
+            "the links timed out during a stall; dropping queued SIP datagrams and reconnecting"
+        );
+    }
+
     /// Processes the inputs from the node's other shards and tasks.
     pub(super) fn process_local_inputs(&mut self, now: Instant) {
         for local in self.local_inputs.drain(..) {
