@@ -118,41 +118,33 @@ fn owner_that_is_replaced_during_its_write_releases_nothing() {
     assert_safe(&world);
 }
 
-/// Moves the replica of a node that drains, and returns whether that node has it 400 ms later. The
-/// drain begins after `drains_at` steps of 100 ms, and the link is reset after 10 of them.
-fn keeps_moved_replica(has_store: bool, drains_at: u32) -> bool {
-    let (mut world, replicas) = with_call(3, 2, AckPolicy::One);
-    let former = replicas[0];
-    if has_store {
-        world.cluster(0).store_all();
-    }
-
-    let has_successor = |world: &World| world.replicas(KEY).iter().any(|nth| *nth != former);
-    let has_moved = (0..100).any(|step| {
-        if step == 10 {
-            world.reset(0, former);
-        }
-        if step == drains_at {
-            world.drain_node(former, true);
-        }
-        world.run_until(MS * 100, has_successor)
-    });
-    assert!(has_moved);
-
-    world.run_for(MS * 400);
-    let is_kept = world.replicas(KEY).contains(&former);
-    assert_soon(&mut world, 400, |world| {
-        !world.replicas(KEY).contains(&former)
-    });
-    assert_safe(&world);
-    is_kept
-}
-
-/// The reset starts anti-entropy, which compares the call just after the move in some of the runs.
 #[test]
 fn moved_replica_is_kept_until_its_successor_can_have_stored_the_record() {
-    for drains_at in 0..30 {
-        assert!(keeps_moved_replica(true, drains_at), "{drains_at}");
-        assert!(!keeps_moved_replica(false, drains_at), "{drains_at}");
+    for has_store in [true, false] {
+        let (mut world, replicas) = with_call(3, 2, AckPolicy::One);
+        let former = replicas[0];
+        if has_store {
+            world.cluster(0).store_all();
+        }
+        world.run_for(MS * 5_000);
+        let long_ago = world.node_now(0);
+        world.drain_node(former, true);
+        assert_soon(&mut world, 3_000, |world| world.replicas(KEY) != [former]);
+
+        // Anti-entropy finds a replica that the record no longer lists. Each backdated start makes
+        // it compare the next of the ring's 32 segments at once.
+        for _ in 0..40 {
+            let cluster = world.cluster(0);
+            cluster.maintenance().start_anti_entropy_catch_up(long_ago);
+            world.run_for(MS * 10);
+        }
+
+        let has_record = |world: &World| {
+            let cluster = world.nodes[former].cluster.as_ref().unwrap();
+            cluster.records.record(KEY).is_some()
+        };
+        assert_eq!(has_record(&world), has_store);
+        assert_soon(&mut world, 400, |world| !has_record(world));
+        assert_safe(&world);
     }
 }
