@@ -338,6 +338,8 @@ pub(super) struct ShardLoop<M> {
     refreshing_targets: bool,
     /// Whether the shard was last reported as cut off from most members.
     is_cut_off: bool,
+    /// When the latest turn began.
+    turn_began_at: Instant,
     /// Whether [`LocalInput::Stop`] has arrived, which makes the current turn the last.
     stopping: bool,
     /// Decides from the unread input whether the shard must shed load.
@@ -401,6 +403,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             calls_failed: 0,
             refreshing_targets: false,
             is_cut_off: false,
+            turn_began_at: parts.clock.now(),
             stopping: false,
             overload: overload::OverloadDetector::default(),
         })
@@ -489,10 +492,13 @@ impl<M: ShardMachine> ShardLoop<M> {
     fn turn(&mut self) {
         self.counters.turns.increment();
         let now = self.clock.now();
+        let previous_turn_at = std::mem::replace(&mut self.turn_began_at, now);
         self.check_congested(now);
 
         if let Some(due) = self.machine.next_deadline().filter(|due| *due <= now) {
             self.machine.handle_timeout(now);
+            // An input, such as a reload, can set a deadline in the past. That is no stall.
+            let due = due.max(previous_turn_at);
             let stall = now.since(due);
             if has_stalled(due, now) {
                 self.discard_stale_input(stall);
