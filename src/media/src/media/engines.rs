@@ -416,6 +416,11 @@ impl Engines {
         up
     }
 
+    /// Returns whether there are engines, and none of them is up.
+    pub(super) fn are_all_down(&self) -> bool {
+        !self.0.is_empty() && !self.0.iter().any(|engine| engine.is_up())
+    }
+
     /// Returns whether this engine is down or draining, and another can take its calls.
     pub(super) fn should_evacuate(&self, engine: &Engine) -> bool {
         let mut all = self.0.iter();

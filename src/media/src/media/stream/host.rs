@@ -529,7 +529,9 @@ impl Host {
                 .boxed(),
             None => {
                 let socket = tokio::net::UdpSocket::from_std(socket)?;
-                StreamTask::new(stream.clone(), socket, stream.reporter(reports_as), ticks)
+                let reporter = stream.reporter(reports_as);
+                let engines = streams.engines.clone();
+                StreamTask::new(stream.clone(), socket, reporter, ticks, engines)
                     .run()
                     .boxed()
             }

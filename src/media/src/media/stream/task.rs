@@ -31,6 +31,7 @@ use super::connection::{Connection, Disconnect, is_accepting};
 use super::host::HostedStream;
 use super::reporter::Reporter;
 use super::ticks::Ticks;
+use crate::media::Engines;
 use crate::remote::stream_config::OnDisconnect;
 use crate::remote::{BotUrl, default_account_sid};
 use crate::service_errors::{Service, ServiceKind};
@@ -64,6 +65,9 @@ pub(super) struct StreamTask {
     session: Session,
     reporter: Reporter,
     ticks: Ticks,
+    engines: Engines,
+    /// Whether all engines were down at the latest tick.
+    were_engines_down: bool,
     /// This stream's part of the node's queued bytes.
     queued: usize,
     /// The errors in the bot's messages that have been reported.
@@ -76,6 +80,7 @@ impl StreamTask {
         socket: UdpSocket,
         reporter: Reporter,
         ticks: Ticks,
+        engines: Engines,
     ) -> Self {
         let session = Session::new(
             stream.params.spec.listen.map(Tracks::flags),
@@ -87,6 +92,8 @@ impl StreamTask {
             session,
             reporter,
             ticks,
+            engines,
+            were_engines_down: false,
             queued: 0,
             errors: Vec::new(),
         }
@@ -414,6 +421,14 @@ impl StreamTask {
         if let Some(route) = state.route.take() {
             self.session.set_route(route);
             self.session.set_suspended(state.lacks_engine);
+        }
+        // A call learns of its engine's failure only once it can move to another engine.
+        let are_engines_down = self.engines.are_all_down();
+        if are_engines_down != self.were_engines_down {
+            self.were_engines_down = are_engines_down;
+            self.session
+                .set_suspended(are_engines_down || state.lacks_engine);
+            state.must_rewind |= are_engines_down;
         }
         if std::mem::take(&mut state.must_rewind) {
             self.session.rewind();
