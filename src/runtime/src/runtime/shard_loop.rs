@@ -25,7 +25,7 @@ use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::{MemberId, NodeId};
 use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
 use callring_proto::base::time::{Duration, Instant};
-use callring_proto::io::{ControlRequest, ControlResponse, Input, Output, TraceRules, has_stalled};
+use callring_proto::io::{ControlRequest, ControlResponse, Input, Output, TraceRules};
 use callring_proto::shard::Shard;
 use callring_proto::sip::locator::Sealer;
 use tokio::sync::{mpsc, oneshot};
@@ -36,7 +36,7 @@ use super::dns_runner::DnsRunner;
 use super::listeners::{ShardSocket, Sockets};
 use super::local_addresses::LocalAddresses;
 use super::peer_gossip::PeerReports;
-use super::quic::{IDLE_TIMEOUT, LinkSender};
+use super::quic::LinkSender;
 use super::recorder::{CaptureSink, ShardRecorder};
 use super::stats::NodeCounters;
 use super::task_lease::TaskLeases;
@@ -338,8 +338,8 @@ pub(super) struct ShardLoop<M> {
     refreshing_targets: bool,
     /// Whether the shard was last reported as cut off from most members.
     is_cut_off: bool,
-    /// When the latest turn began.
-    turn_began_at: Instant,
+    /// When the loop last checked the shard's timers.
+    timers_checked_at: Instant,
     /// Whether [`LocalInput::Stop`] has arrived, which makes the current turn the last.
     stopping: bool,
     /// Decides from the unread input whether the shard must shed load.
@@ -403,7 +403,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             calls_failed: 0,
             refreshing_targets: false,
             is_cut_off: false,
-            turn_began_at: parts.clock.now(),
+            timers_checked_at: parts.clock.now(),
             stopping: false,
             overload: overload::OverloadDetector::default(),
         })
@@ -492,21 +492,8 @@ impl<M: ShardMachine> ShardLoop<M> {
     fn turn(&mut self) {
         self.counters.turns.increment();
         let now = self.clock.now();
-        let previous_turn_at = std::mem::replace(&mut self.turn_began_at, now);
         self.check_congested(now);
-
-        if let Some(due) = self.machine.next_deadline().filter(|due| *due <= now) {
-            self.machine.handle_timeout(now);
-            // An input, such as a reload, can set a deadline in the past. That is no stall.
-            let due = due.max(previous_turn_at);
-            let stall = now.since(due);
-            if has_stalled(due, now) {
-                self.discard_stale_input(stall);
-            }
-            if stall >= IDLE_TIMEOUT && !self.links.is_empty() {
-                self.discard_input_served_elsewhere(stall);
-            }
-        }
+        self.process_timers(now);
 
         if let Some(headroom) = self.memory.sample_headroom(now) {
             // `Room` is the memory that the node has left for new calls.

@@ -32,6 +32,8 @@ mod connections;
 mod revoked;
 
 const LOOPBACK: ([u8; 4], u16) = ([127, 0, 0, 1], 0);
+/// How long the datagram `stall` blocks a stub.
+const STALL: Duration = Duration::from_millis(300);
 
 /// A log of the stubs' inputs.
 #[derive(Clone, Default)]
@@ -53,6 +55,7 @@ struct Echo {
     log: EventLog,
     outputs: Vec<Output>,
     deadline: Option<Instant>,
+    stalled_at: Option<Instant>,
 }
 
 impl ShardMachine for Echo {
@@ -64,6 +67,17 @@ impl ShardMachine for Echo {
             }
             Input::Sip { bytes, .. } if &bytes[..] == b"slow" => {
                 std::thread::sleep(Duration::from_millis(9));
+            }
+            Input::Sip { bytes, .. } if &bytes[..] == b"stall" => {
+                self.deadline = Some(now + STALL);
+                self.stalled_at = Some(now);
+                std::thread::sleep(STALL);
+            }
+            Input::Sip { bytes, .. } if &bytes[..] == b"resumed" => {
+                let is_current = self.stalled_at.is_some_and(|at| now >= at + STALL);
+                let has_timer_run = self.deadline.is_none_or(|due| due > now);
+                self.log
+                    .push(format!("resumed {is_current} {has_timer_run}"));
             }
             Input::Sip { bytes, .. } if &bytes[..] == b"resolve" => {
                 self.outputs.push(Output::Resolve(localhost()));
@@ -86,6 +100,10 @@ impl ShardMachine for Echo {
                 let quietly = true;
                 self.outputs
                     .extend([output, Output::Close { flow, quietly }]);
+            }
+            Input::Sip { flow, bytes } if bytes.starts_with(b"OPTIONS sip:overdue ") => {
+                self.deadline = Some(now - Duration::from_mins(1));
+                self.outputs.push(Output::Sip { flow, bytes });
             }
             Input::Sip { flow, bytes } => self.outputs.push(Output::Sip { flow, bytes }),
             Input::LinkUp { member, .. } => {
@@ -207,6 +225,7 @@ async fn start_with(
             log: echo.clone(),
             outputs: Vec::new(),
             deadline: None,
+            stalled_at: None,
         }
     });
     let runtime = Arc::new(runtime.await.unwrap());
@@ -286,6 +305,20 @@ async fn shard_is_notified_when_overload_begins_and_ends() {
     }
     eventually(|| log.count("overloaded false") == 1).await;
     assert_eq!(log.count("overloaded true"), 1);
+    node.shutdown().await;
+}
+
+/// Otherwise a BYE that arrives during a stall would end the billed time at the stall's start.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn datagram_after_a_stall_within_a_turn_gets_the_current_time() {
+    let (node, log) = start(config("stalling")).await;
+    let client = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
+    let address = node.sip_addrs()[0].0;
+    client.send_to(b"stall", address).await.unwrap();
+    client.send_to(b"resumed", address).await.unwrap();
+
+    eventually(|| log.count("resumed") == 1).await;
+    assert_eq!(log.count("resumed true true"), 1);
     node.shutdown().await;
 }
 

@@ -25,9 +25,13 @@ use super::{
     StreamInput,
 };
 use crate::log;
+use crate::runtime::quic::IDLE_TIMEOUT;
 use crate::runtime::trace_tap::Direction;
 use crate::runtime::udp::Received;
 use crate::util::memory_limit::MemoryMonitor;
+
+/// How far the time of a turn may lag behind the clock when a datagram is read.
+const TURN_LAG_MAX: Duration = Duration::from_millis(100);
 
 /// Whether `session`, the number of a link, identifies the present link to `member` and not one
 /// that has ended.
@@ -38,10 +42,33 @@ fn is_current_link(links: &HashMap<MemberId, MemberLink>, member: MemberId, sess
 }
 
 impl<M: ShardMachine> ShardLoop<M> {
+    /// Processes the timers that are due. Their lateness reveals a stall of the process. Returns
+    /// true if the stall was so long that the queued datagrams have been discarded.
+    pub(super) fn process_timers(&mut self, now: Instant) -> bool {
+        let last_checked_at = std::mem::replace(&mut self.timers_checked_at, now);
+        let Some(due) = self.machine.next_deadline().filter(|due| *due <= now) else {
+            return false;
+        };
+        self.machine.handle_timeout(now);
+
+        // An input, such as a reload, can set a deadline in the past. That is no stall.
+        let due = due.max(last_checked_at);
+        let stall = now.since(due);
+        let is_input_stale = has_stalled(due, now);
+        let have_links_timed_out = stall >= IDLE_TIMEOUT && !self.links.is_empty();
+        if is_input_stale {
+            self.discard_stale_input(stall);
+        }
+        if have_links_timed_out {
+            self.discard_input_served_elsewhere(stall);
+        }
+        is_input_stale || have_links_timed_out
+    }
+
     /// Discards queued datagrams and closes all connections after a process stall, because their
     /// contents are stale. Senders retransmit whatever still matters.
-    pub(super) fn discard_stale_input(&mut self, stall: Duration) {
-        let discarded: usize = self.sockets.iter_mut().map(SipSocket::discard).sum();
+    fn discard_stale_input(&mut self, stall: Duration) {
+        let discarded = self.discard_datagrams();
         // Nothing is retransmitted over a connection, so the UA must see it close.
         for (_, writer) in self.writers.drain() {
             writer.abort();
@@ -58,8 +85,8 @@ impl<M: ShardMachine> ShardLoop<M> {
     /// Discards queued datagrams and frames after a stall in which the links have timed out. The
     /// other members have served copies of the requests among them, and may no longer have those
     /// transactions, so they would reject the stale ones. An endpoint that still waits retransmits.
-    pub(super) fn discard_input_served_elsewhere(&mut self, stall: Duration) {
-        let discarded: usize = self.sockets.iter_mut().map(SipSocket::discard).sum();
+    fn discard_input_served_elsewhere(&mut self, stall: Duration) {
+        let discarded = self.discard_datagrams();
         // The frames of a link that is not in `links` are ignored.
         for (_, link) in self.links.drain() {
             link.sender.close_after_stall();
@@ -70,6 +97,11 @@ impl<M: ShardMachine> ShardLoop<M> {
             discarded,
             "the links timed out during a stall; dropping queued SIP datagrams and reconnecting"
         );
+    }
+
+    /// Empties the queues of the SIP sockets, and returns the number of datagrams.
+    fn discard_datagrams(&mut self) -> usize {
+        self.sockets.iter_mut().map(SipSocket::discard).sum()
     }
 
     /// Processes the inputs from the node's other shards and tasks.
@@ -241,41 +273,33 @@ impl<M: ShardMachine> ShardLoop<M> {
 
     /// Reads and processes datagrams, and then updates the overload level. `has_other_unread_input`
     /// is true if the links or the connections have input left.
-    pub(super) fn process_datagrams(&mut self, has_other_unread_input: bool, now: Instant) {
+    pub(super) fn process_datagrams(&mut self, has_other_unread_input: bool, mut now: Instant) {
         let mut behind = has_other_unread_input;
         let max = if self.machine.has_queued_registers() {
             DATAGRAMS_PER_REGISTER_BURST_TURN
         } else {
             DATAGRAMS_PER_TURN
         };
-        let mut stalled_for = None;
 
-        for socket in &mut self.sockets {
+        for socket_index in 0..self.sockets.len() {
             let mut taken = 0;
             let mut dropped = 0;
             while taken < max && dropped < DROPPED_PER_TURN {
-                let Some(Received {
-                    remote,
-                    length,
-                    listener,
-                }) = socket.receive(&mut self.scratch, &self.counters)
-                else {
+                let Some((flow, length)) = self.receive_datagram(socket_index) else {
                     break;
                 };
-                // The process may stall right here and then read datagrams that have become stale.
+
+                // If the process has stalled within this turn, the datagram may have arrived long
+                // after `now`. The shard must learn of the stall first, as it does between turns.
                 let read_at = self.clock.now();
-                if has_stalled(now, read_at) {
-                    stalled_for = Some(read_at.since(now));
-                    break;
+                if read_at.since(now) > TURN_LAG_MAX {
+                    now = read_at;
+                    let is_stale = self.process_timers(now);
+                    if is_stale {
+                        break;
+                    }
                 }
 
-                let flow = Flow {
-                    connection: None,
-                    ingress: self.node,
-                    listener,
-                    remote,
-                    advertise: socket.advertise.clone(),
-                };
                 let bytes = self.scratch.get(..length).unwrap_or_default();
                 if !self.machine.admits(now, &flow, bytes) {
                     dropped += 1;
@@ -301,10 +325,26 @@ impl<M: ShardMachine> ShardLoop<M> {
             behind |= taken == max || dropped == DROPPED_PER_TURN;
         }
 
-        if let Some(stall) = stalled_for {
-            self.discard_stale_input(stall);
-        }
         self.update_overload(behind, now);
+    }
+
+    /// Reads a datagram from one of the sockets into `scratch`. Returns its flow and its length.
+    fn receive_datagram(&mut self, socket_index: usize) -> Option<(Flow, usize)> {
+        let socket = self.sockets.get_mut(socket_index)?;
+        let Received {
+            remote,
+            length,
+            listener,
+        } = socket.receive(&mut self.scratch, &self.counters)?;
+
+        let flow = Flow {
+            connection: None,
+            ingress: self.node,
+            listener,
+            remote,
+            advertise: socket.advertise.clone(),
+        };
+        Some((flow, length))
     }
 
     /// Notifies the shard when an overload begins or ends. `behind` is true if this turn has

@@ -71,6 +71,21 @@ async fn assert_echoes(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     expect(&mut stream, "\r\n").await;
 }
 
+/// A reload sets such a deadline. A stall of the same length would close the connection.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deadline_in_the_past_closes_no_connection() {
+    let ca = Ca::new("test");
+    let (node, at) = listening(&ca, &[Transport::Udp, Transport::Tcp], |_| ()).await;
+    let mut stream = TcpStream::connect(at[1]).await.unwrap();
+
+    let overdue = REQUEST.replacen("sip:a ", "sip:overdue ", 1);
+    stream.write_all(overdue.as_bytes()).await.unwrap();
+    expect(&mut stream, &overdue).await;
+
+    assert_echoes(stream).await;
+    node.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_are_echoed_over_tcp() {
     let ca = Ca::new("test");
