@@ -417,10 +417,14 @@ async def bot_pauses(site):
     caller.hz = CALLER
     await centre.do(f"u{CALLER}", {"stream": {"url": reader.url}})
     await reader.receives("start")
+    # While the spare engine seems to be up, the failure of the other would start to move the call.
+    busy = studio.busy()
+    (spare,) = (engine for engine in studio.engines if engine is not busy)
+    spare.kill()
+    await studio.shows("the spare is dead", lambda rows: "dead" in [row["state"] for row in rows])
     reader.play(8, "read")
     await caller.gets(SPEECH)
-    for engine in studio.engines:
-        engine.kill()
+    busy.kill()
     frames = len(reader.messages("media"))
     await until("3 s pass", lambda: len(reader.messages("media")) > frames + 150, every=0.5)
     studio.engines[0].start()

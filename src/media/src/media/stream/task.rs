@@ -418,17 +418,19 @@ impl StreamTask {
             return Err(release);
         }
 
-        if let Some(route) = state.route.take() {
-            self.session.set_route(route);
-            self.session.set_suspended(state.lacks_engine);
-        }
-        // A call learns of its engine's failure only once it can move to another engine.
+        // A call learns of its engine's failure only once it can move to another engine, so the
+        // stream also watches the engines itself.
         let are_engines_down = self.engines.are_all_down();
-        if are_engines_down != self.were_engines_down {
-            self.were_engines_down = are_engines_down;
+        let have_engines_changed = are_engines_down != self.were_engines_down;
+        self.were_engines_down = are_engines_down;
+        state.must_rewind |= have_engines_changed && are_engines_down;
+
+        if state.route.is_some() || have_engines_changed {
             self.session
                 .set_suspended(are_engines_down || state.lacks_engine);
-            state.must_rewind |= are_engines_down;
+        }
+        if let Some(route) = state.route.take() {
+            self.session.set_route(route);
         }
         if std::mem::take(&mut state.must_rewind) {
             self.session.rewind();
