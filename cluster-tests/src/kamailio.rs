@@ -51,6 +51,8 @@ impl Kamailio {
             command.arg("-A").arg(format!("{name}={value}"));
         }
         command.arg("-w").arg(dir).arg("-Y").arg(dir);
+        // Two workers could forward a 200 before its 180, which SIPp rejects.
+        command.args(["-n", "1"]);
 
         let log = dir.join("kamailio.log");
         let proxy = Self(Program::start(command.stdin(Stdio::null()), log));
