@@ -37,7 +37,6 @@ mod proxies;
 mod registrar;
 mod registrar_load;
 mod relaying;
-mod released_scenarios;
 mod scanners;
 mod scenarios;
 mod setup;

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 /// Folders of generated or frozen files. No rule applies to them, but links may point into them.
-const EXEMPT: [&str; 2] = ["tests/api/", "tests/golden/"];
+const EXEMPT: [&str; 1] = ["tests/golden/"];
 
 /// Folders that tools create.
 const SKIPPED: [&str; 4] = [".git", "target", "node_modules", "__pycache__"];
