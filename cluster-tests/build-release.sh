@@ -27,25 +27,18 @@ sed -n '/^\[profile\./,$p' Cargo.toml >"$dir/profiles.toml"
 cp .cargo/config.toml "$dir/cargo.toml"
 cd "$dir/source"
 
-if grep -qx '\[profile.suite\]' Cargo.toml; then
-    # Reuse the libraries that the tests are built with, and compile only the release's own crates,
-    # without optimisation. That also keeps their files apart from those of this build. The example
-    # makes cargo select the same features as for tests.
-    set -- --profile suite --workspace --example lookup
-    set -- "$@" --config "$dir/profiles.toml" --config "$dir/cargo.toml"
-    for crate in $(cargo tree --locked --workspace --depth 0 --prefix none | cut -d ' ' -f 1); do
-        set -- "$@" --config "profile.suite.package.$crate.opt-level=0" \
-            --config "profile.suite.package.$crate.codegen-units=16" \
-            --config "profile.suite.package.$crate.incremental=false"
-    done
-    export CARGO_BUILD_BUILD_DIR="$target"
-    built=suite
-else
-    set --
-    export CARGO_PROFILE_DEV_DEBUG=false
-    built=debug
-fi
+# Reuse the libraries that the tests are built with, and compile only the release's own crates,
+# without optimisation. That also keeps their files apart from those of this build. The example
+# makes cargo select the same features as for tests.
+set -- --profile suite --workspace --example lookup
+set -- "$@" --config "$dir/profiles.toml" --config "$dir/cargo.toml"
+for crate in $(cargo tree --locked --workspace --depth 0 --prefix none | cut -d ' ' -f 1); do
+    set -- "$@" --config "profile.suite.package.$crate.opt-level=0" \
+        --config "profile.suite.package.$crate.codegen-units=16" \
+        --config "profile.suite.package.$crate.incremental=false"
+done
+export CARGO_BUILD_BUILD_DIR="$target"
 cargo build --locked --bin callring --target-dir "$dir/target" "$@"
-cp "$dir/target/$built/callring" "$dir/callring.new"
+cp "$dir/target/suite/callring" "$dir/callring.new"
 mv "$dir/callring.new" "$dir/callring"
 rm -r "$dir/source" "$dir/target" "$dir/profiles.toml" "$dir/cargo.toml"

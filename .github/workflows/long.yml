@@ -22,7 +22,7 @@ jobs:
         ]
     steps:
       - uses: actions/checkout@v4
-        with: {fetch-depth: 0} # the upgrade tests build an earlier release
+        with: {fetch-depth: 0} # the upgrade tests build the last release
       - uses: taiki-e/install-action@nextest
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # ./test.sh would skip the tests of a package that it cannot install.

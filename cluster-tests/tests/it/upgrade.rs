@@ -1,5 +1,5 @@
-//! A rolling upgrade from a release to this build and the rollback, under calls. In between, each
-//! version restores the calls from the stores that the other wrote.
+//! A rolling upgrade from the last release to this build and the rollback, under calls. In between,
+//! each version restores the calls from the stores that the other wrote.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,8 @@ use cluster_tests::load::{CallLoad, Pace};
 use cluster_tests::test_cluster::{Network, NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, print_note, wait_until};
 
+/// The commit of 0.1.2.
+const LAST_RELEASE: &str = "237f7e7f";
 /// Three members and an edge. The edge is replaced second, so it serves both versions in each
 /// direction.
 const ORDER: [usize; 4] = [0, 3, 1, 2];
@@ -119,19 +121,16 @@ impl Cluster {
         crossed
     }
 
-    /// Waits until the status is ok on every node but those of 3bb3eee, which compare their own
-    /// hash of the settings.
+    /// Waits until the status is ok on every node.
     fn wait_until_ok(&self) {
-        for (name, binary) in self.binaries() {
-            let admin = self.nodes.admin(self.nodes.by_name(&name).unwrap());
+        for at in self.nodes.running() {
+            let admin = self.nodes.admin(at);
             let is_ok = || {
                 admin
                     .status()
                     .filter(|status| status.verdict == Verdict::Ok)
             };
-            let is_exempt = binary.parent().is_some_and(|dir| dir.ends_with("3bb3eee"));
-            let is_ok = is_exempt || wait_until(TIMEOUT, is_ok).is_some();
-            assert!(is_ok, "{:?}", admin.status());
+            assert!(wait_until(TIMEOUT, is_ok).is_some(), "{:?}", admin.status());
         }
     }
 
@@ -216,8 +215,8 @@ fn wait_for_end(load: &CallLoad) -> bool {
     wait_until(TIMEOUT, ended).is_some()
 }
 
-fn upgrade_and_roll_back(commit: &str) {
-    let released = binary::released(Path::new(env!("CARGO_TARGET_TMPDIR")), commit);
+fn upgrade_and_roll_back() {
+    let released = binary::released(Path::new(env!("CARGO_TARGET_TMPDIR")), LAST_RELEASE);
     let [released, current] =
         [released, binary::callring()].map(|path| path.canonicalize().unwrap());
     assert_ne!(released, current, "the released binary is this build");
@@ -243,27 +242,9 @@ fn upgrade_and_roll_back(commit: &str) {
     report.expect_clean();
 }
 
-mod release_2c442610 {
+mod last_release {
     #[test]
     fn no_call_fails_during_upgrade_and_rollback() {
-        crate::upgrade::upgrade_and_roll_back("2c442610");
-    }
-}
-
-mod long {
-    mod release_46a28dd8 {
-        #[test]
-        #[ignore = "long suite: ./test.sh --long"]
-        fn no_call_fails_during_upgrade_and_rollback() {
-            crate::upgrade::upgrade_and_roll_back("46a28dd8");
-        }
-    }
-
-    mod release_3bb3eee {
-        #[test]
-        #[ignore = "long suite: ./test.sh --long"]
-        fn no_call_fails_during_upgrade_and_rollback() {
-            crate::upgrade::upgrade_and_roll_back("3bb3eee");
-        }
+        super::upgrade_and_roll_back();
     }
 }

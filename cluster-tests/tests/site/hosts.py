@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 HERE, VIRTUAL, PASSWORD = "10.9.0.100", "10.9.0.50", "wonder"
-RELEASES = "3bb3eee", "46a28dd8", "2c442610"
+LAST_RELEASE = "237f7e7f"  # 0.1.2
 PORTS = {"udp": 5060, "tcp": 5060, "tls": 5061, "wss": 8443}
 FAR = (HERE, 5080)
 # What anything may take where much else runs.
@@ -162,10 +162,10 @@ class Site:
             ip link set lo up; ip link add name switch address 02:00:00:00:00:01 type bridge
             ip link set switch up; ip address add {HERE}/24 dev switch; ip route add default dev switch""")
 
-    def released(self, commit):
-        """Returns the binary of a release."""
-        binary = self.libraries / "released" / commit / "callring"
-        assert binary.exists(), f"run: cluster-tests/build-release.sh {commit} {self.libraries}"
+    def released(self):
+        """Returns the binary of the last release."""
+        binary = self.libraries / "released" / LAST_RELEASE / "callring"
+        assert binary.exists(), f"run: cluster-tests/build-release.sh {LAST_RELEASE} {self.libraries}"
         return str(binary)
 
     def has(self, *addresses):

@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from agent import Agent, beside
-from hosts import FAR, HERE, RELEASES, Node, host, run, spawn, until, written
+from hosts import FAR, HERE, Node, host, run, spawn, until, written
 
 
 def node(site, number, *flags, directory=None):
@@ -130,9 +130,9 @@ async def rotation(site, rate=4):
     await site.meet()
 
 
-async def upgrade(site, release):
-    """Replaces a release with this build, node by node."""
-    site.binary, now = site.released(release), site.binary
+async def upgrade(site):
+    """Replaces the last release with this build, node by node."""
+    site.binary, now = site.released(), site.binary
     site.tables = f'[[peer]]\nname = "pbx"\nsources = ["{HERE}"]\n'
     await site.cluster(["alice"], virtual=False)
     traffic, site.binary = await Traffic().begin(site, 200), now
@@ -147,4 +147,4 @@ async def upgrade(site, release):
 
 
 SCENES = {"join-tokens": tokens, "join-rotation": rotation, "full-join-rotation": partial(rotation, rate=200)}
-SCENES.update({f"full-join-upgrade-{one}": partial(upgrade, release=one) for one in RELEASES})
+SCENES["full-join-upgrade"] = upgrade

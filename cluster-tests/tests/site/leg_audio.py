@@ -451,8 +451,8 @@ async def voicemail(site):
 
 
 async def upgrade(site):
-    """A recorded room and a bot's call continue while each node of release 0.1.1 is replaced."""
-    site.binary, current = site.released("2c442610"), site.binary
+    """A recorded room and a bot's call continue while each node of the last release is replaced."""
+    site.binary, current = site.released(), site.binary
     centre = await Centre().open(site, "echo")
     calls = [await centre.call(CALLER, room(record=True)), await centre.call(AGENT, room())]
     talker = await centre.call(NOTICE, {"stream": {"url": centre.bot.url}})
@@ -487,5 +487,5 @@ SCENES = {
     "audio-dialling": dialling,
     "audio-bot-pauses": bot_pauses,
     "audio-voicemail": voicemail,
-    "audio-upgrade-2c442610": upgrade,
+    "audio-upgrade": upgrade,
 }

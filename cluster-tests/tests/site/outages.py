@@ -12,7 +12,7 @@ import dark
 import joins
 from agent import Agent, beside
 from crowds import each
-from hosts import HERE, RELEASES, certificate, run, secret, spawn, until, written
+from hosts import HERE, certificate, run, secret, spawn, until, written
 
 DISK = 'disk = "NODE.store"\nack = "disk"'
 PEER = f'[[peer]]\nname = "all"\nsources = ["{HERE}"]'
@@ -435,9 +435,9 @@ async def long_partition(site):
     await cluster.check(live)
 
 
-async def upgrade(site, release):
-    """This build loads the stores of a release, and that release loads this build's."""
-    before, now = site.released(release), site.binary
+async def upgrade(site):
+    """This build loads the stores of the last release, and that release loads this build's."""
+    before, now = site.released(), site.binary
     site.binary = before
     cluster = await Cluster(site).begin(3, DISK)
     phone = await Agent("alice", doors=cluster.near.doors).listen((HERE, 5101))
@@ -471,5 +471,5 @@ SCENES = {
     "outage-closed-ports": lambda site: two_of_three(site, silently=False),
     "outage-forget": lambda site: two_of_three(site, silently=True),
     "outage-long-partition": long_partition,
-    **{f"full-outage-upgrade-{one}": lambda site, one=one: upgrade(site, one) for one in RELEASES},
+    "full-outage-upgrade": upgrade,
 }

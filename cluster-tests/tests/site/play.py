@@ -73,6 +73,7 @@ import twiml
 import twiml_accounts
 import twiml_conferences
 import twiml_storage
+import upgrades
 from hosts import Site
 
 SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
@@ -100,6 +101,7 @@ SCENES.update(pbx_phones.SCENES)
 SCENES.update(peer_profiles.SCENES)
 SCENES.update(dark.SCENES)
 SCENES.update(outages.SCENES)
+SCENES.update(upgrades.SCENES)
 SCENES.update({**traces.SCENES, **joins.SCENES, **places.SCENES, **captures.SCENES})
 SCENES.update({**deployment.SCENES, **example_site.SCENES, **billing.SCENES})
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]

@@ -192,9 +192,9 @@ async def voicemail(app):
 
 
 async def upgrade(site):
-    """Calls and the REST API work while each node of release 0.1.1 is replaced. What that release
-    has stored is listed afterwards."""
-    site.binary, current = site.released("2c442610"), site.binary
+    """Calls and the REST API work while each node of the last release is replaced. What that
+    release has stored is listed afterwards."""
+    site.binary, current = site.released(), site.binary
     app = await Application(site).open()
     urls = [await voicemail(app)]
     room = '<Dial><Conference beep="false" statusCallback="/room" statusCallbackEvent="mute">'
@@ -238,4 +238,4 @@ async def upgrade(site):
     await app.gets("/status", CallSid=sid, CallStatus="completed")
 
 
-SCENES = {"twiml-bucket": bucket, "twiml-upgrade-2c442610": upgrade}
+SCENES = {"twiml-bucket": bucket, "twiml-upgrade": upgrade}

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::files::{RELEASES, path, read};
 use super::json::{difference, lines};
 use super::ports::Ports;
-use crate::harness::{Dir, LOOPBACK, callring, command_line, run, stderr, stdout};
+use crate::harness::{Dir, LOOPBACK, callring, command_line, stderr};
 
 fn show(file: &str) -> Command {
     let mut command = callring(&["config", "show", "--json"]);
@@ -81,21 +81,5 @@ fn other_released_variables_are_read() {
         let error = stderr(&output);
         assert!(!output.status.success(), "{variable}");
         assert!(error.contains(expected), "{variable}: {error}");
-    }
-}
-
-/// Nodes compare this hash, and those of 46a28dd8 report a member with another as misconfigured.
-#[test]
-fn shared_settings_have_the_released_hash() {
-    for release in ["46a28dd8", "2c442610"] {
-        let file = path(&format!("{release}/config/all-keys.toml"));
-        let shown = stdout(&run(&[
-            "config",
-            "show",
-            "--config",
-            file.to_str().unwrap(),
-        ]));
-        let hash = read(&format!("{release}/config/hash.txt"));
-        assert!(shown.trim_end().ends_with(hash.trim_end()), "{shown}");
     }
 }

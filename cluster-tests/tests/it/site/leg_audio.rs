@@ -18,8 +18,8 @@ scenarios! {
             "audio-handover-kills" => handover_survives_the_death_of_each_host_at_each_step,
         }
 
-        mod release_2c442610 {
-            "audio-upgrade-2c442610" => room_and_bot_continue_through_a_rolling_upgrade,
+        mod last_release {
+            "audio-upgrade" => room_and_bot_continue_through_a_rolling_upgrade,
         }
     }
 }

@@ -26,8 +26,8 @@ scenarios! {
         "twiml-development" => dev_command_prints_the_verbs,
         "twiml-takeover" => successor_can_be_set_not_to_repeat_a_request,
 
-        mod release_2c442610 {
-            "twiml-upgrade-2c442610" => calls_and_recordings_survive_a_rolling_upgrade,
+        mod last_release {
+            "twiml-upgrade" => calls_and_recordings_survive_a_rolling_upgrade,
         }
     }
 }
