@@ -7,6 +7,7 @@ RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates lame \
     && rm -rf /var/lib/apt/lists/*
 COPY callring /usr/bin/callring
-USER 65534:65534
+# The node's user needs no admin token on loopback, so no other program on the host may have its ID.
+USER 50600:50600
 ENTRYPOINT ["/usr/bin/callring"]
 CMD ["node"]

@@ -6,26 +6,33 @@
 # Endpoints must reach a node at the address that it advertises, so all containers use the host's
 # network, each with its own ports.
 services:
-  # Creates the keys and certificates at the first start.
+  # Creates the keys and certificates at the first start. Each node gets only its own private key,
+  # and none gets that of the CA.
   pki:
     image: callring
     user: "0:0"
     network_mode: host
-    volumes: ["pki:/pki"]
+    volumes: ["pki:/pki", "n1:/nodes/n1", "n2:/nodes/n2", "n3:/nodes/n3"]
     entrypoint: ["/bin/sh", "-ec"]
     command:
       - |
-        [ ! -e /pki/made ] || exit 0
-        callring pki init --dir /pki/new --cluster compose
-        for name in n1 n2 n3; do callring pki issue --dir /pki/new --name $$name; done
-        mv /pki/new/* /pki/
-        chown -R 65534:65534 /pki
-        touch /pki/made
+        if [ ! -e /pki/made ]; then
+          callring pki init --dir /pki/new --cluster compose
+          for name in n1 n2 n3; do callring pki issue --dir /pki/new --name $$name; done
+          mv /pki/new/* /pki/
+          touch /pki/made
+        fi
+        cd /pki
+        for name in n1 n2 n3; do
+          [ ! -e /nodes/$$name/$$name.key ] || continue
+          cp ca.pem cluster.key $$name.pem $$name.key /nodes/$$name/
+          chown -R 50600:50600 /nodes/$$name
+        done
 
   n1: &node
     image: callring
     network_mode: host
-    volumes: ["pki:/pki:ro"]
+    volumes: ["n1:/pki"]
     depends_on: {pki: {condition: service_completed_successfully}}
     stop_grace_period: 20s
     environment: &environment
@@ -37,6 +44,7 @@ services:
       CALLRING_PKI: /pki
   n2:
     <<: *node
+    volumes: ["n2:/pki"]
     environment:
       <<: *environment
       CALLRING_NAME: n2
@@ -45,6 +53,7 @@ services:
       CALLRING_ADMIN_LISTEN: 127.0.0.1:8072
   n3:
     <<: *node
+    volumes: ["n3:/pki"]
     environment:
       <<: *environment
       CALLRING_NAME: n3
@@ -63,3 +72,6 @@ services:
 
 volumes:
   pki:
+  n1:
+  n2:
+  n3:

@@ -2,7 +2,8 @@
 # set the image. Then run these commands once, on the machine that will keep ca.key:
 #   callring pki init --dir pki --cluster k8s
 #   for n in 0 1 2; do callring pki issue --dir pki --name callring-$n --san callring; done
-#   kubectl create secret generic callring-pki $(ls pki | grep -v ca.key | sed 's,.*,--from-file=pki/&,')
+#   kubectl create secret generic callring-cluster --from-file pki/ca.pem --from-file pki/cluster.key
+#   kubectl create secret generic callring-nodes $(printf ' --from-file %s' pki/callring-*)
 #   kubectl create secret tls callring-tls --cert fullchain.pem --key privkey.pem
 #   echo "prometheus $(openssl rand -hex 24) read" > admin.tokens
 #   kubectl create secret generic callring-secrets --from-file admin.tokens
@@ -104,21 +105,27 @@ spec:
                 matchLabels: {app: callring}
       # Longer than preStop and SIGTERM need to hand the calls over.
       terminationGracePeriodSeconds: 30
+      # The node's user needs no admin token on the host's loopback. Its ID is therefore not 65534,
+      # which many other programs and pods use.
       securityContext:
         runAsNonRoot: true
-        runAsUser: 65534
-        runAsGroup: 65534
-        fsGroup: 65534
+        runAsUser: 50600
+        runAsGroup: 50600
+        fsGroup: 50600
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: callring
           image: callring:latest
           imagePullPolicy: IfNotPresent
-          # An IPv6 address needs brackets before a port, and Kubernetes cannot add them.
+          # Kubernetes can neither name a mount after the pod, nor add the brackets that an IPv6
+          # address needs before a port.
           command:
             - /bin/sh
             - -c
             - |
+              ln -sf /etc/callring/cluster/* /etc/callring/pki/
+              ln -sf /etc/callring/node.pem "/etc/callring/pki/$CALLRING_NAME.pem"
+              ln -sf /etc/callring/node.key "/etc/callring/pki/$CALLRING_NAME.key"
               case $HOST in *:*) HOST="[$HOST]" ;; esac
               export CALLRING_SIP="${CALLRING_SIP:-udp://$HOST:5060,tls://$HOST:5061}"
               export CALLRING_CLUSTER_LISTEN="${CALLRING_CLUSTER_LISTEN:-$HOST:7060}"
@@ -162,14 +169,26 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: config, mountPath: /etc/callring/config, readOnly: true}
-            - {name: pki, mountPath: /etc/callring/pki, readOnly: true}
+            - {name: pki, mountPath: /etc/callring/pki}
+            - {name: cluster, mountPath: /etc/callring/cluster, readOnly: true}
+            # Only the pod's own key is mounted, so that it cannot act as another node.
+            - name: nodes
+              subPathExpr: $(CALLRING_NAME).key
+              mountPath: /etc/callring/node.key
+              readOnly: true
+            - name: nodes
+              subPathExpr: $(CALLRING_NAME).pem
+              mountPath: /etc/callring/node.pem
+              readOnly: true
             - {name: tls, mountPath: /etc/callring/tls, readOnly: true}
             - {name: secrets, mountPath: /etc/callring/secrets, readOnly: true}
             - {name: state, mountPath: /var/lib/callring}
       # The files of the secrets are owned by root and readable by the pod's group.
       volumes:
         - {name: config, configMap: {name: callring}}
-        - {name: pki, secret: {secretName: callring-pki, defaultMode: 0440}}
+        - {name: pki, emptyDir: {}}
+        - {name: cluster, secret: {secretName: callring-cluster, defaultMode: 0440}}
+        - {name: nodes, secret: {secretName: callring-nodes, defaultMode: 0440}}
         - {name: tls, secret: {secretName: callring-tls, defaultMode: 0440}}
         - {name: secrets, secret: {secretName: callring-secrets, defaultMode: 0440}}
   # Holds the store, with which calls survive a restart of all pods, and the revocations.

@@ -1,4 +1,4 @@
-"""Tests the files in deploy/: the unit, the rolling restart and the Kubernetes manifest."""
+"""Tests the files in deploy/: the unit and the rolling restart."""
 
 import asyncio
 import json
@@ -156,60 +156,6 @@ async def rolling_restart(site):
     assert code == 1 and "this machine: no node responds" in output, output
 
 
-def kubernetes_objects():
-    convert = "import json, sys, yaml; json.dump(list(yaml.safe_load_all(sys.stdin)), sys.stdout)"
-    documents = json.loads(
-        run(f"/usr/bin/python3 -c '{convert}' < {DEPLOY}/kubernetes/callring.yaml")
-    )
-    return {one["kind"]: one for one in documents}
-
-
-async def kubernetes(site):
-    """The manifest's command and configuration start a node on IPv4 and IPv6 hosts."""
-    objects = kubernetes_objects()
-    container = objects["StatefulSet"]["spec"]["template"]["spec"]["containers"][0]
-    assert container["resources"]["limits"]["memory"]
-    volumes = {one["mountPath"]: Path(one["name"]).absolute() for one in container["volumeMounts"]}
-
-    def mounted(text):
-        return re.sub("|".join(volumes), lambda found: str(volumes[found[0]]), text)
-
-    run("ip address add 10.9.0.201 dev lo; ip address add fd00::201 dev lo nodad")
-    issue_certificate()
-    run(f"""{site.binary} pki init --dir pki --cluster k8s
-        {site.binary} pki issue --dir pki --name callring-0 --san callring
-        mkdir bin config tls secrets state; ln -s {site.binary} bin/callring; umask 077
-        cat fullchain.pem > tls/tls.crt; cat privkey.pem > tls/tls.key
-        echo prometheus 0123456789abcdef read > secrets/admin.tokens""")
-    Path("config/callring.toml").write_text(mounted(objects["ConfigMap"]["data"]["callring.toml"]))
-    await site.dns()
-    for address, host in ("10.9.0.201", "10.9.0.201"), ("fd00::201", "[fd00::201]"):
-        fields = {"metadata.name": "callring-0", "status.hostIP": address}
-        environment = {
-            one["name"]: mounted(
-                one.get("value") or fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
-            )
-            for one in container["env"]
-        }
-        environment.update(PATH=f"bin:{os.environ['PATH']}")
-        pod = spawn("pod", *container["command"], **environment)
-
-        async def members(pod=pod):
-            assert pod.poll() is None, "the pod has exited: see pod.log"
-            code, output = await shell(f"{site.binary} members --json")
-            return code == 0 and json.loads(output)
-
-        listeners = (await until("the pod responds", members))[0]["sip"]
-        assert listeners == [f"udp://{host}:5060", f"tls://{host}:5061"], listeners
-        scrape = f"curl -sg --noproxy '*' --cacert pki/ca.pem --connect-to '::{host}:'"
-        scrape += " https://callring:8060/metrics"
-        assert "callring_" not in run(scrape)
-        assert "callring_verdict" in run(f"{scrape} --oauth2-bearer 0123456789abcdef")
-        run(f"{site.binary} leave")
-        await until("the pod has stopped", lambda pod=pod: pod.poll() is not None)
-    assert Path("state/store/records").exists()
-
-
 async def dns_search(site):
     """Short names of SIP targets resolve through a pod's search list."""
     with open("resolv.conf", "a") as file:
@@ -244,6 +190,5 @@ SCENES = {
     "deploy-ca-certificates": ca_certificates,
     "deploy-recordings": recordings,
     "deploy-rolling-restart": rolling_restart,
-    "deploy-kubernetes": kubernetes,
     "deploy-dns-search": dns_search,
 }

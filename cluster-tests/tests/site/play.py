@@ -28,6 +28,7 @@ import call_queue
 import captures
 import conferences
 import consultation
+import containers
 import corners
 import crowds
 import dark
@@ -103,7 +104,7 @@ SCENES.update(dark.SCENES)
 SCENES.update(outages.SCENES)
 SCENES.update(upgrades.SCENES)
 SCENES.update({**traces.SCENES, **joins.SCENES, **places.SCENES, **captures.SCENES})
-SCENES.update({**deployment.SCENES, **example_site.SCENES, **billing.SCENES})
+SCENES.update({**containers.SCENES, **deployment.SCENES, **example_site.SCENES, **billing.SCENES})
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 

@@ -3,8 +3,10 @@
 scenarios! {
     "deploy-ca-certificates" => package_and_image_install_ca_certificates,
 
-    mod kubernetes {
+    mod containers {
         "deploy-kubernetes" => manifest_starts_a_node_on_ipv4_and_ipv6,
+        "deploy-kubernetes-keys" => pod_has_only_its_own_key,
+        "deploy-compose-keys" => compose_node_has_only_its_own_key,
     }
 
     mod systemd {
