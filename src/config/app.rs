@@ -117,6 +117,12 @@ impl AppConfig {
                 .any(|route| route.app.is_some_and(|name| kind.is_named(name)))
     }
 
+    /// Whether any route bridges its calls to targets.
+    pub(crate) fn has_b2bua_route(&self) -> bool {
+        let mut routes = self.routes.routes.iter();
+        routes.any(|route| super::routing::is_b2bua(route, self.kind))
+    }
+
     /// Returns the settings that all members should share, as text for hashing.
     ///
     /// During an upgrade, nodes of the last release of 0.1.0 (commit 46a28dd8) compare this node's

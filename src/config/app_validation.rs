@@ -50,7 +50,13 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         .iter()
         .map(|remote| (remote.settings.name, AppKind::Remote(remote.settings.name)));
     let apps: Vec<_> = keywords::APPS.into_iter().chain(remote_kinds).collect();
-    let kind = check.choice(raw.app.as_ref(), &apps, AppKind::Answer);
+    // `b2bua` rejects the calls that match no route. The test application would answer them.
+    let default_kind = if remotes.is_empty() && !raw.routes.iter().any(RawRoute::has_destination) {
+        AppKind::Answer
+    } else {
+        AppKind::B2bua
+    };
+    let kind = check.choice(raw.app.as_ref(), &apps, default_kind);
 
     let defaults = RouteDefaults {
         app: kind,
@@ -176,42 +182,24 @@ fn apply_open(check: &mut Validator, raw: &RawConfig, sip: &[SipListener], app: 
         .find(|listener| !listener.listen.ip().is_loopback())
         .map(|listener| listener.listen.to_string());
 
-    if app.serves(AppKind::B2bua) {
+    let is_chosen = raw.app.is_some() && app.kind == AppKind::B2bua;
+    if is_chosen || app.has_b2bua_route() {
         apply_open_with_b2bua(check, raw, exposed.as_deref(), app);
     } else {
-        apply_open_without_b2bua(check, raw, exposed.as_deref(), app);
+        apply_open_without_b2bua(check, raw, app);
     }
 }
 
-/// Applies `open` on a node that routes no call to `b2bua`. `exposed` is the address of the first
-/// listener beyond loopback.
-fn apply_open_without_b2bua(
-    check: &mut Validator,
-    raw: &RawConfig,
-    exposed: Option<&str>,
-    app: &mut AppConfig,
-) {
-    let has_users = app.users.is_some();
-    let open = raw.open.as_ref().map(|open| open.value);
-    app.routes.open = open.unwrap_or(!has_users);
+/// Applies `open` on a node that routes no call to `b2bua`.
+fn apply_open_without_b2bua(check: &mut Validator, raw: &RawConfig, app: &mut AppConfig) {
+    let lists_callers = app.users.is_some() || !raw.peers.is_empty();
+    app.routes.open = raw.open.as_ref().map_or(!lists_callers, |open| open.value);
 
-    let admits_nobody = !app.routes.open && !has_users && raw.peers.is_empty();
+    let admits_nobody = !app.routes.open && !lists_callers;
     if admits_nobody && let Some(open) = &raw.open {
         let text = "every caller gets 403, because there is no [[peer]] and no user may call; \
                     add one, or remove `open = false`";
         check.warnings.push(open.problem(text).to_string());
-    }
-
-    let is_open_by_default = app.routes.open && open.is_none();
-    if is_open_by_default
-        && let Some(peer) = raw.peers.first().and_then(|peer| peer.name.as_ref())
-        && let Some(listen) = exposed
-    {
-        let text = format!(
-            "the node answers any caller on {listen}, not only its peers; set `open = false` \
-             in [app] to reject the others, or `open = true` if that is intended"
-        );
-        check.warnings.push(peer.problem(text).to_string());
     }
 }
 
@@ -234,7 +222,9 @@ fn apply_open_with_b2bua(
     if let Some(text) = routing::check_b2bua(app, exposed) {
         let route_apps = raw.routes.iter().filter_map(|route| route.app.as_ref());
         let first_app = raw.app.iter().chain(route_apps).next();
-        let place = first_app.map_or(Place::Missing("app"), |given| given.place.clone());
+        let first_route = raw.routes.first().map(|route| &route.place);
+        let place = first_app.map(|given| &given.place).or(first_route);
+        let place = place.cloned().unwrap_or(Place::Missing("app"));
         check.problems.push(Problem { place, text });
     }
 }

@@ -37,6 +37,11 @@ impl RawRoute {
         }
     }
 
+    /// Returns whether the route states where its calls go.
+    pub(super) fn has_destination(&self) -> bool {
+        self.app.is_some() || self.url.is_some() || !self.to.is_empty()
+    }
+
     pub(super) fn name(&self) -> Option<String> {
         self.name.as_ref().map(|name| name.value.clone())
     }
@@ -83,6 +88,7 @@ pub(super) struct RawMatch {
     pub(super) header: Option<Sourced<String>>,
     pub(super) methods: Vec<Sourced<String>>,
     pub(super) peer: Option<Sourced<String>>,
+    pub(super) app: Option<Sourced<String>>,
 }
 
 impl RawMatch {
@@ -94,6 +100,7 @@ impl RawMatch {
             header: table.string("header"),
             methods: table.one_or_more("method"),
             peer: table.string("peer"),
+            app: table.string("app"),
         };
 
         table.finish();
@@ -130,6 +137,7 @@ impl RawHeaders {
 /// The keys for failover, transfers and the phones of a PBX, as written.
 #[derive(Clone, Debug)]
 pub(super) struct RawRouteOptions {
+    pub(super) emergency: Option<Sourced<bool>>,
     pub(super) retry_on: Option<Vec<Sourced<String>>>,
     pub(super) retry_after_ringing: Option<Sourced<bool>>,
     pub(super) progress_timeout_s: Option<Sourced<u64>>,
@@ -141,6 +149,7 @@ pub(super) struct RawRouteOptions {
 
 fn read_options(route: &mut Section<'_, '_>) -> RawRouteOptions {
     RawRouteOptions {
+        emergency: route.boolean("emergency"),
         retry_on: route.numbers_or_strings("retry_on"),
         retry_after_ringing: route.boolean("retry_after_ringing"),
         progress_timeout_s: route.number("progress_timeout_s"),

@@ -44,6 +44,7 @@ pub(super) fn validate(
         validate_failover(check, raw, route, &mut options);
         options.executes_transfers =
             check.choice(keys.transfers.as_ref(), &keywords::TRANSFERS, false);
+        options.is_emergency = keys.emergency.as_ref().is_some_and(|given| given.value);
         options.permit = super::pbx_rules::permits(check, &keys.permit);
 
         if is_b2bua(route, kind) {
@@ -52,7 +53,7 @@ pub(super) fn validate(
             || keys.auth.is_some()
             || keys.hash_on.is_some()
         {
-            let text = "only b2bua routes have `retry_on`, `retry_after_ringing`, \
+            let text = "only b2bua routes have `emergency`, `retry_on`, `retry_after_ringing`, \
                         `progress_timeout_s`, `transfers`, `permit`, `auth` and `hash_on`";
             check.problems.push(raw.problem(text));
         }
@@ -88,10 +89,9 @@ fn validate_failover(
         }
         failover.retry_on = Some(ranges);
     }
-    failover.stops_after_ringing = keys
-        .retry_after_ringing
-        .as_ref()
-        .is_some_and(|retries| !retries.value);
+    let retries = keys.retry_after_ringing.as_ref().map(|given| given.value);
+    failover.stops_after_ringing = retries == Some(false);
+    options.rings_again = retries == Some(true);
 
     let given = keys.progress_timeout_s.as_ref();
     let seconds = in_range(given, PROGRESS_TIMEOUT_S_MAX, &mut check.problems);

@@ -10,6 +10,7 @@
 
 mod methods;
 mod pattern_lint;
+mod trunks;
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use std::time::Duration;
 use callring_apps::b2bua::placement::PlacementRule;
 use callring_apps::b2bua::routes::{Hook, Matches, Peer, REGISTERED, Route, Routes};
 use callring_apps::b2bua::template::with_sample_values;
-use callring_apps::b2bua::{AddressField, HeaderPolicy, accounts, is_reserved};
+use callring_apps::b2bua::{AddressField, HeaderPolicy, Plan, accounts, is_reserved};
 use callring_proto::app::Method;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::sip::{HeaderName, Uri};
@@ -32,8 +33,6 @@ use crate::runtime::SipListener;
 
 /// The largest `ring_timeout_s`: one hour, to allow for call queues.
 const RING_TIMEOUT_S_MAX: u64 = 3_600;
-/// The default `ring_timeout_s`.
-const RING_TIMEOUT_S: u64 = 60;
 /// The largest `url_timeout_ms`. Callers get no ringing while the webhook runs.
 const URL_TIMEOUT_MS_MAX: u64 = 30_000;
 /// The default `url_timeout_ms`.
@@ -63,13 +62,14 @@ pub(super) fn validate(
 ) -> Routes {
     let mut peers = validate_peers(raw_peers, problems);
     let names: HashSet<&str> = peers.iter().map(|peer| peer.rules.name.as_str()).collect();
-    let routes: Vec<Route> = raw_routes
+    let mut routes: Vec<Route> = raw_routes
         .iter()
         .map(|raw| validate_route(raw, &names, defaults, problems))
         .collect();
 
     find_addresses(raw_peers, &mut peers, &routes, problems);
     check_named_peers(raw_routes, &peers, problems);
+    trunks::narrow_routes(raw_peers, &peers, raw_routes, &mut routes, defaults.app);
 
     // `app_validation` sets the last three fields, which depend on the listeners and the users.
     Routes {
@@ -126,13 +126,16 @@ fn validate_route(
     let matches = validate_match(&raw.matches, peers, kind, problems);
     problems.extend(raw.name.as_ref().and_then(invalid_name));
     problems.extend(invalid_templates(raw, &matches));
-    let ring_timeout_s = in_range(raw.ring_timeout_s.as_ref(), RING_TIMEOUT_S_MAX, problems)
-        .map_or(RING_TIMEOUT_S, u64::from);
+    problems.extend(invalid_calling_app(&raw.matches, defaults.apps));
+    let ring_timeout = in_range(raw.ring_timeout_s.as_ref(), RING_TIMEOUT_S_MAX, problems)
+        .map_or(Plan::DEFAULT_RING_TIMEOUT, |seconds| {
+            Duration::from_secs(seconds.into())
+        });
 
     Route {
         matches,
         to: Sourced::values(&raw.to),
-        ring_timeout: Duration::from_secs(ring_timeout_s),
+        ring_timeout,
         weights: weights(raw, problems),
         redirects: choice(raw.redirects.as_ref(), &keywords::REDIRECTS, problems)
             .unwrap_or_default(),
@@ -173,7 +176,24 @@ fn validate_match(
         from: pattern(raw.from.as_ref(), problems),
         header,
         peer: raw.peer.as_ref().map(|peer| peer.value.clone()),
+        app: raw.app.as_ref().map(|app| app.value.clone()),
+        excluded_peers: Vec::new(),
         methods: methods::validate(&raw.methods, kind, problems),
+    }
+}
+
+/// Returns an error if no call can meet the condition `app` of a `match`.
+fn invalid_calling_app(raw: &RawMatch, apps: &[(&str, AppKind)]) -> Option<Problem> {
+    let given = raw.app.as_ref()?;
+    let is_named =
+        |(name, kind): &(&str, AppKind)| *name == given.value && matches!(kind, AppKind::Remote(_));
+
+    if !apps.iter().any(is_named) {
+        Some(given.problem(format!("there is no [app.{}]", given.value.escape_debug())))
+    } else if raw.peer.is_some() {
+        Some(given.problem("no caller is both a peer and an application; write a route for each"))
+    } else {
+        None
     }
 }
 
@@ -538,7 +558,7 @@ fn warn_of_missing_listeners(
 /// the first listener beyond loopback.
 pub(super) fn check_b2bua(app: &AppConfig, exposed: Option<&str>) -> Option<String> {
     let routes = &app.routes;
-    if !routes.routes.iter().any(|route| is_b2bua(route, app.kind)) {
+    if !app.has_b2bua_route() {
         return Some(
             "b2bua has no route; add a [[route]] with a target, e.g. to = \
              [\"sip:ivr@192.0.2.10\"]"

@@ -334,9 +334,7 @@ fn list_app(list: &mut SettingList, raw: &RawConfig, config: &Config) {
         list.add("hangup_after_s", after, &raw.hangup_after_s);
         list.add("hangup_url", &answer.hang_up_url, &raw.hangup_url);
     }
-    if app.serves(AppKind::B2bua) {
-        list.add("open", app.routes.open, &raw.open);
-    }
+    list.add("open", app.routes.open, &raw.open);
 }
 
 fn is_secret(name: &str) -> bool {

@@ -14,7 +14,7 @@ use std::time::SystemTime;
 
 use callring_proto::sip::locator::Sealer;
 
-use crate::config::{AppKind, Config, Env, first_of};
+use crate::config::{Config, Env, first_of};
 use crate::service::check_startup;
 pub use crate::util::{Finding, Level};
 use crate::{media, pki, store};
@@ -97,7 +97,7 @@ async fn check_cluster(config: &Config, findings: &mut Vec<Finding>) -> Option<S
 
 /// Reports which callers can place calls through `b2bua`.
 fn check_callers(config: &Config) -> Option<Finding> {
-    if !config.app.serves(AppKind::B2bua) {
+    if !config.app.has_b2bua_route() {
         return None;
     }
 

@@ -3,4 +3,5 @@
 mod accounts;
 mod apps;
 mod caller_id;
+mod defaults;
 mod table;

@@ -21,6 +21,7 @@
 //! 7. `routes`, the built-in `Router`, which the others know only by that trait.
 
 mod attempt;
+mod auto_answer;
 mod balance;
 mod bridge;
 mod challenges;
@@ -49,6 +50,7 @@ mod reinvite;
 mod relay_queue;
 mod replacement;
 mod replaces;
+mod ringing;
 pub mod route_webhook;
 pub mod routes;
 mod silent_pbx;
@@ -62,7 +64,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use callring_app::{
-    App, Call, Event, LegId, Message, Method, PeerRules, RequestId, TaskId, TaskOutcome, TimerId,
+    App, Call, Event, LegId, Message, Method, PeerRules, Reply, RequestId, TaskId, TaskOutcome,
+    TimerId,
 };
 
 #[doc(hidden)]
@@ -122,11 +125,16 @@ impl B2bua {
             Event::Request { id, message, .. } if *message.method() == Method::Refer => {
                 on_refer(router, call, id, &message);
             }
-            Event::Request { id, message, .. } => in_dialog::forward(call, id, &message, None),
+            Event::Request { id, message, .. } => {
+                if auto_answer::is_forbidden(router, call, &message) {
+                    return call.respond(id, Reply::new(403));
+                }
+                in_dialog::forward(call, id, &message, None);
+            }
             Event::Progress {
                 mark: NO_MARK,
                 message,
-            } => attempt::on_progress(call, &message),
+            } => attempt::on_progress(router, call, &message),
             Event::Response {
                 mark: NO_MARK,
                 method: Method::Invite,
@@ -232,7 +240,7 @@ fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
         in_dialog::OVERDUE_TIMER => in_dialog::on_overdue(call),
         reinvite::RETRY_TIMER => reinvite::on_retry(call),
         _ => {
-            if forking::on_timer(call, id) == NextTarget::Due {
+            if forking::on_timer(router, call, id) == NextTarget::Due {
                 attempt::dial_next_unless_cancelled(router, call);
             }
         }

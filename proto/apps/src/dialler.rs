@@ -9,6 +9,7 @@ pub(crate) mod forking;
 pub(crate) mod header_policy;
 pub(crate) mod internal;
 pub(crate) mod rights;
+pub(crate) mod ringing;
 pub(crate) mod router;
 
 use std::ops::RangeInclusive;

@@ -194,7 +194,13 @@ impl App for Remote {
 
     fn check_order(&self, order: &[u8]) -> Result<(), BoxError> {
         let mut request = commands::OriginateRequest::parse(order)?;
-        routed::expand(&mut request.dial, None, &*self.router, 0)?;
+        routed::expand(
+            &mut request.dial,
+            self.settings.name,
+            None,
+            &*self.router,
+            0,
+        )?;
 
         for to in &request.dial.to.0 {
             self.settings

@@ -206,23 +206,6 @@ fn secrets_stay_secret() {
 }
 
 #[test]
-fn node_with_peers_warns_if_it_answers_any_caller() {
-    let peer = "[[peer]]\nname = 'p'\nsources = ['192.0.2.7']\n";
-    for (host, rest, warns) in [
-        ("192.0.2.1", peer.to_owned(), true),
-        ("192.0.2.1", format!("[app]\nopen = true\n{peer}"), false),
-        ("192.0.2.1", format!("[app]\nopen = false\n{peer}"), false),
-        ("192.0.2.1", String::new(), false),
-        ("127.0.0.1", peer.to_owned(), false),
-    ] {
-        let text = format!("[[sip.listener]]\nlisten = 'udp://{host}:5060'\n{rest}");
-        let config = Config::load(Some(("c", &text)), &Env::default(), &Flags::default());
-        let warnings = config.unwrap().warnings.concat();
-        assert_eq!(warnings.contains("answers any caller"), warns, "{text}");
-    }
-}
-
-#[test]
 fn trunk_docs_examples_load_unchanged() {
     let page = include_str!("../../../docs/trunks.md");
     let blocks: Vec<&str> = page.split("```toml\n").skip(1).collect();

@@ -178,7 +178,7 @@ fn route_must_suit_its_application() {
             "1: route: `to` is missing, e.g. to = [\"sip:ivr@192.0.2.10\"]",
         ),
         (
-            "[[route]]\napp = \"anser\"",
+            "[[route]]\napp = \"anser\"\nto = [\"sip:a@192.0.2.9\"]",
             "2: route.app: invalid value \"anser\"; expected \"answer\" or \"b2bua\"; did you \
              mean \"answer\"?",
         ),
@@ -208,7 +208,7 @@ fn route_must_suit_its_application() {
 
 #[test]
 fn ignored_targets_cause_a_warning() {
-    let text = "[[route]]\nto = [\"sip:a@192.0.2.9\"]";
+    let text = "[[route]]\nto = [\"sip:a@192.0.2.9\"]\napp = \"answer\"";
     let config = Config::load(Some(("c.toml", text)), &Env::default(), &Flags::default());
     let warnings = config.expect("a valid configuration").warnings;
     let expected = "c.toml:2: route.to: `answer` handles this route and ignores `to`; remove \

@@ -144,7 +144,7 @@ fn a_peer_may_require_what_it_is_allowed_to() {
         ("192.0.2.77", "siprec", 420),
     ] {
         let peer = format!("name = \"sbc\"\nsources = [\"{source}\"]\naccept = [\"siprec\"]");
-        let mut shard = start_shard(&format!("[[peer]]\n{peer}\n"));
+        let mut shard = start_shard(&format!("[app]\nopen = true\n[[peer]]\n{peer}\n"));
         shard.caller("INVITE", 1, &format!("Require: {required}\r\n"), OFFER);
         assert_eq!(
             shard.last_sent().status(),

@@ -97,7 +97,8 @@ fn call_is_rejected_if_a_template_yields_no_user() {
 
 #[test]
 fn message_keeps_its_addresses() {
-    let mut shard = start_shard(&trunks("from = 'sip:${user}@carrier.example'"));
+    let text = trunks("from = 'sip:${user}@carrier.example'");
+    let mut shard = start_shard(&text.replace("match = {", "match = { method = 'MESSAGE',"));
     let message = request("MESSAGE", "c", 1, "1", "")
         .from("<sip:217@h>")
         .tag("a");

@@ -35,8 +35,8 @@ use super::replaces::LookupStart;
 use super::route_webhook::RouteResponse;
 use super::state::{Call, TargetKind, TransferStage, set_failure_reason};
 use super::{
-    challenges, delayed_offer, forking, forwarding, peers, redial, replaces, route_webhook,
-    silent_pbx, transfer,
+    challenges, delayed_offer, forking, forwarding, peers, redial, replaces, ringing,
+    route_webhook, silent_pbx, transfer,
 };
 use crate::common::{Headers, check_limits, is_among, uri_of};
 use crate::dialler::internal::{InternalTarget, NOT_REPLACEABLE, TransferPolicy, log_joined_call};
@@ -86,7 +86,12 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
         }
     };
 
-    if let Some(rejection) = check_limits(call, router.caller(invite, source)) {
+    let peer = router.caller(invite, source);
+    if plan.is_emergency {
+        if let Some(peer) = peer {
+            call.push_command(Command::Enter(peer.to_owned()));
+        }
+    } else if let Some(rejection) = check_limits(call, peer) {
         return call.respond(id, rejection);
     }
 
@@ -282,15 +287,17 @@ fn on_internal_failure(call: &mut Call<'_>, status: u16) {
 /// Marks the call as answered by the current leg. Cancels the other forks and drops the remaining
 /// targets.
 pub(super) fn stop_dialling(call: &mut Call<'_>) {
+    stop_progress_timer(call);
     call.state.answered = true;
     call.state.targets.clear();
     forking::on_answered(call);
-    stop_progress_timer(call);
 
     call.state.tail.update(|extension| {
         extension.failover = FailoverPolicy::default();
         extension.internal_target = None;
         extension.has_rung = false;
+        extension.rings_again = false;
+        extension.is_emergency = false;
         extension.forwards = 0;
     });
 }
@@ -365,10 +372,7 @@ fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
     }
 
     stop_progress_timer(call);
-    // The failover policy forbids another target once one has rung.
-    if call.state.tail.extension().has_rung {
-        call.state.targets.clear();
-    }
+    ringing::drop_ruled_out_targets(router, call);
 
     loop {
         let mut targets = std::mem::take(&mut call.state.targets);
@@ -443,6 +447,7 @@ fn start_attempt(
     let dial = Dial::new(uri, &call.at(call.state.caller).dialog().remote_uri);
     let dial = complete_invite(call, dial, invite);
     let mut dial = replaces::direct_to_dialog(call, dial, invite);
+    dial.ring_timeout = ringing::timeout(router, call);
     challenges::select_credentials(router, call, invite, &mut dial);
     silent_pbx::begin_wait(router, call, &mut dial);
     if let Some(redial) = &call.state.tail.redial {
@@ -456,15 +461,13 @@ fn start_attempt(
         },
         _ => ChosenBy::Route,
     };
-    match Target::new(target, chosen_by).start_leg(call, router, dial, Priority::NewCall) {
+    let priority = call.state.priority();
+    match Target::new(target, chosen_by).start_leg(call, router, dial, priority) {
         Ok(leg) => call.state.callee = Some(leg),
         Err(status) => return AttemptStart::Failed(status),
     }
 
-    // The last target gets no progress timeout, because no other could take its place.
-    if let Some(timeout) = call.state.tail.extension().failover.progress_timeout
-        && !call.state.targets.is_empty()
-    {
+    if let Some(timeout) = ringing::progress_timeout(call) {
         call.set_timer(PROGRESS_TIMER, timeout);
     }
     AttemptStart::Running
@@ -472,7 +475,7 @@ fn start_attempt(
 
 fn stop_progress_timer(call: &mut Call<'_>) {
     let failover = &call.state.tail.extension().failover;
-    if failover.progress_timeout.is_some() {
+    if failover.progress_timeout.is_some() || ringing::progress_timeout(call).is_some() {
         call.cancel_timer(PROGRESS_TIMER);
     }
 }
@@ -495,17 +498,13 @@ pub(super) fn is_current_attempt(call: &Call<'_>) -> bool {
 }
 
 /// Forwards a provisional response to the caller. Only one fork may send it early media.
-pub(super) fn on_progress(call: &mut Call<'_>, message: &Message) {
+pub(super) fn on_progress(router: &dyn Router, call: &mut Call<'_>, message: &Message) {
     if !is_current_attempt(call) {
         return;
     }
 
     stop_progress_timer(call);
-    if call.state.tail.extension().failover.stops_after_ringing {
-        call.state
-            .tail
-            .update(|extension| extension.has_rung = true);
-    }
+    ringing::on_rung(router, call);
 
     let mut reply = forwarded_reply(call, message);
     if has_sdp(message) {
@@ -614,6 +613,7 @@ fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Op
         if let Some(failure) = &failure {
             call.state.on_rejected(failure.status, TargetKind::Server);
         }
+        ringing::on_failed(call, status);
         let failure = failure.unwrap_or_else(|| Reply::new(status));
         call.state.record_failure(failure);
     } else {
@@ -715,6 +715,7 @@ fn on_callee_ended(
         EndCause::Rejected => {
             call.state.callee = None;
             if let Some(invite) = invite_being_dialled(call) {
+                ringing::on_failed(call, 503);
                 call.state.record_failure(Reply::new(503));
                 dial_next(router, call, &invite);
             }

@@ -5,8 +5,6 @@
 //! removes those that the recipient is not trusted with. The core writes the fields that belong to
 //! one leg, such as Via, Call-ID and Contact.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use callring_app::internal_dialog::is_internal;
 use callring_app::{Callee, Dial, Message, Reply};
@@ -70,7 +68,6 @@ pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message)
         to,
         headers,
         max_forwards: invite.max_forwards().unwrap_or(70).saturating_sub(1),
-        ring_timeout: Duration::from_millis(call.state.ring_ms),
         // Tells the core that other targets remain, so that it gives up early on a silent one.
         others: !call.state.targets.is_empty(),
         body: body_of(invite),

@@ -14,13 +14,14 @@ use callring_sip::registrar::proxied;
 use super::bridge::complete_invite;
 use super::legs::invite_being_dialled;
 use super::outcome::NextTarget;
-use super::replaces;
 use super::state::{Call, TargetKind, set_failure_reason};
+use super::{replaces, ringing};
 use crate::dialler::forking::{
     ForkDialler, ForkDriver, ForkPath, ForkTimer, Forking, ForkingEnd, UserBindings,
 };
 use crate::dialler::header_policy::AddressField;
-use crate::dialler::rights::{ChosenBy, Priority, Target};
+use crate::dialler::rights::{ChosenBy, Target};
+use crate::dialler::ringing::RING_BEFORE_NEXT;
 use crate::dialler::router::Router;
 
 /// The first task ID for push notifications.
@@ -86,6 +87,7 @@ impl ForkDialler<LegId> for Driver<'_> {
             ForkPath::Flow => Dial::to_phone(binding, from),
         };
         dial = complete_invite(call, dial, invite);
+        dial.ring_timeout = ringing::timeout(*router, call);
 
         // If a UA registers at a PBX through callring, the PBX gets a Contact with a token, and
         // sends its calls for the UA to that Contact. The token selects one binding.
@@ -106,9 +108,8 @@ impl ForkDialler<LegId> for Driver<'_> {
 
         let user = call.state.current_target.clone();
         let target = Target::new(&user, ChosenBy::Registration(binding));
-        target
-            .start_leg(call, *router, dial, Priority::NewCall)
-            .ok()
+        let priority = call.state.priority();
+        target.start_leg(call, *router, dial, priority).ok()
     }
 }
 
@@ -119,7 +120,12 @@ fn driver<'a>(call: &'a mut Call<'_>) -> Driver<'a> {
 
 /// Starts forking to the bindings of `user`.
 pub(super) fn begin(call: &mut Call<'_>, user: &str) {
-    let ring = Duration::from_millis(call.state.ring_ms);
+    // By default, a caller waits no longer than this for a phone that is not ringing.
+    let ring = if ringing::has_default_timeout(call) {
+        RING_BEFORE_NEXT
+    } else {
+        Duration::from_millis(call.state.ring_ms)
+    };
     call.state.forking = Some(Forking::start(&mut driver(call), user, ring));
 }
 
@@ -175,10 +181,21 @@ pub(super) fn on_bindings(
 }
 
 /// Handles a timer if it belongs to the forking.
-pub(super) fn on_timer(call: &mut Call<'_>, id: TimerId) -> NextTarget {
+pub(super) fn on_timer(router: &dyn Router, call: &mut Call<'_>, id: TimerId) -> NextTarget {
     let Some((_, timer)) = TIMERS.into_iter().find(|(timer_id, _)| *timer_id == id) else {
         return NextTarget::NotDue;
     };
+
+    // Forks that may ring longer end by the ring timeouts of their legs.
+    let rings_on = timer == ForkTimer::Ring
+        && ringing::has_default_timeout(call)
+        && ringing::timeout(router, call) > RING_BEFORE_NEXT
+        && call.state.forks().next().is_some();
+    if rings_on {
+        call.set_timer(id, RING_BEFORE_NEXT);
+        return NextTarget::NotDue;
+    }
+
     step(call, |forking, driver| forking.on_timer(driver, timer))
 }
 

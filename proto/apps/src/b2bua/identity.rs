@@ -110,6 +110,11 @@ impl Party {
         }
     }
 
+    /// Returns whether the party is a local user or a PBX's phone that is not a trusted peer.
+    pub(super) fn is_user(self) -> bool {
+        self.trust == Trust::User
+    }
+
     pub(crate) const fn hides_name(self) -> bool {
         self.hides_name
     }

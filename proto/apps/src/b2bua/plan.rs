@@ -9,7 +9,7 @@ use bytes::Bytes;
 use callring_app::{Message, Reply, Source, Task, TaskId};
 
 use super::state::Call;
-use super::{balance, challenges, redial};
+use super::{auto_answer, balance, challenges, redial};
 use crate::common::{Fields, ms};
 use crate::dialler::router::{Plan, Router};
 use crate::media::sdp::SDP;
@@ -50,6 +50,7 @@ pub(super) fn apply_plan(
     let retry = challenges::targets_of_retry(call, request, &farm, &plan);
     call.state.targets = retry.unwrap_or_else(|| balance::ordered_targets(&farm, call, &mut plan));
     call.state.header_policy = plan.rules;
+    auto_answer::restrict(router, call, invite, source);
 
     call.state.tail.redial = None;
     redial::prepare(call, farm, invite);
@@ -60,6 +61,8 @@ pub(super) fn apply_plan(
     let options = router.route_options(request, source);
     call.state.tail.update(|added_fields| {
         added_fields.failover = options.failover;
+        added_fields.rings_again = options.rings_again || plan.is_emergency;
+        added_fields.is_emergency = plan.is_emergency;
         added_fields.executes_transfers |= options.executes_transfers;
     });
 

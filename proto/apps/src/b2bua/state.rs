@@ -24,6 +24,7 @@ use super::redirect::RedirectHistory;
 use crate::dialler::forking::Forking;
 use crate::dialler::header_policy::HeaderPolicy;
 use crate::dialler::internal::InternalTarget;
+use crate::dialler::rights::Priority;
 use crate::dialler::router::Redirects;
 use crate::dialler::{FailoverPolicy, is_better};
 use crate::media::codecs::Codecs;
@@ -59,7 +60,7 @@ pub struct State {
     /// How often a target was dialled again because the call's owner failed.
     #[serde(rename = "again")]
     pub(super) takeover_retries: u8,
-    /// The ring timeout per target.
+    /// The route's ring timeout. `ringing::timeout` derives that of each target.
     pub(super) ring_ms: u64,
     /// The best failure response so far (RFC 3261 16.7).
     #[serde(rename = "refusal")]
@@ -122,9 +123,12 @@ pub(super) struct StateTail {
 pub(super) struct StateExtension {
     /// The route's policy, until the call is answered.
     pub(super) failover: FailoverPolicy,
-    /// Whether the current target has rung. It is set only if the failover policy then allows no
-    /// further target.
+    /// Whether the current target has rung. It is set only if that rules out another target.
     pub(super) has_rung: bool,
+    /// Whether a callee that has rung may ring again through another target.
+    pub(super) rings_again: bool,
+    /// Whether the route is for emergency calls.
+    pub(super) is_emergency: bool,
     /// Whether the route executes the REFERs and redirects of both parties.
     pub(super) executes_transfers: bool,
     /// The number of REFERs that were executed or rejected.
@@ -190,7 +194,7 @@ macro_rules! extension_fields {
 extension_fields!(
     1 => failover, 2 => has_rung, 3 => executes_transfers, 4 => transfers, 5 => forwards,
     6 => users, 7 => replaced_user, 8 => transfer, 9 => internal_target, 10 => replacement,
-    11 => codecs
+    11 => codecs, 20 => rings_again, 21 => is_emergency
 );
 
 /// The encoding of [`StateTail`]. The `bool` in each variant is `expects_third_party`. The first
@@ -259,6 +263,15 @@ impl State {
     pub(super) fn next_mark(&mut self) -> u32 {
         self.mark = self.mark.wrapping_add(1).max(1);
         self.mark
+    }
+
+    /// Returns the priority of the legs that are dialled for the route.
+    pub(super) fn priority(&self) -> Priority {
+        if self.tail.extension().is_emergency {
+            Priority::Emergency
+        } else {
+            Priority::NewCall
+        }
     }
 
     /// Keeps a failure if it is the best so far.

@@ -69,6 +69,8 @@ pub(crate) enum Priority {
     NewCall,
     /// The leg replaces a lost one of an answered call, and takes precedence over new calls.
     Redial,
+    /// The peer decides whether it can take the call, whatever its limits and its health are.
+    Emergency,
 }
 
 impl<'a> Target<'a> {
@@ -138,6 +140,8 @@ impl<'a> Target<'a> {
             peer_table(call)
                 .room(peer, 0, context.now)
                 .or(Err(503_u16))?;
+        }
+        if priority != Priority::NewCall {
             let leg = call.dial(dial);
             call.at(leg).push_command(Command::Enter(peer.to_owned()));
             return Ok(leg);

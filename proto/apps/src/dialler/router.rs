@@ -56,6 +56,10 @@ pub struct FarmOptions {
 pub struct RouteOptions {
     /// When the next target is tried.
     pub failover: FailoverPolicy,
+    /// Whether a callee that has rung without answering may ring again through another target.
+    pub rings_again: bool,
+    /// See [`Plan::is_emergency`].
+    pub is_emergency: bool,
     /// Whether the REFERs and redirects of both parties are executed, and not forwarded.
     pub executes_transfers: bool,
     /// If set, requests with the same value of this template go to the same target. An empty
@@ -75,8 +79,10 @@ pub struct RouteOptions {
 pub struct Plan {
     /// The Request-URIs to try in order. Each has an IP address or a host name to resolve.
     pub targets: Vec<String>,
-    /// The ring timeout per target.
+    /// The ring timeout per target, or [`Plan::DEFAULT_RING_TIMEOUT`].
     pub ring_timeout: Duration,
+    /// Whether this is an emergency call, which no peer's limit or health keeps from being dialled.
+    pub is_emergency: bool,
     /// The relative probability that each target is tried first. The remaining targets are drawn in
     /// the same way. Without weights, the listed order applies. A target with weight 0 is a last
     /// resort.
@@ -91,11 +97,11 @@ pub struct Plan {
 }
 
 impl Default for Plan {
-    /// No targets, and a ring timeout of one minute.
     fn default() -> Self {
         Self {
             targets: Vec::new(),
-            ring_timeout: Duration::from_mins(1),
+            ring_timeout: Self::DEFAULT_RING_TIMEOUT,
+            is_emergency: false,
             weights: Vec::new(),
             rules: HeaderPolicy::default(),
             ask: None,
@@ -105,7 +111,11 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// Creates a plan with one target and a ring timeout of one minute.
+    /// Lets a target ring for one minute if another callee follows it, and otherwise for five. The
+    /// odd millisecond distinguishes it from a timeout of five minutes for every target.
+    pub const DEFAULT_RING_TIMEOUT: Duration = Duration::from_millis(300_001);
+
+    /// Creates a plan with one target.
     #[must_use]
     pub fn to(target: &str) -> Self {
         Self {
@@ -155,14 +165,14 @@ pub trait Router: Send + Sync + 'static {
     /// The reply that rejects the call.
     fn route(&self, invite: &Message, source: Source<'_>) -> Result<Plan, Reply>;
 
-    /// Routes a number that an application dials with this From URI. Routes that lead to
+    /// Routes a number that the application `app` dials with this From URI. Routes that lead to
     /// applications do not apply.
     ///
     /// # Errors
     /// Why the number has no targets.
     #[doc(hidden)]
-    fn route_number(&self, number: &str, from: Option<&str>) -> Result<Plan, String> {
-        let _ = (number, from);
+    fn route_number(&self, app: &str, number: &str, from: Option<&str>) -> Result<Plan, String> {
+        let _ = (app, number, from);
         Err("there is no dial plan".to_owned())
     }
 
@@ -183,6 +193,13 @@ pub trait Router: Send + Sync + 'static {
     #[doc(hidden)]
     fn is_pbx(&self, target: &str) -> bool {
         let _ = target;
+        false
+    }
+
+    /// Returns whether `source` is a peer at which phones register.
+    #[doc(hidden)]
+    fn is_from_pbx(&self, source: Source<'_>) -> bool {
+        let _ = source;
         false
     }
 

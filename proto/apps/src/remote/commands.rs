@@ -61,6 +61,9 @@ pub(super) struct Dial {
     pub(super) headers: Headers,
     pub(super) media: Option<MediaProfile>,
     pub(super) on_lost: Option<OnLost>,
+    /// Whether a `route:` target has matched a route for emergency calls.
+    #[serde(skip)]
+    pub(super) is_emergency: bool,
 }
 
 /// What happens when the server of an answered leg is lost.

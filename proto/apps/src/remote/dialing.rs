@@ -20,6 +20,8 @@ use crate::common::{Ms, clear_if_due, ms};
 use crate::dialler::forking::{
     ForkDialler, ForkDriver, ForkPath, ForkTimer, Forking, ForkingEnd, UserBindings,
 };
+use crate::dialler::ringing::{RING_EMERGENCY, is_network_failure, is_same_callee};
+use crate::dialler::router::Router;
 use crate::dialler::{is_better, resolve_local, take_target};
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::line_session::LineSession;
@@ -153,6 +155,9 @@ pub(super) struct Dialing {
     pub(super) has_failure: bool,
     /// How many INVITEs to the current target have ended without a final response.
     pub(super) takeover_retries: u8,
+    /// Whether the current target has sent a provisional response other than 100.
+    pub(super) has_rung: bool,
+    pub(super) is_emergency: bool,
 }
 
 /// What is kept of a `dial` command whose party is redialled if its server is lost.
@@ -201,6 +206,12 @@ impl Dialing {
     }
 
     pub(super) fn new(dial: commands::Dial) -> Self {
+        let ring_ms = if dial.is_emergency {
+            ms(RING_EMERGENCY)
+        } else {
+            dial.ring_s.map_or(RING_DEFAULT, |seconds| seconds.0)
+        };
+
         Self {
             // The list is empty if no route has matched any of the dialled numbers.
             status: if dial.to.0.is_empty() { 404 } else { 0 },
@@ -208,7 +219,8 @@ impl Dialing {
             from: dial.from,
             headers: dial.headers.0,
             profile: dial.media,
-            ring_ms: dial.ring_s.map_or(RING_DEFAULT, |seconds| seconds.0),
+            ring_ms,
+            is_emergency: dial.is_emergency,
             ..Self::default()
         }
     }
@@ -219,7 +231,13 @@ impl Dialing {
     }
 
     /// Makes the next target the current one. Returns false if none is left.
-    pub(super) fn next_target(&mut self, call: &Call<'_, ()>) -> bool {
+    pub(super) fn next_target(&mut self, call: &Call<'_, ()>, router: &dyn Router) -> bool {
+        let has_rung = std::mem::take(&mut self.has_rung);
+        if has_rung && !self.is_emergency && !is_network_failure(self.status) {
+            self.untried
+                .retain(|target| !is_same_callee(router, &self.target, target));
+        }
+
         let Some(target) = take_target(call, &mut self.untried) else {
             return false;
         };

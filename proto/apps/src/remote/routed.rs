@@ -16,13 +16,14 @@ use crate::common::uri_of;
 const NO_HOST: &str = "@callring.invalid";
 
 /// Replaces each `route:NUMBER` target with the targets of its route. The route's `from` and added
-/// header fields then apply. `caller` is the From URI unless the command has one. `seed` orders
-/// weighted targets.
+/// header fields then apply. `app` is the application that dials, and `caller` is the From URI
+/// unless the command has one. `seed` orders weighted targets.
 ///
 /// # Errors
 /// Why a number has no route. That number is left out, and the other targets are still expanded.
 pub(super) fn expand(
     dial: &mut Dial,
+    app: &str,
     caller: Option<&str>,
     router: &dyn Router,
     seed: u64,
@@ -36,9 +37,10 @@ pub(super) fn expand(
             dial.to.0.push(target);
             continue;
         };
-        match router.route_number(number, from.as_deref().or(caller)) {
+        match router.route_number(app, number, from.as_deref().or(caller)) {
             Ok(plan) => {
                 is_routed = true;
+                dial.is_emergency |= plan.is_emergency;
                 dial.to.0.extend(plan.ordered_targets(seed));
                 if let Some(address) = plan.rules.address(AddressField::From) {
                     dial.from = Some(uri_of(address).to_owned());

@@ -178,7 +178,8 @@ impl LegSetup<'_> {
             .map(|party| &*party.cdr.from);
         // The seed orders weighted targets. The argument of `random` is a salt.
         let seed = self.legs.call.random(0);
-        if let Err(reason) = routed::expand(&mut dial, caller, self.legs.router, seed) {
+        let app = self.legs.settings.name;
+        if let Err(reason) = routed::expand(&mut dial, app, caller, self.legs.router, seed) {
             self.legs.warn(&reason, "target skipped");
         }
 
@@ -245,7 +246,7 @@ impl LegSetup<'_> {
             }
         }
 
-        if !dialing.next_target(&legs.call) {
+        if !dialing.next_target(&legs.call, legs.router) {
             party.cdr.status = dialing.status;
             return legs.end_party(index, FAILED);
         }
@@ -408,7 +409,11 @@ impl LegSetup<'_> {
         party.cdr.from = truncate(uri_of(&dial.from)).to_owned();
         party.cdr.peer = legs.router.peer_of(&dialing.target).map(str::to_owned);
 
-        let mut priority = Priority::NewCall;
+        let mut priority = if dialing.is_emergency {
+            Priority::Emergency
+        } else {
+            Priority::NewCall
+        };
         if let Some(redial) = &party.redial {
             redial.schedule.prepare_invite(&legs.call, &mut dial);
             if redial.schedule.is_running() {
@@ -437,6 +442,10 @@ impl LegSetup<'_> {
         let Some((index, fork)) = self.legs.parties.find_fork(|fork| fork.leg == leg) else {
             return;
         };
+
+        if let Some(dialing) = &mut self.legs.parties[index].dialing {
+            dialing.has_rung = true;
+        }
 
         // Early media comes from this fork, so the party uses its line for now.
         if !response.sdp().is_empty() {

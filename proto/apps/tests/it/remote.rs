@@ -8,6 +8,7 @@ mod clients;
 mod conferences;
 mod conversations;
 mod dial_options;
+mod dial_plan;
 mod dialler;
 mod dialling_from_rooms;
 pub(crate) mod fixture;

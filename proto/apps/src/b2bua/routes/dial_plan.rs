@@ -172,7 +172,7 @@ impl Router for DialPlan {
         Ok(self.lookup().plan(invite, source)?)
     }
 
-    fn route_number(&self, number: &str, from: Option<&str>) -> Result<Plan, String> {
+    fn route_number(&self, app: &str, number: &str, from: Option<&str>) -> Result<Plan, String> {
         // An application dials without an incoming request, so build an INVITE for the routes to
         // match.
         let call = TestCall {
@@ -184,7 +184,7 @@ impl Router for DialPlan {
         let invite = call.invite(&self.table, &caller, "0.0.0.0")?;
 
         let mut input = MatchInput::new(&invite, None);
-        input.origin = Origin::Application;
+        input.origin = Origin::Application(app);
         match self.lookup().plan_of(&input, caller.source()) {
             Ok(routed) => Ok(routed.plan),
             Err(rejection) => Err(rejection.reason),
@@ -228,6 +228,14 @@ impl Router for DialPlan {
             .pbx_targets
             .iter()
             .any(|server| server_id(&with_sample_values(server)) == server_id(target))
+    }
+
+    fn is_from_pbx(&self, source: Source<'_>) -> bool {
+        let Some(peer) = self.peer_from(source) else {
+            return false;
+        };
+        let mut servers = self.settings.pbx_targets.iter();
+        servers.any(|server| self.peer_of(&with_sample_values(server)) == Some(peer))
     }
 
     fn media_profiles(&self) -> Option<&BTreeMap<String, MediaProfile>> {

@@ -186,6 +186,13 @@ fn describe(mismatch: Mismatch, matches: &Matches, input: &MatchInput<'_>) -> St
             let peer = matches.peer.as_deref().unwrap_or_default();
             format!("the caller is not the peer \"{peer}\"")
         }
+        Mismatch::ExcludedPeer => {
+            "it leads back to the calling trunk, and does not name that in `peer`".to_owned()
+        }
+        Mismatch::Application => {
+            let app = matches.app.as_deref().unwrap_or_default();
+            format!("the caller is not the application \"{app}\"")
+        }
         Mismatch::Pattern(index) => {
             let pattern = matches.patterns()[index].map_or("", |regex| regex.as_str());
             let header = matches.header.as_ref().map_or("", |(name, _)| name);

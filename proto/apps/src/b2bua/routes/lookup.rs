@@ -112,7 +112,7 @@ impl<'t> Lookup<'t> {
             let is_eligible = match input.origin {
                 Origin::Admitted => true,
                 Origin::Unverified => route.options.server_authenticates,
-                Origin::Application => !route.targets.is_empty(),
+                Origin::Application(_) => !route.targets.is_empty(),
             };
             if !is_eligible {
                 return None;
@@ -285,7 +285,7 @@ impl<'t> Lookup<'t> {
             return Err(RouteRejection::new(404, "no route matches"));
         };
         // `permit` restricts the source address, which a call dialled by an application lacks.
-        if input.origin != Origin::Application
+        if !matches!(input.origin, Origin::Application(_))
             && let Some(user) = Permit::denied_user(&route.options.permit, request, source.address)
         {
             let reason = format!("`permit` does not allow {user} from {}", source.address);
@@ -302,6 +302,7 @@ impl<'t> Lookup<'t> {
         let mut plan = Plan {
             targets: self.targets(&route, &variables)?,
             ring_timeout: route.ring_timeout,
+            is_emergency: route.options.is_emergency,
             weights: route.weights.to_vec(),
             rules: expand_policy(route.header_policy, &variables)?,
             redirects: route.redirects,

@@ -1,8 +1,8 @@
 //! Tests a request against the conditions of one route.
 //!
-//! The conditions are a peer, methods, and up to four regular expressions: for the Request-URI, To,
-//! From and one header field. Patterns, URIs and captures are kept in arrays with that order, so
-//! that one index refers to all three.
+//! The conditions are a caller, methods, and up to four regular expressions: for the Request-URI,
+//! To, From and one header field. Patterns, URIs and captures are kept in arrays with that order,
+//! so that one index refers to all three.
 
 use callring_app::{Message, Method};
 use callring_sip::header::HeaderName;
@@ -33,6 +33,10 @@ pub struct Matches {
     pub header: Option<(String, Regex)>,
     /// The peer that the request must come from.
     pub peer: Option<String>,
+    /// The application that must have dialled the number.
+    pub app: Option<String>,
+    /// The trunks that the route leads to, whose own calls it does not match.
+    pub excluded_peers: Vec<String>,
     /// The allowed methods. If empty, any method matches.
     pub methods: Vec<Method>,
 }
@@ -41,6 +45,8 @@ pub struct Matches {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Mismatch {
     Peer,
+    ExcludedPeer,
+    Application,
     Method,
     /// The pattern at this position in `Matches::patterns`.
     Pattern(usize),
@@ -53,18 +59,18 @@ pub(super) struct MatchInput<'m> {
     pub(super) uris: [String; 3],
     /// The calling peer.
     pub(super) peer: Option<&'m str>,
-    pub(super) origin: Origin,
+    pub(super) origin: Origin<'m>,
 }
 
 /// Where a request comes from, as far as that limits the routes that it may match.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum Origin<'m> {
     /// A peer, an authenticated user or a source of an open table. No route is excluded.
     Admitted,
     /// An unknown source. It may use only the routes whose servers authenticate it.
     Unverified,
-    /// An application that dials a number. It may use only the routes that have targets.
-    Application,
+    /// The application of this name dials a number. It may use only the routes that have targets.
+    Application(&'m str),
 }
 
 impl<'m> MatchInput<'m> {
@@ -137,6 +143,20 @@ impl Matches {
     pub(super) fn test<'m>(&self, input: &'m MatchInput<'m>) -> Result<Groups<'m>, Mismatch> {
         if self.peer.is_some() && self.peer.as_deref() != input.peer {
             return Err(Mismatch::Peer);
+        }
+        if self
+            .excluded_peers
+            .iter()
+            .any(|peer| Some(peer.as_str()) == input.peer)
+        {
+            return Err(Mismatch::ExcludedPeer);
+        }
+        if self
+            .app
+            .as_ref()
+            .is_some_and(|app| input.origin != Origin::Application(app))
+        {
+            return Err(Mismatch::Application);
         }
         if !self.methods.is_empty() && !self.methods.contains(input.request.method()) {
             return Err(Mismatch::Method);

@@ -309,6 +309,8 @@ impl<'a> StoredDialing<'a> {
             forking: extension.forking.into_owned(),
             probe_at: extension.probe,
             has_failure: extension.has_failure,
+            has_rung: extension.has_rung,
+            is_emergency: extension.is_emergency,
         };
         dialing.resume_forking();
         dialing
@@ -322,6 +324,10 @@ pub(super) struct DialingExtension<'a> {
     forking: Cow<'a, Option<Forking<LineId>>>,
     probe: Option<Ms>,
     has_failure: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    has_rung: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    is_emergency: bool,
 }
 
 impl<'a> DialingExtension<'a> {
@@ -330,6 +336,8 @@ impl<'a> DialingExtension<'a> {
             forking: Cow::Borrowed(&dialing.forking),
             probe: dialing.probe_at,
             has_failure: dialing.has_failure,
+            has_rung: dialing.has_rung,
+            is_emergency: dialing.is_emergency,
         }
     }
 }

@@ -104,7 +104,7 @@ fn events_pass_while_the_callee_rings() {
         let mut shard = B2buaFixture::new();
         let invite = shard.dial("", OFFER);
         shard.respond(CALLEE, &invite, 180, "");
-        let sent = shard.caller(method.as_str(), 2, "Event: talk\r\n", "");
+        let sent = shard.caller(method.as_str(), 2, "Event: hold\r\n", "");
         assert_eq!(sent, format!("{method} to callee"));
         let sent = shard.reply(CALLEE, &method, status, "");
         assert_eq!(sent, format!("{status} {method} to caller"));

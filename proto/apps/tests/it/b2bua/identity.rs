@@ -186,7 +186,7 @@ fn internal_host_names_are_hidden() {
         ([true, true], "example.com", "example.com"),
     ] {
         let mut shard = setup(trusted);
-        let extra = "Call-Info: <http://pbx7.local/a>\r\nAlert-Info: <http://example.com/a>\r\n";
+        let extra = "Call-Info: <http://pbx7.local/a>\r\nError-Info: <http://example.com/a>\r\n";
         shard.receive(CALLER, from_host("INVITE", host, extra).bytes());
         let invite = shard.last_request(CALLEE, &Method::Invite);
         assert_eq!(
@@ -195,7 +195,7 @@ fn internal_host_names_are_hidden() {
         );
         assert_eq!(invite.header_named("To"), Some("<sip:ivr@192.0.2.20>"));
         assert_eq!(invite.header_named("Call-Info").is_some(), trusted[1]);
-        assert!(invite.header_named("Alert-Info").is_some());
+        assert!(invite.header_named("Error-Info").is_some());
     }
 }
 

@@ -26,7 +26,7 @@ fn setup(office: PeerRules, carrier: PeerRules) -> B2buaFixture {
 }
 
 /// A route for all calls to these targets.
-pub(super) fn route_to(to: Vec<String>) -> Route {
+pub(crate) fn route_to(to: Vec<String>) -> Route {
     Route {
         redirects: Redirects::Pass,
         matches: Matches::default(),

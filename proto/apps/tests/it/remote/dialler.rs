@@ -184,7 +184,10 @@ fn user_without_an_answer_or_a_phone_fails_with_its_own_status() {
         if !dialler.is_route {
             dialler.app.expect_event("ringing");
         }
-        dialler.app.pass(61);
+        // A route's last callee rings for five minutes, and an application's for one.
+        dialler.app.pass(if dialler.is_route { 299 } else { 59 });
+        assert!(!dialler.has(0, &Cancel));
+        dialler.app.pass(2);
         assert_eq!(dialler.failure(), Some(408));
     });
     for (target, status) in [(USER, 480), ("registered:x@example.com", 404)] {

@@ -29,7 +29,7 @@ impl Router for Network {
         Err(Reply::new(404))
     }
 
-    fn route_number(&self, number: &str, _: Option<&str>) -> Result<Plan, String> {
+    fn route_number(&self, _: &str, number: &str, _: Option<&str>) -> Result<Plan, String> {
         Ok(Plan::to(&format!("sip:{number}@{CALLEE}")))
     }
 

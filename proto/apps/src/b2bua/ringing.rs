@@ -1,0 +1,79 @@
+//! Selects the ring timeout of each target, and the targets that remain after it has rung.
+
+use std::time::Duration;
+
+use super::state::Call;
+use crate::dialler::ringing::{
+    RING_BEFORE_NEXT, RING_EMERGENCY, is_network_failure, is_same_callee,
+};
+use crate::dialler::router::{Plan, Router};
+
+/// Returns whether neither the route nor its webhook has set a ring timeout.
+pub(super) fn has_default_timeout(call: &Call<'_>) -> bool {
+    Duration::from_millis(call.state.ring_ms) == Plan::DEFAULT_RING_TIMEOUT
+}
+
+/// Returns how long the current target may ring.
+pub(super) fn timeout(router: &dyn Router, call: &Call<'_>) -> Duration {
+    if !has_default_timeout(call) {
+        return Duration::from_millis(call.state.ring_ms);
+    }
+
+    let mut remaining = call.state.targets.iter();
+    if call.state.tail.extension().is_emergency {
+        RING_EMERGENCY
+    } else if remaining.any(|target| follows_ringing(router, call, target)) {
+        RING_BEFORE_NEXT
+    } else {
+        Plan::DEFAULT_RING_TIMEOUT
+    }
+}
+
+/// Returns how long the current server may take to send a response other than 100, if another
+/// target can take its place.
+pub(super) fn progress_timeout(call: &Call<'_>) -> Option<Duration> {
+    if call.state.targets.is_empty() {
+        return None;
+    }
+
+    let configured = call.state.tail.extension().failover.progress_timeout;
+    configured.or(has_default_timeout(call).then_some(RING_BEFORE_NEXT))
+}
+
+/// Returns whether `target` is still tried after the current target has rung.
+fn follows_ringing(router: &dyn Router, call: &Call<'_>, target: &str) -> bool {
+    let extension = call.state.tail.extension();
+    let is_repetition = || is_same_callee(router, &call.state.current_target, target);
+    !extension.failover.stops_after_ringing && (extension.rings_again || !is_repetition())
+}
+
+/// Records that the current target has rung, if that rules out another target.
+pub(super) fn on_rung(router: &dyn Router, call: &mut Call<'_>) {
+    let mut remaining = call.state.targets.iter();
+    if remaining.any(|target| !follows_ringing(router, call, target)) {
+        set_has_rung(call, true);
+    }
+}
+
+/// Lets the same callee ring again if the current target's failure is not the callee's doing.
+pub(super) fn on_failed(call: &mut Call<'_>, status: u16) {
+    if is_network_failure(status) && !call.state.tail.extension().failover.stops_after_ringing {
+        set_has_rung(call, false);
+    }
+}
+
+/// Removes the targets that are ruled out because the current one has rung.
+pub(super) fn drop_ruled_out_targets(router: &dyn Router, call: &mut Call<'_>) {
+    if call.state.tail.extension().has_rung {
+        let mut targets = std::mem::take(&mut call.state.targets);
+        targets.retain(|target| follows_ringing(router, call, target));
+        call.state.targets = targets;
+        set_has_rung(call, false);
+    }
+}
+
+fn set_has_rung(call: &mut Call<'_>, has_rung: bool) {
+    call.state
+        .tail
+        .update(|extension| extension.has_rung = has_rung);
+}

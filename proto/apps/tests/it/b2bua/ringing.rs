@@ -1,0 +1,75 @@
+//! The default ring timeouts, and the targets that are skipped after ringing, survive a takeover.
+
+use callring_apps::B2bua;
+use callring_apps::b2bua::Plan;
+use callring_proto::app::{Message, Source};
+use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER, OTHER, SECOND, World, request, response};
+
+/// A call that rings at the first of two carriers' servers, and whose owner has then crashed.
+struct RingingCall {
+    world: World,
+    invite: Message,
+}
+
+impl RingingCall {
+    fn taken_over(is_emergency: bool) -> Self {
+        let route = move |_: &Message, _: Source<'_>| {
+            Ok(Plan {
+                targets: vec![
+                    format!("sip:+4930123456@{CALLEE}"),
+                    format!("sip:030123456@{OTHER}"),
+                ],
+                is_emergency,
+                ..Plan::default()
+            })
+        };
+        let mut world = World::with_apps(3, |_| B2bua::new(route).into());
+        world.packet_from(
+            CALLER,
+            0,
+            request("INVITE", "c", 1, "1", "").sdp(OFFER).bytes(),
+        );
+        world.advance(SECOND / 10);
+
+        let invite = world.latest("INVITE").message;
+        let mut call = Self { world, invite };
+        call.respond(0, 180, "");
+        call.world.crash(0);
+        call.world.advance(SECOND * 5);
+        call
+    }
+
+    fn respond(&mut self, node: usize, status: u16, body: &str) -> String {
+        let fields = format!("To-tag: b\nContact: <sip:b@{CALLEE}>\n");
+        let bytes = response(&self.invite, status, &fields, body);
+        self.world.packet_from(CALLEE, node, bytes);
+        self.world.advance(SECOND / 4)
+    }
+
+    fn has_dialled_second_server(&self) -> bool {
+        let mut sent = self.world.sent.iter();
+        sent.any(|sent| OTHER.parse() == Ok(sent.to))
+    }
+}
+
+#[test]
+fn last_callee_can_answer_after_four_minutes() {
+    let mut call = RingingCall::taken_over(false);
+    assert!(!call.world.advance(SECOND * 240).contains("CANCEL"));
+    assert!(call.respond(1, 200, ANSWER).contains("200 INVITE"));
+}
+
+#[test]
+fn callee_that_declines_does_not_ring_again() {
+    let mut call = RingingCall::taken_over(false);
+    assert!(call.respond(1, 480, "").contains("480 INVITE"));
+    assert!(!call.has_dialled_second_server());
+}
+
+#[test]
+fn emergency_call_keeps_ringing_and_tries_every_target() {
+    let mut call = RingingCall::taken_over(true);
+    assert!(!call.world.advance(SECOND * 600).contains("CANCEL"));
+    call.respond(1, 480, "");
+    assert!(call.has_dialled_second_server());
+}
