@@ -111,7 +111,7 @@ fn check_target(
         check.error(target, format!("{}: {text}", target.value));
     } else if farm.redial && peer.is_none_or(|rules| rules.options_interval.is_none()) {
         let text = "the loss of this server is noticed only when a request to it fails; add it to \
-                    `address` of a [[peer]] with options_interval_s = 1";
+                    `address` of a [[peer]] that is pinged";
         check.warn(target, format!("{}: {text}", target.value));
     }
 }

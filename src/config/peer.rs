@@ -40,7 +40,7 @@ const OPTIONS_INTERVAL_S_MAX: u64 = 3_600;
 /// The largest `udp_max`, which is the largest UDP payload.
 const UDP_MAX_MAX: u64 = 65_507;
 /// The maximum number of addresses of one peer that are pinged with OPTIONS.
-const ADDRESSES_MAX: usize = 32;
+pub(super) const ADDRESSES_MAX: usize = 32;
 /// The default SIP port (RFC 3261 19.1.2).
 const SIP_PORT: u16 = 5_060;
 
@@ -209,7 +209,9 @@ fn validate_peer(raw: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
     }
 
     let interval = in_range(
-        raw.options_interval_s.as_ref(),
+        raw.options_interval_s
+            .as_ref()
+            .filter(|given| given.value != 0),
         OPTIONS_INTERVAL_S_MAX,
         problems,
     );
@@ -345,7 +347,9 @@ pub(super) fn find_addresses(
         if raw.address.is_empty() {
             index.add_to_peer(peer, &targets);
         }
-        if let Some(interval) = &raw.options_interval_s {
+        if let Some(interval) = &raw.options_interval_s
+            && interval.value != 0
+        {
             check_ping_addresses(interval, &peer.rules, problems);
         }
     }

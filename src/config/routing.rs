@@ -10,6 +10,7 @@
 
 mod methods;
 mod pattern_lint;
+mod pings;
 mod trunks;
 
 use std::collections::{HashMap, HashSet};
@@ -69,6 +70,7 @@ pub(super) fn validate(
 
     find_addresses(raw_peers, &mut peers, &routes, problems);
     check_named_peers(raw_routes, &peers, problems);
+    pings::enable_where_needed(raw_peers, &mut peers, raw_routes, &routes);
     trunks::narrow_routes(raw_peers, &peers, raw_routes, &mut routes, defaults.app);
 
     // `app_validation` sets the last three fields, which depend on the listeners and the users.

@@ -273,3 +273,25 @@ fn route_for_an_application_matches_no_sip_caller() {
     assert!(errors(&route("app = 'shop'")).contains("there is no [app.shop]"));
     assert!(errors(&route("app = 'menu', peer = 'office'")).contains("both a peer and"));
 }
+
+#[test]
+fn servers_are_pinged_if_their_route_depends_on_it() {
+    let pbx = "auth = 'server'";
+    for (peer_keys, route_keys, is_pinged) in [
+        ("", "", false),
+        ("", "on_lost = 'redial'", true),
+        ("", pbx, true),
+        ("options_interval_s = 0", pbx, false),
+    ] {
+        let to = format!("to = ['sip:{CALLEE}', 'sip:{OTHER}']");
+        let mut shard = start_shard(&format!(
+            "{PEERS}{peer_keys}\n[[route]]\n{to}\n{route_keys}"
+        ));
+        let sent = shard.advance(20 * SECOND);
+        assert_eq!(
+            sent.contains("OPTIONS"),
+            is_pinged,
+            "{peer_keys} {route_keys}"
+        );
+    }
+}
