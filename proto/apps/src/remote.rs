@@ -27,6 +27,7 @@ mod display_name;
 mod early_media;
 mod events;
 mod execution;
+mod fallback;
 mod filler;
 mod final_update;
 mod inbox;

@@ -28,7 +28,7 @@ use super::shared::SharedQueue;
 use super::signal_ids::SignalHashes;
 use super::state::State;
 use super::uploads::OpenRecording;
-use crate::common::is_default;
+use crate::common::{Ms, is_default};
 use crate::media::ivr::Recording;
 
 impl Serialize for State {
@@ -156,6 +156,8 @@ struct StateExtension<'a> {
     #[serde(skip_serializing_if = "is_default")]
     has_password: bool,
     #[serde(skip_serializing_if = "is_default")]
+    idle_check_at: Option<Ms>,
+    #[serde(skip_serializing_if = "is_default")]
     transcriptions: Cow<'a, Outbox<String>>,
 }
 
@@ -217,6 +219,7 @@ impl<'a> StateExtension<'a> {
             callbacks: Cow::Borrowed(&state.callbacks),
             final_updates: Cow::Borrowed(&state.final_updates),
             has_password: state.has_password,
+            idle_check_at: state.idle_check_at,
             transcriptions: Cow::Borrowed(&state.transcriptions),
         }
     }
@@ -271,6 +274,7 @@ impl<'a> StateExtension<'a> {
         state.callbacks = self.callbacks.into_owned();
         state.final_updates = self.final_updates.into_owned();
         state.has_password = self.has_password;
+        state.idle_check_at = self.idle_check_at;
         state.transcriptions = self.transcriptions.into_owned();
     }
 }
