@@ -7,6 +7,10 @@
 //! is as long as it would be without pauses. That length is the bot's *lead*: how far it has sent
 //! ahead of real time.
 //!
+//! A *gap* in the caller's audio causes the same delay if the bot returns a frame for each that it
+//! gets. Its audio runs out, and the frames that make up for the gap then come back at once. Those
+//! do not count as lead.
+//!
 //! All lengths are in samples. A *position* counts the samples of the bot's audio from its start,
 //! as in [`crate::playout::Playout`].
 
@@ -27,6 +31,12 @@ const BURST_GAP_KEPT: u64 = 2_000 * SAMPLES_PER_MS;
 const BACKGROUND_AFTER: u64 = 5_000 * SAMPLES_PER_MS;
 /// If the bot's audio runs out for this long, that counts as a quiet frame.
 const UNDERRUN_MAX: u64 = 200 * SAMPLES_PER_MS;
+/// A bot whose audio has run out for this much longer than a gap was silent for another reason.
+const GAP_TOLERANCE: u64 = 100 * SAMPLES_PER_MS;
+/// The most that is made up for. A longer gap is filled with silence as it passes.
+const GAP_MAX: u64 = 1_200 * SAMPLES_PER_MS;
+/// The number of slots after a gap in which a bot may still be returning its frames: 3 s.
+const GAP_SLOTS: u64 = 150;
 
 /// An unbroken stretch of paced audio without a quiet frame. A long one is taken for background.
 #[derive(Clone, Copy)]
@@ -46,8 +56,14 @@ pub(crate) struct CatchUp {
     next_slot: u64,
     /// For how long `lead` has been zero.
     underrun: u64,
+    /// The length of the recent gaps, less the underruns that they have caused so far.
+    gap: u64,
+    /// The slot from which those gaps no longer count.
+    gap_expires: u64,
+    /// How much of the bot's next audio only makes up for those underruns.
+    overdue: u64,
     is_paused: bool,
-    /// Whether a pause has made the queue longer than `lead`.
+    /// Whether a pause or a gap has made the queue longer than `lead`.
     is_behind: bool,
     /// Nothing before this position is dropped.
     protected_until: u64,
@@ -83,6 +99,33 @@ impl CatchUp {
         self.next_slot = self.next_slot.max(slot + 1);
         self.underrun += elapsed.saturating_sub(self.lead);
         self.lead = self.lead.saturating_sub(elapsed);
+
+        if slot >= self.gap_expires {
+            self.gap = 0;
+            self.overdue = 0;
+        }
+    }
+
+    /// Notes that the bot gets the caller's audio again after a gap of this length.
+    pub(crate) fn on_gap(&mut self, length: u64) {
+        self.gap = GAP_MAX.min(self.gap + length);
+        self.gap_expires = self.next_slot + GAP_SLOTS;
+    }
+
+    /// Adds the bot's new audio to `lead`, except what is overdue because of a gap.
+    fn extend_lead(&mut self, length: u64) {
+        if length > 0 && self.underrun <= self.gap + GAP_TOLERANCE {
+            let caused = self.underrun.min(self.gap);
+            self.gap -= caused;
+            self.overdue = GAP_MAX.min(self.overdue + caused);
+        }
+
+        // One frame of lead is no delay.
+        let ahead = (self.lead + length).saturating_sub(FRAME);
+        let overdue = self.overdue.min(length).min(ahead);
+        self.overdue -= overdue;
+        self.is_behind |= overdue > 0;
+        self.lead += length - overdue;
     }
 
     /// Keeps all audio before this position.
@@ -98,13 +141,14 @@ impl CatchUp {
 
     pub(crate) const fn on_clear(&mut self) {
         self.lead = 0;
+        self.overdue = 0;
         self.unbroken = None;
     }
 
     /// Notes the `audio` that has been appended to the `queue`. Returns how many samples must be
     /// dropped from its end.
     pub(crate) fn on_audio(&mut self, audio: &[u8], queue: Range<u64>) -> usize {
-        self.lead += audio.len() as u64;
+        self.extend_lead(audio.len() as u64);
         self.classify(audio, queue.end - audio.len() as u64);
         if !self.is_behind {
             return 0;

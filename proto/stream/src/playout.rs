@@ -108,6 +108,11 @@ impl Playout {
         self.audio.truncate(self.audio.len() - dropped);
     }
 
+    /// Notes that the bot gets the caller's audio again after a gap of this many samples.
+    pub(crate) fn on_gap(&mut self, length: u64) {
+        self.catch_up.on_gap(length);
+    }
+
     pub(crate) fn push_mark(&mut self, name: String) {
         let position = self.queue().end;
         self.catch_up.protect(position);

@@ -22,7 +22,7 @@ use crate::playout::{MarkCondition, Playout};
 use crate::receiver::Receiver;
 use crate::rtp::{Datagram, Packet, Sender};
 use crate::timeline::is_quiet;
-use crate::{FRAME_MS, Frame, INBOUND, OUTBOUND, SILENCE};
+use crate::{FRAME_MS, Frame, INBOUND, OUTBOUND, SAMPLES_PER_MS, SILENCE};
 
 /// The maximum number of marks returned per tick, which limits the output after a `clear`.
 const MARKS_PER_TICK: usize = 64;
@@ -32,6 +32,8 @@ const BACKLOG_MAX: usize = 500;
 /// that being detected yet, which takes up to 800 ms. At a greater age, the endpoint is assumed to
 /// suppress silence.
 const ENGINE_IN_DOUBT_MS: Range<u64> = 100..1_500;
+/// A shorter time between two inbound frames is jitter or the length of a packet, and not a gap.
+const GAP_MIN_MS: u64 = 100;
 
 /// What an endpoint has sent.
 enum Input {
@@ -72,6 +74,8 @@ pub struct Session {
     route: Route,
     /// The receivers of the inbound and the outbound track.
     receivers: [Receiver; 2],
+    /// When the latest inbound frame was complete.
+    last_frame_at: u64,
     /// The bot's audio and marks that are queued for the endpoint.
     playout: Playout,
     /// The current connection to a bot.
@@ -207,7 +211,7 @@ impl Session {
         {
             self.on_digit(digit);
         }
-        self.deliver_frames(track);
+        self.deliver_frames(track, now);
         true
     }
 
@@ -223,14 +227,32 @@ impl Session {
     }
 
     /// Passes on the complete frames of a track.
-    fn deliver_frames(&mut self, track: usize) {
+    fn deliver_frames(&mut self, track: usize, now: u64) {
         while let Some((time, mut frame)) = self.receivers[track].timeline.pop_frame() {
+            if track == INBOUND {
+                self.note_gap(now);
+            }
+
             if self.route.muted[track] {
                 frame.fill(SILENCE);
             }
             if self.tracks()[track] {
                 self.deliver(Input::Audio { track, time, frame });
             }
+        }
+    }
+
+    /// Notes an inbound frame, and notifies the playout if it follows a gap. The gap lasts while
+    /// generated silence takes the place of packets, because that silence lags behind the clock.
+    fn note_gap(&mut self, now: u64) {
+        let waited = now.saturating_sub(self.last_frame_at);
+        self.last_frame_at = now;
+
+        let last_packet_at = self.receivers[INBOUND].arrived_at.unwrap_or(0);
+        if waited >= GAP_MIN_MS {
+            self.playout.on_gap((waited - FRAME_MS) * SAMPLES_PER_MS);
+        } else if now >= last_packet_at + GAP_MIN_MS {
+            self.playout.on_gap(0);
         }
     }
 
@@ -270,7 +292,7 @@ impl Session {
     pub fn on_tick(&mut self, now: u64) {
         for track in 0..self.receivers.len() {
             self.receivers[track].on_tick(now);
-            self.deliver_frames(track);
+            self.deliver_frames(track, now);
         }
 
         self.playout.on_slot(now / FRAME_MS);

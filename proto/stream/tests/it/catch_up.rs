@@ -1,8 +1,9 @@
-//! A pause leaves no lasting delay, and costs no speech.
+//! A pause or a gap in the caller's audio leaves no lasting delay, and costs no speech.
 
 use callring_stream::Route;
+use data_encoding::BASE64;
 
-use super::{Fixture, SILENCE, mark, route};
+use super::{ENGINE, Fixture, SILENCE, mark, route};
 
 const NOISE: u8 = 0x40;
 const WORD: u8 = 0x10;
@@ -205,4 +206,94 @@ fn nothing_is_dropped_once_the_delay_is_gone() {
     call.test.now += 1_000;
     call.pace(SILENCE, 300);
     assert_eq!(call.delay(), 41);
+}
+
+/// A call whose bot returns each frame that it gets.
+struct EchoCall {
+    call: Call,
+    /// The number of the caller's next packet.
+    next: u16,
+}
+
+impl EchoCall {
+    fn new() -> Self {
+        let call = Call::new();
+        Self { call, next: 0 }
+    }
+
+    fn receive_packet(&mut self, sample: u8) {
+        let mut packet = vec![0x80, 0];
+        packet.extend(self.next.to_be_bytes());
+        packet.extend((u32::from(self.next) * 160).to_be_bytes());
+        packet.extend([0, 0, 0, 1]);
+        packet.extend([sample; 160]);
+        self.next += 1;
+
+        let test = &mut self.call.test;
+        assert!(test.session.on_packet(ENGINE, &packet, test.now));
+    }
+
+    fn wait(&mut self, slots: u16) {
+        for _ in 0..slots {
+            for payload in self.call.test.received("media", "payload") {
+                let audio = BASE64.decode(payload.as_bytes()).unwrap();
+                self.call.test.play(&audio);
+            }
+            self.call.wait(1);
+        }
+    }
+
+    fn talk(&mut self, sample: u8, frames: u16) {
+        for _ in 0..frames {
+            self.receive_packet(sample);
+            self.wait(1);
+        }
+    }
+}
+
+#[test]
+fn lost_packets_leave_an_echo_without_delay() {
+    for before in [WORD, SILENCE] {
+        for lost in [8, 25, 100, 500] {
+            let mut echo = EchoCall::new();
+            for _ in 0..2 {
+                echo.talk(before, 50);
+                echo.wait(lost);
+                echo.next += lost;
+                echo.talk(PROBE, 50);
+                echo.talk(SILENCE, 50);
+                let delay = echo.call.delay();
+                assert!(delay <= 4, "{before} {lost}: {delay}");
+            }
+            assert_eq!(echo.call.runs(PROBE), [50, 50]);
+        }
+    }
+}
+
+#[test]
+fn stalled_speech_is_echoed_whole_and_leaves_no_delay() {
+    for stalled in [15, 45, 100] {
+        let mut echo = EchoCall::new();
+        echo.talk(WORD, 50);
+        echo.wait(stalled);
+        (0..stalled).for_each(|_| echo.receive_packet(PROBE));
+        echo.talk(SILENCE, 250);
+
+        let delay = echo.call.delay();
+        assert!(delay <= 4, "{stalled}: {delay}");
+        assert_eq!(echo.call.runs(PROBE), [usize::from(stalled)]);
+    }
+}
+
+#[test]
+fn gap_costs_no_silence_of_a_bot_that_was_not_sending() {
+    let mut echo = EchoCall::new();
+    for _ in 0..200 {
+        echo.receive_packet(WORD);
+        echo.call.wait(1);
+    }
+    echo.call.wait(60);
+
+    echo.call.burst(SILENCE, 40);
+    assert_eq!(echo.call.delay(), 40);
 }
