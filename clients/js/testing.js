@@ -419,6 +419,7 @@ class FakeCall {
     this.#drop(leg, verb)
     leg[verb] = verb === 'play' ? [value].flat() : { ...value, acceptsDigits: value.digits !== false, digits: '', blankUtterances: 0 }
     if (verb !== 'play') return
+    for (const record of leg.records) record.precedesPrompt = true
     const missing = leg.play.findIndex(one => this.#missing.includes(one))
     if (missing >= 0) leg.play.length = missing + 1
     this.heard[leg.name].push(...leg.play.filter(one => !this.#missing.includes(one)))
@@ -524,7 +525,7 @@ class FakeCall {
 
   #played(leg, why) {
     const sounds = this.#drop(leg, 'play')
-    const leads = leg.collect || leg.leaving || leg.records.some(one => !('began' in one) && !one.prompts)
+    const leads = leg.collect || leg.leaving || leg.records.some(one => !('began' in one) && !one.prompts && !one.precedesPrompt)
     if (!sounds) return
     const name = eventName(sounds.at(-1))
     if (why === 'failed') leg.failure = { name, error: 'the prompt is missing' }

@@ -141,7 +141,6 @@ impl DevArgs {
             ("allow_plain", json!(true)),
             ("log_transcripts", json!(true)),
             ("retry_errors", json!(false)),
-            ("connect_first", json!(self.is_agent()?)),
         ];
         if self.twiml {
             std::fs::create_dir_all(&self.recordings)?;

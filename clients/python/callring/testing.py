@@ -532,6 +532,8 @@ class FakeCall:
             leg.playing, leg.announcing = prompts[:playable + 1], False
             self.heard[name] += prompts[:playable]
             self._stop_clocks(name, "play", "collect")
+            for record in leg.records:
+                record["precedes_prompt"] = True
         elif verb == "collect":
             _check_requires(verb, value, "speech", "digits", "language", "hints", "pause_s", "barge_in")
             leg.collect, leg.digits, leg.blank_utterances = value, "", 0
@@ -639,7 +641,8 @@ class FakeCall:
 
     def _played(self, name: str, why: str) -> None:
         leg = self._legs[name]
-        leads = leg.collect is not None or any("began" not in one and not one.get("prompts") for one in leg.records)
+        waiting = [one for one in leg.records if "began" not in one and not one.get("prompts")]
+        leads = leg.collect is not None or any("precedes_prompt" not in one for one in waiting)
         if leg.playing and why == "failed":
             leg.failure = {"name": _event_name(leg.playing[-1]), "error": "the prompt is missing"}
         if leg.playing and not leads and not leg.leaving:

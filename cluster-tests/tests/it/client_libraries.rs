@@ -9,6 +9,7 @@ use random_stories::story;
 use serde_json::Value;
 
 use crate::audio_model;
+use crate::audio_model::pairs::{self, Situation};
 
 #[test]
 fn the_libraries_pass_their_own_tests_and_play_random_stories() {
@@ -17,6 +18,8 @@ fn the_libraries_pass_their_own_tests_and_play_random_stories() {
     std::fs::write(&file, Value::from_iter(stories).to_string()).unwrap();
 
     let audio = (0..200).map(|seed| (format!("audio {seed}"), audio_model::play(seed, false)));
+    let pairs = Situation::ALL.into_iter().flat_map(pairs::play).enumerate();
+    let audio = audio.chain(pairs.map(|(number, story)| (format!("pair {number}"), story)));
     let audio_file = format!("{}/audio-stories.json", env!("CARGO_TARGET_TMPDIR"));
     std::fs::write(&audio_file, Value::from_iter(audio).to_string()).unwrap();
 

@@ -4,7 +4,7 @@ import asyncio
 import signal
 
 from hosts import HERE, VIRTUAL, run, until, written
-from streams import PATIENT, SPEECH, Bot, echoes, listed, no_streams, place_call, start_agent
+from streams import SPEECH, Bot, echoes, listed, no_streams, place_call, start_agent
 
 DROP = 0
 
@@ -18,7 +18,7 @@ async def call_number(studio, bot, number):
 async def intended_ends(site):
     """No bot is reachable, and then a bot ends its calls in each way."""
     bot = Bot(8765, "")
-    studio = await start_agent(site, [bot.url], f"{PATIENT}, connect_first = true")
+    studio = await start_agent(site, [bot.url])
     refused = await (await studio.phone()).dial(f"sip:agent@{VIRTUAL}").ask("INVITE")
     assert refused.status == 503
     await bot.start()

@@ -85,7 +85,8 @@ impl Interpreter<'_> {
         let stream = self.new_stream(leg_name, noun);
 
         let arguments = json!({"url": noun.get("url"), "parameters": noun.parameters()});
-        self.command_for(leg_name, "answer", json!({}));
+        // The command answers a caller once the bot has accepted. No event reports that, so the leg
+        // counts as answered unless the stream ends while it still rings.
         self.command_for(leg_name, "stream", arguments);
         self.mark_answered(leg_name);
         self.report_stream(leg_name, &stream, "stream-started", None);
@@ -198,6 +199,12 @@ impl Interpreter<'_> {
             && verb.name == "Connect"
             && listener.is_none()
         {
+            if self.event["legs"][leg_name] == "ringing" {
+                let leg = self.leg(leg_name);
+                leg.answered_at = None;
+                "ringing".clone_into(&mut leg.status);
+            }
+
             let status = if error.is_some() {
                 "failed"
             } else {

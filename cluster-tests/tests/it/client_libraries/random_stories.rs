@@ -1,5 +1,7 @@
 //! Plays random calls on a shard, and writes them down in the format of `clients/stories.json`.
 
+use std::time::Duration;
+
 use callring_apps::media_commands::DELIVER_RECORDING;
 use callring_proto::app::Method::Invite;
 use callring_testkit::{ANSWER, CALLEE, OTHER};
@@ -152,8 +154,12 @@ pub(crate) fn events(seed: u64) -> Vec<Value> {
 }
 
 fn play(seed: u64) -> Story {
+    // A double has no `patience_s`, after which a node ends the idle leg of a failed stream.
+    let mut settings = settings(true);
+    settings.patience = Duration::from_hours(1);
+
     let mut story = Story {
-        app: AppFixture::called(settings(true)),
+        app: AppFixture::called(settings),
         rng: Xoshiro256PlusPlus::seed_from_u64(seed),
         steps: Vec::new(),
         legs: vec!["caller"],

@@ -261,6 +261,8 @@ pub(crate) struct Recording {
     pub(crate) leg: Option<LegAudio>,
     /// Whether it includes prompts. If so, it starts without waiting for a prompt to end.
     pub(crate) has_prompts: bool,
+    /// Whether it was requested before the prompt that it waits for, whose end is then reported.
+    pub(crate) precedes_prompt: bool,
     pub(crate) transcription: Option<TranscriptionOptions>,
 
     /// The digits with which its party can end it.

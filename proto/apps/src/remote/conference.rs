@@ -234,12 +234,16 @@ fn set_options(legs: &mut Legs<'_>, index: usize, command: ConferenceCommand) {
         Change::Remove => participant.coaches = None,
         Change::Keep => {}
     }
-    if let Some(prompts) = command.play {
-        participant.prompt = Some((legs.numbers.next(), prompts.0));
-    }
 
     membership.music = command.music.or(membership.music.take());
     membership.has_changed = true;
+
+    if let Some(prompts) = command.play
+        && !membership.play(legs.numbers.next(), prompts.0)
+    {
+        let reason = "32 lists or 16 KiB of this leg's prompts are waiting";
+        legs.warn(reason, "a prompt for the room is skipped");
+    }
 }
 
 /// Returns the `Participant` to send to the room's host. Returns `None` if the party's stream in
@@ -314,14 +318,15 @@ pub(super) fn on_report(
         return;
     }
 
+    if let Some(accepted) = report.prompt {
+        membership.on_prompt_accepted(accepted);
+    }
+
     let participant = &mut membership.participant;
     let previous = participant.clone();
     let previous_state = previous.state;
     participant.state.merge(report.state);
-    // Drop the prompt and the changes that the host has confirmed.
-    participant
-        .prompt
-        .take_if(|(number, _)| report.prompt == Some(*number));
+    // Drop the changes that the host has confirmed.
     participant
         .changes
         .retain(|(number, _)| Some(*number) > report.change);

@@ -355,6 +355,7 @@ impl EventContext<'_> {
         // Deliver before the media is reconciled, because a digit that is taken from the inbox can
         // stop a prompt. Deliver again afterwards, for the events that the media has queued.
         self.deliver_next();
+        self.reconcile_idle_parties();
         self.media().reconcile_prompts();
         self.media().reconcile();
 
@@ -722,6 +723,7 @@ impl EventContext<'_> {
             self.apply_twiml(response.twiml, &mut response.commands);
         }
 
+        self.before_response(&response.commands);
         self.execute_response(response.commands, party);
         // The TwiML interpreter sets a timer of 0 s to get an event with which it can continue.
         // Such timers are queued at once, because the core would delay the call's timer while this
@@ -774,7 +776,7 @@ impl EventContext<'_> {
     fn skip_and_fall_back(&mut self, reason: &str) {
         let message = "the application, its bot or its room has failed; skipping the event";
         self.legs().warn(reason, message);
-        self.fall_back();
+        self.on_event_skipped();
         self.state.events.in_flight = None;
     }
 
@@ -791,7 +793,7 @@ impl EventContext<'_> {
             self.legs().ring();
         }
 
-        if expired.fallback && self.fall_back() {
+        if expired.fallback && self.on_event_timed_out() {
             let message = "the call switches to its fallback";
             self.legs().warn("no response within patience_s", message);
             let in_flight = self.state.events.in_flight.as_mut();

@@ -4,7 +4,7 @@
 //! The event *in flight* is delivered by a task. One *run* of that task makes HTTP attempts for a
 //! few seconds, and is started again until the application responds. Two deadlines pass meanwhile.
 //! After the first the application counts as *slow*, and a waiting caller gets a 180 or the hold
-//! prompt. After the second, `patience_s`, the configured *fallback* commands run.
+//! prompt. After the second, `patience_s`, the [*fallback*](super::fallback) runs.
 
 use std::time::Duration;
 

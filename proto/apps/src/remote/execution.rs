@@ -12,16 +12,16 @@ use callring_base::ids::CallId;
 use serde_json::Value;
 
 use super::arguments::{Name, ROUTE_PREFIX};
-use super::commands::{Activity, Collect, Command, Dial, Record, Verb, parse_commands};
-use super::context::{APP_FAILED, EventContext};
+use super::commands::{Activity, Collect, Command, Dial, Record, Verb};
+use super::context::EventContext;
 use super::delivery::InFlightEvent;
+use super::fallback::is_in_conversation;
 use super::inbox::InboxEntry;
 use super::party::{Parties, Party};
 use super::recording_pause::PauseAction;
 use super::speech_input::RepeatablePrompts;
 use super::task_payloads::{CallToCallSignal, RemoteSignal};
 use super::{conference, recognition, recording_pause, routed, streams};
-use crate::common::unavailable;
 
 /// The maximum number of recordings that run at once.
 const RECORDINGS_MAX: usize = 8;
@@ -39,8 +39,7 @@ impl Protected {
     /// Protects the parties that do not wait for the application: those that are bridged or about
     /// to be, and those with a two-way stream to a bot or a room.
     fn against_fallback(parties: &Parties) -> Self {
-        let is_in_use =
-            |index: &usize| parties.is_paired(*index) || parties[*index].two_way_stream().is_some();
+        let is_in_use = |index: &usize| is_in_conversation(parties, *index);
         Self {
             parties: parties.indexes().filter(is_in_use).collect(),
             skips_all_commands: true,
@@ -126,6 +125,16 @@ impl Impact {
     }
 }
 
+/// Returns the index of the party that a command addresses: the one that it names as its `leg`, or
+/// else the `party` of the event, or else the oldest.
+fn target_of(leg: Option<&Name>, party: Option<u32>, parties: &Parties) -> Option<usize> {
+    match (leg, party) {
+        (Some(name), _) => parties.by_name(&name.0),
+        (None, Some(party)) => parties.by_number(party),
+        (None, None) => parties.iter().position(Party::is_live),
+    }
+}
+
 /// What a `hangup` command applies to.
 #[derive(Clone, Copy)]
 enum HangupScope {
@@ -161,62 +170,10 @@ impl EventContext<'_> {
         }
     }
 
-    /// Runs the fallback for the first party that waits for the application.
-    ///
-    /// If the fallback's commands are missing, invalid or have run already, a ringing caller is
-    /// rejected. Another party is then hung up if a fallback is configured, and otherwise keeps
-    /// waiting. Returns false if the party keeps waiting, or if no party waits.
-    pub(super) fn fall_back(&mut self) -> bool {
-        let Some(index) = self.state.first_waiting_for_app() else {
-            return false;
-        };
-
-        let party = &self.state.parties[index];
-        let number = party.number;
-        let is_ringing = party.is_unanswered_caller();
-        let fallback = self.settings.fallback.as_deref();
-        let commands = match fallback {
-            Some(json) if !self.state.events.in_fallback => {
-                match self.fallback_commands(json, party) {
-                    Ok(commands) => Some(commands),
-                    Err(reason) => {
-                        let message = "the `fallback` commands are not valid for this call";
-                        self.legs().warn(&reason, message);
-                        None
-                    }
-                }
-            }
-            _ => None,
-        };
-
+    /// Executes the fallback's commands for `party`.
+    pub(super) fn execute_fallback(&mut self, commands: Vec<Command>, party: u32) {
         let protected = Protected::against_fallback(&self.state.parties);
-        if protected.parties.is_empty() {
-            self.call.explain_end(APP_FAILED);
-        }
-        match commands {
-            Some(commands) => drop(self.execute_protecting(commands, Some(number), protected)),
-            None if is_ringing => self.legs().reject(unavailable()),
-            // The fallback is invalid, or has already run.
-            None if fallback.is_some() => self.legs().hang_up(index),
-            None => return false,
-        }
-
-        self.state.events.in_fallback = true;
-        self.state.cdr.fallbacks += 1;
-        true
-    }
-
-    /// Parses and checks the fallback's commands. A `dial` without `join` is for `party`.
-    fn fallback_commands(&self, json: &str, party: &Party) -> Result<Vec<Command>, String> {
-        let mut commands = parse_commands(json)?;
-        for command in &mut commands {
-            if let Verb::Dial(dial) = &mut command.verb {
-                dial.join.get_or_insert(Name(party.name().to_owned()));
-            }
-        }
-
-        self.state.check_commands(&mut commands)?;
-        Ok(commands)
+        self.execute_protecting(commands, Some(party), protected);
     }
 
     /// Executes commands. Those that name no leg apply to `party`, or else to the oldest party.
@@ -237,14 +194,11 @@ impl EventContext<'_> {
         // The parties whose join in this list waits for such a prompt.
         let mut joining = Vec::new();
         let mut skipped = Vec::new();
+        let awaiting_bot = self.caller_awaiting_bot(&commands, party);
 
         for (position, Command { verb, leg }) in commands.into_iter().enumerate() {
             let parties = &self.state.parties;
-            let target = match (&leg, party) {
-                (Some(name), _) => parties.by_name(&name.0),
-                (None, Some(party)) => parties.by_number(party),
-                (None, None) => parties.iter().position(Party::is_live),
-            };
+            let target = target_of(leg.as_ref(), party, parties);
 
             let ends_all = matches!(verb, Verb::Hangup {}) && leg.is_none();
             if !ends_all && protected.blocks(&verb, target, parties) {
@@ -275,7 +229,7 @@ impl EventContext<'_> {
             } else if matches!(verb, Verb::Hangup {}) {
                 self.hang_up(Vec::from_iter(target), &prompted, HangupScope::Leg);
             } else {
-                self.execute_verb(verb, target);
+                self.execute_verb(verb, target, awaiting_bot);
             }
         }
 
@@ -284,6 +238,31 @@ impl EventContext<'_> {
             self.state.parties[index].prompt_delays_join = true;
         }
         skipped
+    }
+
+    /// Returns the index of the caller if the commands answer it only once its bot has accepted the
+    /// connection. That is pointless if another command needs the answer at once, and the bot would
+    /// meanwhile have a connection without a stream.
+    fn caller_awaiting_bot(&self, commands: &[Command], party: Option<u32>) -> Option<usize> {
+        let parties = &self.state.parties;
+        let caller = parties.iter().position(Party::is_unanswered_caller)?;
+
+        let mut connects_first = false;
+        for Command { verb, leg } in commands {
+            let is_for_caller = target_of(leg.as_ref(), party, parties) == Some(caller);
+            match verb {
+                Verb::Answer {} | Verb::Join(_) => return None,
+                _ if !is_for_caller => {}
+                Verb::Play(_) | Verb::Hold {} | Verb::Conference(_) => return None,
+                Verb::Stop { .. } if connects_first => return None,
+                Verb::Stream(stream) if stream.name.is_none() => {
+                    let is_requested = stream.connect_first.unwrap_or(self.connects_first);
+                    connects_first = is_requested && stream.listen.is_none();
+                }
+                _ => {}
+            }
+        }
+        (connects_first && self.settings.media).then_some(caller)
     }
 
     /// Hangs up parties, each when its endpoint has played its prompt.
@@ -336,9 +315,19 @@ impl EventContext<'_> {
 
     /// Executes a command other than `hangup`. `target` is the index of the party that it
     /// addresses. A command that needs a party is ignored if that party is unknown or has ended.
-    fn execute_verb(&mut self, verb: Verb, target: Option<usize>) {
+    /// `awaiting_bot` is the result of [`Self::caller_awaiting_bot`].
+    fn execute_verb(&mut self, verb: Verb, target: Option<usize>, awaiting_bot: Option<usize>) {
         let present = target.filter(|index| self.state.parties[*index].is_live());
+        let awaits_bot = present.is_some() && present == awaiting_bot;
         let mut legs = self.legs();
+
+        // These two start when the leg is answered, so they can wait for its bot too.
+        if let (Verb::Collect(_) | Verb::Record(_), Some(index)) = (&verb, present)
+            && !awaits_bot
+        {
+            legs.schedule_answer(index);
+        }
+
         match (verb, present) {
             (Verb::Ring {}, _) => legs.ring(),
             (Verb::Answer {}, _) => {
@@ -389,7 +378,7 @@ impl EventContext<'_> {
             }
             (Verb::Stop { activity, name }, _) => self.stop(present, activity, name),
             (Verb::Stream(mut stream), Some(index)) => {
-                stream.connect_first.get_or_insert(self.connects_first);
+                stream.connect_first = Some(awaits_bot);
                 streams::start(&mut self.setup(), index, stream);
             }
             (Verb::Conference(command), Some(index)) => {
@@ -409,7 +398,6 @@ impl EventContext<'_> {
     fn collect(&mut self, index: usize, command: &Collect) {
         let has_recogniser = self.has_recogniser;
         let mut setup = self.setup();
-        setup.legs.schedule_answer(index);
         setup.legs.events.has_secret |= command.secret;
         setup.legs.ivr().collect(index, command);
         if command.speech {
@@ -450,7 +438,6 @@ impl EventContext<'_> {
 
     /// Executes a `record` command. If it cannot run, its recording fails at once.
     fn record(&mut self, index: usize, record: Record) {
-        self.legs().schedule_answer(index);
         let name = record.name().to_owned();
         let has_destination =
             self.settings.recordings || (record.transcribe && self.has_recogniser);

@@ -16,29 +16,42 @@ use crate::media::commands::{RINGING, SILENCE};
 /// A party that has been sent no RTP for this long gets silence, because a carrier may end a call
 /// without RTP.
 const SILENCE_AFTER: Ms = 5_000;
+/// A party that has waited this long for a bot gets a ringback tone, unless it has hold music. A
+/// shorter outage is less disturbing without one.
+const RINGBACK_AFTER: Ms = 2_000;
 
-/// Returns the party's filler, if it needs one now. Silence starts only after `SILENCE_AFTER`, and
-/// this function also sets and clears that deadline in `Party::silence_at`.
+/// Returns the party's filler, if it needs one now. Some fillers start only after a delay, and this
+/// function also sets and clears that deadline in `Party::silence_at`.
 pub(super) fn select(legs: &mut Legs<'_>, index: usize) -> Option<String> {
     let music = music(legs, index);
-    let needs_silence = music.is_none() && receives_nothing(legs, index);
+    let delayed = match music {
+        None if receives_nothing(legs, index) => Some((SILENCE, SILENCE_AFTER)),
+        None if waits_for_bot(&legs.parties[index]) => Some((RINGING, RINGBACK_AFTER)),
+        _ => None,
+    };
     let party = &mut legs.parties[index];
-    if !needs_silence {
+    let Some((filler, delay)) = delayed else {
         party.silence_at = None;
         return music;
-    }
+    };
 
-    let has_silence = party
+    let has_started = party
         .playing
         .as_ref()
-        .is_some_and(|playback| playback.name() == SILENCE);
-    if !has_silence {
-        party.silence_at.get_or_insert(legs.now + SILENCE_AFTER);
+        .is_some_and(|playback| playback.name() == filler);
+    if !has_started {
+        party.silence_at.get_or_insert(legs.now + delay);
         if !clear_if_due(&mut party.silence_at, legs.now) {
             return None;
         }
     }
-    Some(SILENCE.to_owned())
+    Some(filler.to_owned())
+}
+
+/// Returns whether the party's two-way stream has no connection to a bot.
+fn waits_for_bot(party: &Party) -> bool {
+    let stream = party.two_way_stream();
+    stream.is_some_and(|stream| stream.is_waiting && stream.room.is_none())
 }
 
 /// Returns the prompt for a party that is on hold, or that waits for its partner to answer, for a

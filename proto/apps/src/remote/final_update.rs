@@ -22,25 +22,39 @@ pub(super) struct FinalUpdate {
 }
 
 impl FinalUpdate {
-    /// Returns the final update for a stream that has ended, if it went to a room and has
-    /// unconfirmed changes or prompts.
-    pub(super) fn of(stream: &Stream) -> Option<Self> {
-        let participant = &stream.room.as_ref()?.participant;
-        let has_requests = !participant.changes.is_empty() || participant.prompt.is_some();
-        if stream.began.is_none() || !has_requests {
-            return None;
+    /// Returns the final updates for a stream that has ended. There are none unless it went to a
+    /// room and has unconfirmed changes or prompts.
+    pub(super) fn of(stream: &Stream) -> Vec<Self> {
+        let Some(membership) = &stream.room else {
+            return Vec::new();
+        };
+        if stream.began.is_none() || membership.first_request().is_none() {
+            return Vec::new();
         }
 
-        Some(Self {
+        let participant = &membership.participant;
+        let update = |prompt, changes| Self {
             number: stream.number,
             spec: stream.spec.clone(),
             participant: Participant {
                 is_muted: true,
                 starts: false,
                 bot: None,
+                prompt,
+                changes,
                 ..participant.clone()
             },
-        })
+        };
+
+        // An update has one list of prompts. The changes go into the last, whose result leads to
+        // the upload of a recording that they have stopped.
+        let mut updates = Vec::new();
+        let mut prompt = participant.prompt.clone();
+        for later in &membership.later_prompts {
+            updates.push(update(prompt.replace(later.clone()), Vec::new()));
+        }
+        updates.push(update(prompt, participant.changes.clone()));
+        updates
     }
 
     /// Returns the request of its step, which exchanges no audio.

@@ -54,6 +54,10 @@ impl Ivr<'_> {
         if let Some(collector) = &mut party.collecting {
             collector.stop_timer();
         }
+        for recording in self.recordings.iter_mut() {
+            recording.precedes_prompt |=
+                recording.party == party.number && recording.began_at.is_none();
+        }
     }
 
     /// Ends the playback. It queues `played`, unless the prompt led into a collect, recording or
@@ -67,14 +71,15 @@ impl Ivr<'_> {
             last_prompts.ended_at = Some(self.now);
         }
 
-        let waits_for_prompt = |recording: &Recording| {
+        let follows_prompt = |recording: &Recording| {
             recording.party == party.number
                 && recording.began_at.is_none()
                 && !recording.has_prompts
+                && !recording.precedes_prompt
         };
         let leads_into_command = party.collecting.is_some()
             || party.is_hangup_pending
-            || self.recordings.iter().any(waits_for_prompt);
+            || self.recordings.iter().any(follows_prompt);
         if !leads_into_command {
             let (name, ms) = playing.interrupt(self.now);
             let event = party.event_with_failure(&AppEvent::Played { name, ms, reason });

@@ -23,7 +23,7 @@ use super::conference;
 use super::legs::Legs;
 use super::outbox::Outbox;
 use super::party::{Parties, Party};
-use super::party_stream::Slot;
+use super::party_stream::{Membership, Slot};
 use super::recognition;
 use super::stream_end_cause::StreamEnd;
 use super::streams::number_of;
@@ -278,11 +278,16 @@ impl OpenStreams {
         legs: &mut Legs<'_>,
         lines: &BTreeSet<LineId>,
     ) -> NextStep {
-        // Parties with unconfirmed changes of a room go first, in the order in which the changes
-        // were requested. Otherwise a change such as the removal of all bots could reach the room
-        // after a bot that a later command has added.
+        // Parties with unconfirmed changes or prompts for a room go first, in the order in which
+        // those were requested. Otherwise a change such as the removal of all bots could reach the
+        // room after a bot that a later command has added.
         let mut order = Vec::from_iter(legs.parties.indexes());
-        order.dyn_sort_by_key(|index| legs.parties[*index].first_room_change().unwrap_or(u32::MAX));
+        order.dyn_sort_by_key(|index| {
+            let membership = legs.parties[*index].membership();
+            membership
+                .and_then(Membership::first_request)
+                .unwrap_or(u32::MAX)
+        });
 
         for index in order {
             let party = &mut legs.parties[index];

@@ -8,6 +8,8 @@
 //! room, named *listeners* that only receive audio, and one for speech recognition. A [`Slot`]
 //! selects one of them. `open_streams` compares them with what their hosts have.
 
+use std::collections::VecDeque;
+
 use serde::{Deserialize, Serialize};
 
 use super::arguments::{self, DIGITS_MAX};
@@ -19,6 +21,10 @@ use crate::media::conference::{Participant, RoomChange, RoomState};
 pub(super) const LEG_PARAMETER: &str = "callring_leg";
 /// How many changes of a room may wait for its host. A host of release 0.1.1 confirms none.
 const CHANGES_MAX: usize = 16;
+/// How many lists of prompts for a room may wait behind the one that its host is sent, and their
+/// total size.
+const PROMPT_LISTS_MAX: usize = 32;
+const PROMPT_BYTES_MAX: usize = 16 * 1024;
 
 /// The place of a stream among those of its party.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,6 +164,9 @@ pub(super) struct Membership {
     /// Set if the party was still being dialled when it got its `conference` command.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) ringing: Option<RingingSeat>,
+    /// The lists of prompts that follow [`Participant::prompt`], because a host takes one at a time.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) later_prompts: VecDeque<(u32, Vec<String>)>,
 }
 
 /// The entry (*seat*) that a party has at its room's host while it is still being dialled.
@@ -186,6 +195,39 @@ impl Membership {
             .changes
             .iter()
             .any(|(_, change)| matches!(change, RoomChange::Recording(_)))
+    }
+
+    /// Queues a list of prompts for the room. `number` is unique within the call. Returns false if
+    /// too many are waiting.
+    pub(super) fn play(&mut self, number: u32, prompts: Vec<String>) -> bool {
+        if self.participant.prompt.is_none() {
+            self.participant.prompt = Some((number, prompts));
+            return true;
+        }
+
+        let waiting = self.later_prompts.iter().flat_map(|(_, list)| list);
+        let bytes: usize = waiting.chain(&prompts).map(String::len).sum();
+        let fits = self.later_prompts.len() < PROMPT_LISTS_MAX && bytes <= PROMPT_BYTES_MAX;
+        if fits {
+            self.later_prompts.push_back((number, prompts));
+        }
+        fits
+    }
+
+    /// Moves on to the next list of prompts if the host has accepted the current one.
+    pub(super) fn on_prompt_accepted(&mut self, accepted: u32) {
+        let current = &mut self.participant.prompt;
+        if current.take_if(|(number, _)| *number == accepted).is_some() {
+            *current = self.later_prompts.pop_front();
+            self.has_changed |= current.is_some();
+        }
+    }
+
+    /// Returns the number of the oldest change or list of prompts that the host has yet to confirm.
+    pub(super) fn first_request(&self) -> Option<u32> {
+        let change = self.participant.changes.first().map(|(number, _)| *number);
+        let prompt = self.participant.prompt.as_ref().map(|(number, _)| *number);
+        change.into_iter().chain(prompt).min()
     }
 
     /// Queues a change of the room for its host. `number` is unique within the call.

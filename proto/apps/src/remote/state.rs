@@ -3,8 +3,7 @@
 //! Records hold the state in postcard, so the order of the fields in its parts is fixed. New fields
 //! go into the extension, which `codec` encodes.
 //!
-//! A *party* is a leg as the application sees it. The *fallback* is a configured list of commands
-//! that runs if the application fails. A *listener* is a listen-only audio stream.
+//! A *party* is a leg as the application sees it. A *listener* is a listen-only audio stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -98,6 +97,8 @@ pub struct State {
     pub(super) transcriptions: Outbox<String>,
     /// Whether the state of a TwiML application has a URL with a password, which is never shown.
     pub(super) has_password: bool,
+    /// When to end the parties that an unhandled event has left with nothing to do.
+    pub(super) idle_check_at: Option<Ms>,
 }
 
 /// A call's state as `callring call` and `GET /v1/calls/KEY` show it. Its JSON is the `Debug`
@@ -244,22 +245,6 @@ impl State {
         Ok(())
     }
 
-    /// Returns the first party that waits only for the application. That excludes a party that is
-    /// bridged, has a party dialled for it, is about to be hung up, is connected to a bot or a
-    /// room, or has a prompt or music from the fallback.
-    pub(super) fn first_waiting_for_app(&self) -> Option<usize> {
-        self.parties.indexes().find(|&index| {
-            let party = &self.parties[index];
-            let is_alone = party.leg.is_some() && self.parties.paired_with(index).is_empty();
-            let has_fallback_audio =
-                self.events.in_fallback && (party.has_prompt() || party.is_held);
-            is_alone
-                && !party.is_hangup_pending
-                && !has_fallback_audio
-                && party.two_way_stream().is_none()
-        })
-    }
-
     /// Restarts the speech input of each `collect` for a new owner. The stream to the recogniser is
     /// replaced after a partition has healed. It is also replaced if the record has no token (the
     /// host's identifier) for the stream, because the previous owner may have opened it all the
@@ -301,6 +286,9 @@ impl State {
         let in_flight = self.events.in_flight.as_ref();
         let own = [
             self.lifecycle.until,
+            // While an event is in flight, the check waits for its response.
+            self.idle_check_at
+                .filter(|_| in_flight.is_none() && !self.lifecycle.is_over),
             in_flight.and_then(InFlightEvent::deadline),
             self.engine.not_before,
             self.signals.not_before,

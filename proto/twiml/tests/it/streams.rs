@@ -97,3 +97,13 @@ fn unnamed_stream_of_the_previous_release_is_stopped_and_reported() {
         assert_eq!(call.arguments("stream").len(), streams);
     }
 }
+
+#[test]
+fn connect_leaves_the_caller_ringing_if_its_bot_is_unreachable() {
+    let mut call = Call::incoming(&format!("{CONNECT}<Reject reason='busy'/>"));
+    assert!(call.arguments("answer").is_empty());
+
+    let legs = json!({"caller": "ringing"});
+    call.send(json!({"event": "streamed", "error": "unreachable", "legs": legs}));
+    assert_eq!(call.arguments("reject"), [json!({"status": 486})]);
+}

@@ -115,7 +115,7 @@ impl RawStreams {
             defaults.push(("on_disconnect", json!("resume_once")));
         }
         if self.connect_first.is_none() {
-            defaults.push(("connect_first", json!(false)));
+            defaults.push(("connect_first", json!(true)));
         }
         defaults.into_iter()
     }
@@ -157,7 +157,7 @@ impl RawStreams {
             parameters: self.parameters.as_ref().and_then(read).unwrap_or_default(),
             max: check.number(self.max.as_ref(), 1, STREAMS_MAX, STREAMS_DEFAULT),
             on_disconnect: OnDisconnect::validate(self.on_disconnect.as_ref(), check),
-            connects_first: self.connect_first.as_ref().is_some_and(|given| given.value),
+            connects_first: self.connect_first.as_ref().is_none_or(|given| given.value),
             quiet_max: timeout.unwrap_or(QUIET_DEFAULT),
         }
     }

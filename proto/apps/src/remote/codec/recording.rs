@@ -50,6 +50,7 @@ impl<'a> StoredRecording<'a> {
             party: self.party,
             leg: extension.leg,
             has_prompts: extension.has_prompts,
+            precedes_prompt: extension.precedes_prompt,
             transcription: extension.transcription.into_owned(),
             end_digits: self.end.into_owned(),
             max_length: self.max,
@@ -81,6 +82,8 @@ pub(super) struct RecordingExtension<'a> {
     #[serde(skip_serializing_if = "is_default")]
     has_prompts: bool,
     #[serde(skip_serializing_if = "is_default")]
+    precedes_prompt: bool,
+    #[serde(skip_serializing_if = "is_default")]
     transcription: Cow<'a, Option<TranscriptionOptions>>,
 }
 
@@ -94,6 +97,7 @@ impl<'a> RecordingExtension<'a> {
             skips_pause: recording.skips_pause,
             was_resumed: recording.was_resumed,
             has_prompts: recording.has_prompts,
+            precedes_prompt: recording.precedes_prompt,
             transcription: Cow::Borrowed(&recording.transcription),
         }
     }

@@ -222,6 +222,10 @@ impl Call {
                     shard.respond(address, &invite, 487, "");
                 }
             }
+            Method::Bye => {
+                shard.respond(address, &message, 200, "");
+                self.up.remove(leg);
+            }
             method => panic!("{leg} gets an unexpected {}", method.as_str()),
         }
     }

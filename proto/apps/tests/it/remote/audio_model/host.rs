@@ -24,6 +24,8 @@ pub(super) struct Host {
     pub(super) paused: BTreeSet<u64>,
     /// What a room has reported in the current step.
     pub(super) report: Option<RoomReport>,
+    /// The rooms that have been given a prompt since this was last taken, each with the prompt.
+    pub(super) room_prompts: Vec<(String, String)>,
     /// The call's ID for each token.
     ids: BTreeMap<u64, LineId>,
     /// The streams that their bots have closed, and the numbers of the rooms' bots that have.
@@ -37,6 +39,15 @@ impl Host {
         let token = self.ids.len() as u64 + 1;
         self.ids.insert(token, id);
         token
+    }
+
+    fn collect_prompts(&mut self, token: u64) {
+        let key = &self.seats[&token];
+        let (_, name, _) = key;
+        for (_, prompts) in self.rooms.get(key).unwrap().effects.prompts.drain(..) {
+            let named = prompts.into_iter().map(|prompt| (name.clone(), prompt));
+            self.room_prompts.extend(named);
+        }
     }
 
     pub(super) fn seat(&self, token: u64) -> Option<&Seat> {
@@ -132,6 +143,7 @@ impl StreamHosts for Host {
         if let Some(token) = kept
             && (self.rooms.update(token, seat.version, &seat.participant)).is_some()
         {
+            self.collect_prompts(token);
             return Ok(token);
         }
 
@@ -139,6 +151,7 @@ impl StreamHosts for Host {
         let token = self.new_token(seat.line);
         let key = self.rooms.join(APP, (token, seat), (token, true), 0)?;
         self.seats.insert(token, key);
+        self.collect_prompts(token);
         Ok(token)
     }
 

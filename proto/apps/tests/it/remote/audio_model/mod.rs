@@ -1,5 +1,5 @@
-//! Plays a random sequence of commands and events on a shard and on a reference model, and
-//! compares their audio whenever the call has settled.
+//! Plays a sequence of commands and events on a shard and on a reference model, and compares their
+//! audio whenever the call has settled. A sequence is random, or tries one pair of commands.
 
 mod audio;
 mod call;
@@ -7,6 +7,7 @@ mod commands;
 mod host;
 mod model;
 mod observer;
+pub(crate) mod pairs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,20 +48,7 @@ struct Sequence {
 /// Plays the sequence with this seed. Returns the story of the part that a test double can play.
 /// With `has_crossings`, events also cross responses, and the engine stalls and dies.
 pub(crate) fn play(seed: u64, has_crossings: bool) -> Vec<Value> {
-    let mut sequence = Sequence {
-        seed,
-        has_crossings,
-        call: Call::answered(),
-        model: Model::answered(),
-        generator: Generator::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
-        story: Vec::new(),
-        exported: 0,
-        waits: 0,
-        is_slow: false,
-        files: BTreeMap::new(),
-        recorded_rooms: BTreeSet::new(),
-    };
-
+    let mut sequence = Sequence::new(seed, has_crossings);
     for _ in 0..STEPS {
         sequence.step();
         if sequence.model.is_undefined || sequence.model.legs.is_empty() {
@@ -84,6 +72,22 @@ impl Drop for Sequence {
 }
 
 impl Sequence {
+    fn new(seed: u64, has_crossings: bool) -> Self {
+        Self {
+            seed,
+            has_crossings,
+            call: Call::answered(),
+            model: Model::answered(),
+            generator: Generator::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
+            story: Vec::new(),
+            exported: 0,
+            waits: 0,
+            is_slow: false,
+            files: BTreeMap::new(),
+            recorded_rooms: BTreeSet::new(),
+        }
+    }
+
     fn crosses(&mut self, chance: f64) -> bool {
         self.has_crossings && self.generator.rng.random_bool(chance)
     }
@@ -138,10 +142,13 @@ impl Sequence {
             }
         }
 
+        self.execute(&commands);
+    }
+
+    /// Responds to the signal whose event is in flight.
+    fn execute(&mut self, commands: &[Value]) {
         self.story.push(json!({"respond": commands}));
-        for command in &commands {
-            self.model.execute(command);
-        }
+        self.model.respond(commands);
         self.call.app.on("signal", json!(commands));
         assert!(self.call.app.event()["refused"].is_null());
     }
@@ -171,11 +178,7 @@ impl Sequence {
                 self.model.hang_up(name);
                 json!({if is_up { "hang_up" } else { "refuse" }: name})
             }
-            _ if rings => {
-                self.call.pick_up(name);
-                self.model.pick_up(name);
-                json!({"pick_up": name})
-            }
+            _ if rings => return self.pick_up(name),
             (1..4, Some(room)) => {
                 self.call.signal(&ParticipantSignal {
                     media_room: (APP.into(), room),
@@ -195,6 +198,12 @@ impl Sequence {
             _ => return self.close_stream(name),
         };
         self.story.push(step);
+    }
+
+    fn pick_up(&mut self, name: &str) {
+        self.call.pick_up(name);
+        self.model.pick_up(name);
+        self.story.push(json!({"pick_up": name}));
     }
 
     fn hosted_room(&mut self, name: &str) -> &mut Room {
@@ -242,6 +251,7 @@ impl Sequence {
             assert!(*count <= self.model.connections[id], "{id} is reconnected");
         }
         self.compare_recordings();
+        self.compare_prompts();
 
         let mut audio = expected.to_json();
         audio["recordings"] = json!(self.model.recordings());
@@ -259,6 +269,21 @@ impl Sequence {
         if !self.has_crossings && !self.model.has_crossed {
             self.exported = self.story.len();
         }
+    }
+
+    fn compare_prompts(&mut self) {
+        let room_prompts = std::mem::take(&mut self.call.host.room_prompts);
+        assert_eq!(room_prompts, self.model.take_room_prompts());
+
+        let events = self.call.events.iter();
+        let played = events.filter(|event| event["event"] == "played");
+        let text = |field: &Value| field.as_str().unwrap().to_owned();
+        let mut actual =
+            Vec::from_iter(played.map(|event| (text(&event["leg"]), text(&event["why"]))));
+        let mut expected = std::mem::take(&mut self.model.played);
+        actual.sort();
+        expected.sort();
+        assert_eq!(actual, expected, "the `played` events");
     }
 
     fn compare_recordings(&mut self) {

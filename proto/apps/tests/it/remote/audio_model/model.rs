@@ -42,6 +42,14 @@ impl Stream {
     }
 }
 
+/// A prompt for a room.
+struct RoomPrompt {
+    /// The position of its command among all commands.
+    position: usize,
+    room: String,
+    name: String,
+}
+
 #[derive(Default)]
 pub(super) struct Seat {
     pub(super) room: String,
@@ -56,6 +64,7 @@ pub(super) struct Seat {
     /// What takes effect at the leg's entry.
     changes: Vec<RecordingChange>,
     removes_bots: bool,
+    prompts: Vec<RoomPrompt>,
 }
 
 #[derive(Default)]
@@ -63,6 +72,11 @@ pub(super) struct Leg {
     pub(super) is_up: bool,
     has_ringback: bool,
     is_prompted: bool,
+    /// Whether its prompt is from the response that is being executed.
+    has_new_prompt: bool,
+    /// Whether it is hung up after its prompt.
+    is_leaving: bool,
+    is_collecting: bool,
     is_held: bool,
     partner: Option<String>,
     /// Its unnamed stream, or its bot in a room.
@@ -121,6 +135,8 @@ struct Recording {
     leg: String,
     is_of_call: bool,
     has_prompts: bool,
+    /// Whether its command came after that of its leg's current prompt.
+    follows_prompt: bool,
     has_begun: bool,
     is_paused: bool,
 }
@@ -130,6 +146,12 @@ pub(super) struct Model {
     pub(super) legs: BTreeMap<String, Leg>,
     pub(super) rooms: BTreeMap<String, Room>,
     recordings: BTreeMap<String, Recording>,
+    /// The `played` events that are due, as the leg and `why`.
+    pub(super) played: Vec<(String, String)>,
+    /// The prompts that rooms have been given.
+    room_prompts: Vec<RoomPrompt>,
+    /// The number of commands so far.
+    executed: usize,
     /// The legs and rooms of the involuntary exits that the application has yet to be sent.
     pub(super) exits: BTreeSet<(String, String)>,
     /// How many connections the commands have asked for, by [`stream_id`].
@@ -151,7 +173,17 @@ impl Model {
         self.legs.get_mut(name).expect("a present leg")
     }
 
-    pub(super) fn execute(&mut self, command: &Value) {
+    pub(super) fn respond(&mut self, commands: &[Value]) {
+        for command in commands {
+            self.execute(command);
+        }
+        for leg in self.legs.values_mut() {
+            leg.has_new_prompt = false;
+        }
+    }
+
+    fn execute(&mut self, command: &Value) {
+        self.executed += 1;
         let mut seats = self.legs.values().filter_map(|leg| leg.seat.as_ref());
         self.has_crossed |= seats.any(|seat| seat.has_ended);
 
@@ -175,7 +207,12 @@ impl Model {
                 self.recordings.remove(&text(&arguments["name"]));
             }
             (_, None) => {}
-            ("play", Some(leg)) => self.leg(leg).is_prompted = true,
+            ("play" | "say", Some(leg)) => self.play(leg),
+            ("collect", Some(leg)) => self.leg(leg).is_collecting = true,
+            ("hangup", Some(leg)) if self.legs[leg].has_new_prompt => {
+                self.leg(leg).is_leaving = true;
+            }
+            ("hangup", Some(leg)) => self.hang_up(leg),
             ("hold", Some(leg)) => {
                 self.part(leg);
                 self.leg(leg).is_held = true;
@@ -186,6 +223,37 @@ impl Model {
             ("stop", Some(leg)) => self.stop(leg, arguments),
             _ => panic!("the model lacks {command}"),
         }
+    }
+
+    fn play(&mut self, name: &str) {
+        let leg = self.leg(name);
+        leg.is_prompted = true;
+        leg.has_new_prompt = true;
+
+        for recording in self.recordings.values_mut() {
+            recording.follows_prompt &= recording.leg != name;
+        }
+    }
+
+    /// Ends the leg's prompt. The event is that of the command that has waited for it, if any has.
+    fn end_prompt(&mut self, name: &str, why: &str) {
+        let has_waited = |recording: &Recording| {
+            recording.leg == name && recording.follows_prompt && !recording.has_prompts
+        };
+        let is_recorded = self.recordings.values().any(has_waited);
+
+        let leg = self.leg(name);
+        let leads_on = is_recorded || leg.is_collecting || leg.is_leaving;
+        if std::mem::take(&mut leg.is_prompted) && !leads_on {
+            self.played.push((name.into(), why.into()));
+        }
+    }
+
+    /// Takes the prompts that rooms have been given, each after its room, in the order of playing.
+    pub(super) fn take_room_prompts(&mut self) -> Vec<(String, String)> {
+        self.room_prompts.sort_by_key(|prompt| prompt.position);
+        let prompts = self.room_prompts.drain(..);
+        prompts.map(|prompt| (prompt.room, prompt.name)).collect()
     }
 
     fn part(&mut self, name: &str) {
@@ -217,6 +285,7 @@ impl Model {
             leg: leg.into(),
             is_of_call,
             has_prompts: arguments["prompts"] == true,
+            follows_prompt: self.legs[leg].is_prompted,
             has_begun: false,
             is_paused: false,
         };
@@ -322,6 +391,19 @@ impl Model {
             }
         }
         self.set_options(name, arguments);
+
+        if let Some(prompt) = arguments["play"].as_str() {
+            let prompt = RoomPrompt {
+                position: self.executed,
+                room,
+                name: prompt.into(),
+            };
+            if self.legs[name].has_entered() {
+                self.room_prompts.push(prompt);
+            } else {
+                self.leg(name).seat.as_mut().unwrap().prompts.push(prompt);
+            }
+        }
     }
 
     fn set_options(&mut self, name: &str, arguments: &Value) {
@@ -356,6 +438,9 @@ impl Model {
 
     fn stop(&mut self, name: &str, arguments: &Value) {
         let stops = |what| arguments["what"].is_null() || arguments["what"] == what;
+        if stops("play") {
+            self.end_prompt(name, "stopped");
+        }
         if stops("record") {
             (self.recordings).retain(|_, recording| recording.leg != name);
         }
@@ -369,8 +454,10 @@ impl Model {
             leg.listeners.clear();
         }
         if stops("play") {
-            leg.is_prompted = false;
             leg.is_held &= leg.seat.is_some();
+        }
+        if stops("collect") {
+            leg.is_collecting = false;
         }
         if stops("stream") {
             leg.stream = None;
@@ -426,8 +513,15 @@ impl Model {
     }
 
     pub(super) fn end_prompts(&mut self) {
-        for leg in self.legs.values_mut() {
-            leg.is_prompted &= !leg.is_up;
+        for name in Vec::from_iter(self.legs.keys().cloned()) {
+            if !self.legs[&name].is_up {
+                continue;
+            }
+
+            self.end_prompt(&name, "end");
+            if self.legs[&name].is_leaving {
+                self.hang_up(&name);
+            }
         }
     }
 
@@ -482,6 +576,7 @@ impl Model {
             for change in seat.changes.drain(..) {
                 room.change(change);
             }
+            self.room_prompts.append(&mut seat.prompts);
             if std::mem::take(&mut seat.removes_bots) {
                 cleared.push(seat.room.clone());
             }
