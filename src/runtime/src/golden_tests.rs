@@ -8,7 +8,7 @@ pub(crate) mod json;
 
 use std::fs;
 
-use self::files::{TempCopy, read, valid_time};
+use self::files::{PKI_RELEASES, TempCopy, read, valid_time};
 use self::json::assert_round_trip;
 use crate::pki::rotation::Rotation;
 use crate::pki::tokens::{JoinRequest, Token};
@@ -24,30 +24,37 @@ fn join_messages_round_trip() {
 
 #[test]
 fn released_token_admits_a_node() {
-    let copy = TempCopy::of("3bb3eee/pki");
-    let (issuer, new) = (copy.0.join("issuer"), copy.0.join("new"));
-    let token: Token = read("3bb3eee/pki/token").parse().unwrap();
-    let request = token.join_request(&new, "sip-4").unwrap();
-    let from = [192, 0, 2, 4].into();
-    let authority = Authority::read(&issuer).unwrap();
-    let response = authority
-        .admit(&request, from, false, valid_time())
-        .unwrap();
-    response.write_files(&new, "sip-4").unwrap();
-    let secrets = |dir, name| pki::load(dir, name, valid_time()).unwrap().secrets;
-    assert_eq!(secrets(&new, "sip-4"), secrets(&issuer, "sip-1"));
+    for release in PKI_RELEASES {
+        let copy = TempCopy::of(&format!("{release}/pki"));
+        let (issuer, new) = (copy.0.join("issuer"), copy.0.join("new"));
+        let token: Token = read(&format!("{release}/pki/token")).parse().unwrap();
+        let request = token.join_request(&new, "sip-4").unwrap();
+        let from = [192, 0, 2, 4].into();
+        let authority = Authority::read(&issuer).unwrap();
+        let response = authority
+            .admit(&request, from, false, valid_time())
+            .unwrap();
+        response.write_files(&new, "sip-4").unwrap();
+        let secrets = |dir, name| pki::load(dir, name, valid_time()).unwrap().secrets;
+        assert_eq!(secrets(&new, "sip-4"), secrets(&issuer, "sip-1"));
+    }
 }
 
 #[test]
 fn released_rotation_completes() {
-    let dir = TempCopy::of("3bb3eee/pki/rotating");
-    for _ in 0..3 {
-        let rotation = Rotation::read(&dir.0).unwrap();
-        rotation.advance(&dir.0, valid_time()).unwrap();
+    for release in PKI_RELEASES {
+        let dir = TempCopy::of(&format!("{release}/pki/rotating"));
+        for _ in 0..3 {
+            let rotation = Rotation::read(&dir.0).unwrap();
+            rotation.advance(&dir.0, valid_time()).unwrap();
+        }
+        assert_eq!(Rotation::read(&dir.0), None);
+        let file = |name| fs::read_to_string(dir.0.join(name)).unwrap();
+        assert_eq!(
+            file("ca.key"),
+            read(&format!("{release}/pki/rotating/ca.key.next"))
+        );
+        assert_eq!(file("ca.pem").matches("BEGIN CERTIFICATE").count(), 1);
+        assert!(file("cluster.key").contains("current = 2"));
     }
-    assert_eq!(Rotation::read(&dir.0), None);
-    let file = |name| fs::read_to_string(dir.0.join(name)).unwrap();
-    assert_eq!(file("ca.key"), read("3bb3eee/pki/rotating/ca.key.next"));
-    assert_eq!(file("ca.pem").matches("BEGIN CERTIFICATE").count(), 1);
-    assert!(file("cluster.key").contains("current = 2"));
 }

@@ -8,8 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime};
 
-/// The releases that have golden files.
+/// The releases whose configuration keys, commands and metrics are recorded.
 pub(crate) const RELEASES: [&str; 4] = ["caf3a55", "3bb3eee", "46a28dd8", "2c442610"];
+
+/// The releases that have written an issuer, a joined member, a revocation and a rotation.
+pub(crate) const PKI_RELEASES: [&str; 2] = ["3bb3eee", "237f7e7f"];
 
 /// Returns whether a release has samples that were generated from its type definitions.
 pub(crate) fn has_samples(release: &str) -> bool {

@@ -102,10 +102,12 @@ fn core_signals_round_trip() {
 
 #[test]
 fn capture_file_loads_whole() {
-    let text = read("3bb3eee/capture.jsonl");
-    let (golden, loaded) = (lines(&text), lines(&Capture::read(&text).unwrap().write()));
-    assert_eq!(loaded.len(), golden.len());
-    for (index, (golden, loaded)) in golden.iter().zip(&loaded).enumerate() {
-        assert_contains(&format!("capture.jsonl:{}", index + 1), golden, loaded);
+    for name in ["3bb3eee/capture.jsonl", "237f7e7f/capture.jsonl"] {
+        let text = read(name);
+        let (golden, loaded) = (lines(&text), lines(&Capture::read(&text).unwrap().write()));
+        assert_eq!(loaded.len(), golden.len());
+        for (index, (golden, loaded)) in golden.iter().zip(&loaded).enumerate() {
+            assert_contains(&format!("{name}:{}", index + 1), golden, loaded);
+        }
     }
 }

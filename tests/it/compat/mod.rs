@@ -10,6 +10,7 @@ mod lz4;
 mod node;
 mod pki;
 mod ports;
+mod records;
 mod store;
 mod store_file;
 mod twiml_storage;

@@ -113,11 +113,13 @@ impl RestoredNode {
     }
 
     /// Waits until a command lists `count` records that the node has taken over, and returns them.
+    /// Calls that have ended do not count.
     pub(super) fn wait_for_count(&self, command: &str, count: usize) -> Vec<Value> {
         wait_for(|| {
             let output = self.run(&format!("{command} --json"));
-            let items: Vec<Value> = serde_json::from_slice(&output.stdout)
+            let mut items: Vec<Value> = serde_json::from_slice(&output.stdout)
                 .map_err(|error| format!("{command}: {error}; {}", stderr(&output)))?;
+            items.retain(|item| item["state"] != "ending");
             if items.len() == count && items.iter().all(|item| item["owner"] == "sip-1") {
                 return Ok(items);
             }

@@ -7,7 +7,7 @@ use callring::pki::{self, rotation::Rotation, tokens};
 use data_encoding::HEXLOWER;
 use serde_json::json;
 
-use super::files::{TempCopy, read, valid_time};
+use super::files::{PKI_RELEASES, TempCopy, read, valid_time};
 use super::json::{assert_contains, assert_round_trip, lines};
 
 /// Loads a node's identity and compares it with the files.
@@ -36,6 +36,9 @@ fn released_directories_load_whole() {
         ("3bb3eee/pki/issuer", "sip-1"),
         ("3bb3eee/pki/joined", "sip-2"),
         ("3bb3eee/pki/rotating", "sip-1"),
+        ("237f7e7f/pki/issuer", "sip-1"),
+        ("237f7e7f/pki/joined", "sip-2"),
+        ("237f7e7f/pki/rotating", "sip-1"),
     ] {
         assert_loads(&TempCopy::of(dir).0, name);
     }
@@ -43,7 +46,7 @@ fn released_directories_load_whole() {
 
 #[test]
 fn released_authorities_issue_certificates() {
-    for dir in ["caf3a55/pki", "3bb3eee/pki/issuer"] {
+    for dir in ["caf3a55/pki", "3bb3eee/pki/issuer", "237f7e7f/pki/issuer"] {
         let dir = TempCopy::of(dir);
         pki::issue(&dir.0, "sip-9", &[], valid_time()).unwrap();
         assert_loads(&dir.0, "sip-9");
@@ -52,35 +55,41 @@ fn released_authorities_issue_certificates() {
 
 #[test]
 fn revoked_certificate_stays_revoked() {
-    let copy = TempCopy::of("3bb3eee/pki");
-    for member in ["issuer", "joined"] {
-        let dir = copy.0.join(member);
-        for file in ["sip-3.pem", "sip-3.key"] {
-            fs::copy(copy.0.join("revoked").join(file), dir.join(file)).unwrap();
+    for release in PKI_RELEASES {
+        let copy = TempCopy::of(&format!("{release}/pki"));
+        for member in ["issuer", "joined"] {
+            let dir = copy.0.join(member);
+            for file in ["sip-3.pem", "sip-3.key"] {
+                fs::copy(copy.0.join("revoked").join(file), dir.join(file)).unwrap();
+            }
+            let error = pki::load(&dir, "sip-3", valid_time()).unwrap_err();
+            assert_eq!(error.path, dir.join("revoked"), "{error}");
         }
-        let error = pki::load(&dir, "sip-3", valid_time()).unwrap_err();
-        assert_eq!(error.path, dir.join("revoked"), "{error}");
     }
 }
 
 #[test]
 fn join_tokens_load_whole() {
-    let dir = TempCopy::of("3bb3eee/pki/issuer");
-    let issuer = ("sip-1".to_owned(), "127.48.0.1:7060".to_owned());
-    assert_eq!(tokens::open(&dir.0).unwrap(), Some(issuer));
-    let listed = tokens::list(&dir.0, valid_time());
-    assert_eq!(listed.len(), 2);
-    for token in listed {
-        let name = format!("3bb3eee/pki/issuer/tokens/{}.json", token.id);
-        assert_contains(&name, &lines(&read(&name))[0], &json!(token));
+    for release in PKI_RELEASES {
+        let dir = TempCopy::of(&format!("{release}/pki/issuer"));
+        let issuer = ("sip-1".to_owned(), "127.48.0.1:7060".to_owned());
+        assert_eq!(tokens::open(&dir.0).unwrap(), Some(issuer));
+        let listed = tokens::list(&dir.0, valid_time());
+        assert_eq!(listed.len(), 2);
+        for token in listed {
+            let name = format!("{release}/pki/issuer/tokens/{}.json", token.id);
+            assert_contains(&name, &lines(&read(&name))[0], &json!(token));
+        }
     }
 }
 
 #[test]
 fn rotation_file_loads_whole() {
-    let dir = TempCopy::of("3bb3eee/pki/rotating");
-    let name = "3bb3eee/pki/rotating/rotation";
-    assert_contains(name, &lines(&read(name))[0], &json!(Rotation::read(&dir.0)));
+    for release in PKI_RELEASES {
+        let dir = TempCopy::of(&format!("{release}/pki/rotating"));
+        let name = &format!("{release}/pki/rotating/rotation");
+        assert_contains(name, &lines(&read(name))[0], &json!(Rotation::read(&dir.0)));
+    }
     let name = "3bb3eee/pki/rotation-stages.jsonl";
     assert_round_trip::<Rotation>(name, &read(name));
 }

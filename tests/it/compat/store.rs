@@ -5,7 +5,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::files::{TempCopy, read};
+use super::files::{TempCopy, path, read};
 use super::interfaces::check_shape;
 use super::json::{assert_contains, difference, lines};
 use super::node::RestoredNode;
@@ -52,13 +52,39 @@ fn assert_state_has(node: &RestoredNode, call_id: &str, expected: &str) {
     assert!(state.contains(expected), "{state}");
 }
 
+fn assert_subscriptions_are_listed(node: &RestoredNode) {
+    let expected = json!(lines(&golden(node, "subscriptions.jsonl")));
+    wait_for(|| {
+        let output = node.run("registrations --subscriptions --json");
+        let listed = serde_json::from_slice(&output.stdout).unwrap();
+        difference(&expected, &listed).map_or(Ok(()), Err)
+    });
+}
+
+/// The first run has succeeded. A new one would fail, because the test has no web server.
+fn assert_periodic_task_continues(node: &RestoredNode) {
+    let expected = json!({"name": "task:billing", "number": 1, "state": "done", "epoch": 2});
+    wait_for(|| {
+        let duties: Vec<Value> = serde_json::from_slice(&node.run("duties --json").stdout).unwrap();
+        let is_task = |duty| difference(&expected, duty).is_none();
+        let found = duties.iter().any(is_task);
+        found.then_some(()).ok_or(format!("{duties:?}"))
+    });
+}
+
 fn hang_up_all(node: &RestoredNode) {
     for call in lines(&golden(node, "calls.jsonl")) {
         let call_id = call["call_id"].as_str().unwrap();
-        let bye = golden(node, &format!("bye-{call_id}.sip"));
+        let file = format!("bye-{call_id}.sip");
+        // Of two joined calls, one ends with the other.
+        if !path(&format!("{}/node/{file}", node.release)).exists() {
+            continue;
+        }
+
+        let bye = golden(node, &file);
         node.caller.send(&bye.replace('\n', "\r\n"));
-        let call_id = format!("Call-ID: {call_id}");
-        node.caller.expect(&["SIP/2.0 200", "2 BYE", &call_id]);
+        let call_id = format!("Call-ID: {call_id}\r");
+        node.caller.expect(&["SIP/2.0 200", " BYE\r", &call_id]);
     }
     node.callee.expect(&["BYE sip:", "tag=callee"]);
 }
@@ -84,38 +110,73 @@ fn stored_twiml_conference_and_pbx_records_load_whole() {
     assert_state_has(&node, "menu", "greeted");
     assert_state_has(&node, "b2bua", "sip:200@127.47.0.3");
     assert_state_has(&node, "twiml", "basket");
-
-    let expected = json!(lines(&golden(&node, "subscriptions.jsonl")));
-    wait_for(|| {
-        let output = node.run("registrations --subscriptions --json");
-        let listed = serde_json::from_slice(&output.stdout).unwrap();
-        difference(&expected, &listed).map_or(Ok(()), Err)
-    });
+    assert_subscriptions_are_listed(&node);
 }
 
-/// This reads the file exactly as it was written, and includes the shared record.
+#[test]
+fn store_of_46a28dd8_loads_whole() {
+    let node = RestoredNode::start("46a28dd8", "");
+    assert_records_are_listed(&node);
+    assert_state_has(&node, "menu", "greeted");
+    assert_state_has(&node, "menu", "reminder");
+    assert_state_has(&node, "bot", "301");
+    assert_state_has(&node, "bridged", "desk");
+    assert_state_has(&node, "b2bua", "sip:200@127.47.0.3");
+    assert_periodic_task_continues(&node);
+}
+
+#[test]
+fn store_of_237f7e7f_loads_whole() {
+    let node = RestoredNode::start("237f7e7f", "");
+    assert_records_are_listed(&node);
+    assert_state_has(&node, "menu", "greeted");
+    assert_state_has(&node, "bot", "301");
+    assert_state_has(&node, "bridged", "desk");
+    assert_state_has(&node, "twiml", "basket");
+    assert_subscriptions_are_listed(&node);
+    assert_periodic_task_continues(&node);
+}
+
+/// This reads each file exactly as it was written, and includes the shared records.
 #[test]
 fn store_inspect_lists_the_released_records() {
-    let dir = TempCopy::of("2c442610/node");
-    let mut inspect = command_line("store inspect store --records --json");
-    let output = inspect.current_dir(&dir.0).output().unwrap();
+    for release in ["46a28dd8", "2c442610", "237f7e7f"] {
+        let dir = TempCopy::of(&format!("{release}/node"));
+        let mut inspect = command_line("store inspect store --records --json");
+        let output = inspect.current_dir(&dir.0).output().unwrap();
 
-    let name = "2c442610/node/inspect.jsonl";
-    let listed = serde_json::from_slice(&output.stdout).unwrap();
-    assert_contains(name, &lines(&read(name))[0], &listed);
+        let name = format!("{release}/node/inspect.jsonl");
+        let listed = serde_json::from_slice(&output.stdout).unwrap();
+        assert_contains(&name, &lines(&read(&name))[0], &listed);
+    }
 }
 
 #[test]
-fn stored_calls_append_the_released_cdrs() {
-    let node = RestoredNode::start("2c442610", "");
+fn calls_of_46a28dd8_append_their_cdrs() {
+    assert_cdrs_are_appended("46a28dd8");
+}
+
+#[test]
+fn calls_of_2c442610_append_their_cdrs() {
+    assert_cdrs_are_appended("2c442610");
+}
+
+#[test]
+fn calls_of_237f7e7f_append_their_cdrs() {
+    assert_cdrs_are_appended("237f7e7f");
+}
+
+fn assert_cdrs_are_appended(release: &str) {
+    let node = RestoredNode::start(release, "");
     hang_up_all(&node);
 
     let expected = lines(&golden(&node, "cdrs-after-bye.jsonl"));
-    let earlier = read("2c442610/node/cdr.jsonl");
+    let earlier = read(&format!("{release}/node/cdr.jsonl"));
     let appended = wait_for(|| {
         let text = fs::read_to_string(node.dir.0.join("cdr.jsonl")).unwrap();
         let appended = text.strip_prefix(&earlier).expect("earlier CDRs are kept");
-        if appended.matches('\n').count() < expected.len() {
+        let is_written = |cdr: &Value| appended.contains(&format!("\"id\":{}", cdr["id"]));
+        if !appended.ends_with('\n') || !expected.iter().all(is_written) {
             return Err(format!("CDRs are missing: {appended}"));
         }
         // A record has the addresses of its CDR in Base64, so they still have the golden ports.
@@ -131,7 +192,8 @@ fn stored_calls_append_the_released_cdrs() {
 
         let fields = cdr.as_object_mut().unwrap();
         fields.retain(|name, _| !CDR_TIMES.contains(&name.as_str()));
-        for transfer in cdr["transfers"].as_array_mut().unwrap() {
+        let transfers = fields.get_mut("transfers").and_then(Value::as_array_mut);
+        for transfer in transfers.into_iter().flatten() {
             transfer.as_object_mut().unwrap().remove("time");
         }
         assert_contains("cdrs-after-bye.jsonl", &cdr, actual);

@@ -1,4 +1,4 @@
-//! Adapts the copy of a golden store to the present time and to a test's ports.
+//! Reads a golden store, and adapts a copy of it to the present time and to a test's ports.
 //!
 //! The file is a format line, a 16-byte checksum key, and entries: marker (4 bytes), body length
 //! (4), checksum (8), body. A body is a key (16) and, unless it is a deletion, a version (1), the
@@ -29,6 +29,23 @@ impl Entry<'_> {
     fn write_time(&self) -> Option<Duration> {
         Some(postcard::from_bytes(self.body.get(TIME_OFFSET..)?).unwrap())
     }
+
+    fn record(&self) -> Option<Record> {
+        if self.body.starts_with(&HEAD_KEY) {
+            return None;
+        }
+        let value = self.body.get(TIME_OFFSET..)?;
+        let (_, record): (Duration, Record) = postcard::from_bytes(value).unwrap();
+        Some(record)
+    }
+}
+
+/// Returns the record of each entry, including those that later entries replace.
+pub(super) fn all_versions(file: &Path) -> Vec<Record> {
+    let golden = fs::read(file).unwrap();
+    let (_key, rest) = golden.strip_prefix(FORMAT_LINE).unwrap().split_at(16);
+    let entries = split_entries(rest);
+    entries.iter().filter_map(Entry::record).collect()
 }
 
 pub(super) fn adapt(file: &Path, ports: &Ports) {

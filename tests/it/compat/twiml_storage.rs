@@ -1,4 +1,4 @@
-//! The REST API serves the ended call and the recording that a release wrote to `storage`.
+//! The REST API serves the resources and the index that releases wrote to `storage`.
 
 use std::fs;
 use std::io::Read as _;
@@ -48,4 +48,39 @@ fn stored_call_and_recording_are_served() {
 
     let audio = fs::read(path(&format!("{stem}.wav"))).unwrap();
     assert_eq!(get(&node, &format!("Recordings/{RECORDING}.wav")), audio);
+}
+
+#[test]
+fn lists_are_served_from_the_stored_index() {
+    let node = RestoredNode::start("237f7e7f", "");
+    // Without the resources, no index could be built again.
+    for kind in ["calls", "conferences", "recordings"] {
+        fs::remove_dir_all(node.dir.0.join("storage").join(kind)).unwrap();
+    }
+
+    for list in lines(&node.ports.map(&read("237f7e7f/node/lists.jsonl"))) {
+        assert_serves(&node, list["resource"].as_str().unwrap(), &list["body"]);
+    }
+}
+
+#[test]
+fn every_kind_of_stored_resource_is_served() {
+    let node = RestoredNode::start("237f7e7f", "");
+    let storage = path("237f7e7f/node/storage");
+    for (directory, kind) in [
+        ("calls", "Calls"),
+        ("conferences", "Conferences"),
+        ("transcriptions", "Transcriptions"),
+        ("recordings/RE089a75b2466838b1", "Recordings"),
+    ] {
+        for entry in fs::read_dir(storage.join(directory)).unwrap() {
+            let entry = entry.unwrap();
+            let resource = format!("{kind}/{}", entry.file_name().display());
+            let stored = fs::read(entry.path()).unwrap();
+            match serde_json::from_slice(&stored) {
+                Ok(json) => assert_serves(&node, &resource, &json),
+                Err(_) => assert_eq!(get(&node, &resource), stored, "{resource}"),
+            }
+        }
+    }
 }
