@@ -164,7 +164,7 @@ pub(super) struct Membership {
     /// Set if the party was still being dialled when it got its `conference` command.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) ringing: Option<RingingSeat>,
-    /// The lists of prompts that follow [`Participant::prompt`], because a host takes one at a time.
+    /// The lists of prompts after [`Participant::prompt`]. A host takes one at a time.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) later_prompts: VecDeque<(u32, Vec<String>)>,
 }
