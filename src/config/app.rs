@@ -17,7 +17,7 @@ use callring_apps::media_commands::MediaProfile;
 use callring_apps::remote::Remote;
 use callring_apps::{Answer, AnswerOptions, B2bua};
 use callring_proto::app::pbx_rules::PbxRules;
-use callring_proto::app::{Apps, RegistrarUrls};
+use callring_proto::app::{Apps, MinorityPolicy, RegistrarUrls};
 use callring_proto::base::quota::Quotas;
 
 use super::peer_credentials::PeerLogin;
@@ -71,8 +71,8 @@ pub struct AppConfig {
     /// The minimum time that a call waits for a UA to reconnect after its connection is lost. See
     /// [`Apps::flow_wait`].
     pub flow_wait: Duration,
-    /// True for `minority = "wait"`. See [`Apps::wait_for_majority`].
-    pub(crate) needs_majority: bool,
+    /// What the node does after it has lost the majority.
+    pub(crate) minority: MinorityPolicy,
     /// The per-source and per-node quotas.
     pub shares: Quotas,
     /// The credentials that callring presents to peers.
@@ -251,7 +251,7 @@ impl AppConfig {
             .bare_apps(media_address, &dial_plan)
             .session_expires(self.session_expires)
             .flow_wait(self.flow_wait)
-            .wait_for_majority(self.needs_majority)
+            .minority(self.minority)
             .registrar_urls(self.registrar_urls().clone())
             .with_pbx_rules(self.pbx_rules.clone())
             .shares(self.shares.clone());

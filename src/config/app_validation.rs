@@ -87,7 +87,7 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         media: media::config::validate(check, &raw.media),
         session_expires: session_expires(check, raw),
         flow_wait: flow_wait(check, raw),
-        needs_majority: check.choice(raw.minority.as_ref(), &keywords::MINORITY, false),
+        minority: keywords::validate_minority(check, raw.minority.as_ref()),
         shares: super::limits::quotas(check, raw),
         logins: peer_credentials::validate_logins(&raw.peers, &mut check.problems),
         refer_hidden: super::peer::peers_without_refer(&raw.peers, &mut check.problems),

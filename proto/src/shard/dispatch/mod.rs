@@ -261,8 +261,7 @@ impl Shard {
         self.calls.set_node_counts(node_counts);
         self.cx.peers.renew(apps.peers(), now);
         self.on_peers_changed(now);
-        self.cx.cluster.require_majority(apps.needs_majority());
-        self.cx.apps = apps;
+        self.cx.set_apps(apps);
 
         self.cdrs.reload(&mut self.cx, now);
         self.cx.transport.update_single_peers(&self.cx.peers);
