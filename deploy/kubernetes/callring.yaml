@@ -27,11 +27,6 @@ data:
     [sip]
     certificates = [{ cert = "/etc/callring/tls/tls.crt", key = "/etc/callring/tls/tls.key" }]
 
-    [replication]
-    disk = "/var/lib/callring/store"
-    # A pod that is cut off from the other two stays unready.
-    minority = "wait"
-
     [admin]
     token_file = "/etc/callring/secrets/admin.tokens"
 
