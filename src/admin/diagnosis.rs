@@ -15,6 +15,7 @@ mod services;
 mod trunks;
 
 use callring_proto::base::sort::DynSort as _;
+use callring_proto::cluster::view::FormerMember;
 use callring_proto::io::DutySummary;
 
 pub(crate) use self::report::Finding;
@@ -83,9 +84,12 @@ pub(super) struct Observations<'a> {
     /// Whether this member can reach only half of the cluster or less. One of two members does not
     /// count as a minority.
     pub(crate) in_minority: bool,
-    /// Whether this member has stopped serving SIP, because it can reach no other member or, with
-    /// `minority = "wait"`, no majority.
+    /// Whether this member has stopped serving SIP, because it has lost the majority.
     pub(crate) is_cut_off: bool,
+    /// The members that this one has not met since its restart, and needs for a majority.
+    pub(crate) awaited: &'a [FormerMember],
+    /// Whether this member has a store.
+    pub(crate) has_store: bool,
     /// Whether this member has no memory left for new calls.
     pub(crate) out_of_memory: bool,
     /// Messages sent without a replica, over all members.
@@ -121,11 +125,12 @@ pub(super) fn diagnose(observed: &Observations<'_>) -> Vec<Finding> {
         check_replication(observed, &mut report);
         check_consistency(observed, &mut report);
     } else {
-        report.ok(
-            "standalone",
-            "",
-            "standalone: calls are not replicated and end with this node".into(),
-        );
+        check_stores(observed, &mut report);
+        let text = match observed.has_store {
+            true => "standalone: calls are not replicated; the store keeps them over a restart",
+            false => "standalone: calls are not replicated and end with this node",
+        };
+        report.ok("standalone", "", text.into());
     }
 
     report.finish()
@@ -294,7 +299,23 @@ fn check_members(observed: &Observations<'_>, report: &mut Report) {
 fn check_minority(observed: &Observations<'_>, report: &mut Report) {
     let me = observed.me;
     let has_met_no_member = observed.members.len() == 1;
-    if observed.is_cut_off && has_met_no_member {
+    if observed.is_cut_off && !observed.awaited.is_empty() {
+        let names: Vec<&str> = observed
+            .awaited
+            .iter()
+            .map(|member| &*member.name)
+            .collect();
+        let names = names.join(", ");
+        report.critical(
+            "minority",
+            me,
+            format!(
+                "{me} has not met {names} since its restart and lacks the majority, so it is not \
+                 ready and serves no SIP. Start them, repair the network, or run `callring \
+                 members forget NAME` for each machine that is switched off"
+            ),
+        );
+    } else if observed.is_cut_off && has_met_no_member {
         report.critical(
             "minority",
             me,

@@ -91,9 +91,12 @@ impl StateAtRisk {
     /// Describes what would happen to the answered calls that no other live member has.
     fn risk_to_calls(&self) -> String {
         let calls = pluralize(self.uncovered, "call", "calls");
-        if !self.clustered {
-            format!("this node is standalone: {calls} would end with it")
-        } else if self.is_cut_off {
+        let alone = match self.clustered {
+            true => "this is the only live member",
+            false => "this node is standalone",
+        };
+
+        if self.is_cut_off {
             format!(
                 "this node is cut off, and cannot tell whether other members have taken over \
                  {calls}; check `callring status` on another node"
@@ -102,11 +105,11 @@ impl StateAtRisk {
             let have = if self.uncovered == 1 { "has" } else { "have" };
             format!("{calls} {have} no up-to-date replica on another live member")
         } else if !self.has_store {
-            format!("this is the only live member: {calls} would end with it")
+            format!("{alone}: {calls} would end with it")
         } else if self.store_failing {
-            format!("this is the only live member, and its store is failing: {calls} may be lost")
+            format!("{alone}, and its store is failing: {calls} may be lost")
         } else {
-            format!("this is the only live member: its store keeps {calls} until a restart")
+            format!("{alone}: its store keeps {calls} until a restart")
         }
     }
 

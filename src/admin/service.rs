@@ -288,6 +288,8 @@ impl AdminHandler {
             duties: &sum.duties,
             unresponsive_shards: own.unresponsive_shards,
             is_cut_off: self.is_cut_off(),
+            awaited: view.awaited(),
+            has_store: own.has_store,
             copies: self.info.copies,
             under_replicated: sum.under_replicated,
             uncovered: sum.uncovered,

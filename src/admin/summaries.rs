@@ -7,8 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use callring_proto::app::CdrSink;
 use callring_proto::base::ids::NodeId;
 use callring_proto::base::sort::DynSort as _;
+use callring_proto::cluster::view::Role;
 use callring_proto::io::Summary;
 use serde::{Deserialize, Serialize};
 
@@ -160,9 +162,21 @@ impl Summaries {
         for (id, node) in &self.by_node {
             let sinks = node.summary.outcomes.cdr_sinks.iter();
             let texts = sinks.filter_map(crate::cdr::problem);
+            let missing = self.missing_cdr_sink(*id);
+            let texts = texts.chain(missing.map(crate::cdr::missing_sink_problem));
             problems.extend(texts.map(|text| (self.view.name(*id).to_string(), text)));
         }
         problems
+    }
+
+    /// Returns a sink that a member lacks, although others have it.
+    fn missing_cdr_sink(&self, node: NodeId) -> Option<CdrSink> {
+        let meta = &self.view.node(node)?.meta;
+        let own = meta
+            .cdr_sinks
+            .as_ref()
+            .filter(|_| meta.role == Role::Member)?;
+        self.view.missing_cdr_sink(own)
     }
 
     /// Returns the links with heavy packet loss, each with the name of its sending member.

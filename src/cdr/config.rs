@@ -1,11 +1,14 @@
 //! The `[cdr]` table: the file and the URL that receive CDRs.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use callring_proto::app::CdrSink;
 
 use crate::config_reader::{Section, Sourced, Validator};
 use crate::http::Url;
+
+/// The name of the file in the log directory. deploy/callring.logrotate rotates it.
+const DEFAULT_FILE: &str = "cdr.jsonl";
 
 /// `[cdr]`, validated.
 #[derive(Clone, Debug, Default)]
@@ -15,9 +18,16 @@ pub struct CdrConfig {
     pub file: Option<PathBuf>,
     /// The URL to which each CDR is posted.
     pub url: Option<Url>,
+    is_file_default: bool,
 }
 
 impl CdrConfig {
+    /// Returns the file, if no setting has named it. The node then starts even if it cannot write
+    /// the file.
+    pub(crate) fn default_file(&self) -> Option<&Path> {
+        self.file.as_deref().filter(|_| self.is_file_default)
+    }
+
     /// Checks that the file could be written, without creating it.
     pub(crate) fn check_file(&self) -> Result<(), String> {
         self.file.as_deref().map_or(Ok(()), super::file::check)
@@ -42,24 +52,32 @@ impl RawCdr {
     pub(crate) fn read(mut cdr: Section<'_, '_>) -> Self {
         let is_set = |setting: &Sourced<String>| !setting.value.is_empty();
         let raw = Self {
-            file: cdr.string("file").filter(is_set),
+            file: cdr.string("file"),
             url: cdr.string("url").filter(is_set),
         };
         cdr.finish();
         raw
     }
 
-    pub(crate) fn validate(&self, check: &mut Validator) -> CdrConfig {
+    pub(crate) fn validate(
+        &self,
+        check: &mut Validator,
+        log_directory: Option<&Path>,
+    ) -> CdrConfig {
         let url = self.url.as_ref().and_then(|setting| {
             let url = setting.value.parse::<Url>();
             url.map_err(|reason| check.error(setting, reason)).ok()
         });
+        let file = match &self.file {
+            Some(setting) if setting.value.is_empty() => None,
+            Some(setting) => Some(PathBuf::from(&setting.value)),
+            None => log_directory.map(|directory| directory.join(DEFAULT_FILE)),
+        };
+
         CdrConfig {
-            file: self
-                .file
-                .as_ref()
-                .map(|setting| PathBuf::from(&setting.value)),
+            file,
             url,
+            is_file_default: self.file.is_none(),
         }
     }
 }

@@ -58,8 +58,11 @@ impl CdrWriter {
     /// Checks that the file of `config` can be written, and creates it if necessary. Returns the
     /// function that switches to `config`.
     pub(crate) fn prepare(&self, config: &CdrConfig) -> Result<impl FnOnce() + use<>, String> {
-        if let Some(path) = &config.file {
-            file::create(path)?;
+        match config.file.as_deref().map(file::create) {
+            // Deliveries are retried, and `callring status` reports their failure.
+            Some(Err(reason)) if config.default_file().is_some() => tracing::warn!("{reason}"),
+            Some(Err(reason)) => return Err(reason),
+            Some(Ok(())) | None => {}
         }
 
         let current = self.config.clone();
@@ -161,6 +164,15 @@ pub(crate) fn problem(state: &CdrSinkSummary) -> Option<String> {
     Some(format!(
         "cannot deliver CDRs to [cdr] `{sink}` ({error}); queued for a retry: {pending}{dropped}"
     ))
+}
+
+/// Describes a sink that a member lacks although others have it, for `callring status`.
+pub(crate) fn missing_sink_problem(sink: CdrSink) -> String {
+    format!(
+        "has no [cdr] `{}`, unlike other members, so it writes the CDRs for that sink to its log; \
+         set it there and run `callring reload`",
+        sink.name()
+    )
 }
 
 struct RenderedCdr {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 
 use crate::config_reader::nearest;
 use crate::http_client_config::is_proxy_variable;
@@ -34,7 +35,11 @@ pub(super) const VARIABLES: [&str; 23] = [
     "CALLRING_ZONE",
 ];
 
-/// The variables that begin with `CALLRING_`, and those that configure HTTP proxies.
+/// systemd sets this variable for a unit with `LogsDirectory=`, as a list separated by colons.
+const LOGS_DIRECTORY: &str = "LOGS_DIRECTORY";
+
+/// The variables that begin with `CALLRING_`, those that configure HTTP proxies, and
+/// `LOGS_DIRECTORY`.
 #[derive(Clone, Default)]
 pub struct Env(BTreeMap<String, String>);
 
@@ -53,7 +58,9 @@ impl Env {
         let mut variables = BTreeMap::new();
         for (name, value) in std::env::vars_os() {
             if let Ok(name) = name.into_string()
-                && (name.starts_with("CALLRING_") || is_proxy_variable(&name))
+                && (name.starts_with("CALLRING_")
+                    || is_proxy_variable(&name)
+                    || name == LOGS_DIRECTORY)
             {
                 variables.insert(name, value.to_string_lossy().into_owned());
             }
@@ -83,6 +90,17 @@ impl Env {
             .get(name)
             .map(String::as_str)
             .filter(|value| !value.is_empty())
+    }
+
+    /// Returns the directory for the files that the node keeps over a restart.
+    pub(crate) fn state_directory(&self) -> Option<&Path> {
+        self.get("CALLRING_STATE").map(Path::new)
+    }
+
+    /// Returns the directory for the CDR file.
+    pub(super) fn log_directory(&self) -> Option<&Path> {
+        let mut directories = self.0.get(LOGS_DIRECTORY)?.split(':');
+        directories.find(|path| !path.is_empty()).map(Path::new)
     }
 
     /// Returns the proxy variables that are not empty, with their values.

@@ -1,10 +1,12 @@
 //! Converts between the configuration's keywords and the enum values that they stand for.
 
 use callring_apps::b2bua::Redirects;
+use callring_proto::app::MinorityPolicy;
 use callring_proto::cluster::policy::{AckPolicy, AlonePolicy, MergedPolicy, ReplicateFrom};
 use callring_proto::cluster::view::Role;
 
 use super::app::AppKind;
+use crate::config_reader::{Sourced, Validator};
 use crate::node::{MembershipPreset, Scope};
 
 /// `app.kind`, and `app` of a route.
@@ -35,11 +37,26 @@ pub(super) const fn ack(ack: AckPolicy) -> &'static str {
     }
 }
 
-/// The values of `minority`, each with whether the node waits for a majority.
-pub(super) const MINORITY: [(&str, bool); 2] = [(minority(false), false), (minority(true), true)];
+/// Returns the keyword of `minority`: what a node does after it has lost the majority.
+pub(super) const fn minority(policy: MinorityPolicy) -> &'static str {
+    match policy {
+        MinorityPolicy::Auto => "auto",
+        MinorityPolicy::Serve => "serve",
+        MinorityPolicy::Wait => "wait",
+    }
+}
 
-pub(super) const fn minority(needs_majority: bool) -> &'static str {
-    if needs_majority { "wait" } else { "serve" }
+pub(super) fn validate_minority(
+    check: &mut Validator,
+    given: Option<&Sourced<String>>,
+) -> MinorityPolicy {
+    let policies = [
+        MinorityPolicy::Auto,
+        MinorityPolicy::Serve,
+        MinorityPolicy::Wait,
+    ];
+    let choices = policies.map(|policy| (minority(policy), policy));
+    check.choice(given, &choices, MinorityPolicy::default())
 }
 
 /// Returns the keyword of `alone`: what a node does with new calls while no other member is alive.

@@ -153,6 +153,9 @@ pub struct Cluster {
     pub seeds: Vec<String>,
     /// The directory of certificates.
     pub pki: PathBuf,
+    /// The directory in which the node remembers the other members: the state directory, or else
+    /// `pki`.
+    pub(crate) state: PathBuf,
     /// The timing preset of the membership protocol.
     pub membership: MembershipPreset,
     /// The highest version of the protocol between nodes that this node uses.
@@ -342,12 +345,9 @@ impl Config {
     /// # Errors
     /// If a cluster node has no identity, or a file cannot be read.
     pub fn node(&self, identity: Option<Identity>) -> Result<NodeConfig, String> {
-        let store = match (&self.store, &identity) {
-            (Some(store), Some(identity)) if self.has_records() => {
-                Some(store.open(&identity.secrets.cluster, &self.name))
-            }
-            _ => None,
-        };
+        let cluster_name = identity
+            .as_ref()
+            .map(|identity| identity.secrets.cluster.clone());
 
         let cluster = match (&self.cluster, identity) {
             (None, _) => None,
@@ -356,6 +356,7 @@ impl Config {
                 let mut cluster = ClusterConfig::new(given.listen, identity);
                 cluster.advertise = given.advertise;
                 cluster.seeds = given.seeds.clone();
+                cluster.members_file = Some(given.state.join(format!("{}.members", self.name)));
                 cluster.membership = given.membership;
                 cluster.wire_max = given.wire_max;
                 Some(cluster)
@@ -364,7 +365,6 @@ impl Config {
 
         let listeners = self.listeners()?;
         let certificates = self.read_certificates().collect::<Result<_, _>>()?;
-        let store = store.transpose()?;
 
         let mut node = NodeConfig::with_listeners(&self.name, listeners, self.apps()?);
         node.zone = self.zone.clone();
@@ -377,10 +377,33 @@ impl Config {
         node.cluster = cluster;
         node.shards = self.shards.unwrap_or_else(shards_per_core);
         node.replication = self.effective_replication();
-        node.store = store;
         node.config_hash = self.shared_hash();
         node.stop_timeout = self.stop_timeout;
+        self.open_store(cluster_name.as_deref(), &mut node)?;
         Ok(node)
+    }
+
+    /// Gives `node` its store, if it has one, and a standalone node the keys that go with it.
+    fn open_store(&self, cluster: Option<&str>, node: &mut NodeConfig) -> Result<(), String> {
+        let Some(store) = self.store.as_ref().filter(|_| self.has_records()) else {
+            return Ok(());
+        };
+
+        let opened = match cluster {
+            Some(cluster) => store.open(cluster, &self.name),
+            None => store.open_standalone(&self.name).map(|(options, keys)| {
+                node.standalone_keys = Some(keys);
+                options
+            }),
+        };
+        match opened {
+            Ok(options) => node.store = Some(options),
+            Err(reason) if store.is_optional() => {
+                tracing::warn!("{reason}; the node runs without a store");
+            }
+            Err(reason) => return Err(reason),
+        }
+        Ok(())
     }
 
     /// Reports how the node would route a call that arrives at its first listener.

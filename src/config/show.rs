@@ -66,6 +66,10 @@ pub(super) fn list(
     list_sip(&mut list, raw, config);
     list_limits(&mut list, raw, config);
     list_replication(&mut list, raw, config);
+    if let Some(file) = config.cdr.default_file() {
+        list.begin_table("cdr", None);
+        list.add_from("file", json!(file), None);
+    }
     list.begin_table("admin", None);
     list.add("listen", config.admin.listen, &raw.admin.listen);
     list_app(&mut list, raw, config);
@@ -316,8 +320,12 @@ fn list_replication(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     list.add("when", keywords::when(policy.when), &raw.when);
     list.add("silence_ms", millis(policy.silence), &raw.silence_ms);
     list.add("alone", keywords::alone(policy.alone), &raw.alone);
-    let minority = keywords::minority(config.app.needs_majority);
+    let minority = keywords::minority(config.app.minority);
     list.add("minority", minority, &raw.minority);
+    let store = config.store.as_ref().filter(|_| config.has_records());
+    if let Some(directory) = store.and_then(super::StoreConfig::default_directory) {
+        list.add_from("disk", json!(directory), None);
+    }
 }
 
 fn list_app(list: &mut SettingList, raw: &RawConfig, config: &Config) {

@@ -75,7 +75,7 @@ pub(super) fn validate(
 
     let sip = validate_listeners(check, &raw.listeners);
     check_stream_listeners(check, raw, &sip);
-    let cluster = validate_cluster(check, raw, &sip);
+    let cluster = validate_cluster(check, raw, env, &sip);
 
     let http = Arc::new(HttpConfig::validate(
         check,
@@ -119,9 +119,11 @@ pub(super) fn validate(
         zone: placement::short_name(check, "zone", raw.zone.as_ref()),
         placement: placement::validate(check, raw),
         trace: raw.trace.validate(check, &peer_names),
-        cdr: raw.cdr.validate(check),
+        cdr: raw.cdr.validate(check, env.log_directory()),
         http,
-        store: raw.store.validate(check, raw.ack.as_ref(), has_pki),
+        store: raw
+            .store
+            .validate(check, raw.ack.as_ref(), has_pki, env.state_directory()),
         log_level: super::logging::validate(check, raw.log_level.as_ref()),
         weight: check.number(raw.weight.as_ref(), 0, WEIGHT_MAX, 100),
         role: validate_role(check, raw.role.as_ref(), has_pki),
@@ -408,6 +410,7 @@ fn ip_address(check: &mut Validator, given: &Sourced<String>) -> Option<IpAddr> 
 fn validate_cluster(
     check: &mut Validator,
     raw: &RawConfig,
+    env: &Env,
     sip: &[SipListener],
 ) -> Option<Cluster> {
     let Some(pki) = &raw.pki else {
@@ -484,11 +487,13 @@ fn validate_cluster(
         .filter_map(|given| seed(check, given))
         .collect();
 
+    let pki = PathBuf::from(&pki.value);
     Some(Cluster {
         listen: listen?,
         advertise,
         seeds,
-        pki: PathBuf::from(&pki.value),
+        state: env.state_directory().unwrap_or(&pki).into(),
+        pki,
         membership: check.choice(raw.membership.as_ref(), &PRESETS, MembershipPreset::Lan),
         wire_max: check.number(
             raw.wire_max.as_ref(),

@@ -31,7 +31,7 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
     findings.extend(certificates::check(config, SystemTime::now()));
 
     let sealer = check_cluster(config, &mut findings).await;
-    if let Some(store) = config.store.clone() {
+    if let Some(store) = config.store.clone().filter(|_| config.has_records()) {
         findings.push(store::preflight::check(store, sealer.as_ref()).await);
     }
 

@@ -4,7 +4,6 @@
 //! The *issuer* is the node that has the CA's private key. It signs the certificate of a node that
 //! joins with a token, and distributes new keys during a rotation.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -53,8 +52,8 @@ pub(super) fn identity(config: &Config, env: &Env) -> Result<Option<Identity>, S
 
     pki::load(&cluster.pki, &config.name, SystemTime::now())
         // With a state directory, revocations are also read from there, and saved there.
-        .and_then(|identity| match env.get("CALLRING_STATE") {
-            Some(dir) => identity.keeping_in(Path::new(dir)),
+        .and_then(|identity| match env.state_directory() {
+            Some(dir) => identity.keeping_in(dir),
             None => Ok(identity),
         })
         .map(Some)

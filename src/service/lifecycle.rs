@@ -11,6 +11,7 @@ use std::io::IsTerminal as _;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
+use callring_proto::app::MinorityPolicy;
 use clap::ValueEnum as _;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -338,11 +339,11 @@ fn node_config(
             .granted()
             .unwrap_or(&config.app.shares)
             .clone();
-        let needs_majority = embedded.apps.needs_majority() || config.app.needs_majority;
-        let apps = embedded
-            .apps
-            .shares(quotas)
-            .wait_for_majority(needs_majority);
+        let minority = match embedded.apps.minority_policy() {
+            MinorityPolicy::Auto => config.app.minority,
+            chosen => chosen,
+        };
+        let apps = embedded.apps.shares(quotas).minority(minority);
         node.apps = config.app.tasks.iter().fold(apps, TaskConfig::add);
         node.tasks = embedded.tasks;
     }

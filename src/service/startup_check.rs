@@ -91,10 +91,20 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
         report.record(WebhookClient::new(remote));
     }
     if let Some(store) = config.store.as_ref().filter(|_| config.has_records()) {
-        report.record(store.check_directory());
+        let checked = store.check_directory();
+        if store.is_optional() {
+            let explain = |reason| format!("{reason}; the node runs without a store");
+            report.warnings.extend(checked.err().map(explain));
+        } else {
+            report.record(checked);
+        }
         report.warnings.extend(store.check_redis_files().err());
     }
-    report.record(config.cdr.check_file());
+    if config.cdr.default_file().is_some() {
+        report.warnings.extend(config.cdr.check_file().err());
+    } else {
+        report.record(config.cdr.check_file());
+    }
 
     report.errors.extend(address_errors(config));
     report.warnings.extend(file_warnings(config));

@@ -12,6 +12,7 @@ mod harness;
 mod logs;
 mod operator;
 mod page;
+mod restart;
 mod routes;
 
 /// Returns the path of the binary under test.

@@ -1,8 +1,9 @@
 //! A model of a member that loses the others while SIP still reaches it (PROTOCOL.md rule 39).
 //!
-//! The member holds a virtual IP that follows its readiness. The other members are either running
-//! or dead. An endpoint retransmits one request to the address until it is served. The request must
-//! be served, once, and by the majority if that is running.
+//! The member holds an address that follows its readiness: a virtual IP, or one that leads to every
+//! ready member. The other members are either running or dead. An endpoint retransmits one request
+//! to the address until it is served. The request must be served, once, and by the majority if that
+//! is running.
 
 use std::collections::HashSet;
 
@@ -19,6 +20,10 @@ pub(crate) struct Rules {
     pub(crate) retransmission: bool,
     /// It becomes ready again without the majority.
     pub(crate) returns: bool,
+    /// Traffic returns to any member that is ready, as with anycast, DNS SRV or a proxy.
+    pub(crate) is_anycast: bool,
+    /// An operator forgets the other members if they are dead.
+    pub(crate) forgets: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -108,7 +113,8 @@ impl Rules {
             Holder::Nobody => {}
         });
 
-        // The address moves before the member returns, and is not taken from a ready holder.
+        // The address moves before the member returns. A virtual IP is not taken from a ready
+        // holder.
         let is_moving = is_aside && self.unready && state.holder == Holder::Member;
         step(is_moving, &|next| {
             next.holder = match next.are_others_running {
@@ -116,15 +122,15 @@ impl Rules {
                 false => Holder::Nobody,
             };
         });
-        step(is_alone && state.holder == Holder::Nobody, &|next| {
-            next.holder = Holder::Member;
-        });
+        let is_free = state.holder == Holder::Nobody || self.is_anycast;
+        step(is_alone && is_free, &|next| next.holder = Holder::Member);
 
         step(state.phase == Phase::Unaware, &|next| {
             next.phase = Phase::Aside;
             next.holds_request &= next.is_owner || !self.drop_held;
         });
-        step(is_aside && !is_moving && self.returns, &|next| {
+        let may_return = self.returns || (self.forgets && !state.are_others_running);
+        step(is_aside && !is_moving && may_return, &|next| {
             next.phase = Phase::Alone;
             next.has_contact = false;
         });

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::Instant;
+use callring_proto::cluster::view::SharedIp;
 use callring_proto::shard::Scope;
 
 use crate::node::sip_addr;
@@ -37,6 +38,18 @@ impl Addressing {
             Self::PerNode | Self::Edge => sip_addr(node),
             Self::VirtualIp | Self::Anycast => SocketAddr::from(([10, 0, 0, 100], 5060)),
         }
+    }
+
+    /// Returns what a node reports of its shared address. The reports of a virtual IP keep naming
+    /// its first holder, because only the number of holders matters.
+    pub(crate) fn shared_ips(self, node: usize) -> Vec<SharedIp> {
+        let is_held = match self {
+            Self::PerNode | Self::Edge => return Vec::new(),
+            Self::VirtualIp => node == 0,
+            Self::Anycast => true,
+        };
+        let address = self.address(node).ip();
+        vec![SharedIp { address, is_held }]
     }
 
     pub(crate) const fn scope(self) -> Scope {

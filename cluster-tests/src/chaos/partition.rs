@@ -24,6 +24,7 @@ pub fn partition(options: &Options) -> Report {
     let talk = u64::from(options.calls / options.rate).max(1);
     let mut spec = NodeSpec::default().answer("hangup_after_s", talk);
     spec.copies = 3;
+    spec.minority = Some("serve");
     let network = options.network(Some(Impairment::new(0, 0)));
     let mut cluster = TestCluster::start_on(network, spec.times(5));
     let load = CallLoad::new(4);

@@ -19,6 +19,8 @@ pub fn sites_with(ack: &'static str, options: &Options) -> Report {
         site: Some(site),
         copies: 3,
         ack,
+        // The relay hides closed ports, and neither of two equal sites is a majority.
+        minority: Some("serve"),
         // A slow member being skipped as silent would be a second fault.
         silence: Some(std::time::Duration::from_millis(500)),
         ..NodeSpec::default()

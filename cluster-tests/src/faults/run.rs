@@ -109,7 +109,11 @@ impl Run {
             ));
             match routing {
                 Routing::Keepalived => spec = spec.at(SERVICE),
-                Routing::Anycast => spec.advertise = Some(SERVICE),
+                Routing::Anycast => {
+                    spec.advertise = Some(SERVICE);
+                    // The schedules choose the routes, and also test a node that serves alone.
+                    spec.minority = Some("serve");
+                }
             }
             cluster.spawn(spec);
         }

@@ -36,6 +36,8 @@ pub struct NodeSpec {
     pub ack: &'static str,
     /// When replication starts: `confirmed` or `early`. `None` leaves it to the application.
     pub when: Option<&'static str>,
+    /// Overrides `minority`.
+    pub minority: Option<&'static str>,
     /// If true, the node has a store on disk, which its later incarnations load.
     pub disk: bool,
     /// Overrides `silence_ms`.
@@ -86,6 +88,7 @@ impl Default for NodeSpec {
             copies: 2,
             ack: "one",
             when: None,
+            minority: None,
             disk: false,
             silence: None,
             app: "kind = \"answer\"\n".into(),
@@ -187,6 +190,7 @@ impl NodeSpec {
             format!("[replication]\ncopies = {}\n", self.copies),
             format!("ack = {:?}\n", self.ack),
             string_line("when", self.when),
+            string_line("minority", self.minority),
             string_line("disk", self.disk.then(|| store.display())),
             line("silence_ms", self.silence.map(|time| time.as_millis())),
             format!("[admin]\nlisten = \"127.0.0.1:{}\"\n", addresses.admin_port),

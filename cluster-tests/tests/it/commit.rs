@@ -23,6 +23,7 @@ fn start_cluster(ack: &'static str, count: usize) -> TestCluster {
     let spec = NodeSpec {
         copies: 3,
         ack,
+        minority: Some("serve"),
         silence: Some(SILENCE),
         ..NodeSpec::default()
     };

@@ -13,6 +13,7 @@ from outages import PEER, Cluster, http_status
 from phones import Linphone, Pjsip
 
 STEPS_ASIDE = "this node is not ready and serves no SIP"
+SERVE = 'minority = "serve"'
 WAIT = 'minority = "wait"'
 CALLS_WAIT = "calls wait, because most members are lost"
 
@@ -70,7 +71,7 @@ async def start(site: Site, members: int = 3, replication: str = "") -> Cluster:
 async def stop_waiting(node: Node) -> None:
     """Lets a node that waits for the majority serve alone."""
     config = Path(f"{node.name}.toml")
-    config.write_text(config.read_text().replace(WAIT, ""))
+    config.write_text(config.read_text().replace(WAIT, SERVE))
     assert await node.command("reload")
     await wait_readyz(node, 200)
 
@@ -97,10 +98,58 @@ async def restart(site: Site) -> None:
     await cluster.check(await cluster.calls(1))
 
 
+async def default_restart(site: Site) -> None:
+    """Without a setting, a node that restarts while it is cut off remembers the other members."""
+    cluster = await start(site)
+    node = site.nodes[-1]
+    cluster.near.doors = lambda: [node.address]
+    members = Path(f"pki/{node.name}.members")
+    await until("it has saved both", lambda: members.exists() and "n2" in members.read_text())
+
+    node.isolate()
+    node.kill()
+    node.start()
+    await until("the node has started", lambda: node.rows("members"))
+    assert await readyz(node) == 503 and await pings(cluster.near) == {503}
+
+    node.reconnect()
+    await wait_readyz(node, 200)
+    await cluster.check(await cluster.calls(1))
+
+
+async def shared_address(site: Site, is_anycast: bool) -> None:
+    """The holder of an address loses the others. Only a virtual IP lets it serve again."""
+    node, *others = await site.cluster(["alice"])
+    if is_anycast:
+        for other in others:
+            run(f"ip -n {other.name} address add {VIRTUAL}/32 dev lo")
+    members = Path(f"pki/{node.name}.members")
+    held = 'is_held":true' if is_anycast else 'is_held":false'
+    await until("it has both reports", lambda: members.read_text().count(held) == 2)
+    assert await node.command("status")
+
+    for other in others:
+        other.away()
+    await wait_readyz(node, 503)
+    if is_anycast:
+        caller = await Agent("near", doors=lambda: [VIRTUAL]).listen((HERE, 5100))
+        await wait_alone(node, 503)
+        # 25 retransmissions outlast the 10 s after which the holder of a virtual IP returns.
+        target = dropped(node) + 25
+        calling = [beside(caller.call("sip:far@example.com")) for _ in range(4)]
+        await until("the retransmissions are dropped", lambda: dropped(node) >= target, every=1)
+        for call in calling:
+            call.cancel()
+        assert await readyz(node) == 503
+        for other in others:
+            assert await node.command("members", "forget", other.name)
+    await wait_readyz(node, 200)
+
+
 async def idle(site: Site) -> None:
     """No call makes the shards watch their links. The node's own firewall reports closed ports."""
     site.shards = 4
-    cluster = await start(site)
+    cluster = await start(site, replication=SERVE)
     node, *others = site.nodes
     await wait_pings(cluster.near, 200)
 
@@ -230,7 +279,6 @@ async def address_returns(site: Site) -> None:
 
 async def next_srv_target(scene: Scene) -> None:
     """A softphone tries the first target again, and moves on only if it cannot connect."""
-    scene.site.tables = '[replication]\nminority = "wait"'
     call = await scene.talks()
 
     scene.before, scene.since = scene.phone.count("registered"), time.monotonic()
@@ -240,8 +288,8 @@ async def next_srv_target(scene: Scene) -> None:
 
 
 async def waits(site: Site, is_healed: bool) -> None:
-    """The node stays out after it has declared the others down."""
-    cluster = await start(site, replication=WAIT)
+    """By default, the node stays out after it has declared the others down."""
+    cluster = await start(site)
     node, *others = site.nodes
     calls = await cluster.calls(4)
 
@@ -254,7 +302,7 @@ async def waits(site: Site, is_healed: bool) -> None:
     await wait_readyz(node, 503)
     await wait_alone(node, 503)
 
-    # The caller's 25 retransmissions outlast the 10 s after which the default continues alone.
+    # The caller's 25 retransmissions outlast the 10 s after which `minority = "serve"` returns.
     target = dropped(node) + 25
     request = beside(calls[0][0].does("INFO"))
     await until("the retransmissions are dropped", lambda: dropped(node) >= target, every=1)
@@ -286,6 +334,9 @@ async def stays_ready(site: Site, members: int) -> None:
 SCENES = {
     "readiness-idle": idle,
     "readiness-restart": restart,
+    "readiness-default-restart": default_restart,
+    "readiness-virtual-ip": partial(shared_address, is_anycast=False),
+    "readiness-anycast": partial(shared_address, is_anycast=True),
     "readiness-held-requests": held_requests,
     "readiness-connections": connections,
     "readiness-former-holder-udp": partial(former_holder, transport="udp"),

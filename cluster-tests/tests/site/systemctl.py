@@ -70,6 +70,7 @@ def run_in_unit(command, **environment):
     privileges += [f"--bounding-set={capabilities('CapabilityBoundingSet')}"]
     privileges += [f"--inh-caps={ambient}", f"--ambient-caps={ambient}"]
     environment.update(pair.replace("%S", "/var/lib").split("=") for pair in UNIT["Environment"])
+    environment["LOGS_DIRECTORY"] = ":".join(f"/var/log/{name}" for name in UNIT["LogsDirectory"])
     sandbox = ["unshare", "--mount", "sh", "-ec", "; ".join([*script, 'exec "$@"']), "sh"]
     words = [*sandbox, "setpriv", *privileges, *shlex.split(command)]
     return spawn("callring", words, **environment)

@@ -34,6 +34,7 @@ pub use source::Source;
 
 pub use callring_base::cdr::CdrSink;
 pub use callring_base::error::{BoxError, OriginateError, SignalError, SignalRejection};
+pub use callring_base::minority::MinorityPolicy;
 pub use callring_base::peer::{PeerName, PeerRules};
 pub use callring_base::reason::{EndedBy, Outcome, Reason};
 pub use callring_base::task::{Task, TaskError, TaskId, TaskOutcome, TaskRun};

@@ -11,6 +11,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use callring_base::minority::MinorityPolicy;
 use callring_base::{cdr::CdrSink, peer::PeerRules, quota::Quotas, task::Periodic};
 use callring_sip::registrar::RegistrationLimits as RegistrarRules;
 use callring_sip::{Message, digest::Login, htdigest::Users};
@@ -172,8 +173,7 @@ pub struct Apps {
     session_expires: Option<u32>,
     /// See [`Apps::flow_wait`].
     flow_wait: Duration,
-    /// See [`Apps::wait_for_majority`].
-    needs_majority: bool,
+    minority: MinorityPolicy,
     /// Our credentials for the challenges of remote parties.
     logins: Option<Arc<Logins>>,
     /// The parties whose Allow header omits REFER.
@@ -188,6 +188,8 @@ pub struct Apps {
     /// The per-source quotas. See [`Apps::shares`].
     quotas: Option<Arc<Quotas>>,
     cdr_sinks: Vec<CdrSink>,
+    /// A sink that other members have, and that this node should have too.
+    missing_cdr_sink: Option<CdrSink>,
 }
 
 impl fmt::Debug for Apps {
@@ -206,7 +208,7 @@ impl<A: App> From<A> for Apps {
             periodic: Vec::new(),
             session_expires: None,
             flow_wait: Self::FLOW_WAIT,
-            needs_majority: false,
+            minority: MinorityPolicy::default(),
             logins: None,
             refer_hidden: None,
             users: None,
@@ -215,6 +217,7 @@ impl<A: App> From<A> for Apps {
             pbx_rules: Arc::default(),
             quotas: None,
             cdr_sinks: Vec::new(),
+            missing_cdr_sink: None,
         }
     }
 }
@@ -272,18 +275,17 @@ impl Apps {
         self
     }
 
-    /// Sets whether a node that is cut off from most of three or more members serves nothing until
-    /// it has a majority again. By default it continues alone after 10 s.
+    /// Sets what a node does after it has lost the majority of three or more members.
     #[must_use]
-    pub fn wait_for_majority(mut self, waits: bool) -> Self {
-        self.needs_majority = waits;
+    pub fn minority(mut self, policy: MinorityPolicy) -> Self {
+        self.minority = policy;
         self
     }
 
     #[doc(hidden)]
     #[must_use]
-    pub const fn needs_majority(&self) -> bool {
-        self.needs_majority
+    pub const fn minority_policy(&self) -> MinorityPolicy {
+        self.minority
     }
 
     /// Sets the per-source quotas. By default a node uses [`Quotas::default`], and a shard that
@@ -306,6 +308,19 @@ impl Apps {
     #[must_use]
     pub fn cdr_sinks(&self) -> &[CdrSink] {
         &self.cdr_sinks
+    }
+
+    /// Notes a sink that only other members have. CDRs are written to the log in its place.
+    #[doc(hidden)]
+    pub fn set_missing_cdr_sink(&mut self, sink: Option<CdrSink>) {
+        self.missing_cdr_sink = sink;
+    }
+
+    /// Returns the sinks that should receive the CDR of a call on this node, including one that the
+    /// node lacks.
+    #[doc(hidden)]
+    pub fn expected_cdr_sinks(&self) -> impl Iterator<Item = CdrSink> {
+        self.cdr_sinks.iter().copied().chain(self.missing_cdr_sink)
     }
 
     /// Returns the quotas set with [`Apps::shares`].

@@ -13,6 +13,7 @@ pub mod ids;
 mod legacy;
 pub mod limits;
 pub mod map;
+pub mod minority;
 pub mod peer;
 pub mod quota;
 pub mod reason;

@@ -8,7 +8,7 @@
 //! site or zone is already covered while others remain.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use callring_base::sort::DynSort as _;
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::ring::{Ring, WEIGHT_DEFAULT};
+use callring_base::cdr::CdrSink;
 use callring_base::ids::{MemberId, NodeId};
 
 /// A member's state in the membership protocol.
@@ -86,6 +87,28 @@ impl ColdStartState {
     }
 }
 
+/// An IP address to which a member has bound a listener of cluster scope.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedIp {
+    /// The address.
+    pub address: IpAddr,
+    /// Whether the address is assigned to the member's host.
+    pub is_held: bool,
+}
+
+/// A member that this node knew before its restart.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerMember {
+    /// The node and its last known incarnation.
+    pub id: MemberId,
+    /// The node's name.
+    pub name: String,
+    /// The address at which other nodes connected to it.
+    pub cluster_addr: SocketAddr,
+    /// Its last known [`Metadata::shared_ips`].
+    pub shared_ips: Vec<SharedIp>,
+}
+
 /// The attributes that a member advertises. They are gossiped separately from membership, and may
 /// arrive later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,6 +145,12 @@ pub struct Metadata {
     pub telling: bool,
     /// The state of its persistent store after a start.
     pub night: ColdStartState,
+    /// The addresses of cluster scope that it is bound to.
+    #[serde(skip)]
+    pub shared_ips: Vec<SharedIp>,
+    /// Its CDR sinks, or `None` if its release does not advertise them.
+    #[serde(skip)]
+    pub cdr_sinks: Option<Vec<CdrSink>>,
 }
 
 impl Default for Metadata {
@@ -142,6 +171,8 @@ impl Default for Metadata {
             load: 0,
             telling: false,
             night: ColdStartState::None,
+            shared_ips: Vec::new(),
+            cdr_sinks: None,
         }
     }
 }
@@ -226,6 +257,8 @@ pub struct View {
     revocable: Vec<MemberId>,
     /// The nodes that were Down before this one started, and so are not in `members`.
     pub(crate) absentees: Vec<NodeId>,
+    /// See [`View::awaited`].
+    awaited: Vec<FormerMember>,
 }
 
 impl View {
@@ -268,6 +301,7 @@ impl View {
             names: Arc::default(),
             revocable: Vec::new(),
             absentees: Vec::new(),
+            awaited: Vec::new(),
         }
     }
 
@@ -285,11 +319,44 @@ impl View {
         Self { absentees, ..self }
     }
 
-    /// Returns whether the other members have reported a node that this view lacks as Down.
+    /// Sets [`View::awaited`].
+    #[must_use]
+    pub fn with_awaited(self, awaited: Vec<FormerMember>) -> Self {
+        Self { awaited, ..self }
+    }
+
+    /// Returns the members that this node has not met since its restart, for as long as it lacks a
+    /// majority without them (PROTOCOL.md rule 39).
+    #[must_use]
+    pub fn awaited(&self) -> &[FormerMember] {
+        &self.awaited
+    }
+
+    /// Returns a CDR sink that some member has, and that a member with the sinks `own` should
+    /// have too. A file is a node's own matter, so it is missing only if `own` is empty.
+    #[must_use]
+    pub fn missing_cdr_sink(&self, own: &[CdrSink]) -> Option<CdrSink> {
+        let is_used = |sink| {
+            self.members
+                .iter()
+                .filter(|member| member.meta.role == Role::Member)
+                .filter(|member| member.state != MemberState::Left)
+                .filter_map(|member| member.meta.cdr_sinks.as_ref())
+                .any(|sinks| sinks.contains(&sink))
+        };
+
+        if !own.contains(&CdrSink::Url) && is_used(CdrSink::Url) {
+            return Some(CdrSink::Url);
+        }
+        (own.is_empty() && is_used(CdrSink::File)).then_some(CdrSink::File)
+    }
+
+    /// Returns whether this view lacks a node that the other members have reported as Down, or that
+    /// is awaited.
     #[doc(hidden)]
     #[must_use]
     pub fn is_absentee(&self, node: NodeId) -> bool {
-        self.absentees.contains(&node)
+        self.absentees.contains(&node) || self.awaited.iter().any(|member| member.id.node == node)
     }
 
     /// Returns all members, live or gone, sorted by node ID.

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::common::RunId;
 use super::context::ShardContext;
 use crate::io::{CdrSinkSummary, Output};
+use callring_app::Apps;
 use callring_base::cdr::{AgedCdr, Cdr, CdrReceipt, CdrSink, CdrTransfer, RevisedCdr};
 use callring_base::ids::CallId;
 use callring_base::limits::CDRS_PENDING_MAX;
@@ -49,9 +50,12 @@ const fn bit(sink: CdrSink) -> u8 {
     1 << sink as u8
 }
 
-/// Returns the sinks as a bit set.
-pub(crate) fn sink_bits(sinks: &[CdrSink]) -> u8 {
-    sinks.iter().fold(0, |bits, sink| bits | bit(*sink))
+/// Returns the sinks that a new CDR is due at, as a bit set. The set is never empty: a call that
+/// has begun on a member with a sink has a CDR, which a member without one writes to its log.
+pub(crate) fn sink_bits(apps: &Apps) -> u8 {
+    let bits = apps.expected_cdr_sinks().map(bit);
+    bits.reduce(|all, bit| all | bit)
+        .unwrap_or(bit(CdrSink::File))
 }
 
 /// A CDR that a sink has not confirmed.

@@ -84,7 +84,7 @@ impl ShardContext {
             rng::fork(&mut rng),
         );
         cluster.report_superseded(config.apps.any_lingers());
-        cluster.require_majority(config.apps.needs_majority());
+        cluster.set_minority_policy(config.apps.minority_policy());
         if config.joined_by.is_none() {
             cluster.start_without_seeds();
         }
@@ -117,6 +117,7 @@ impl ShardContext {
         if let Some(users) = cx.auth.users.clone() {
             cx.set_users(users);
         }
+        cx.update_missing_cdr_sink();
         cx
     }
 
@@ -265,7 +266,20 @@ impl ShardContext {
         self.cluster.on_view(Arc::clone(&view), now);
         let before = self.node.set_view(view, now);
         self.on_wire_change();
+        self.update_missing_cdr_sink();
         before
+    }
+
+    /// Installs the applications of a reload.
+    pub(crate) fn set_apps(&mut self, apps: Apps) {
+        self.cluster.set_minority_policy(apps.minority_policy());
+        self.apps = apps;
+        self.update_missing_cdr_sink();
+    }
+
+    fn update_missing_cdr_sink(&mut self) {
+        let missing = self.node.view.missing_cdr_sink(self.apps.cdr_sinks());
+        self.apps.set_missing_cdr_sink(missing);
     }
 
     /// Applies a change of the lowest protocol version among the linked members.

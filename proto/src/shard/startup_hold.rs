@@ -29,11 +29,18 @@ impl StartupHold {
             // A message could belong to a call that the waiting member has yet to restore from its
             // store, and that no running member knows (PROTOCOL.md rule 31).
             self.until = Some(until.max(now + COLD_START_EXTENSION));
-        } else if now >= until || has_joined(cx) {
+        } else if now >= until || has_joined(cx) || is_standalone(cx) {
             self.until = None;
         }
         self.until.is_some()
     }
+}
+
+/// Returns whether this node has no cluster address, so that it waits only for its own store. Its
+/// cold start state arrives with its metadata (`known`).
+fn is_standalone(cx: &ShardContext) -> bool {
+    let me = cx.node.view.member(cx.node.me());
+    me.is_some_and(|me| me.known && me.cluster_addr.ip().is_unspecified())
 }
 
 /// Returns whether another member is alive, and all live members are linked and have published

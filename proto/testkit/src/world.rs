@@ -15,7 +15,7 @@ use callring_proto::base::peer::PeerReportMap;
 use callring_proto::base::task::{TaskOutcome, TaskRun};
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::policy::{ReplicateFrom, Replication};
-use callring_proto::cluster::view::{MemberInfo, MemberState, Metadata, View};
+use callring_proto::cluster::view::{MemberInfo, MemberState, Metadata, SharedIp, View};
 use callring_proto::io::{
     CallEnd, ControlRequest, ControlResponse, FlowEnd, Input, Output, Summary,
 };
@@ -125,7 +125,8 @@ pub struct World {
 }
 
 /// Construction. Unless stated otherwise, a cluster runs the scripted applications, has
-/// cluster-scoped addresses and keeps three copies of a call once it is answered.
+/// cluster-scoped addresses and keeps three copies of a call once it is answered. With such
+/// addresses, its members report a virtual IP that node 0 holds.
 impl World {
     pub fn new(count: usize) -> Self {
         Self::with_copies(count, 3)
@@ -178,6 +179,12 @@ impl World {
         let info = |index| {
             let mut info = member_info(index, MemberState::Alive);
             info.meta.sip = vec![format!("udp://{}", address(index)).into()];
+            if scope == Scope::Cluster {
+                info.meta.shared_ips = vec![SharedIp {
+                    address: [192, 0, 2, 100].into(),
+                    is_held: index == 0,
+                }];
+            }
             change(index, &mut info.meta);
             info
         };

@@ -130,6 +130,8 @@ const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("Y -drop_held", Invariants::TWO_OWNERS, 1000),
     ("Y -retransmission", Invariants::TWO_OWNERS, 1000),
     ("Y -returns", Invariants::UNSERVED, 1000),
+    ("Y -waits", Invariants::TWO_OWNERS, 1000),
+    ("Y -forgets", Invariants::UNSERVED, 1000),
     ("U -contact", Invariants::RINGS_AGAIN, 1000),
     ("U -arbitrate", Invariants::RINGS_AGAIN, 1000),
     ("U -expire", Invariants::RINGS_AGAIN, 1000),

@@ -176,7 +176,10 @@ pub(super) fn stepping_aside(table: &mut Table) {
         drop_held: true,
         retransmission: true,
         returns: true,
+        is_anycast: false,
+        forgets: false,
     };
+    let anycast = with!(kept, is_anycast: true, returns: false, forgets: true);
 
     for (name, rules) in [
         ("Y kept", kept),
@@ -184,6 +187,9 @@ pub(super) fn stepping_aside(table: &mut Table) {
         ("Y -drop_held", with!(kept, drop_held: false)),
         ("Y -retransmission", with!(kept, retransmission: false)),
         ("Y -returns", with!(kept, returns: false)),
+        ("Y kept anycast", anycast),
+        ("Y -waits", with!(anycast, returns: true)),
+        ("Y -forgets", with!(anycast, forgets: false)),
     ] {
         let wanted = Invariants::TWO_OWNERS.and(Invariants::UNSERVED);
         table.add(name, Method::StepAside(rules), Rules::kept(), wanted);

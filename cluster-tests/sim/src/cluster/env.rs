@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use callring_observer::{Exemption, Tap};
+use callring_proto::app::MinorityPolicy;
 use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::Instant;
@@ -201,7 +202,7 @@ impl Env {
     /// Returns the members that pass a health check, because `/readyz` would return 200.
     pub(crate) fn ready_nodes(&self) -> Vec<usize> {
         // The virtual IP must not leave its planned holder while that waits for a first member.
-        let is_forming = self.plan.needs_majority && self.now < CALLS_START;
+        let is_forming = self.plan.minority == MinorityPolicy::Wait && self.now < CALLS_START;
         let is_ready = |node: &usize| {
             let is_running =
                 is_forming || self.nodes.get(*node).is_some_and(NodeInstance::is_serving);

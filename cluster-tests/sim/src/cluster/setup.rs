@@ -68,9 +68,7 @@ impl NodeSetup {
         };
 
         let is_joining = plan.stores.is_some() || env.nodes.live().next().is_some();
-        let apps = apps
-            .shares(Quotas::default())
-            .wait_for_majority(plan.needs_majority);
+        let apps = apps.shares(Quotas::default()).minority(plan.minority);
         Self {
             identity: identity(node, Incarnation { number, boot }),
             clock: Clock::new(env.now, first, NOMINAL_PPM - plan.skew_ppm + skew),
@@ -81,6 +79,7 @@ impl NodeSetup {
                 sip: vec![format!("udp://{address}").into()],
                 wire: plan.wire_max(node),
                 shards: plan.shards,
+                shared_ips: plan.addressing.shared_ips(node),
                 ..Metadata::default()
             },
             listeners: vec![Listener {

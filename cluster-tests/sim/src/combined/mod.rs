@@ -7,6 +7,7 @@ pub(crate) mod phone;
 pub(crate) mod phones;
 pub(crate) mod script;
 
+use callring_proto::app::MinorityPolicy;
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::Duration;
 use callring_proto::cluster::membership::MembershipConfig;
@@ -302,8 +303,8 @@ impl Combination {
     }
 }
 
-/// Derives the plan from `seed`. The nodes have the product's default settings, except that some
-/// runs detect failures faster.
+/// Derives the plan from `seed`. The nodes have the product's default settings, except for
+/// `minority` and that some runs detect failures faster.
 pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
     if !fixed.is_one_fault {
         return draw_plan(seed, fixed);
@@ -314,8 +315,11 @@ pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
     plan.is_one_fault = true;
     plan.is_address_restless = false;
 
-    // Anycast leads to every node that is ready, so one that is cut off must not return.
-    plan.needs_majority = rng.random_ratio(1, 4) || plan.addressing == Addressing::Anycast;
+    plan.minority = if rng.random_ratio(1, 4) {
+        MinorityPolicy::Wait
+    } else {
+        MinorityPolicy::Auto
+    };
     if rng.random() {
         plan.delay_us = rng.random_range(2_000..=150_000);
     }

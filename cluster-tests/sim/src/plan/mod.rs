@@ -5,6 +5,7 @@ pub(crate) mod sites;
 
 use std::collections::BTreeMap;
 
+use callring_proto::app::MinorityPolicy;
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::membership::MembershipConfig;
@@ -369,8 +370,8 @@ pub struct Plan {
     pub delay_us: u64,
     /// Whether the exemptions for partitions do not apply.
     pub is_one_fault: bool,
-    /// Whether the nodes have `minority = "wait"`.
-    pub needs_majority: bool,
+    /// The nodes' `minority`. Most plans have `Serve`, so that both sides of a partition serve.
+    pub minority: MinorityPolicy,
     /// Frames between members that need a retransmission, per mille.
     pub frame_loss: u32,
     /// Unordered frames that arrive twice, per mille.
@@ -427,7 +428,7 @@ impl Plan {
             duplication: 0,
             delay_us: 200,
             is_one_fault: false,
-            needs_majority: false,
+            minority: MinorityPolicy::Serve,
             frame_loss: 0,
             frame_duplication: 0,
             old_wire: 0,

@@ -13,10 +13,13 @@ scenarios! {
     mod readiness {
         "readiness-two-killed" => last_member_stays_ready_when_the_others_are_killed,
         "readiness-one-of-two" => member_of_two_stays_ready_when_the_other_vanishes,
+        "readiness-virtual-ip" => last_survivor_with_a_virtual_ip_returns,
+        "readiness-anycast" => last_survivor_with_an_anycast_address_waits,
 
         mod firewall {
             "readiness-idle" => idle_node_steps_aside_and_returns_alone,
             "readiness-restart" => waiting_node_stays_out_after_a_restart,
+            "readiness-default-restart" => restarted_node_remembers_its_members,
             "readiness-held-requests" => cut_off_node_does_not_replay_held_requests,
             "readiness-connections" => cut_off_node_closes_its_connections,
             "readiness-former-holder-tcp" => former_holder_sends_nothing_to_a_tcp_trunk,

@@ -20,6 +20,7 @@ use crate::sabotage::Revert;
 use crate::wire::Record;
 use callring_base::ids::{Ballot, CallId, NodeId};
 use callring_base::limits::T1;
+use callring_base::minority::MinorityPolicy;
 use callring_base::time::Instant;
 
 #[doc(hidden)]
@@ -140,10 +141,10 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// A member that is cut off *steps aside*: it stops serving SIP. This sets whether it then
-    /// waits for the majority. Otherwise it serves again alone when the others have had time to
+    /// waits for the majority, or serves again alone when the others have had time to
     /// reconnect (rule 39).
-    pub fn require_majority(&mut self, is_required: bool) {
-        self.cx.readiness.needs_majority = is_required;
+    pub fn set_minority_policy(&mut self, policy: MinorityPolicy) {
+        self.cx.readiness.policy = policy;
     }
 
     /// Notes that no other member was found at the start.

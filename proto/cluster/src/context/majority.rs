@@ -109,6 +109,11 @@ impl Majority {
         self.settled.len() + usize::from(self.expects_others)
     }
 
+    /// Returns whether a node counts towards the majority.
+    pub(super) fn includes(&self, node: NodeId) -> bool {
+        self.settled.contains(&node)
+    }
+
     /// Returns whether exactly two members count towards the majority.
     pub(super) fn is_of_two(&self) -> bool {
         self.total() == 2

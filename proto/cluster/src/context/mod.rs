@@ -90,6 +90,7 @@ mod streams;
 mod takeover_log;
 mod timers;
 mod topology;
+mod virtual_ip;
 mod waiters;
 mod witnesses;
 
@@ -333,7 +334,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
 
     /// Installs a new view, and returns what has changed.
     pub(crate) fn set_view(&mut self, view: Arc<View>, now: Instant) -> ViewChange {
-        if self.awaits_first_member() {
+        if self.awaits_first_member() || !view.awaited().is_empty() {
             self.timers.set_unless_pending(now, ClusterTimer::Readiness);
         }
         self.paths.on_view(now);

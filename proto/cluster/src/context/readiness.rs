@@ -3,8 +3,8 @@
 //!
 //! It counts *rounds*, in each of which enough members must reply to this one by echoing a
 //! timestamp. If a round is overdue, the member *steps aside*: it reports that it is not ready, and
-//! stops serving SIP. It returns when the round completes or, unless `minority = "wait"`, when the
-//! others have had time to reconnect.
+//! stops serving SIP. It returns when the round completes. A member that does not need the majority
+//! ([`MinorityPolicy`]) also returns when the others have had time to reconnect.
 //!
 //! The failure detector is not enough for this: its timeouts grow with the latency, and it does not
 //! watch the links of a shard without calls.
@@ -16,9 +16,11 @@
 //!
 //! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
 
+use super::virtual_ip::{AddressReport, has_virtual_ip};
 use super::{ClusterContext, ClusterTimer, MemberShard};
 use crate::sabotage::Revert;
 use callring_base::ids::MemberId;
+use callring_base::minority::MinorityPolicy;
 use callring_base::time::{Duration, Instant};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,8 +42,9 @@ enum Phase {
 /// Whether a shard serves endpoints, and the round that decides it.
 #[derive(Debug, Default)]
 pub(crate) struct Readiness {
-    /// The setting `minority = "wait"`.
-    pub(crate) needs_majority: bool,
+    pub(crate) policy: MinorityPolicy,
+    /// The last verdict of [`has_virtual_ip`].
+    has_virtual_ip: bool,
     /// An endpoint has reached this shard since it last returned.
     pub(crate) is_reached_by_endpoint: bool,
     phase: Phase,
@@ -56,15 +59,25 @@ impl Readiness {
         self.phase == Phase::Aside
     }
 
+    /// Returns whether this member serves only with the majority. A virtual IP needs none, because
+    /// it does not return to a member that is cut off while the others can hold it.
+    fn needs_majority(&self) -> bool {
+        match self.policy {
+            MinorityPolicy::Auto => !self.has_virtual_ip,
+            MinorityPolicy::Serve => false,
+            MinorityPolicy::Wait => true,
+        }
+    }
+
     /// Returns whether this member has stepped aside, and no endpoint has returned to it.
     pub(crate) fn may_have_lost_endpoints(&self) -> bool {
         self.is_aside() || (self.returned_at().is_some() && !self.is_reached_by_endpoint)
     }
 
-    /// Returns whether closed ports count for nothing. A firewall can report them too, so they must
-    /// not end a wait for the majority.
+    /// Returns whether closed ports count for nothing. A firewall can report them too, so they do
+    /// not end the wait of `minority = "wait"`.
     pub(super) fn distrusts_closed_ports(&self) -> bool {
-        self.needs_majority && self.is_aside()
+        self.policy == MinorityPolicy::Wait && self.is_aside()
     }
 
     /// Returns since when this member serves again without the majority.
@@ -90,20 +103,21 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
     pub(crate) fn check_readiness(&mut self, now: Instant) -> bool {
         self.timers
             .set_unless_pending(now + CHECK_INTERVAL, ClusterTimer::Readiness);
+        self.detect_virtual_ip();
         if self.try_complete_readiness_round(now) {
             return false;
         }
 
         self.readiness.checks = self.readiness.checks.saturating_add(1);
         self.ping_unanswered(now);
-        if self.readiness.checks < OVERDUE_CHECKS {
+        if self.readiness.checks < OVERDUE_CHECKS && !self.awaits_former_members() {
             return false;
         }
 
         // The round is overdue. This member stays aside for as long as the others may reconnect,
-        // and then returns without them, unless it is configured to wait for the majority.
+        // and then returns without them, unless it needs the majority.
         let was_aside = self.readiness.is_aside();
-        let must_wait = self.readiness.needs_majority
+        let must_wait = self.readiness.needs_majority()
             || (self.readiness.returned_at().is_none() && self.awaits_links(now));
         if must_wait {
             self.readiness.phase = Phase::Aside;
@@ -116,10 +130,41 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         must_wait && !was_aside
     }
 
-    /// Returns whether this member waits for a majority, and has met no other since its start. It
-    /// may have restarted while it was cut off, and cannot know the size of the cluster.
+    /// Updates whether this member is bound to a virtual IP.
+    fn detect_virtual_ip(&mut self) {
+        let view = self.view();
+        let Some(me) = view.member(view.me) else {
+            return;
+        };
+
+        let members = view
+            .members()
+            .iter()
+            .filter(|info| info.id == me.id || self.majority.includes(info.id.node))
+            .map(|info| AddressReport {
+                shared_ips: &info.meta.shared_ips,
+                is_current: info.id == me.id || self.readiness.echoed.contains(&info.id),
+            });
+        let awaited = view.awaited().iter().map(|member| AddressReport {
+            shared_ips: &member.shared_ips,
+            is_current: false,
+        });
+
+        let verdict = has_virtual_ip(&me.meta.shared_ips, &members.chain(awaited));
+        if let Some(verdict) = verdict {
+            self.readiness.has_virtual_ip = verdict;
+        }
+    }
+
+    /// Returns whether this member has restarted, and needs members that it has not met since.
+    fn awaits_former_members(&self) -> bool {
+        self.readiness.needs_majority() && !self.view().awaited().is_empty()
+    }
+
+    /// Returns whether this member has `minority = "wait"`, and has met no other since its start.
+    /// It may have restarted while it was cut off, and cannot know the size of the cluster.
     pub(super) fn awaits_first_member(&self) -> bool {
-        self.readiness.needs_majority && self.has_started_alone()
+        self.readiness.policy == MinorityPolicy::Wait && self.has_started_alone()
     }
 
     /// Steps aside without a round, because none of the addresses configured for joining has
@@ -133,7 +178,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
 
     /// Starts the next round, unless too many members have yet to echo. Returns whether it did.
     pub(crate) fn try_complete_readiness_round(&mut self, now: Instant) -> bool {
-        if self.may_be_replaced() || self.awaits_first_member() {
+        if self.may_be_replaced() || self.awaits_first_member() || self.awaits_former_members() {
             return false;
         }
 
@@ -160,27 +205,33 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
     /// Returns whether the members without an echo may be serving the calls instead of this one.
     fn may_be_replaced(&self) -> bool {
         let total = self.majority.total();
-        let is_replaceable = self.policy.copies > 1 || self.readiness.needs_majority;
+        let is_replaceable = self.policy.copies > 1 || self.readiness.needs_majority();
 
         // A member of a cluster of two never steps aside, because the other is not more than half.
         // Nor does one whose calls have no replicas, because no member could continue them, unless
-        // `minority = "wait"` is set.
+        // it needs the majority.
         if total <= 2 || !is_replaceable || self.sabotage.reverts(Revert::ActsWhileCutOff) {
             return false;
         }
 
         let has_echoed = |member| self.has_echoed(member);
         let headcount = self.majority.count(&self.topology, has_echoed);
-        if self.readiness.needs_majority {
+        if self.readiness.policy == MinorityPolicy::Wait {
             return !headcount.is_majority;
+        }
+
+        let is_closed = |member| self.majority.port_closed.contains(&member);
+        let closed_and_me = self.majority.count(&self.topology, is_closed).responding;
+        let others_running = total - closed_and_me;
+        if self.readiness.needs_majority() {
+            // The members that may be running decide, and two of them are a cluster of two.
+            let running = others_running + 1;
+            return running > 2 && headcount.responding * 2 <= running;
         }
 
         // Members that reach each other still replicate, and serve their calls without a pause.
         // This member steps aside only if it reaches none, and those whose port is not closed are a
         // majority without it.
-        let is_closed = |member| self.majority.port_closed.contains(&member);
-        let closed_and_me = self.majority.count(&self.topology, is_closed).responding;
-        let others_running = total - closed_and_me;
         headcount.responding <= 1 && others_running * 2 > total
     }
 

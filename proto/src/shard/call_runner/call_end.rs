@@ -77,7 +77,7 @@ impl CallRunner<'_> {
         };
 
         cdr.delivery = Some(Delivery {
-            pending: sink_bits(self.cx.apps.cdr_sinks()),
+            pending: sink_bits(&self.cx.apps),
             node: self.cx.node.view.name(self.cx.node.me().node).to_string(),
             takeovers,
         });

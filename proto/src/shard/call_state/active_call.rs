@@ -265,7 +265,7 @@ impl ActiveCall {
         sip.keep_open(lingering.is_some());
 
         let mut accounting = Accounting::new(&sip);
-        if !apps.cdr_sinks().is_empty() {
+        if apps.expected_cdr_sinks().next().is_some() {
             accounting.enable_cdr(&sip, CdrCoverage::Complete);
         }
 
@@ -473,7 +473,7 @@ impl ActiveCall {
         let timers = state.timers.into_iter();
 
         // If an ended call has no accounting, its owner had no CDR to deliver.
-        let with_cdr = !apps.cdr_sinks().is_empty() && sip.ended().is_none();
+        let with_cdr = apps.expected_cdr_sinks().next().is_some() && sip.ended().is_none();
         let mut accounting = accounting.unwrap_or_else(|| Accounting::new(&sip));
         if with_cdr && accounting.cdr.is_none() {
             accounting.enable_cdr(&sip, CdrCoverage::Partial);

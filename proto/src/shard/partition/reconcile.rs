@@ -157,7 +157,7 @@ impl Reconciler<'_> {
 
         let cdr = call.accounting.cdr.as_ref();
         let delivery = cdr.and_then(|cdr| cdr.delivery.as_ref());
-        let all_sinks = sink_bits(apps.cdr_sinks());
+        let all_sinks = sink_bits(apps);
         Some(Branch {
             has_sent_cdr: delivery
                 .is_some_and(|delivery| is_delivering_cdr || delivery.pending != all_sinks),
@@ -234,7 +234,7 @@ impl Reconciler<'_> {
         if (corrects_cdr || revisions_differ)
             && let Some(delivery) = delivery
         {
-            delivery.pending = sink_bits(cx.apps.cdr_sinks());
+            delivery.pending = sink_bits(&cx.apps);
         }
 
         Reconciled {

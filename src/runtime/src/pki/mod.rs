@@ -24,6 +24,8 @@ pub mod rotation;
 mod secrets;
 mod signature;
 #[cfg(feature = "server")]
+mod standalone;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod tokens;
 
@@ -46,7 +48,7 @@ pub use self::revoked::Revocations;
 pub use self::secrets::ClusterSecrets;
 pub(crate) use self::signature::{Signer, is_signed};
 #[cfg(feature = "server")]
-pub(crate) use self::{authority::Authority, bundle::OUTDATED};
+pub(crate) use self::{authority::Authority, bundle::OUTDATED, standalone::standalone_keys};
 use crate::util::text_file::{self, SECRET_MAX, TextFileError};
 
 /// The default PKI directory of a node that joins by token.

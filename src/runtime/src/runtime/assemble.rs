@@ -19,10 +19,11 @@ use tokio::sync::mpsc;
 use super::admission_weight::AdmissionWeight;
 use super::config::{ClusterConfig, NodeConfig, StartError};
 use super::control::{self, ClusterParts};
-use super::join;
+use super::former_members::FormerMembers;
 use super::quic::{Fabric, FabricConfig};
 use super::shard_loop::{ShardInbox, ShardMachine};
 use super::thread::ShardThread;
+use super::{join, shared_ips};
 use crate::log;
 use crate::store::Recovery;
 use crate::util::Clock;
@@ -55,6 +56,8 @@ pub(super) struct Joined {
     pub(super) identity: Identity,
     /// Whether a running member has responded.
     pub(super) has_members: bool,
+    /// Whether any seed has responded, even one that is still starting.
+    pub(super) has_seeds: bool,
     /// `None` for a standalone node.
     pub(super) cluster: Option<ClusterParts>,
 }
@@ -67,9 +70,9 @@ pub(super) async fn join_cluster(
     clock: Clock,
     runtime: Handle,
 ) -> Result<Joined, StartError> {
-    // A standalone node keeps the number 1. A cluster member replaces it below.
-    let mut incarnation =
-        join::new_incarnation(1).map_err(|source| system_error("randomness", source))?;
+    let stored_number = recovery.map_or(0, Recovery::incarnation);
+    let mut incarnation = join::new_incarnation(stored_number.saturating_add(1))
+        .map_err(|source| system_error("randomness", source))?;
     let identity = |addr, incarnation| Identity {
         name: config.name.as_str().into(),
         addr,
@@ -80,26 +83,29 @@ pub(super) async fn join_cluster(
         return Ok(Joined {
             identity: identity(unspecified, incarnation),
             has_members: false,
+            has_seeds: false,
             cluster: None,
         });
     };
 
-    let parts = start_fabric(&config.name, cluster, inboxes, clock, runtime)?;
+    let mut parts = start_fabric(&config.name, cluster, inboxes, clock, runtime)?;
     let responses = join::query_seeds(&parts.fabric, &cluster.seeds).await;
     if responses.count == 0 && !cluster.seeds.is_empty() {
         log::warn!(seeds = ?cluster.seeds, "no seed responded; starting alone");
     }
+    if responses.count == 0 {
+        parts.former_members.drop_stopped().await;
+    }
 
     // The store may have a higher number than the seeds, for example after all members were down.
-    let highest_used = responses
-        .highest_incarnation_number
-        .max(recovery.map_or(0, Recovery::incarnation));
+    let highest_used = responses.highest_incarnation_number.max(stored_number);
     incarnation.number = highest_used.saturating_add(1);
     parts.fabric.set_incarnation(incarnation);
 
     Ok(Joined {
         identity: identity(parts.fabric.address(), incarnation),
         has_members: responses.members > 0,
+        has_seeds: responses.count > 0,
         cluster: Some(parts),
     })
 }
@@ -131,6 +137,11 @@ fn start_fabric(
         events: event_receiver,
         inbound: Arc::new(tokio::sync::Mutex::new(inbound)),
         seeds: cluster.seeds.clone(),
+        former_members: cluster
+            .members_file
+            .as_deref()
+            .map(FormerMembers::open)
+            .unwrap_or_default(),
     })
 }
 
@@ -143,11 +154,11 @@ pub(super) fn membership_timing(cluster: Option<&ClusterConfig>) -> MembershipCo
 }
 
 /// Creates the sealer, which encrypts a call's key into the tags and URIs that endpoints send back.
-/// A standalone node uses random keys, because no other node has to decrypt them.
 pub(super) fn sealer(config: &NodeConfig) -> Result<Arc<Sealer>, StartError> {
-    let keys = match &config.cluster {
-        Some(cluster) => cluster.keys.clone(),
-        None => random_keys()?,
+    let keys = match (&config.cluster, &config.standalone_keys) {
+        (Some(cluster), _) => cluster.keys.clone(),
+        (None, Some(keys)) => keys.clone(),
+        (None, None) => random_keys()?,
     };
     Ok(Arc::new(Sealer::new(keys)?))
 }
@@ -201,6 +212,8 @@ pub(super) fn own_metadata(
         load: 0,
         telling: false,
         night: recovery.map(Recovery::first_state).unwrap_or_default(),
+        shared_ips: shared_ips::of_listeners(&config.sip),
+        cdr_sinks: Some(config.apps.cdr_sinks().to_vec()),
     }
 }
 

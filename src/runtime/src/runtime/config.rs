@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use callring_proto::app::Apps;
@@ -48,9 +49,13 @@ pub struct NodeConfig {
     pub shards: u16,
     /// Replication policy.
     pub replication: Replication,
-    /// Where a cluster member persists its records (the replicated state of calls and
-    /// registrations), so that they survive an outage of all members.
+    /// Where the node persists its records (the replicated state of calls and registrations), so
+    /// that they survive an outage of all members. A standalone node uses it only together with
+    /// `standalone_keys`.
     pub store: Option<StoreOptions>,
+    /// The keys of a standalone node, in place of [`ClusterConfig::keys`]. `None` generates new
+    /// ones at each start, with which the node cannot recognise the dialogs of an earlier run.
+    pub standalone_keys: Option<SealKeys>,
     /// A hash of the settings that must match on all members. It is only reported, never enforced.
     pub config_hash: u64,
     /// The applications.
@@ -88,6 +93,7 @@ impl NodeConfig {
             shards: 1,
             replication: Replication::default(),
             store: None,
+            standalone_keys: None,
             config_hash: 0,
             apps,
             tasks: Tasks::builtin(),
@@ -106,6 +112,7 @@ impl ClusterConfig {
             listen,
             advertise: None,
             seeds: Vec::new(),
+            members_file: None,
             pki: identity.pki,
             keys: identity.keys,
             membership: MembershipPreset::default(),
@@ -127,6 +134,9 @@ pub struct ClusterConfig {
     /// The `host:port` of members to join through, resolved again on each attempt. The list may
     /// include this node.
     pub seeds: Vec<String>,
+    /// The file in which the node remembers the other members. Without one, a node that restarts
+    /// while it is cut off cannot know that it lacks the majority.
+    pub members_file: Option<PathBuf>,
     /// The certificates that authenticate links.
     pub pki: Pki,
     /// The keys that encrypt a call's key into the tags and URIs sent to endpoints. All members

@@ -21,19 +21,20 @@ use callring_proto::base::time::Instant;
 use callring_proto::cluster::membership::{
     Identity, Membership, MembershipConfig, MembershipEffect,
 };
-use callring_proto::cluster::view::{MemberState, Metadata, View};
+use callring_proto::cluster::view::{FormerMember, MemberState, Metadata, SharedIp, View};
 use callring_proto::io::Input;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep_until;
 
 use super::duplicate_name::DuplicateDetector;
+use super::former_members::FormerMembers;
 use super::metadata::{Inbound, MetadataGossip};
 use super::nonce_epoch::{EpochChange, NonceEpoch};
 use super::peer_gossip::{PeerReports, ReportTracker};
 use super::quic::{Fabric, FabricEvent};
 use super::shard_loop::{LocalInput, ShardInbox};
 use super::stats::NodeCounters;
-use super::{call_log, join};
+use super::{call_log, join, shared_ips};
 use crate::log;
 use crate::util::{Clock, TimeGrid, max_plausible_number, spawn};
 
@@ -48,6 +49,8 @@ const EXTRA_GOSSIP_TICKS: u64 = 2;
 const MISSING_METADATA_TICKS: u64 = 5;
 /// Ticks between two checks whether the port of a member that is down is closed.
 const PORT_CHECK_TICKS: u64 = 5;
+/// Ticks between two checks whether the addresses of cluster scope are assigned to this host.
+const SHARED_IP_TICKS: u64 = 5;
 /// Ticks between samples of the node's call load.
 const LOAD_TICKS: u64 = 20;
 /// Ticks between DNS lookups of the seeds.
@@ -75,6 +78,7 @@ pub(super) struct ClusterParts {
     pub(super) events: mpsc::Receiver<FabricEvent>,
     pub(super) inbound: Inbound,
     pub(super) seeds: Vec<String>,
+    pub(super) former_members: FormerMembers,
 }
 
 /// The arguments for starting the control task.
@@ -93,6 +97,8 @@ pub(super) struct ControlParts {
     pub(super) peer_reports: Arc<PeerReports>,
     /// Whether digest authentication is enabled.
     pub(super) uses_auth: bool,
+    /// Set if a seed has responded: the time by which this node should have joined.
+    pub(super) joining_until: Option<Instant>,
     pub(super) cluster: Option<ClusterParts>,
 }
 
@@ -133,6 +139,8 @@ pub(super) struct ControlTask {
     seeds: Vec<SocketAddr>,
     /// When this node last rejoined because a later incarnation with its name was known.
     last_rejoin: Option<Instant>,
+    /// Until this time, the views name no awaited members, because this node is about to meet them.
+    joining_until: Option<Instant>,
     /// The number of ticks so far, which schedules the slower jobs.
     ticks: u64,
 }
@@ -178,6 +186,7 @@ impl ControlTask {
             resolved_receiver,
             seeds: Vec::new(),
             last_rejoin: None,
+            joining_until: parts.joining_until,
             ticks: 0,
         };
 
@@ -225,9 +234,10 @@ impl ControlTask {
                     self.publish_own_metadata().await;
                 }
                 Wakeup::Command(Some(Command::Forget(node, done))) => {
+                    let was_awaited = self.stop_awaiting(node).await;
                     let is_forgotten = self.membership.mark_left(node, now);
                     self.apply_effects().await;
-                    let _ = done.send(is_forgotten);
+                    let _ = done.send(is_forgotten || was_awaited);
                 }
                 Wakeup::Seeds(seeds) => {
                     if seeds != self.seeds {
@@ -276,6 +286,7 @@ impl ControlTask {
                 if self.membership.view().is_live(member) {
                     self.duplicates.note_stopped(member);
                 }
+                self.stop_awaiting(member.node).await;
             }
         }
     }
@@ -298,6 +309,13 @@ impl ControlTask {
         self.maintain_links(now);
         self.exchange_metadata(now);
         self.publish_activity().await;
+        if self.ticks.is_multiple_of(SHARED_IP_TICKS) {
+            self.publish_shared_ips().await;
+        }
+        if self.joining_until.take_if(|until| *until <= now).is_some() && !self.awaited().is_empty()
+        {
+            self.publish_view_again().await;
+        }
 
         if self.ticks.is_multiple_of(SEED_TICKS) {
             let view = self.membership.view().clone();
@@ -334,23 +352,54 @@ impl ControlTask {
         }
     }
 
-    /// Checks the port of one of the members that are down, taking them in turn. A closed port
-    /// proves that the member is dead, and not only partitioned from this node.
+    /// Checks the port of one of the members that are down or awaited, taking them in turn. A
+    /// closed port proves that the member is dead, and not only partitioned from this node.
     fn check_port_of_down_member(&self, fabric: &Arc<Fabric>) {
+        let awaited = self.awaited().iter();
         let down: Vec<_> = self
             .membership
             .view()
             .members()
             .iter()
             .filter(|member| member.state == MemberState::Down)
+            .map(|member| (member.cluster_addr, member.id))
+            .chain(awaited.map(|member| (member.cluster_addr, member.id)))
             .collect();
         if down.is_empty() {
             return;
         }
 
         let round = usize::try_from(self.ticks / PORT_CHECK_TICKS).unwrap_or_default();
-        let member = down[round % down.len()];
-        fabric.check_port(member.cluster_addr, member.id);
+        let (address, member) = down[round % down.len()];
+        fabric.check_port(address, member);
+    }
+
+    /// See [`View::awaited`].
+    fn awaited(&self) -> &[FormerMember] {
+        match &self.cluster {
+            Some(cluster) if self.joining_until.is_none() => cluster.former_members.awaited(),
+            _ => &[],
+        }
+    }
+
+    /// Stops waiting for a member of this node's previous run. Returns whether it was awaited.
+    async fn stop_awaiting(&mut self, node: NodeId) -> bool {
+        let cluster = self.cluster.as_mut();
+        let was_awaited = cluster.is_some_and(|cluster| cluster.former_members.forget(node));
+        if was_awaited {
+            self.publish_view_again().await;
+        }
+        was_awaited
+    }
+
+    /// Publishes whether this host holds its addresses of cluster scope, if that has changed.
+    async fn publish_shared_ips(&mut self) {
+        let check = |shared: &SharedIp| shared_ips::check(shared.address);
+        let current: Vec<SharedIp> = self.meta.shared_ips.iter().map(check).collect();
+        if current != self.meta.shared_ips {
+            self.meta.shared_ips = current;
+            self.publish_own_metadata().await;
+        }
     }
 
     /// Passes changed metadata to the membership protocol, and starts the extra gossip rounds.
@@ -476,12 +525,23 @@ impl ControlTask {
         }
     }
 
+    /// Publishes the current view with a new epoch, because the awaited members have changed.
+    async fn publish_view_again(&mut self) {
+        self.apply_effects().await;
+        self.epoch_base += 1;
+        self.publish_view(self.membership.view().clone()).await;
+    }
+
     /// Passes a new view to the fabric, the node handle and the shards.
     async fn publish_view(&mut self, view: Arc<View>) {
-        let view = if self.epoch_base == 0 {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.former_members.on_view(&view);
+        }
+
+        let view = if self.epoch_base == 0 && self.awaited().is_empty() {
             view
         } else {
-            let mut later = View::clone(&view);
+            let mut later = View::clone(&view).with_awaited(self.awaited().to_vec());
             later.epoch += self.epoch_base;
             Arc::new(later)
         };

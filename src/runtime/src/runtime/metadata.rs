@@ -22,12 +22,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use callring_proto::base::cdr::CdrSink;
 use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
 use callring_proto::base::peer::PeerReportMap;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::cold_start::ColdStartState;
 use callring_proto::cluster::membership::Identity;
-use callring_proto::cluster::view::{Metadata, Role, View};
+use callring_proto::cluster::view::{Metadata, Role, SharedIp, View};
 use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion,
     spawn_chitchat,
@@ -61,7 +62,7 @@ const COMPLETE_KEY: &str = "complete";
 const PEER_KEY_PREFIX: &str = "peer.";
 /// The key of the nonce epoch, the cluster-wide counter by which digest nonces age.
 const NONCE_EPOCH_KEY: &str = "era";
-/// The maximum number of SIP listeners, and of labels, read from a member's metadata.
+/// The maximum number of SIP listeners, of shared IPs and of labels read from a member's metadata.
 const LISTED_MAX: usize = 16;
 
 /// chitchat messages from the fabric, with their sender's address. The receiver is shared because
@@ -395,6 +396,11 @@ fn encode_metadata(meta: &Metadata) -> Vec<(String, String)> {
         cold_start.clone()
     };
 
+    let cdr_sinks = meta.cdr_sinks.as_ref().map(|sinks| {
+        let names: Vec<&str> = sinks.iter().map(|sink| sink.name()).collect();
+        ("cdr_sinks", names.join(" "))
+    });
+
     [
         ("zone", meta.zone.to_string()),
         ("site", meta.site.to_string()),
@@ -412,10 +418,13 @@ fn encode_metadata(meta: &Metadata) -> Vec<(String, String)> {
         ("telling", meta.telling.to_string()),
         ("night", serde_json::json!(published_cold_start).to_string()),
         ("store_unread", is_unread.to_string()),
+        ("shared_ips", serde_json::json!(meta.shared_ips).to_string()),
         (COMPLETE_KEY, "1".to_owned()),
     ]
+    .into_iter()
+    .chain(cdr_sinks)
     .map(|(key, value)| (key.to_owned(), value))
-    .into()
+    .collect()
 }
 
 /// Parses metadata, using the default for any value that this build cannot read. Returns `None` if
@@ -427,6 +436,13 @@ fn decode_metadata<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata
     let number_u16 = |key: &str| number(key).and_then(|value| u16::try_from(value).ok());
     let sip = get("sip").unwrap_or_default().split_whitespace();
     let labels = get("labels").unwrap_or_default().split_whitespace();
+
+    let shared_ips: Vec<SharedIp> =
+        serde_json::from_str(get("shared_ips").unwrap_or_default()).unwrap_or_default();
+    let cdr_sinks = get("cdr_sinks").map(|names| {
+        let is_named = |sink: &CdrSink| names.split(' ').any(|name| name == sink.name());
+        CdrSink::ALL.into_iter().filter(is_named).collect()
+    });
 
     Some(Metadata {
         zone: get("zone").unwrap_or_default().into(),
@@ -458,6 +474,8 @@ fn decode_metadata<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata
             Some("true") => ColdStartState::store_unread(),
             _ => serde_json::from_str(get("night").unwrap_or_default()).unwrap_or_default(),
         },
+        shared_ips: shared_ips.into_iter().take(LISTED_MAX).collect(),
+        cdr_sinks,
     })
 }
 
@@ -495,6 +513,11 @@ mod tests {
             load: 77,
             telling: true,
             night: ColdStartState::store_unread(),
+            shared_ips: vec![SharedIp {
+                address: [10, 0, 0, 10].into(),
+                is_held: true,
+            }],
+            cdr_sinks: Some(vec![CdrSink::Url]),
         };
         assert_eq!(round_trip(&meta, |_| ()), Some(meta.clone()));
         let strange = round_trip(&meta, |keys| {

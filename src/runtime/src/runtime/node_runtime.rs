@@ -129,6 +129,7 @@ impl NodeRuntime {
         let Joined {
             identity,
             has_members,
+            has_seeds,
             cluster,
         } = join_cluster(
             &config,
@@ -207,6 +208,7 @@ impl NodeRuntime {
             duplicates: node.duplicates.clone(),
             peer_reports: node.peer_reports.clone(),
             uses_auth: config.apps.has_users(),
+            joining_until: has_seeds.then(|| clock.now() + JOIN_TIMEOUT),
             cluster,
         };
         node.start_control(parts, &config, has_members).await?;
@@ -385,15 +387,15 @@ impl Drop for NodeRuntime {
     }
 }
 
-/// Reads the store, if one is configured. Only a cluster member with the role `Member` uses a
-/// store.
+/// Reads the store, if one is configured. An edge node has no records, and those of a node without
+/// lasting keys could not be restored.
 async fn read_store(
     config: &NodeConfig,
     sealer: &Sealer,
     counters: &NodeCounters,
 ) -> Option<Recovery> {
-    let holds_records = config.cluster.is_some() && config.role == Role::Member;
-    if !holds_records {
+    let has_lasting_keys = config.cluster.is_some() || config.standalone_keys.is_some();
+    if !has_lasting_keys || config.role != Role::Member {
         return None;
     }
 

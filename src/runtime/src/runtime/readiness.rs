@@ -1,5 +1,5 @@
-//! Tracks whether this node is *cut off*. By default, that means that no other member of a cluster
-//! of three or more responds to it. With `minority = "wait"`, the lack of a majority is enough.
+//! Tracks whether this node is *cut off*: it has lost the majority of a cluster of three or more,
+//! and does not continue without it (`minority`).
 //!
 //! Each shard (worker thread) decides that for itself, and the node is cut off while any shard is.
 //! It then reports that it is not ready and serves no SIP, so that endpoints move to the other
@@ -53,7 +53,8 @@ impl Readiness {
             if self.cut_off_shards.fetch_add(1, Ordering::Relaxed) == 0 {
                 log::warn!(
                     "most members do not respond; this node is not ready and serves no SIP, so \
-                     that endpoints move to the others"
+                     that endpoints move to the others. If it stays so although their machines \
+                     are off, run `callring members forget NAME` for each of them"
                 );
             }
         } else if self.cut_off_shards.fetch_sub(1, Ordering::Relaxed) == 1 {

@@ -141,11 +141,15 @@ impl NodeRuntime {
         // `granted` returns the configured quotas, and `shares` sets them. Without them, a shard
         // would enforce none, so the defaults are filled in.
         let quotas = apps.granted().cloned().unwrap_or_default();
+        let cdr_sinks = apps.cdr_sinks().to_vec();
         let apps = Box::new(apps.shares(quotas));
         self.broadcast_and_wait(|done| LocalInput::ReloadApps(apps.clone(), done))
             .await;
 
-        let update = Command::UpdateMetadata(Box::new(move |meta| meta.config_hash = config_hash));
+        let update = Command::UpdateMetadata(Box::new(move |meta| {
+            meta.config_hash = config_hash;
+            meta.cdr_sinks = Some(cdr_sinks);
+        }));
         let _ = self.commands.send(update).await;
     }
 }

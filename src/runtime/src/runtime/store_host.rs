@@ -30,8 +30,8 @@ impl StoreHost for NodeStoreHost {
     }
 
     fn is_running(&self) -> bool {
-        // A node with a store always has a fabric, and keeps it alive for as long as it exists.
-        self.fabric.strong_count() > 0
+        // The node holds a sender for as long as it exists.
+        self.commands.strong_count() > 0
     }
 
     fn count_failure(&self) {

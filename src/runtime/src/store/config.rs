@@ -1,14 +1,20 @@
 //! The settings of the store in `[replication]`: `disk`, `redis` and related keys.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use callring_proto::sip::locator::SealKeys;
 
 #[cfg(feature = "redis")]
 use super::Redis;
 use super::{Disk, StoreOptions};
 use crate::config_reader::{Section, Sourced, Validator};
+use crate::pki;
 
 const WAIT_S_MAX: u64 = 3_600;
+/// A standalone node keeps its store in this subdirectory of the state directory. It is thus not in
+/// the way if the node later joins a cluster.
+const STANDALONE_DIR: &str = "standalone";
 
 /// The validated settings of the store, in which a member persists its calls and registrations.
 #[derive(Clone, Debug)]
@@ -19,6 +25,8 @@ pub struct StoreConfig {
     pub synchronous: bool,
     /// How long a starting node waits for its store, and then for the members that it knew.
     recovery_timeout: Duration,
+    /// Whether the store is in the state directory because no setting names one.
+    is_default: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -122,13 +130,14 @@ impl RawStore {
         }
     }
 
-    /// Validates the settings, and returns the store if one is configured. `ack` is the setting of
+    /// Validates the settings, and returns the store if the node has one. `ack` is the setting of
     /// that name, and `has_pki` is whether `cluster.pki` is set.
     pub fn validate(
         &self,
         check: &mut Validator,
         ack: Option<&Sourced<String>>,
         has_pki: bool,
+        state_dir: Option<&Path>,
     ) -> Option<StoreConfig> {
         let disk_ack = ack.filter(|ack| ack.value == "disk");
         let disk = non_empty(self.disk.as_ref());
@@ -145,50 +154,93 @@ impl RawStore {
             }
         }
 
-        let (given, location) = match (disk, url) {
-            (Some(dir), None) => (dir, StoreLocation::Disk(dir.value.clone().into())),
-            (None, Some(url)) => (url, redis(self, url, check)?),
+        let location = match (disk, url) {
+            (Some(dir), None) => StoreLocation::Disk(dir.value.clone().into()),
+            (None, Some(url)) => {
+                if !has_pki {
+                    let reason = "a store in Redis needs cluster.pki; a standalone node keeps its \
+                                  keys in the directory of its store, so use `disk`";
+                    check.error(url, reason);
+                }
+                redis(self, url, check)?
+            }
             (Some(_), Some(url)) => {
                 let text = "a node has only one store; set either `disk` or `redis`, not both";
                 check.error(url, text);
                 return None;
             }
-            (None, None) => {
-                check.error(disk_ack?, "\"disk\" needs a store; set `disk` or `redis`");
-                return None;
-            }
+            // An empty `disk` turns the default off.
+            (None, None) => match state_dir.filter(|_| self.disk.is_none()) {
+                Some(dir) if has_pki => StoreLocation::Disk(dir.into()),
+                Some(dir) => StoreLocation::Disk(dir.join(STANDALONE_DIR)),
+                None => {
+                    check.error(disk_ack?, "\"disk\" needs a store; set `disk` or `redis`");
+                    return None;
+                }
+            },
         };
-
-        if !has_pki {
-            let reason = "a store needs cluster.pki; without it the node generates a new cluster \
-                          key at each start and cannot restore its calls";
-            check.error(given, reason);
-        }
 
         let seconds = self.store_wait_s.as_ref();
         if let Some(wrong) = seconds.filter(|seconds| seconds.value > WAIT_S_MAX) {
             check.error(wrong, format!("expected 0 to {WAIT_S_MAX}"));
         }
 
+        // A standalone node has no members to wait for.
+        let default_timeout = if has_pki {
+            StoreOptions::PATIENCE
+        } else {
+            Duration::ZERO
+        };
+
         Some(StoreConfig {
             location,
             synchronous: disk_ack.is_some(),
-            recovery_timeout: seconds.map_or(StoreOptions::PATIENCE, |seconds| {
+            recovery_timeout: seconds.map_or(default_timeout, |seconds| {
                 Duration::from_secs(seconds.value)
             }),
+            is_default: disk.is_none() && url.is_none(),
         })
     }
 }
 
 impl StoreConfig {
+    /// Returns the directory of the store, if no setting has named it.
+    #[must_use]
+    pub fn default_directory(&self) -> Option<&Path> {
+        self.directory().filter(|_| self.is_default)
+    }
+
+    /// Returns whether the node starts without the store if it cannot open it. That is so if no
+    /// setting asks for a store.
+    #[must_use]
+    pub fn is_optional(&self) -> bool {
+        self.is_default && !self.synchronous
+    }
+
+    fn directory(&self) -> Option<&Path> {
+        match &self.location {
+            StoreLocation::Disk(dir) => Some(dir),
+            #[cfg(feature = "redis")]
+            StoreLocation::Redis(_) => None,
+        }
+    }
+
+    /// Opens the store of the standalone node `node`, and returns it with the node's keys.
+    #[doc(hidden)]
+    pub fn open_standalone(&self, node: &str) -> Result<(StoreOptions, SealKeys), String> {
+        let dir = self.directory().ok_or("Redis needs cluster.pki")?;
+        // This creates the directory, and locks it against other nodes.
+        let options = self.open("", node)?;
+        let keys = pki::standalone_keys(dir).map_err(|error| error.to_string())?;
+        Ok((options, keys))
+    }
+
     /// Checks that the directory of a disk store is writable or can be created.
     #[doc(hidden)]
     pub fn check_directory(&self) -> Result<(), String> {
-        match &self.location {
-            StoreLocation::Disk(dir) => super::preflight::check_writable(dir).map(drop),
-            #[cfg(feature = "redis")]
-            StoreLocation::Redis(_) => Ok(()),
-        }
+        self.directory().map_or(Ok(()), |dir| {
+            super::preflight::check_writable(dir).map(drop)
+        })
     }
 
     /// Checks the password and CA files of a Redis store. A node starts without them, but cannot

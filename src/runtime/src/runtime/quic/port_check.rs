@@ -87,7 +87,7 @@ pub async fn is_port_closed(address: SocketAddr, datagram: &[u8]) -> bool {
 
 /// Like [`is_port_closed`] for a cluster port, but only a report from the host itself counts. A
 /// firewall may reject packets to a process that is running.
-async fn is_closed_at_host(address: SocketAddr) -> bool {
+pub(crate) async fn is_closed_at_host(address: SocketAddr) -> bool {
     let socket = refused_socket(address, &[0]).await;
     socket.is_some_and(|socket| !icmp::read_closed_ports(&socket).is_empty())
 }
