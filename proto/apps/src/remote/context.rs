@@ -37,8 +37,8 @@ use super::setup::LegSetup;
 use super::state::{OwnerChange, State};
 use super::task_payloads::{
     CALLBACK_TASK, CONNECT_TASK, DeliveryOutcome, EVENT_TASK, EXIT_TASK, LOAD_TASK, MEDIA_TASK,
-    RECORDING_TASK, REFRESH_EVENT, REFRESH_TASK, RemoteSignal, SEND_CALLBACK, SEND_SIGNAL,
-    SIGNAL_TASK, TRANSCRIPTION_TASK, push_task,
+    RECORDING_TASK, REFRESH_EVENT, REFRESH_TASK, RemoteSignal, SEND_SIGNAL, SIGNAL_TASK,
+    STORAGE_TASK, TRANSCRIPTION_TASK, push_task,
 };
 use super::uploads::Uploads;
 use super::{conference, prompt_loads, redial, replacement, streams, transcriptions};
@@ -57,7 +57,6 @@ const DEADLINE_TIMER: TimerId = 1;
 const UPLOAD_TIMEOUT: Duration = Duration::from_mins(2);
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
-const CALLBACK_TIMEOUT: Duration = Duration::from_mins(1);
 /// The outcome of a call that ends because its application did not handle an event.
 pub(super) const APP_FAILED: Outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
 
@@ -290,7 +289,7 @@ impl EventContext<'_> {
             }
             SIGNAL_TASK => self.state.signals.on_outcome(&outcome, self.now),
             RECORDING_TASK => self.state.uploads.on_outcome(&outcome, self.now),
-            CALLBACK_TASK => self.state.callbacks.on_outcome(&outcome, self.now),
+            CALLBACK_TASK | STORAGE_TASK => self.state.callbacks.on_outcome(id, &outcome, self.now),
             TRANSCRIPTION_TASK => transcriptions::on_outcome(&mut self.state, &outcome, self.now),
             LOAD_TASK => {
                 let loads = std::mem::take(&mut self.state.loads);
@@ -494,7 +493,7 @@ impl EventContext<'_> {
         clear_if_due(&mut state.signals.not_before, now);
         clear_if_due(&mut state.uploads.not_before, now);
         clear_if_due(&mut state.exits.not_before, now);
-        clear_if_due(&mut state.callbacks.not_before, now);
+        state.callbacks.on_timer(now);
         clear_if_due(&mut state.transcriptions.not_before, now);
 
         let mut legs = self.legs();
@@ -530,6 +529,7 @@ impl EventContext<'_> {
             app = self.settings.name,
             events = state.events.inbox.len() + state.events.in_flight.iter().len(),
             recordings = state.uploads.len(),
+            callbacks = state.callbacks.len(),
             cdr = %serde_json::to_string(&state.final_cdr()).unwrap_or_default(),
             "the application did not accept all events and recordings of an ended call within \
              legless_s; logging its CDR here"
@@ -540,7 +540,7 @@ impl EventContext<'_> {
     /// Discards the state and cancels all tasks, so that the call ends.
     fn discard(&mut self) {
         self.state = State::default();
-        for task in EVENT_TASK..=TRANSCRIPTION_TASK {
+        for task in EVENT_TASK..=STORAGE_TASK {
             self.call.cancel_task(task);
         }
     }
@@ -610,10 +610,7 @@ impl EventContext<'_> {
             let task = Task::of_state(DELIVER_RECORDING).timeout(UPLOAD_TIMEOUT);
             self.call.run_task(RECORDING_TASK, task);
         }
-        if state.try_start_callback() {
-            let task = Task::of_state(SEND_CALLBACK).timeout(CALLBACK_TIMEOUT);
-            self.call.run_task(CALLBACK_TASK, task);
-        }
+        self.start_callbacks();
     }
 
     /// Limits how long a call without legs continues, unless it has nothing left to send.

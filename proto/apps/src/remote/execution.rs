@@ -307,8 +307,10 @@ impl EventContext<'_> {
         // A caller ID in TwiML can be a number without a host, whatever the target is.
         routed::complete_from(&mut dial);
         let is_number = dial.to.0.iter().any(|to| to.starts_with(ROUTE_PREFIX));
+        let author = dial.author;
         self.setup().dial(dial);
         if let Some(dialled) = self.state.parties.iter_mut().next_back() {
+            dialled.target_author = author;
             dialled.is_dialled_by_number = is_number;
         }
     }
@@ -385,7 +387,7 @@ impl EventContext<'_> {
                 conference::enter(&mut self.setup(), index, *command);
             }
             (Verb::Request(request), Some(index)) => legs.request(index, request),
-            (Verb::Transfer { to, headers }, Some(index)) => legs.transfer(index, &to, headers.0),
+            (Verb::Transfer(transfer), Some(index)) => legs.transfer(index, transfer),
             (Verb::Hold {}, Some(index)) => {
                 legs.schedule_answer(index);
                 legs.parties.unjoin(index);

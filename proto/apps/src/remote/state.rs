@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::arguments::Name;
+use super::callbacks::CallbackQueue;
 use super::commands::{AppState, Command, Verb, check_keep};
 use super::delivery::{EventQueue, InFlightEvent};
 use super::events::Cdr;
@@ -91,8 +92,8 @@ pub struct State {
     pub(super) exits: Outbox,
     /// The changes of rooms that must be sent before those exits.
     pub(super) final_updates: Vec<FinalUpdate>,
-    /// The callbacks of a TwiML application.
-    pub(super) callbacks: Outbox<String>,
+    /// The callbacks of a TwiML application, and the resources for its storage.
+    pub(super) callbacks: CallbackQueue,
     /// The uploads that are still to be transcribed.
     pub(super) transcriptions: Outbox<String>,
     /// Whether the state of a TwiML application has a URL with a password, which is never shown.
@@ -294,7 +295,7 @@ impl State {
             self.signals.not_before,
             self.uploads.not_before,
             self.exits.not_before,
-            self.callbacks.not_before,
+            self.callbacks.deadline(),
             self.transcriptions.not_before,
         ];
 

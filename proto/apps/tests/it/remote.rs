@@ -28,6 +28,8 @@ mod speech;
 mod streams;
 mod twiml;
 mod twiml_call;
+mod twiml_callbacks;
+mod twiml_rights;
 mod twiml_sequences;
 mod twiml_verbs;
 mod validator;
