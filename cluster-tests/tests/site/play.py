@@ -73,6 +73,7 @@ import transfers
 import twiml
 import twiml_accounts
 import twiml_conferences
+import twiml_limits
 import twiml_storage
 import upgrades
 from hosts import Site
@@ -87,6 +88,7 @@ SCENES.update(documented_apps.SCENES)
 SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES, **stream_ends.SCENES})
 SCENES.update({**conferences.SCENES, **leg_audio.SCENES, **twiml.SCENES})
 SCENES.update({**twiml_accounts.SCENES, **twiml_conferences.SCENES, **twiml_storage.SCENES})
+SCENES.update(twiml_limits.SCENES)
 SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
 SCENES.update(speech.SCENES)
 SCENES.update({**diagnoses.SCENES, **shell_calls.SCENES})

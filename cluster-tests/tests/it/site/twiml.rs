@@ -4,6 +4,8 @@ scenarios! {
     "twiml-documents" => requests_match_twilio_and_errors_lead_to_the_fallback,
     "twiml-account" => account_keeps_its_numbers_messages_pages_and_passwords,
     "twiml-conferences" => conference_has_one_sid_and_numbered_callbacks,
+    "twiml-rights" => update_from_the_network_dials_nothing_without_dial_to,
+    "twiml-hunt-group" => callbacks_and_records_of_71_legs_survive_owner_failure,
     "lists-kill" => lists_omit_nothing_silently_after_a_kill_or_in_a_handover,
 
     mod firewall {

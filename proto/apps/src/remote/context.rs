@@ -611,6 +611,12 @@ impl EventContext<'_> {
             self.call.run_task(RECORDING_TASK, task);
         }
         self.start_callbacks();
+
+        // An outage can keep these tasks for as long as `legless_s`.
+        let state = &self.state;
+        if state.lifecycle.is_over && (state.uploads.is_failing() || state.callbacks.is_failing()) {
+            self.call.push_command(CoreCommand::ReleaseCdr);
+        }
     }
 
     /// Limits how long a call without legs continues, unless it has nothing left to send.

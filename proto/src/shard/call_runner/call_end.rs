@@ -58,7 +58,8 @@ impl CallRunner<'_> {
         let call = &mut *self.call;
         call.accounting.update_answer(&call.sip, ages.now_ms);
 
-        if call.sip.ended().is_none() {
+        let is_released = call.accounting.cdr.iter().any(|cdr| cdr.is_released);
+        if call.sip.ended().is_none() && !(is_released && call.sip.is_legless()) {
             call.accounting.update_hangup(&call.sip, ages.input_ms);
             // A lingering call may outlive its legs. Its application has chosen to continue despite
             // the noted causes, so they are forgotten, unless a BYE may still be waiting for an
