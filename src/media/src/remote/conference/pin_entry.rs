@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use subtle::ConstantTimeEq as _;
 
 use super::PIN_DIGITS_MAX;
-use super::pin_limits::{PinAdmission, PinBuckets, PinCaller, REFILL_MAX_S, fingerprint};
+use super::pin_limits::{PinAdmission, PinBuckets, PinCaller, REFILL_MAX_S, Scopes, fingerprint};
 use crate::log;
 use crate::util::locked;
 
@@ -181,7 +181,9 @@ impl PinEntry<'_> {
         let admission = buckets.admit(&state.caller, &state.room, self.now_s);
         let is_wrong = state.attempt.iter().any(|attempt| !attempt.is_right);
         if is_wrong && matches!(admission, PinAdmission::Allowed { .. }) {
-            buckets.count(&state.caller, &state.room, self.now_s);
+            // An event's ID is random.
+            let scopes = Scopes::sample(self.pin, &self.event["id"]);
+            buckets.count(&state.caller, &state.room, scopes, self.now_s);
         }
         admission
     }

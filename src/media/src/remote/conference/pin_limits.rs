@@ -2,6 +2,10 @@
 //!
 //! A wrong PIN counts in several scopes. A wider scope has a larger burst and a higher rate, so a
 //! guesser that has exhausted its own scope leaves attempts for the callers outside it.
+//!
+//! A long PIN can afford more guesses, so the scopes that unrelated callers share count only a
+//! random sample of the wrong ones. That multiplies their bursts and rates, while the buckets still
+//! have the whole seconds that all releases read.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,6 +21,31 @@ use serde_json::{Value, json};
 const BUCKETS_MAX: usize = 300;
 /// Every bucket is full again after this time.
 pub(super) const REFILL_MAX_S: u64 = 900;
+/// The number of possible PINs for which the limits apply as they are. One peer needs about half a
+/// year on average to guess such a PIN in one room.
+const PINS_PER_LIMIT: u64 = 5_000_000;
+/// A longer PIN has the same limits as one of this length.
+const SCALED_DIGITS_MAX: usize = 10;
+
+/// Which scopes count a wrong PIN.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scopes {
+    All,
+    CallerOnly,
+}
+
+impl Scopes {
+    /// Draws the scopes for one attempt at `pin`. The caller must be unable to predict `seed`.
+    pub(super) fn sample(pin: &str, seed: &Value) -> Self {
+        let pins = 10_u64.pow(pin.len().min(SCALED_DIGITS_MAX) as u32);
+        let one_in = (pins / PINS_PER_LIMIT).max(1);
+        if u64::from_be_bytes(hash(seed)).is_multiple_of(one_in) {
+            Self::All
+        } else {
+            Self::CallerOnly
+        }
+    }
+}
 
 struct Limit {
     scope: &'static str,
@@ -126,9 +155,14 @@ impl PinCaller {
     }
 }
 
-/// Returns a hash of 64 bits that is the same on every member.
+/// Returns a hash that is the same on every member.
+fn hash(value: &Value) -> [u8; 8] {
+    let full = digest(&SHA256, value.to_string().as_bytes());
+    *full.as_ref().first_chunk().expect("SHA-256 has 32 bytes")
+}
+
 pub(super) fn fingerprint(value: &Value) -> String {
-    BASE64_NOPAD.encode(&digest(&SHA256, value.to_string().as_bytes()).as_ref()[..8])
+    BASE64_NOPAD.encode(&hash(value))
 }
 
 /// Whether a caller may try a PIN.
@@ -166,13 +200,16 @@ impl PinBuckets {
     }
 
     /// Counts a wrong PIN of a caller that was admitted.
-    pub(super) fn count(&mut self, caller: &PinCaller, room: &str, now_s: u64) {
+    pub(super) fn count(&mut self, caller: &PinCaller, room: &str, scopes: Scopes, now_s: u64) {
         self.0.retain(|_, at| Self::refill_s(*at, now_s).is_some());
 
         let mut counted = Vec::new();
         for Bucket { key, limit } in caller.buckets(room) {
-            let full_at = self.0.remove(&key).unwrap_or(now_s) + limit.interval_s;
-            counted.push((key, full_at));
+            let mut full_at = self.0.remove(&key);
+            if scopes == Scopes::All || limit.scope == CALLER.scope {
+                full_at = Some(full_at.unwrap_or(now_s) + limit.interval_s);
+            }
+            counted.extend(full_at.map(|full_at| (key, full_at)));
         }
 
         // The buckets of this attempt are never evicted. They include the application's bucket, so

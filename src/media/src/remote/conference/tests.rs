@@ -1,6 +1,6 @@
 //! Tests the limits for wrong PINs, with calls that share one record.
 
-use super::pin_limits::{PinAdmission, PinBuckets, PinCaller};
+use super::pin_limits::{PinAdmission, PinBuckets, PinCaller, Scopes};
 use super::*;
 
 const PIN: &str = "4711";
@@ -38,6 +38,8 @@ impl TestCall {
 
 #[derive(Default)]
 struct Fixture {
+    /// Replaces [`PIN`].
+    pin: Option<&'static str>,
     value: Value,
     version: Option<String>,
     writes: usize,
@@ -49,6 +51,7 @@ struct Fixture {
 impl Fixture {
     fn deliver(&self, call: &mut TestCall, kind: &str, mut event: Value) {
         event["event"] = json!(kind);
+        event["id"] = json!(self.writes);
         event["state"] = call.state.clone();
         event["legs"] = match call.has_left {
             true => json!({}),
@@ -57,7 +60,7 @@ impl Fixture {
         let config = RoomConfig {
             app: "rooms",
             options: json!({}),
-            pin: Some(PIN.into()),
+            pin: Some(self.pin.unwrap_or(PIN).into()),
             pin_prompt: BEEP.into(),
         };
         let response = config.respond(&event, &self.tally, NOW_S + self.elapsed_s);
@@ -205,6 +208,50 @@ fn right_and_wrong_pins_wait_equally_beyond_a_shared_limit() {
     }
 }
 
+/// Guesses through one trunk with a new number each time, and returns how many guesses were
+/// checked. `each_second` runs between them.
+fn guess(pin: &'static str, per_second: u64, each_second: fn(&mut Fixture)) -> usize {
+    let mut rooms = Fixture {
+        pin: Some(pin),
+        ..Fixture::default()
+    };
+    for second in 0..300 {
+        rooms.elapsed_s = second;
+        for number in 0..per_second {
+            rooms.try_pin(&by_trunk(second * per_second + number), "sales", "1");
+        }
+        each_second(&mut rooms);
+    }
+    rooms.tally.wrong.into_inner()
+}
+
+#[test]
+fn guesser_does_not_keep_guests_from_a_room_with_a_long_pin() {
+    guess("47114711", 2, |rooms| {
+        let guest = rooms.try_pin(&by_trunk("ann"), "sales", "47114711");
+        assert!(guest.does("conference"), "{}", guest.command);
+    });
+}
+
+#[test]
+fn guesses_are_limited_by_the_length_of_the_pin() {
+    // The burst and the wait allow 25, and 299 s allow 49 more.
+    for short in ["4711", "471147"] {
+        assert_eq!(guess(short, 2, |_| {}), 74);
+    }
+    let checked = guess("47114711", 10, |_| {});
+    assert!((15 * 74..25 * 74).contains(&checked), "{checked}");
+}
+
+#[test]
+fn long_pin_does_not_raise_the_limit_of_one_caller() {
+    let mut rooms = Fixture {
+        pin: Some("47114711471147114711471147114711"),
+        ..Fixture::default()
+    };
+    assert_eq!(rooms.exhaust(|_| by_trunk(1), one_room), 10);
+}
+
 #[test]
 fn parallel_calls_get_no_further_guesses() {
     let mut pins = ["1"; 30];
@@ -257,7 +304,7 @@ fn call_from_an_earlier_release_continues() {
 fn buckets_fit_in_a_shared_record() {
     let mut buckets = PinBuckets::default();
     for n in 0..200 {
-        buckets.count(&direct(n, n), &new_room(n), NOW_S);
+        buckets.count(&direct(n, n), &new_room(n), Scopes::All, NOW_S);
     }
     check_command(&json!({"shared": {"name": "a", "value": buckets}})).unwrap();
     assert_ne!(buckets.admit(&by_trunk(1), "sales", NOW_S), AT_ONCE);
@@ -266,6 +313,6 @@ fn buckets_fit_in_a_shared_record() {
 #[test]
 fn count_from_a_wrong_clock_is_ignored() {
     let mut buckets = PinBuckets::default();
-    buckets.count(&by_trunk(1), "sales", NOW_S + 3_600);
+    buckets.count(&by_trunk(1), "sales", Scopes::All, NOW_S + 3_600);
     assert_eq!(buckets.admit(&by_trunk(1), "sales", NOW_S), AT_ONCE);
 }
