@@ -46,6 +46,13 @@ pub(super) fn check_dial_to(api: &Api, app: &RemoteApp) -> Result<(), HttpError>
     Ok(())
 }
 
+/// Returns the body of the signal for a client's update of a TwiML call. It states how the client
+/// has connected, because that determines what the update's documents may dial.
+pub(super) fn update_signal(api: &Api, mut update: Update) -> Value {
+    update.is_from_network = api.is_exposed;
+    update.to_signal()
+}
+
 pub(super) async fn originate(
     State(api): State<Api>,
     Extension(client): Extension<ApiClient>,
@@ -90,17 +97,23 @@ pub(super) async fn signal(
 
     let apps = client.allowed_apps(&api.apps, None, Right::Signal)?;
     let key = parse_path_key(key)?;
-    let (body, _) = parse_body::<Value>(body)?;
+    let (mut body, _) = parse_body::<Value>(body)?;
     if body.to_string().len() > SIGNAL_BYTES_MAX {
         let reason = format!("a signal must not exceed {SIGNAL_BYTES_MAX} bytes");
         return Err(HttpError(StatusCode::PAYLOAD_TOO_LARGE, reason));
     }
 
-    // A signal that changes a TwiML call can make it dial, so it also needs the right to originate
-    // calls.
     let is_twiml = apps.iter().any(|app| app.twiml.is_some());
-    if is_twiml && Update::of_signal(&body).is_some_and(|update| update.changes_call()) {
-        client.allowed_apps(&api.apps, None, Right::Call)?;
+    if is_twiml && let Some(update) = Update::of_signal(&body) {
+        // A signal that changes a TwiML call can make it dial, so it also needs the right to
+        // originate calls.
+        if update.changes_call() {
+            client.allowed_apps(&api.apps, None, Right::Call)?;
+        }
+        // On loopback, the signal may be meant for another kind of application.
+        if api.is_exposed {
+            body = update_signal(&api, update);
+        }
     }
 
     let mut envelope = RemoteSignal {

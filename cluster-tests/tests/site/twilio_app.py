@@ -22,8 +22,10 @@ from studio import Studio, sound
 ACCOUNT, BASE, API = "AC" + "1" * 32, f"http://{HERE}:9000", "https://d0.example.com:8444"
 ROOT = f"/2010-04-01/Accounts/{ACCOUNT}"
 KEY = "a-key-that-only-reads"
+CALL_KEY = "a-key-that-calls-and-signals"
 SIGNAL_KEY = "a-key-that-only-signals"
 TRUNK = (HERE, 5070)
+DIAL_TO = (f"^sip:5[0-8][0-9]*@{HERE}:5070$", "^registered:")
 
 
 def sdk(site, module):
@@ -70,10 +72,11 @@ class Application:
         client.api.base_url = API
         return client
 
-    async def open(self, settings="", storage="storage"):
+    async def open(self, settings="", storage="storage", dial_to=DIAL_TO):
         site = self.site
         certificate("api", "d0.example.com")
-        secret("tokens", f"reader {KEY} menu read\ndashboard {SIGNAL_KEY} menu signal")
+        tokens = f"reader {KEY} menu read\ndashboard {SIGNAL_KEY} menu signal\n"
+        secret("tokens", f"{tokens}crm {CALL_KEY} menu call,signal")
         os.environ.update(REQUESTS_CA_BUNDLE="api.pem", no_proxy="*")
         Path("storage").mkdir()
         tls = 'tls = { cert = "api.pem", key = "api.key" }'
@@ -86,7 +89,7 @@ class Application:
             f'twiml_url = "{BASE}/voice", status_callback = "{BASE}/status", allow_plain = true, '
             f'account_sid = "{ACCOUNT}", public_url = "{API}", storage = "{storage}", '
             f'tts_url = "{BASE}/speech", hold = "hold.wav", '
-            f'dial_to = ["^sip:5[0-8][0-9]*@{HERE}:5070$", "^registered:"]{settings}'
+            f"dial_to = {json.dumps(dial_to)}{settings}"
         )
         self.studio = await Studio(site).open(table, {"hold": (300, 5)})
         self.trunk = await self.studio.phone(TRUNK, hz=600)

@@ -94,6 +94,9 @@ pub enum Command {
     Explain(Option<u16>, Outcome),
     /// Names the call's route in its CDR.
     NameRoute(String),
+    /// Declares that a lingering call will start no further leg. Its CDR is then delivered once its
+    /// legs have ended, without waiting for its tasks. A takeover forgets this command.
+    ReleaseCdr,
     /// Reports that the response to the call's latest webhook request is invalid, and why.
     InvalidResponse(String),
     /// Adds a problem that the application has logged to `callring why`.

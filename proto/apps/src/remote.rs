@@ -15,6 +15,7 @@
 //!   engine.
 
 mod arguments;
+mod callbacks;
 mod caller_identity;
 mod codec;
 mod commands;
@@ -71,9 +72,12 @@ pub use commands::check_commands;
 use context::EventContext;
 pub use passwords::hide_passwords;
 pub use settings::Settings;
+use settings::TargetAuthor;
 use state::OwnerChange;
 pub use state::{CallSnapshot, State};
-use task_payloads::{CALLBACK_TASK, EXIT_TASK, RECORDING_TASK, SIGNAL_TASK, TRANSCRIPTION_TASK};
+use task_payloads::{
+    CALLBACK_TASK, EXIT_TASK, RECORDING_TASK, SIGNAL_TASK, STORAGE_TASK, TRANSCRIPTION_TASK,
+};
 
 use crate::b2bua::Router;
 use crate::common::ms;
@@ -205,7 +209,7 @@ impl App for Remote {
 
         for to in &request.dial.to.0 {
             self.settings
-                .target(to)
+                .target(to, TargetAuthor::Application)
                 .check(&*self.router)
                 .map_err(|denial| format!("to: {to} {denial}"))?;
         }
@@ -216,13 +220,12 @@ impl App for Remote {
     fn payload(&self, key: CallId, state: &State, id: TaskId) -> Bytes {
         match id {
             SIGNAL_TASK => state.signals.first(),
-            CALLBACK_TASK => state.callbacks.first(),
+            CALLBACK_TASK | STORAGE_TASK => state.callbacks.payload(id),
             TRANSCRIPTION_TASK => state.transcriptions.first(),
             EXIT_TASK => state.exits.first(),
             RECORDING_TASK => state.uploads.first(),
             _ => {
-                let inbox = &state.events.inbox;
-                let extra = self.is_twiml.then(|| twiml::interrupted_field(inbox));
+                let extra = self.is_twiml.then(|| twiml::event_fields(state));
                 let call = delivery::EventCall {
                     key,
                     event_number: state.cdr.events,

@@ -23,13 +23,16 @@ use crate::interpreter::{DIAL_LIMIT_TIMER, Interpreter, LEG_LIMIT_TIMER, Setting
 use crate::recording::OUTBOUND_API;
 use crate::requests::WithoutAction;
 use crate::session::{Activity, Callback, Dialling, Fetch, Leg, Program};
-use crate::sid::{self, FIRST_LEG, LEGS_MAX, RecordingName};
+use crate::sid::{self, FIRST_LEG, RecordingName};
 use crate::webhook::{Params, Target, params};
 
 /// For how long `hangupOnStar` waits for a digit, in seconds.
 const STAR_WAIT_S: u64 = 86_400;
 /// The default `timeLimit` of a `Dial`, in seconds.
 const TIME_LIMIT_DEFAULT_S: u64 = 14_400;
+/// The number of dialled legs after which a `Dial` fails. The numbers that remain in a `u16`
+/// suffice for the nouns of those that have started.
+const LEGS_MAX: u16 = 65_000;
 
 /// The result of dialling the next nouns of a `Dial`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -239,6 +242,12 @@ impl Interpreter<'_> {
             return Ok(());
         }
 
+        if self.session.last_leg_number >= LEGS_MAX {
+            self.warn(verb.diagnostic(&format!("the call has dialled {LEGS_MAX} legs")));
+            self.fail_dial(leg_name, &verb);
+            return Ok(());
+        }
+
         let has_verbs = |noun: &Element| {
             noun.get("sendDigits").is_some() || noun.get("url").is_some_and(|url| !url.is_empty())
         };
@@ -323,7 +332,7 @@ impl Interpreter<'_> {
     /// Names a callee, adds it to the session and emits its `dial` command.
     fn dial_callee(&mut self, parent_name: &str, callee: Callee, is_screened: bool) {
         let Callee { leg, mut arguments } = callee;
-        self.session.last_leg_number = self.session.last_leg_number % LEGS_MAX + 1;
+        self.session.last_leg_number += 1;
         let callee_name = sid::leg_name(self.session.last_leg_number);
         arguments["as"] = json!(callee_name);
 
@@ -346,6 +355,7 @@ impl Interpreter<'_> {
         }
 
         self.command(json!({"dial": arguments}));
+        self.note_target_author(parent_name);
         self.add_note(parent_name, &format!("dialled {} as {callee_name}", leg.to));
         *self.leg(&callee_name) = leg;
         self.update_status(&callee_name, "initiated", "initiated", Vec::new());
@@ -596,6 +606,7 @@ impl Interpreter<'_> {
             "transfer",
             json!({"to": destination.target, "headers": destination.headers}),
         );
+        self.note_target_author(leg_name);
 
         self.mark_answered(leg_name);
         self.leg(leg_name).activity = Activity::Await(verb);

@@ -153,6 +153,9 @@ pub(crate) struct Output {
     /// The recording that this response pauses with `PauseBehavior=skip`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) skipped_pause: Option<String>,
+    /// Whether a leg with [`Leg::has_client_document`] dials or transfers.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    has_client_targets: bool,
 }
 
 /// The handling of one event.
@@ -271,6 +274,11 @@ impl<'a> Interpreter<'a> {
         self.command(json!({verb: arguments, "leg": leg}));
     }
 
+    /// Notes that this leg's document has supplied the target of a `dial` or a `transfer` command.
+    pub(crate) fn note_target_author(&mut self, leg: &str) {
+        self.output.has_client_targets |= self.leg(leg).has_client_document;
+    }
+
     /// Starts the timer with this name, or cancels it if `seconds` is `None`.
     pub(crate) fn set_timer(&mut self, name: &str, seconds: Option<u64>) {
         self.command(json!({"timer": {name: seconds}}));
@@ -293,11 +301,17 @@ impl<'a> Interpreter<'a> {
     /// Queues an effect. If `statuses` is set, the effect is a recording's callback, which is sent
     /// only if the `RecordingStatus` is one of them.
     pub(crate) fn queue_effect_with_statuses(&mut self, effect: Effect, statuses: Option<String>) {
+        // A resource needs no token, whose random digits would take room in the call's record.
+        let token = match effect {
+            Effect::Archive(_) => String::new(),
+            _ => format!("{}-{}", self.event_text("id"), self.output.callbacks.len()),
+        };
         let queued = Queued {
             app: self.settings.name.clone(),
-            token: format!("{}-{}", self.event_text("id"), self.output.callbacks.len()),
+            token,
             at: self.now,
             after_uploads: matches!(effect, Effect::RecordingCallback(..)),
+            is_progress: effect.is_progress(),
             statuses,
             effect,
         };
@@ -603,6 +617,10 @@ impl<'a> Interpreter<'a> {
             return self.defer(leg_name, Activity::Next);
         }
 
+        if self.must_wait_for_callbacks(leg_name) {
+            return self.start_pause(leg_name, &Element::new("Pause", ""));
+        }
+
         let leg = self.leg(leg_name);
         let document = DocumentKind::of(leg);
         let Some(mut verb) = leg.program.verbs.pop_front() else {
@@ -627,6 +645,15 @@ impl<'a> Interpreter<'a> {
         if let Err(reason) = self.start_verb(leg_name, verb.clone()) {
             self.fail_verb(leg_name, &verb, &reason);
         }
+    }
+
+    /// Returns whether the leg's next verb would lead to final callbacks for which the call's
+    /// record has no room yet.
+    fn must_wait_for_callbacks(&mut self, leg_name: &str) -> bool {
+        let adds_callbacks =
+            |verb: &Element| matches!(&*verb.name, "Dial" | "Record" | "Start" | "Connect");
+        self.event["congested"] == true
+            && (self.leg(leg_name).program.verbs.front()).is_some_and(adds_callbacks)
     }
 
     /// Removes the nouns whose text no command would accept, each with a warning.

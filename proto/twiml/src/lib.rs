@@ -44,8 +44,9 @@ pub use outbound::{new_call, new_participant};
 pub use recording::new_recording;
 pub use resource::{CallState, complete_resource};
 pub use sid::{
-    LEGS_MAX, RecordingName, Track, call_sid, conference_sid, is_shortened, is_sid, leg_name,
-    leg_number, recording_prefix, recording_sid, room_name, transcription_sid,
+    EARLY_LEGS_MAX, RecordingName, Track, call_sid, conference_sid, is_shortened, is_sid,
+    late_leg_number, leg_name, leg_number, recorded_leg_numbers, recording_prefix, recording_sid,
+    room_name, transcription_sid,
 };
 pub use update::{RecordingUpdate, Update, check_update};
 pub use webhook::{API_VERSION, Effect, Params, Queued, Reply, Request, Target, date, parse_date};

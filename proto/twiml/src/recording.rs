@@ -28,7 +28,7 @@ const LENGTH_MAX_S: u64 = 14_400;
 /// The `RecordingSource` of a call that was created with `Record=true`.
 pub(crate) const OUTBOUND_API: &str = "OutboundAPI";
 /// The `RecordingSource` of a recording that the REST API has started during a call.
-const REST_API: &str = "StartCallRecordingAPI";
+pub(crate) const REST_API: &str = "StartCallRecordingAPI";
 /// The supported parameters of the REST request that starts a recording during a call.
 const START_PARAMS: &str = "RecordingChannels RecordingTrack RecordingStatusCallback \
                      RecordingStatusCallbackMethod RecordingStatusCallbackEvent";

@@ -247,6 +247,10 @@ pub(crate) struct Leg {
     /// Whether the REST API has replaced its verbs before its answer.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_redirected: bool,
+    /// Whether a client on another machine has given it a document or a fallback URL. Any later
+    /// document may come from that client too, so this is never reset.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) has_client_document: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) program: Program,
     #[serde(skip_serializing_if = "is_default")]

@@ -7,25 +7,39 @@
 //! | Prefix | Digits |
 //! |---|---|
 //! | `CA` | The call key, XOR the leg's number |
+//! | `CA` of a *late* leg | 20 of the call key, 8 of a marker, and 4 of the leg's number |
 //! | `CF` | 16 of the conference's ID, and 16 of a hash of the room's name |
 //! | `RE` | 16 of a hash of the call's or conference's SID, and 16 that identify the recording |
 //! | `TR` | Those of the transcribed recording |
+//!
+//! The call of one of the first 64 legs is found by trying each number. That would take too long
+//! for a later leg, so its SID and those of its recordings state the number.
 
 use std::fmt;
 use std::hash::Hasher as _;
 
 use siphasher::sip::SipHasher24;
 
+use crate::recording::REST_API;
+
 /// The name of a call's first leg, whose number is 0.
 pub(crate) const FIRST_LEG: &str = "caller";
 
-/// The number of a dialled leg is at most this, and then starts again at 1.
-pub const LEGS_MAX: u16 = 63;
+/// The highest number of a leg that is not late.
+pub const EARLY_LEGS_MAX: u16 = 63;
+/// The digits that precede the number in a late leg's SID.
+const LATE_MARKER: &str = "ca111e65";
+/// The hexadecimal digits of a late leg's number.
+const NUMBER_DIGITS: usize = 4;
 /// The longest name in the `conference` command.
 const ROOM_BYTES_MAX: usize = 64;
 
 const PREFIX_LEN: usize = 2;
 const CONFERENCE_ID_DIGITS: usize = 16;
+const OWNER_HASH_DIGITS: usize = 16;
+
+/// Stands for [`REST_API`] in the name of a recording whose leg's number leaves no room for that.
+const REST_API_SHORT: &str = "API";
 
 /// The kind of REST resource that a SID identifies.
 #[derive(Clone, Copy)]
@@ -78,13 +92,29 @@ pub fn leg_number(name: &str) -> u16 {
     name.trim_start_matches("dialled").parse().unwrap_or(0)
 }
 
-/// Returns the `CallSid` of a leg: the call key in hexadecimal, XOR the leg's number.
+/// Returns the `CallSid` of the leg with this number in the call with this key.
 #[must_use]
 pub fn call_sid(key: &str, leg: u16) -> String {
+    let key = u128::from_str_radix(key, 16).unwrap_or(0);
+    if leg <= EARLY_LEGS_MAX {
+        return format!("CA{:032x}", key ^ u128::from(leg));
+    }
+
+    // Calls with the same Call-ID differ only in the second half of their keys, whose lowest bits
+    // are always random.
     format!(
-        "CA{:032x}",
-        u128::from_str_radix(key, 16).unwrap_or(0) ^ u128::from(leg)
+        "CA{:016x}{:04x}{LATE_MARKER}{leg:04x}",
+        key >> 64,
+        key & 0xffff
     )
+}
+
+/// Returns the number in the `CallSid` of a late leg.
+#[must_use]
+pub fn late_leg_number(sid: &str) -> Option<u16> {
+    let (start, number) = sid.split_at_checked(sid.len().checked_sub(NUMBER_DIGITS)?)?;
+    let number = u16::from_str_radix(number, 16).ok()?;
+    (start.starts_with("CA") && start.ends_with(LATE_MARKER)).then_some(number)
 }
 
 /// Returns the name of the room for a conference's `FriendlyName`. A name that exceeds the 64 bytes
@@ -122,7 +152,18 @@ pub(crate) fn conference_id_of(sid: &str) -> Option<u64> {
 /// Returns the prefix that the SIDs of all recordings of the call or conference `owner_sid` share.
 #[must_use]
 pub fn recording_prefix(owner_sid: &str) -> String {
-    format!("RE{:016x}", digest(owner_sid))
+    match late_leg_number(owner_sid) {
+        Some(leg) => format!("RE{:012x}{leg:04x}", digest(owner_sid) >> 16),
+        None => format!("RE{:016x}", digest(owner_sid)),
+    }
+}
+
+/// Returns the numbers that the leg of the recording with this SID can have.
+pub fn recorded_leg_numbers(recording_sid: &str) -> impl Iterator<Item = u16> {
+    let end = PREFIX_LEN + OWNER_HASH_DIGITS;
+    let digits = recording_sid.get(end - NUMBER_DIGITS..end);
+    let late = digits.and_then(|digits| u16::from_str_radix(digits, 16).ok());
+    (0..=EARLY_LEGS_MAX).chain(late)
 }
 
 /// The audio of a leg that a recording has.
@@ -179,7 +220,10 @@ impl RecordingName {
         Some(Self {
             sid: words.next().filter(|sid| is_sid(sid, "RE"))?.to_owned(),
             leg: words.next()?.parse().ok()?,
-            source: words.next()?.to_owned(),
+            source: match words.next()? {
+                REST_API_SHORT => REST_API.to_owned(),
+                source => source.to_owned(),
+            },
             track: Track::of(words.next().unwrap_or_default()),
         })
     }
@@ -187,13 +231,17 @@ impl RecordingName {
 
 impl fmt::Display for RecordingName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The track is abbreviated, because a name has at most 64 bytes.
+        // A name has at most 64 bytes, so its parts are abbreviated.
         let track = match self.track {
             Track::Both => "",
             Track::Inbound => " in",
             Track::Outbound => " out",
         };
-        write!(f, "{} {} {}{track}", self.sid, self.leg, self.source)
+        let source = match &*self.source {
+            REST_API if self.leg > 999 => REST_API_SHORT,
+            source => source,
+        };
+        write!(f, "{} {} {source}{track}", self.sid, self.leg)
     }
 }
 

@@ -37,6 +37,10 @@ pub struct Update {
     /// interpret a `Status` in `form` as a request to hang up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recording: Option<RecordingUpdate>,
+    /// Whether it has come through a listener that other machines can reach. Its documents then
+    /// dial only what `dial_to` lists.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_from_network: bool,
 }
 
 /// Starts a recording, or with `Status` changes it.
@@ -127,6 +131,9 @@ impl Interpreter<'_> {
             self.warn(warning);
         }
         self.update_leg_options(leg_name, form);
+
+        let has_document = verbs.is_some() || form.get("FallbackUrl").is_some();
+        self.leg(leg_name).has_client_document |= update.is_from_network && has_document;
 
         match (form.get("Status"), verbs) {
             (Some(status), _) => self.hang_up_for_status(leg_name, status),

@@ -213,6 +213,9 @@ pub struct Queued {
     /// Whether the effect waits until the call has uploaded its recordings.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_uploads: bool,
+    /// Whether the effect [only reports progress](Effect::is_progress).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_progress: bool,
     /// The values of `RecordingStatus` that a recording's callback subscribes to. `None` means all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub statuses: Option<String>,
@@ -220,8 +223,8 @@ pub struct Queued {
     pub effect: Effect,
 }
 
-/// Background work of a call. Effects run one at a time, while the verbs continue. They keep their
-/// order, except that later ones overtake a callback that waits for an upload.
+/// Background work of a call, which runs while the verbs continue. The callbacks to one server keep
+/// their order, except that later ones overtake a callback that waits for an upload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Effect {
     /// Sends a request whose response is not used.
@@ -231,4 +234,28 @@ pub enum Effect {
     RecordingCallback(String, Request),
     /// Stores the REST resource of an ended leg, an ended conference or a finished transcription.
     Archive(Value),
+}
+
+impl Effect {
+    /// Returns whether this callback reports a passing state of a leg or a participant, whose end
+    /// has a callback of its own. A call that has too many callbacks drops these first.
+    #[must_use]
+    pub fn is_progress(&self) -> bool {
+        let Self::Callback(request) = self else {
+            return false;
+        };
+        let param = |wanted: &str| {
+            let found = request.params.iter().find(|(name, _)| name == wanted);
+            found.map_or("", |(_, value)| value)
+        };
+
+        let is_call_progress = param("CallbackSource") == "call-progress-events"
+            && matches!(param("CallStatus"), "initiated" | "ringing" | "in-progress");
+        let change = param("StatusCallbackEvent").strip_prefix("participant-");
+        is_call_progress
+            || matches!(
+                change,
+                Some("mute" | "unmute" | "hold" | "unhold" | "modify")
+            )
+    }
 }

@@ -17,8 +17,8 @@ use axum::response::IntoResponse as _;
 use callring_apps::remote::task_payloads::RemoteSignal;
 use callring_proto::app::{OriginateError, SignalError, SignalRejection};
 use callring_twiml::{
-    CallState, LEGS_MAX, Update, call_sid, check_update, complete_resource, date, is_sid, leg_name,
-    new_call, parse_date,
+    CallState, EARLY_LEGS_MAX, Update, call_sid, check_update, complete_resource, date, is_sid,
+    late_leg_number, leg_name, new_call, parse_date,
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
@@ -28,7 +28,7 @@ use super::dates::{self, DateFilter};
 use super::pages::Selection;
 use super::{AccountRequest, INVALID_PARAMETER, RestResult, TwilioError, none_if_not_found};
 use crate::api::call_list::calls_of;
-use crate::api::calls::{SIGNAL_BYTES_MAX, check_dial_to, idempotency_key};
+use crate::api::calls::{SIGNAL_BYTES_MAX, check_dial_to, idempotency_key, update_signal};
 use crate::remote::twiml::archive::{Kind, Listing};
 use crate::util::{locked, wall};
 
@@ -126,8 +126,8 @@ fn sid_digits(sid: &str) -> &str {
 /// Returns the key of the call in which the leg with this number would have this `CallSid`. The
 /// first leg has the number 0.
 ///
-/// The digits of a `CallSid` are the call's key XOR the leg's number, so applying [`call_sid`] to
-/// them again restores the key.
+/// The digits of an early leg's SID are the call's key XOR the leg's number, so applying
+/// [`call_sid`] to them again restores the key.
 fn call_key_of(sid: &str, leg_number: u16) -> String {
     sid_digits(&call_sid(sid_digits(sid), leg_number)).to_owned()
 }
@@ -195,8 +195,7 @@ impl AccountRequest<'_> {
         Ok(found.calls.into_iter().map(|call| call.key).collect())
     }
 
-    /// Returns the call that has the leg with this `CallSid`, and the leg's number. The SID does
-    /// not reveal the number, so the key for each possible number is queried, lowest first.
+    /// Returns the call that has the leg with this `CallSid`, and the leg's number.
     pub(super) async fn call_with_leg(
         &self,
         sid: &str,
@@ -205,7 +204,16 @@ impl AccountRequest<'_> {
             return Ok(None);
         }
 
-        for number in 0..=LEGS_MAX {
+        // The SID of a late leg has its number, but only a part of its call's key.
+        if let Some(number) = late_leg_number(sid) {
+            let keys = self.call_keys().await?;
+            if let Some(key) = keys.iter().find(|key| call_sid(key, number) == sid) {
+                return Ok(self.query_call(key).await?.map(|call| (call, number)));
+            }
+        }
+
+        // Any other SID does not reveal the number, so the key for each is queried, lowest first.
+        for number in 0..=EARLY_LEGS_MAX {
             if let Some(call) = self.query_call(&call_key_of(sid, number)).await? {
                 return Ok(Some((call, number)));
             }
@@ -393,7 +401,7 @@ impl AccountRequest<'_> {
         key: &str,
         update: &Update,
     ) -> Result<bool, TwilioError> {
-        let body = update.to_signal();
+        let body = update_signal(self.api, update.clone());
         if body.to_string().len() > SIGNAL_BYTES_MAX {
             let reason = "the parameters exceed 4 KiB; use Url in place of Twiml";
             return Err(TwilioError::invalid(INVALID_PARAMETER, reason));

@@ -11,8 +11,8 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use callring_apps::conference::RecordingChange;
 use callring_twiml::{
-    LEGS_MAX, RecordingUpdate, Update, call_sid, complete_resource, conference_sid, is_sid,
-    leg_name, new_recording, parse_date, recording_prefix, recording_sid,
+    RecordingUpdate, Update, call_sid, complete_resource, conference_sid, is_sid, leg_name,
+    new_recording, parse_date, recorded_leg_numbers, recording_prefix, recording_sid,
 };
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -104,7 +104,7 @@ impl AccountRequest<'_> {
     async fn owner_of(&self, sid: &str) -> Result<Option<String>, TwilioError> {
         let is_owner = |owner: &String| sid.starts_with(&recording_prefix(owner));
         let keys = self.call_keys().await?;
-        for leg_number in 0..=LEGS_MAX {
+        for leg_number in recorded_leg_numbers(sid) {
             if let Some(owner) = keys
                 .iter()
                 .map(|key| call_sid(key, leg_number))

@@ -170,7 +170,7 @@ impl TwimlServer {
                 format!("{BASE}/{}", call.sent * SERIES),
             )]),
             interrupts: vec!["caller".to_owned()],
-            recording: None,
+            ..Update::default()
         };
         let signal = json!({"app": APP, "signal_id": ask.to_string(), "body": update.to_signal()});
         Some((*key, signal.to_string()))

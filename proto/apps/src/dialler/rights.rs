@@ -23,6 +23,9 @@ pub(crate) enum ChosenBy<'a> {
     Redirect,
     /// An application, which may dial anything if it has no patterns.
     Application { dial_to: &'a [Regex] },
+    /// A client on another machine, in a document that it has given to an application's call. Its
+    /// token may be stolen, so a pattern must allow the target, as it must for a new call.
+    ApiClient { dial_to: &'a [Regex] },
     /// An endpoint that transfers an application's call. The operator pays for the new leg, so a
     /// pattern must allow it.
     Transferor { dial_to: &'a [Regex] },
@@ -84,9 +87,9 @@ impl<'a> Target<'a> {
             ChosenBy::Route | ChosenBy::OtherCall | ChosenBy::Application { dial_to: [] } => {
                 return Ok(());
             }
-            ChosenBy::Application { dial_to } | ChosenBy::Transferor { dial_to } => {
-                (is_listed(dial_to, self.uri), Denial::NoPattern)
-            }
+            ChosenBy::Application { dial_to }
+            | ChosenBy::ApiClient { dial_to }
+            | ChosenBy::Transferor { dial_to } => (is_listed(dial_to, self.uri), Denial::NoPattern),
             ChosenBy::Redirect => {
                 let address = next_hop_of(self.uri, &[]).address();
                 let is_permitted =

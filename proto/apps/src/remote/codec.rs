@@ -20,6 +20,7 @@ use serde_bytes::ByteBuf;
 
 use self::party::{DialingExtension, PartyExtension, StoredParties};
 use self::recording::{RecordingExtension, StoredRecording};
+use super::callbacks::CallbackQueue;
 use super::caller_identity::CallerIdentity;
 use super::final_update::FinalUpdate;
 use super::open_streams::OpenStreams;
@@ -149,7 +150,7 @@ struct StateExtension<'a> {
     #[serde(skip_serializing_if = "is_default")]
     exits: Cow<'a, Outbox>,
     #[serde(skip_serializing_if = "is_default")]
-    callbacks: Cow<'a, Outbox<String>>,
+    callbacks: Cow<'a, CallbackQueue>,
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "partings")]
     final_updates: Cow<'a, [FinalUpdate]>,

@@ -22,6 +22,7 @@ use super::arguments::{
 };
 use super::conference_command::ConferenceCommand;
 use super::display_name::display_name;
+use super::settings::TargetAuthor;
 use super::shared::SharedCommand;
 use crate::common::{Headers, Ms, is_among};
 use crate::media::commands::{DTMF_PREFIX, MediaProfile, SAY_PREFIX, Speech};
@@ -64,6 +65,19 @@ pub(super) struct Dial {
     /// Whether a `route:` target has matched a route for emergency calls.
     #[serde(skip)]
     pub(super) is_emergency: bool,
+    #[serde(skip)]
+    pub(super) author: TargetAuthor,
+}
+
+/// The arguments of `transfer`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Transfer {
+    pub(super) to: String,
+    #[serde(default)]
+    pub(super) headers: Headers,
+    #[serde(skip)]
+    pub(super) author: TargetAuthor,
 }
 
 /// What happens when the server of an answered leg is lost.
@@ -243,11 +257,7 @@ pub(super) enum Verb {
         name: Option<Name>,
     },
     Request(Request),
-    Transfer {
-        to: String,
-        #[serde(default)]
-        headers: Headers,
-    },
+    Transfer(Transfer),
     Timer(BTreeMap<Name, Option<Seconds>>),
     Tell {
         #[serde(deserialize_with = "key")]
@@ -431,7 +441,7 @@ impl Verb {
 
                 check_size(request.body.as_ref().map_or(0, String::len))
             }
-            Self::Transfer { to, headers } => {
+            Self::Transfer(Transfer { to, headers, .. }) => {
                 let has_target = headers
                     .0
                     .iter()
@@ -630,6 +640,8 @@ pub(super) struct TwimlOutput {
     /// The name of a recording that the response pauses. The pause is cut from the recording,
     /// instead of being filled with silence.
     pub(super) skipped_pause: Option<String>,
+    /// Whether the targets of the response's commands are from a [`TargetAuthor::ApiClient`].
+    pub(super) has_client_targets: bool,
 }
 
 /// Why the response of an application is not accepted.

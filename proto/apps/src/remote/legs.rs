@@ -22,7 +22,7 @@ use callring_sip::dialog::origin::same_except_origin;
 use serde_json::Value;
 
 use super::arguments::BODY_MAX;
-use super::commands::Request;
+use super::commands::{Request, Transfer};
 use super::delivery::EventQueue;
 use super::dialing::{DialContext, Dialing};
 use super::events::{AppEvent, Cdr, truncate};
@@ -38,7 +38,7 @@ use super::settings::Settings;
 use super::stream_end_cause::StreamEnd;
 use super::task_payloads::push_task;
 use crate::b2bua::Router;
-use crate::common::{Fields, Ms, clear_if_due, in_dialog_request, retry_later};
+use crate::common::{Ms, clear_if_due, in_dialog_request, retry_later};
 use crate::dialler::internal::is_internal_leg;
 use crate::media::codecs::Codecs;
 use crate::media::commands::LineId;
@@ -223,15 +223,18 @@ impl<'a> Legs<'a> {
     }
 
     /// Executes a `transfer` command, which sends a REFER to the party.
-    pub(super) fn transfer(&mut self, index: usize, to: &str, mut headers: Fields) {
+    pub(super) fn transfer(&mut self, index: usize, transfer: Transfer) {
+        let to = &transfer.to;
+        let mut headers = transfer.headers.0;
         headers.push(("Refer-To".to_owned(), format!("<{to}>")));
-        let is_allowed = self.settings.target(to).check(self.router).is_ok();
 
         let mark = self.queue_request(index, (Method::Refer, headers, None));
-        if is_allowed {
-            self.fail_if_over_limit(index, mark);
-        } else {
-            self.complete_requests(index, Some(403), |request| request.mark == mark);
+        match self.settings.target(to, transfer.author).check(self.router) {
+            Ok(()) => self.fail_if_over_limit(index, mark),
+            Err(denial) => {
+                self.warn(&format!("{} {denial}", truncate(to)), "target skipped");
+                self.complete_requests(index, Some(403), |request| request.mark == mark);
+            }
         }
     }
 

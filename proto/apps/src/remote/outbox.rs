@@ -42,11 +42,16 @@ impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
         self.waiting.len()
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    fn bytes(&self) -> usize {
         self.waiting
             .iter()
             .map(|payload| payload.as_ref().len())
             .sum()
+    }
+
+    /// Returns whether the last attempt has failed.
+    pub(super) const fn is_failing(&self) -> bool {
+        self.failures > 0
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -69,21 +74,11 @@ impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
 
     /// Marks the task as running and returns true if it should be started.
     pub(super) fn try_start(&mut self) -> bool {
-        self.try_start_first_ready(|_| true)
-    }
-
-    /// Like [`Self::try_start`], for the first payload that is ready. That payload is moved to the
-    /// front of the queue.
-    pub(super) fn try_start_first_ready(&mut self, is_ready: impl Fn(&T) -> bool) -> bool {
         if self.is_running || self.not_before.is_some() {
             return false;
         }
 
-        let first = self.waiting.iter().position(is_ready);
-        if let Some(payload) = first.and_then(|index| self.waiting.remove(index)) {
-            self.waiting.push_front(payload);
-            self.is_running = true;
-        }
+        self.is_running = !self.waiting.is_empty();
         self.is_running
     }
 

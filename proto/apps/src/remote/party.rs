@@ -20,7 +20,7 @@ use super::events::{AppEvent, LegCdr, PartyNumber, PromptFailure, StoredEvent, t
 use super::inbox::{Inbox, InboxEntry};
 use super::negotiation::Negotiation;
 use super::party_stream::{Membership, Slot, Stream};
-use super::settings::Settings;
+use super::settings::{Settings, TargetAuthor};
 use super::speech_input::{Progress, RepeatablePrompts, SpeechInput, SpeechListener};
 use crate::b2bua::dialog_id::DialogLocation;
 use crate::common::{Body, Fields, Ms};
@@ -154,6 +154,7 @@ pub(super) struct Party {
     pub(super) redial: Option<PartyRedial>,
     /// Whether a TwiML application has dialled it through the dial plan.
     pub(super) is_dialled_by_number: bool,
+    pub(super) target_author: TargetAuthor,
 
     // Media negotiation
     /// Its *line*, which is its connection to the media engine.
@@ -485,7 +486,7 @@ impl Party {
             (Some(_), _) => ChosenBy::OtherCall,
             (None, Some(DialogLocation { routes, .. })) => ChosenBy::Dialog { routes },
             (None, None) if self.referrer.is_some() => ChosenBy::Transferor { dial_to },
-            (None, None) => ChosenBy::Application { dial_to },
+            (None, None) => return settings.target(uri, self.target_author),
         };
         Target::new(uri, chosen_by)
     }

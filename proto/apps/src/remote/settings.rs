@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use regex_lite::Regex;
+use serde::{Deserialize, Serialize};
 
 use crate::dialler::rights::{ChosenBy, Target};
 
@@ -21,7 +22,8 @@ pub struct Settings {
     pub hold: Option<String>,
     /// How long a call may continue without a leg.
     pub legless: Duration,
-    /// A target must match one of these patterns. If empty, any target is allowed.
+    /// A target must match one of these patterns. If empty, the application itself may dial any
+    /// target, and no other party may.
     pub dial_to: Vec<Regex>,
     /// Whether media engines are configured.
     pub media: bool,
@@ -29,10 +31,23 @@ pub struct Settings {
     pub recordings: bool,
 }
 
+/// Where the target of a `dial` or a `transfer` command comes from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum TargetAuthor {
+    #[default]
+    Application,
+    /// A TwiML document that a client has supplied through a listener other than loopback.
+    ApiClient,
+}
+
 impl Settings {
-    /// Returns a target that the application has chosen.
-    pub(super) fn target<'a>(&'a self, uri: &'a str) -> Target<'a> {
+    /// Returns the target of a command, with the rights of its author.
+    pub(super) fn target<'a>(&'a self, uri: &'a str, author: TargetAuthor) -> Target<'a> {
         let dial_to = &self.dial_to;
-        Target::new(uri, ChosenBy::Application { dial_to })
+        let chosen_by = match author {
+            TargetAuthor::Application => ChosenBy::Application { dial_to },
+            TargetAuthor::ApiClient => ChosenBy::ApiClient { dial_to },
+        };
+        Target::new(uri, chosen_by)
     }
 }

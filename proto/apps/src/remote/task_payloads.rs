@@ -19,6 +19,7 @@ pub(super) const CONNECT_TASK: TaskId = 8;
 pub(super) const EXIT_TASK: TaskId = 9;
 pub(super) const CALLBACK_TASK: TaskId = 10;
 pub(super) const TRANSCRIPTION_TASK: TaskId = 11;
+pub(super) const STORAGE_TASK: TaskId = 12;
 
 /// The number of blocks of task IDs for push notifications.
 const PUSH_BLOCKS: usize = 2_048;
@@ -41,7 +42,8 @@ pub const REFRESH_EVENT: &str = "app-refresh";
 /// The task that sends a [`CallToCallSignal`], in postcard, to another call. It succeeds once that
 /// call has the signal or is known to have ended, and is restarted after an error.
 pub const SEND_SIGNAL: &str = "app-tell";
-/// The task that sends one callback of a TwiML application. It is restarted after an error.
+/// The task that sends one callback of a TwiML application, or stores one of its resources. It is
+/// restarted after an error.
 #[doc(hidden)]
 pub const SEND_CALLBACK: &str = "app-callback";
 /// The parameter of a TwiML application's stream that has its `StreamSid`. The bot does not get it.

@@ -9,29 +9,22 @@
 //! interpreter leaves to the call to send.
 
 use std::borrow::Cow;
+use std::time::Duration;
 
-use callring_app::{Callee, Command as CoreCommand, Source};
-use serde::Deserialize;
+use callring_app::{Callee, Command as CoreCommand, Source, Task};
 use serde_json::Value;
 
-use super::commands::{Command, TwimlOutput, Verb};
+use super::callbacks::{CallbackQueue, Dropped};
+use super::commands::{Command, Dial, Transfer, TwimlOutput, Verb};
 use super::context::EventContext;
 use super::delivery::start_delivery;
-use super::inbox::Inbox;
 use super::passwords::hide_passwords;
+use super::settings::TargetAuthor;
 use super::state::State;
-use super::task_payloads::STREAM_SID_PARAMETER;
+use super::task_payloads::{SEND_CALLBACK, STREAM_SID_PARAMETER};
 use crate::dialler::internal::is_internal_leg;
 
-/// The bytes of the callbacks that may wait in a call's record.
-const CALLBACK_BYTES_MAX: usize = 24 * 1024;
-
-/// The one field of a callback's payload that the call reads.
-#[derive(Deserialize)]
-struct CallbackHead {
-    #[serde(default)]
-    after_uploads: bool,
-}
+const CALLBACK_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Returns the legs whose requests and verbs the update in this signal interrupts.
 fn interrupted_by(body: &Value) -> impl Iterator<Item = &Value> {
@@ -39,34 +32,28 @@ fn interrupted_by(body: &Value) -> impl Iterator<Item = &Value> {
     legs.into_iter().flatten()
 }
 
-/// Returns the JSON text to append to an event's fields, with its leading comma. It lists the legs
-/// that a queued update is about to interrupt, and is empty if there are none. The interpreter
-/// starts nothing for those legs until it has handled that update.
-pub(super) fn interrupted_field(inbox: &Inbox) -> String {
+/// Returns the JSON text to append to an event's fields, each with its leading comma.
+///
+/// `interrupted` lists the legs that a queued update is about to interrupt. The interpreter starts
+/// nothing for those legs until it has handled that update. `congested` is set while too many
+/// callbacks wait.
+pub(super) fn event_fields(state: &State) -> String {
     let mut legs = Vec::new();
-    for signal in inbox.events("signal") {
+    for signal in state.events.inbox.events("signal") {
         legs.extend(interrupted_by(&signal.to_json()["body"]).cloned());
     }
 
-    if legs.is_empty() {
-        String::new()
-    } else {
-        format!(r#","interrupted":{}"#, Value::from(legs))
+    let mut fields = String::new();
+    if !legs.is_empty() {
+        fields = format!(r#","interrupted":{}"#, Value::from(legs));
     }
+    if state.callbacks.is_congested() {
+        fields += r#","congested":true"#;
+    }
+    fields
 }
 
 impl State {
-    /// Marks the callback task as running and returns true if it should be started. The callback
-    /// of a recording waits until the uploads are complete, and later callbacks may overtake it.
-    pub(super) fn try_start_callback(&mut self) -> bool {
-        let is_uploading = self.is_uploading();
-        let waits = |payload: &String| {
-            serde_json::from_str(payload).is_ok_and(|head: CallbackHead| head.after_uploads)
-        };
-        self.callbacks
-            .try_start_first_ready(|payload| !(is_uploading && waits(payload)))
-    }
-
     /// Notes whether the interpreter's state has a URL with a password.
     pub(super) fn note_password(&mut self) {
         // `hide_passwords` copies the text only if it has something to hide.
@@ -87,20 +74,21 @@ impl EventContext<'_> {
             self.legs().warn(&warning, message);
         }
 
-        for callback in output.callbacks {
-            if self.state.callbacks.bytes() < CALLBACK_BYTES_MAX {
-                self.state.callbacks.push_encoded(callback);
-            } else {
-                let reason = "24 KiB of callbacks are waiting";
-                self.legs().warn(reason, "a callback is dropped");
-            }
-        }
+        self.queue_callbacks(output.callbacks);
 
         for command in commands {
-            if let (Verb::Stream(stream), Some(sid)) = (&mut command.verb, &output.stream_sid) {
-                stream
-                    .parameters
-                    .insert(STREAM_SID_PARAMETER.to_owned(), sid.clone());
+            match &mut command.verb {
+                Verb::Stream(stream) if let Some(sid) = &output.stream_sid => {
+                    stream
+                        .parameters
+                        .insert(STREAM_SID_PARAMETER.to_owned(), sid.clone());
+                }
+                Verb::Dial(Dial { author, .. }) | Verb::Transfer(Transfer { author, .. })
+                    if output.has_client_targets =>
+                {
+                    *author = TargetAuthor::ApiClient;
+                }
+                _ => {}
             }
         }
 
@@ -117,6 +105,40 @@ impl EventContext<'_> {
             if output.skipped_pause.as_ref() == Some(&recording.name) {
                 let next_part = state.numbers.next();
                 recording.skip_pause(next_part);
+            }
+        }
+    }
+
+    fn queue_callbacks(&mut self, callbacks: Vec<String>) {
+        let was_congested = self.state.callbacks.is_congested();
+        let Dropped { progress, finals } = self.state.callbacks.extend(callbacks);
+
+        let message = "too many callbacks of the call are waiting";
+        if progress > 0 {
+            let reason = format!("dropping {progress} that only report progress");
+            self.legs().warn(&reason, message);
+        }
+        if finals > 0 {
+            let reason = format!("dropping the {finals} oldest callbacks or ended legs");
+            self.legs().warn(&reason, message);
+        }
+        if !was_congested && self.state.callbacks.is_congested() {
+            let reason = "Dial, Record, Start and Connect wait until the application catches up";
+            self.legs().warn(reason, message);
+        }
+    }
+
+    /// Starts to send the next callback, and to store the next resource.
+    pub(super) fn start_callbacks(&mut self) {
+        if self.state.callbacks.len() == 0 {
+            return;
+        }
+
+        let is_uploading = self.state.is_uploading();
+        for id in CallbackQueue::TASKS {
+            if self.state.callbacks.try_start(id, is_uploading) {
+                let task = Task::of_state(SEND_CALLBACK).timeout(CALLBACK_TIMEOUT);
+                self.call.run_task(id, task);
             }
         }
     }

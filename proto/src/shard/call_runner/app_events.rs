@@ -210,6 +210,11 @@ impl CallRunner<'_> {
                     cdr.route = Some(truncate_text(&name));
                 }
             }
+            Command::ReleaseCdr => {
+                if let Some(cdr) = &mut call.accounting.cdr {
+                    cdr.is_released = true;
+                }
+            }
             Command::ContinueCall => call.accounting.continue_on(id),
             Command::Transfer(transfer) => call
                 .accounting

@@ -119,12 +119,15 @@ pub(crate) struct CdrState {
     pub(crate) route: Option<String>,
     /// See [`callring_base::cdr::Cdr::partial`].
     pub(crate) partial: bool,
-    /// Set when the call has ended.
+    /// Set when the call has ended, or has no leg left after `is_released`.
     pub(crate) delivery: Option<Delivery>,
     /// Whether this owner has queued the CDR as an output, which is delivered once it is
     /// replicated.
     #[serde(skip)]
     pub(crate) submitted: bool,
+    /// Whether the application has sent this owner [`callring_app::Command::ReleaseCdr`].
+    #[serde(skip)]
+    pub(crate) is_released: bool,
 }
 
 /// The delivery state of an ended call's CDR.

@@ -7,4 +7,5 @@ mod documents;
 mod fuzz_target;
 mod numbers;
 mod recordings;
+mod sids;
 mod streams;

@@ -25,6 +25,7 @@ use crate::remote::party::{
     Parties, Party, PartyStage, PendingReferral, PendingRequest, ReferralUris, Referrer,
 };
 use crate::remote::party_stream::Stream;
+use crate::remote::settings::TargetAuthor;
 use crate::remote::speech_input::{RepeatablePrompts, SpeechInput, SpeechListener};
 
 /// [`Parties`] in the original layout. The encoder uses a [`BorrowedList`] instead of the vector.
@@ -168,6 +169,7 @@ impl<'a> StoredParty<'a> {
             replaced_music: extension.music.into_owned(),
             audible_until: extension.audible_until,
             is_dialled_by_number: extension.is_dialled_by_number,
+            target_author: extension.target_author,
         }
     }
 }
@@ -226,6 +228,8 @@ pub(super) struct PartyExtension<'a> {
     audible_until: Option<Ms>,
     #[serde(skip_serializing_if = "is_default")]
     is_dialled_by_number: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    target_author: TargetAuthor,
 }
 
 impl<'a> PartyExtension<'a> {
@@ -259,6 +263,7 @@ impl<'a> PartyExtension<'a> {
             music: Cow::Borrowed(&party.replaced_music),
             audible_until: party.audible_until,
             is_dialled_by_number: party.is_dialled_by_number,
+            target_author: party.target_author,
         }
     }
 }

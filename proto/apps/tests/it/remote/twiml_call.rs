@@ -9,7 +9,8 @@ use callring_apps::media_commands::DELIVER_RECORDING;
 use callring_apps::remote::task_payloads::{DeliveryOutcome, SEND_CALLBACK};
 use callring_apps::remote::{Remote, Settings};
 use callring_apps::speech::TRANSCRIBE;
-use callring_proto::app::{Message, Method, Source};
+use callring_proto::app::{Apps, CdrSink, Message, Method, Source, TaskError, TaskRun};
+use callring_proto::base::cdr::CdrReceipt;
 use callring_proto::base::time::Instant;
 use callring_proto::io::{ControlRequest, ControlResponse, Input};
 use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER};
@@ -29,12 +30,18 @@ pub(super) struct TwimlCall {
     pub(super) pages: BTreeMap<String, String>,
     /// While this is set, no request gets its response.
     pub(super) is_slow: bool,
-    /// While this is set, no recording is uploaded.
+    /// While this is set, no callback gets its response.
+    pub(super) are_callbacks_slow: bool,
+    /// While this is set, no recording is uploaded, and storing a resource fails.
     pub(super) is_storage_down: bool,
     /// The results of the next transcription tasks.
     pub(super) transcripts: VecDeque<Value>,
     pub(super) requests: Vec<Received>,
     pub(super) callbacks: Vec<Received>,
+    /// The resources in the storage.
+    pub(super) stored: Vec<Value>,
+    /// The number of CDRs that were delivered.
+    pub(super) cdrs: usize,
     pub(super) warnings: Vec<String>,
     /// The INVITEs that the callee has not responded to with a final status.
     pub(super) ringing: VecDeque<Message>,
@@ -82,24 +89,27 @@ impl Drop for TwimlCall {
 }
 
 impl TwimlCall {
-    fn idle() -> Self {
+    fn idle(settings: Settings) -> Self {
         let settings = Settings {
             hold: Some("hold".into()),
             fallback: Some(json!([{"hangup": {}}]).to_string()),
-            ..settings(true)
+            ..settings
         };
         let route = |_: &Message, _: Source<'_>| Ok(Plan::to(&format!("sip:{CALLEE}")));
         let remote = Remote::new(settings, Arc::new(route))
             .twiml(true)
             .recogniser(true);
         Self {
-            app: AppFixture::running(remote.into()),
+            app: AppFixture::running(Apps::from(remote).cdrs([CdrSink::File])),
             pages: BTreeMap::new(),
             is_slow: false,
+            are_callbacks_slow: false,
             is_storage_down: false,
             transcripts: VecDeque::new(),
             requests: Vec::new(),
             callbacks: Vec::new(),
+            stored: Vec::new(),
+            cdrs: 0,
             warnings: Vec::new(),
             ringing: VecDeque::new(),
             last_token: String::new(),
@@ -110,7 +120,11 @@ impl TwimlCall {
 
     /// Starts an incoming call whose first document has these verbs.
     pub(super) fn incoming(verbs: &str) -> Self {
-        let mut call = Self::idle();
+        Self::incoming_with(settings(true), verbs)
+    }
+
+    pub(super) fn incoming_with(settings: Settings, verbs: &str) -> Self {
+        let mut call = Self::idle(settings);
         call.pages.insert("/voice".into(), verbs.into());
         call.app.shard.caller("INVITE", 1, "", OFFER);
         call
@@ -118,7 +132,7 @@ impl TwimlCall {
 
     /// Starts the call of an order from the REST API.
     pub(super) fn outbound(order: &Value) -> Self {
-        let mut call = Self::idle();
+        let mut call = Self::idle(settings(true));
         let request = ControlRequest::BeginOnce {
             key: "1".repeat(32).parse().unwrap(),
             app: "menu".to_owned(),
@@ -208,14 +222,42 @@ impl TwimlCall {
         true
     }
 
-    fn run_task(&mut self) -> bool {
-        if let Some(run) = self.app.take(SEND_CALLBACK) {
+    /// Completes a task that sends a callback or stores a resource.
+    pub(super) fn run_effect(&mut self) -> bool {
+        let effect_of = |run: &TaskRun| {
             let queued: Queued = serde_json::from_slice(&run.task.payload).unwrap();
-            if let Effect::Callback(request) | Effect::RecordingCallback(_, request) = queued.effect
-            {
+            queued.effect
+        };
+        let is_due = |run: &mut TaskRun| {
+            run.task.name == SEND_CALLBACK
+                && (!self.are_callbacks_slow || matches!(effect_of(run), Effect::Archive(_)))
+        };
+        let Some(run) = self.app.shard.tasks.extract_if(.., is_due).next() else {
+            return false;
+        };
+
+        let mut outcome = Ok(Vec::new().into());
+        match effect_of(&run) {
+            Effect::Callback(request) | Effect::RecordingCallback(_, request) => {
                 self.callbacks.push(received(request));
             }
-            self.app.finish(&run, &());
+            Effect::Archive(_) if self.is_storage_down => outcome = Err(TaskError::Busy),
+            Effect::Archive(resource) => self.stored.push(resource),
+        }
+        self.app.shard.input(Input::TaskDone {
+            key: run.key,
+            number: run.number,
+            epoch: run.epoch,
+            outcome,
+        });
+        true
+    }
+
+    fn run_task(&mut self) -> bool {
+        if let Some(run) = self.app.take(CdrSink::File.function()) {
+            self.cdrs += 1;
+            let receipt = json!(CdrReceipt::default()).to_string();
+            self.app.finish_with(&run, receipt.into());
         } else if !self.is_storage_down
             && let Some(run) = self.app.take(DELIVER_RECORDING)
         {
@@ -271,7 +313,7 @@ impl TwimlCall {
 
     /// Takes one step that needs no time. Returns false if there is none.
     pub(super) fn step(&mut self) -> bool {
-        self.run_endpoint() || self.run_task() || self.interpret()
+        self.run_endpoint() || self.run_effect() || self.run_task() || self.interpret()
     }
 
     pub(super) fn settle(&mut self) {

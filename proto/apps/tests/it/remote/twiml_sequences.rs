@@ -221,6 +221,8 @@ fn run(seed: u64) -> TwimlCall {
     for _ in 0..PATIENCE_S {
         call.pass(1);
         if call.has_ended() {
+            // A resource that the storage has rejected is retried within this time.
+            call.pass(16);
             return call;
         }
         set_streams(&mut call, &StreamPhase::Closed);

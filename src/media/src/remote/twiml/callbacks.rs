@@ -6,15 +6,12 @@
 use std::sync::Arc;
 
 use callring_proto::app::{BoxError, TaskRun};
-use callring_twiml::{Effect, Queued, Request, parse_date};
+use callring_twiml::{Effect, Queued, Request};
 use serde_json::Value;
 
 use super::{Twiml, is_unsent, now, send};
-use crate::log;
 use crate::remote::RemoteApps;
 
-/// For how many ms a callback is retried while it cannot reach the application's server.
-const CALLBACK_TIME_MS: u64 = 300_000;
 /// For how many ms a callback of release 0.1.1 waits for its recording.
 const UPLOAD_TIME_MS: u64 = 60_000;
 
@@ -30,7 +27,7 @@ impl Twiml {
     /// Completes the callback of a recording. Returns `None` if its status is not wanted.
     async fn recording_callback(
         &self,
-        queued: &mut Queued,
+        queued: &Queued,
         sid: &str,
         mut request: Request,
     ) -> Result<Option<Request>, BoxError> {
@@ -58,10 +55,6 @@ impl Twiml {
             return Ok(is_wanted.then_some(request));
         };
 
-        // The upload may have waited for a long outage, so the time for retries counts from its
-        // end.
-        let stored_at = recording["date_created"].as_str().and_then(parse_date);
-        queued.at = queued.at.max(stored_at.unwrap_or(0) * 1_000);
         for (name, field) in RECORDING_PARAMS {
             let value = match &recording[field] {
                 Value::String(text) => text.clone(),
@@ -74,12 +67,12 @@ impl Twiml {
 }
 
 /// Runs the task [`SEND_CALLBACK`](callring_apps::remote::task_payloads::SEND_CALLBACK). An error
-/// makes the call repeat it, and delays its later callbacks.
+/// makes the call repeat it.
 pub(in crate::remote) async fn send_callback(
     apps: Arc<RemoteApps>,
     run: TaskRun,
 ) -> Result<Vec<u8>, BoxError> {
-    let mut queued: Queued = serde_json::from_slice(&run.task.payload)?;
+    let queued: Queued = serde_json::from_slice(&run.task.payload)?;
     let app = apps.app(&queued.app).ok_or("no such application")?;
     let twiml = app
         .twiml
@@ -90,12 +83,12 @@ pub(in crate::remote) async fn send_callback(
         Effect::Callback(request) => Some(request),
         Effect::Archive(resource) => {
             if let Some(archive) = &twiml.storage {
-                archive.put_ended(&resource).await;
+                archive.put_ended(resource).await?;
             }
             None
         }
         Effect::RecordingCallback(sid, request) => {
-            let completed = twiml.recording_callback(&mut queued, &sid, request).await;
+            let completed = twiml.recording_callback(&queued, &sid, request).await;
             completed.inspect_err(|error| app.recording_failed(run.key, error))?
         }
     };
@@ -104,14 +97,7 @@ pub(in crate::remote) async fn send_callback(
     };
 
     match send(app, Some(run.key), &request, &queued.token).await {
-        Err(error) if is_unsent(&error) && now() < queued.at + CALLBACK_TIME_MS => {
-            Err(error.into())
-        }
-        Err(error) if is_unsent(&error) => {
-            let message = "dropping a callback that has failed for five minutes";
-            log::warn!(key = %run.key, %error, "{message}");
-            Ok(Vec::new())
-        }
+        Err(error) if is_unsent(&error) => Err(error.into()),
         // A request that may have reached the application is not repeated, whatever its outcome.
         _ => Ok(Vec::new()),
     }

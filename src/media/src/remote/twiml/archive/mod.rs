@@ -15,7 +15,7 @@
 //! Accounts can share a storage. The keys of resources do not name the account, but each resource
 //! does.
 
-mod backlog;
+mod ended;
 mod index;
 mod migration;
 mod mp3;
@@ -30,7 +30,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::Value;
 use tokio::sync::watch;
 
-use self::backlog::Backlog;
+use self::ended::Writers;
 pub use self::index::{Kind, Listing, Position, Query};
 use self::mp3::Encoders;
 pub(super) use self::mp3::check_encoder;
@@ -51,7 +51,7 @@ pub struct Archive {
     errors: ServiceErrors,
     /// The name under which `errors` gets the failures of work in the background.
     service: Service,
-    backlog: Backlog,
+    writers: Writers,
     /// Whether the resources that earlier releases have stored are in the index.
     is_indexed: watch::Sender<bool>,
     encoders: Encoders,
@@ -80,7 +80,7 @@ impl Archive {
             account_sid: account_sid.to_owned(),
             errors,
             service,
-            backlog: Backlog::default(),
+            writers: Writers::default(),
             is_indexed: watch::Sender::new(false),
             encoders: Encoders::default(),
         })

@@ -193,19 +193,19 @@ async fn resources_without_an_index_are_added_among_those_of_other_accounts() {
     assert_eq!(all(&archive, Kind::Call).await.len(), 9);
 }
 
-#[tokio::test(start_paused = true)]
-async fn ended_calls_wait_for_a_storage_that_fails() {
-    let directory = SharedDirectory::new("backlog");
+#[tokio::test]
+async fn ended_call_is_confirmed_only_once_it_is_stored() {
+    let directory = SharedDirectory::new("ended");
     let archive = directory.archive("AC1");
     let obstacle = directory.0.join("calls");
     fs::write(&obstacle, "").unwrap();
-    for number in 0..40 {
-        archive.put_ended(&call("AC1", number, "+1")).await;
+    for number in 0..3 {
+        assert!(archive.put_ended(call("AC1", number, "+1")).await.is_err());
     }
-    assert!(all(&archive, Kind::Call).await.is_empty());
 
     fs::remove_file(obstacle).unwrap();
-    while all(&archive, Kind::Call).await.len() < 40 {
-        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    for number in 0..3 {
+        archive.put_ended(call("AC1", number, "+1")).await.unwrap();
     }
+    assert_eq!(all(&archive, Kind::Call).await.len(), 3);
 }
