@@ -319,9 +319,10 @@ impl ShardContext {
         match wire::decode(bytes, self.node.wire_max) {
             Ok((_, Frame::Bans(wire::Bans { bans }))) => {
                 for ban in bans {
-                    self.admission_state.on_ban(ban, now);
+                    self.admission().on_ban(ban, now);
                 }
             }
+            Ok((_, Frame::Logins(report))) => self.admission().on_member_logins(report, now),
             Ok((address, frame)) => self.cluster.on_frame(from, session, address, frame, now),
             Err(error) => {
                 self.stats.frames_bad += 1;
