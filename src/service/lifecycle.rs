@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use super::flags::Settings;
 use super::reload::{self, ConfigSource};
-use super::{EmbeddedApps, credentials, log, startup_check, systemd};
+use super::{EmbeddedApps, admin_access, credentials, log, startup_check, systemd};
 use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve_on};
 use crate::api::service::Remotes;
 use crate::cdr::CdrWriter;
@@ -122,10 +122,7 @@ fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -
         warn!("{warning}");
     }
 
-    let access = config
-        .admin
-        .access(&config.name)
-        .map_err(|error| error.to_string())?;
+    let access = admin_access::load(config, env)?;
 
     let outcome = runtime.block_on(run_node(source, listed, identity, access, embedded));
     // Do not wait for remaining tasks: the node has shut down, or a second signal has arrived.
@@ -235,8 +232,15 @@ async fn run_node(
     source.tracer.started.notified().await;
 
     let hangup = signals.hangup.take();
-    let (admin_handler, reloader) =
-        reload::start(&node, admin_handler, source, listed, remotes, hangup);
+    let (admin_handler, reloader) = reload::start(
+        &node,
+        admin_handler,
+        source,
+        listed,
+        remotes,
+        access.clone(),
+        hangup,
+    );
     let _watching = admin_handler.watch_media(engines, &node);
 
     let (admin_stop, admin_stopped) = watch::channel(());

@@ -289,6 +289,7 @@ mod tests {
                 address: address.parse().expect("an address"),
                 peer: None,
                 names: &names,
+                is_web_page: false,
                 user: Some(user).filter(|user| !user.is_empty()),
             };
             assert_eq!(routes.admit(source), expected, "{address} {name} {user}");
