@@ -150,6 +150,8 @@ pub enum Input {
     Room(u64),
     /// Another shard of this node has imposed or lifted a ban.
     Ban(Ban),
+    /// Another shard of this node has checked a password, or received such a report from a member.
+    Logins(Arc<callring_cluster::wire::LoginReport>),
     /// The call counts of another shard of this node have changed.
     Counts(Arc<CallCounts>),
     /// The virtual address of the listener at this index has moved to this host. Every shard

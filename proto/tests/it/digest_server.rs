@@ -44,8 +44,9 @@ fn credentials_work_at_any_member() {
     assert_eq!(world.advance(20 * MS), "401 INVITE");
     let stale = challenge(world.last());
     assert!(stale.ends_with("stale=true"), "{stale}");
-    let wrong_user = field.replace("alice", "bob");
-    let wrong_user = request("INVITE", "d", 2, "i4", &format!("{NEEDS_AUTH}{wrong_user}"));
+    let mut world = World::early(3);
+    let wrong_user = authenticate(&mut world, 0, USERS[0]).replace("alice", "bob");
+    let wrong_user = request("INVITE", "a", 2, "i4", &format!("{NEEDS_AUTH}{wrong_user}"));
     world.datagram(2, &wrong_user);
     assert_eq!(world.advance(20 * MS), "401 INVITE");
     let fresh = challenge(world.last());

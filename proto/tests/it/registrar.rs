@@ -5,6 +5,7 @@ mod connection_auth;
 mod device;
 mod directory;
 mod events;
+mod guessing;
 mod messages;
 mod minority;
 mod refreshes;

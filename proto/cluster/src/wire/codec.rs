@@ -214,6 +214,7 @@ kinds! {
     54 => Vouch since 2;
     55 => Vouched since 2;
     56 => Defer since 3;
+    64 => Logins since 4;
 }
 
 /// Decodes one whole frame of at most protocol version `version_max`.

@@ -109,7 +109,8 @@ impl Forwarded {
             | Frame::Gaps(_)
             | Frame::Deaf(_)
             | Frame::Missed(_)
-            | Frame::Bans(_) => false,
+            | Frame::Bans(_)
+            | Frame::Logins(_) => false,
             _ => true,
         };
         is_allowed.then_some((address, frame))

@@ -15,6 +15,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::logins::LoginReport;
 use super::named_record::{MergeAck, MergeRequest};
 use super::record::{Members, Record};
 use super::relay::{Egress, NotOwner, Relay, RelayPayload, SignalAnswer};
@@ -58,6 +59,8 @@ pub enum Frame {
     Unknown(Keys),
     /// Ordered: sources that are banned or unbanned.
     Bans(Bans),
+    /// Failed logins, and the endpoints that are exempt from the resulting blocks.
+    Logins(LoginReport),
     /// Asks the *successor*, the first replica in the record's list that is not silent, to take
     /// over a call whose owner is silent.
     TakeOver(TakeOver),

@@ -9,6 +9,7 @@ mod envelope;
 mod forwarded;
 mod frame;
 mod hello;
+mod logins;
 mod named_record;
 mod record;
 mod relay;
@@ -24,6 +25,7 @@ pub use frame::{
     PromiseRecord, RejectedRecord, RejectionReason, Release, ReplicaMark, ReplicationAck, TakeOver,
 };
 pub use hello::{Greeting, HELLO_BYTES_MAX, HELLO_HEAD_BYTES, Hello, HelloRefusal};
+pub use logins::{LoginEndpoint, LoginEvent, LoginFailure, LoginReport};
 pub use named_record::{MergeAck, MergeRequest};
 pub(crate) use record::PLACEHOLDER_OWNER;
 pub use record::{Ending, Lease, Members, Record};

@@ -66,11 +66,11 @@ pub enum AuthResult {
         /// An ID of the nonce that is the same on every member, for replay detection.
         nonce: u64,
     },
-    /// The password is correct, but the nonce has expired or the credentials belong to another
-    /// source or request. The request must be challenged again with `stale`. This is not a failed
-    /// login, because user agents reuse nonces.
+    /// The nonce has expired or the credentials belong to another source or request, so the
+    /// password was not checked. The request must be challenged again with `stale`. This is not a
+    /// failed login, because user agents reuse nonces.
     Stale,
-    /// The password is wrong, or there is no such user.
+    /// The nonce is valid, but the password is wrong or there is no such user.
     Wrong {
         /// The claimed user name.
         user: String,
@@ -183,6 +183,16 @@ impl DigestServer<'_> {
             return AuthResult::Nothing;
         };
 
+        // Without a valid nonce, the source address may be forged, so the attempt cannot count as
+        // a failed login. The result must therefore not depend on the password.
+        let nonce_text = fields.get("nonce").unwrap_or_default();
+        let nonce = self.sealer.open_nonce(nonce_text);
+        let is_nonce_valid = nonce.is_some_and(|nonce| nonce.is_valid_for(Nonce::of(self, source)));
+        let uri = fields.get("uri").unwrap_or_default();
+        if !is_nonce_valid || !digest_uri_matches(source.request, uri) {
+            return AuthResult::Stale;
+        }
+
         let wrong = || AuthResult::Wrong {
             user: user.to_owned(),
         };
@@ -206,18 +216,10 @@ impl DigestServer<'_> {
             return wrong();
         }
 
-        let nonce_text = fields.get("nonce").unwrap_or_default();
-        let nonce = self.sealer.open_nonce(nonce_text);
-        let uri_matches = digest_uri_matches(source.request, fields.get("uri").unwrap_or_default());
-        let is_nonce_valid =
-            || nonce.is_some_and(|nonce| nonce.is_valid_for(Nonce::of(self, source)));
-        if uri_matches && is_nonce_valid() {
-            return AuthResult::Known {
-                user: user.to_owned(),
-                nonce: high_bits(fingerprint(nonce_text)),
-            };
+        AuthResult::Known {
+            user: user.to_owned(),
+            nonce: high_bits(fingerprint(nonce_text)),
         }
-        AuthResult::Stale
     }
 }
 
@@ -358,8 +360,7 @@ mod tests {
         server.check(&source, HeaderName::Authorization, secret)
     }
 
-    /// Any member accepts the nonce within these bounds. Outside them, a correct password yields
-    /// `Stale` rather than `Wrong`.
+    /// Any member accepts the nonce within these bounds. Outside them, the result is `Stale`.
     #[test]
     fn nonce_is_bound_to_call_id_source_and_adjacent_epochs() {
         let seals = sealer(7);

@@ -7,7 +7,6 @@
 //! *work units* that estimate the cost of serving a message. No timer runs: an entry catches up
 //! with the current tick whenever it is used.
 
-use super::failed_logins::FailedLogins;
 use callring_base::map::{KeyedState, hash_untrusted};
 use callring_base::quota::Net;
 
@@ -18,8 +17,6 @@ const ENTRIES_PER_SET: usize = 4;
 pub(super) const TICKS_PER_SECOND: u64 = 20;
 /// Rejections per second that count as a flood, if few of the source's requests are served.
 const REJECTED_MAX: u32 = 200;
-/// Failed logins per second that count as a flood.
-const FAILED_LOGINS_MAX: u32 = 50;
 /// Seconds for which a call's first messages occupy memory, whether or not it is answered.
 const BYTES_DECAY_S: u64 = 32;
 
@@ -80,7 +77,6 @@ pub(super) struct SecondCounts {
     pub(super) out_of_dialog: u32,
     pub(super) rejected: u32,
     pub(super) calls_started: u32,
-    pub(super) failed_logins: u32,
     /// Rejections that were reported as trace events.
     pub(super) reported: u32,
 }
@@ -89,20 +85,8 @@ impl SecondCounts {
     fn is_flood(self) -> bool {
         let accepted = self.out_of_dialog.saturating_sub(self.rejected);
         let served = accepted.max(self.calls_started);
-        self.failed_logins >= FAILED_LOGINS_MAX
-            || (self.rejected >= REJECTED_MAX && served <= self.rejected / 4)
+        self.rejected >= REJECTED_MAX && served <= self.rejected / 4
     }
-}
-
-/// The requests and logins of a source that callring cannot authenticate, and leaves to a PBX's
-/// server to authenticate.
-#[derive(Clone, Debug, Default)]
-pub(super) struct UnverifiedUse {
-    /// The source's token bucket, as a time in µs. Each request moves it forward by the interval
-    /// that the allowed rate gives one request.
-    pub(super) used_until_us: u64,
-    /// Allocated at the first login.
-    pub(super) logins: Option<Box<FailedLogins>>,
 }
 
 /// The load and counts of one source.
@@ -125,7 +109,9 @@ pub(super) struct SourceEntry {
     pub(super) flooding_seconds: u8,
     /// The estimated memory of its recent calls.
     pub(super) bytes: u64,
-    pub(super) unverified: UnverifiedUse,
+    /// The token bucket of its requests that a PBX's server authenticates, as a time in µs. Each
+    /// request moves it forward by the interval that the allowed rate gives one request.
+    pub(super) unverified_until_us: u64,
     /// The messages received since the entry was created.
     pub(super) messages: u64,
     /// The rejections since the entry was created.

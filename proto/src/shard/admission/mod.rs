@@ -14,7 +14,10 @@
 mod bans;
 mod failed_logins;
 mod heavy_hitters;
+mod login_table;
+mod logins;
 mod reasons;
+mod registered_endpoints;
 mod rejections;
 mod shedding;
 mod unverified;
@@ -23,6 +26,7 @@ use bytes::Bytes;
 
 use self::bans::BanList;
 use self::heavy_hitters::{Load, SourceClass, SourceEntry, SourceTable, TICKS_PER_SECOND};
+use self::login_table::LoginTable;
 use self::rejections::ReportBudget;
 use self::shedding::LoadShedder;
 use super::common::{LocalNode, Outbox, ShardStats};
@@ -86,6 +90,9 @@ pub(crate) struct Admission {
     table: SourceTable,
     shedder: LoadShedder,
     bans: BanList,
+    logins: LoginTable,
+    /// The time of the latest input or timeout, for the checks of credentials.
+    pub(crate) now: Instant,
     reports: ReportBudget,
     /// The memory that the node has left for new calls: see [`crate::io::Input::Room`].
     pub(crate) free_bytes: u64,
@@ -99,6 +106,8 @@ impl Admission {
             table: SourceTable::new(hasher),
             shedder: LoadShedder::default(),
             bans: BanList::default(),
+            logins: LoginTable::default(),
+            now: Instant::START,
             reports: ReportBudget::default(),
             free_bytes: u64::MAX,
             is_behind: false,
@@ -133,27 +142,14 @@ impl Admission {
     }
 
     /// Counts a rejection that the source caused.
-    fn count_rejection(&mut self, flow: &Flow) {
+    pub(crate) fn count_rejection(&mut self, flow: &Flow) {
         if let Some(entry) = self.table.find(Net::source(flow.remote.ip())) {
             entry.count_rejection();
-        }
-    }
-
-    /// Counts a failed login of the source.
-    pub(crate) fn count_failed_login(&mut self, flow: &Flow) {
-        if let Some(entry) = self.table.find(Net::source(flow.remote.ip())) {
-            entry.count_rejection();
-            entry.current.failed_logins = entry.current.failed_logins.saturating_add(1);
         }
     }
 
     pub(crate) fn is_banned(&mut self, flow: &Flow, now: Instant) -> bool {
         self.bans.lookup(flow.remote.ip(), now).is_some()
-    }
-
-    /// Merges a ban that another shard has issued or lifted.
-    pub(crate) fn on_ban(&mut self, ban: Ban, now: Instant) {
-        self.bans.merge(ban, now);
     }
 
     /// Charges the source for a message that has made this member query other members for its call.
@@ -306,7 +302,10 @@ impl AdmissionControl<'_> {
         let in_dialog = looks_in_dialog(bytes);
         let (class, load) = charge(entry, bytes, in_dialog);
 
+        let registered = &self.admission_state.logins.registered;
         let is_banned = match self.admission_state.bans.lookup(address, now) {
+            // A spoofer, or another device behind the same NAT, may have caused the ban.
+            Some(BanStatus::Flood) if registered.has_port(net, flow.remote.port(), now) => false,
             // A spoofer may have got a peer's address banned. Its certificate still identifies the
             // peer.
             Some(BanStatus::Flood) if flow.is_stream() => !current_class().is_peer(),
@@ -491,6 +490,21 @@ impl AdmissionControl<'_> {
 
     // ---- bans ----
 
+    /// Merges a ban that another shard has issued or lifted.
+    pub(crate) fn on_ban(&mut self, ban: Ban, now: Instant) {
+        if self.admission_state.bans.merge(ban, now) {
+            self.on_ban_changed(ban, now);
+        }
+    }
+
+    fn on_ban_changed(&mut self, ban: Ban, now: Instant) {
+        match ban.word {
+            BanStatus::Flood => self.report_registered(ban.net, None, now),
+            BanStatus::Lifted => self.admission_state.logins.forget(ban.net),
+            BanStatus::Operator => {}
+        }
+    }
+
     /// Bans a source that keeps sending despite rejections.
     fn ban_flood(&mut self, flow: &Flow, now: Instant) {
         let reason = "it keeps sending despite rejections; if you trust it, add it as a [[peer]]";
@@ -556,6 +570,7 @@ impl AdmissionControl<'_> {
         for info in node.view.live().filter(|info| info.id != node.me()) {
             self.send_bans(info.id, info.meta.shards, vec![ban]);
         }
+        self.on_ban_changed(ban, now);
         true
     }
 

@@ -52,7 +52,7 @@ pub(super) fn explanation_of(label: &str, status: u16) -> Option<&'static str> {
         ("permit", _) => "the route's `permit` does not allow this user from this source",
         ("no_server_up", _) => "all servers of its route are down or drained",
         ("not_server", _) => "it is for a subscription, but does not come from its server",
-        ("login_blocked", _) => "a server has rejected this login too often; check its password",
+        ("login_blocked", _) => "too many logins from this source have failed; check the password",
         ("unverified_per_s", _) => "this source has reached [limits] `unverified_per_s`",
         ("no_way_out", _) => "no SIP listener can reach the target",
         ("loop", _) => "routing loop detected",

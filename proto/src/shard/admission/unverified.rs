@@ -5,7 +5,6 @@
 //! Such a source is *unverified*. Its requests are limited to `unverified_per_s`, and the server's
 //! responses show which of its logins fail. Logins that keep failing are then blocked here.
 
-use super::failed_logins::{Attempt, Block, Endpoint};
 use super::heavy_hitters::SourceEntry;
 use super::{AdmissionControl, classify};
 use callring_base::flow::Flow;
@@ -18,7 +17,7 @@ use callring_sip::message::Message;
 const BURST_S: u64 = 30;
 
 impl AdmissionControl<'_> {
-    fn entry(&mut self, flow: &Flow, tick: u64) -> &mut SourceEntry {
+    pub(super) fn entry(&mut self, flow: &Flow, tick: u64) -> &mut SourceEntry {
         let net = Net::source(flow.remote.ip());
         self.admission_state
             .table
@@ -39,11 +38,10 @@ impl AdmissionControl<'_> {
             source: flow.remote.ip(),
         };
 
-        let port = flow.remote.port();
-        let tick = self.admission_state.tick(now);
-        let mut endpoints = relay.logins().map(|login| Endpoint { login, port });
-        if let Some(logins) = &self.entry(flow, tick).unverified.logins
-            && endpoints.any(|endpoint| logins.blocks(endpoint, request.method(), now))
+        if self.admission_state.has_failed_logins(flow)
+            && relay
+                .logins()
+                .any(|login| self.blocks_at_server(request, flow, login, now))
         {
             return Err("login_blocked");
         }
@@ -56,9 +54,9 @@ impl AdmissionControl<'_> {
 
     /// Charges a request to its source. Returns false if the source has exceeded its rate.
     ///
-    /// This is a token bucket, kept as one time: each request moves `used_until_us` forward by its
-    /// cost, and that time may be at most `BURST_S` ahead of the clock. Each shard allows its part
-    /// of the rate.
+    /// This is a token bucket, kept as one time: each request moves `unverified_until_us` forward
+    /// by its cost, and that time may be at most `BURST_S` ahead of the clock. Each shard allows
+    /// its part of the rate.
     fn try_charge_rate(&mut self, flow: &Flow, now: Instant) -> bool {
         let Some(quotas) = self.apps.granted() else {
             return true;
@@ -69,7 +67,7 @@ impl AdmissionControl<'_> {
         let now_us = now.as_nanos() / 1_000;
         let tick = self.admission_state.tick(now);
 
-        let used_until = &mut self.entry(flow, tick).unverified.used_until_us;
+        let used_until = &mut self.entry(flow, tick).unverified_until_us;
         let has_room = *used_until < now_us + BURST_S * 1_000_000;
         if has_room {
             *used_until = now_us.max(*used_until) + cost_us;
@@ -86,57 +84,10 @@ impl AdmissionControl<'_> {
         outcome: LoginOutcome,
         now: Instant,
     ) {
-        let method = request.method();
-        let port = flow.remote.port();
-        let to = request.to().map_or("", |to| to.uri.as_str());
-        let parts = [method.as_str(), request.request_uri(), to].map(str::as_bytes);
-        let attempt = Attempt {
-            endpoint: Endpoint { login, port },
-            method,
-            request: u64::try_from(self.sealer.fingerprint(&parts) >> 64).unwrap_or_default(),
-            at: now,
-        };
-
-        let tick = self.admission_state.tick(now);
-        // The ban's duration depends on the source's class, so its entry must exist first.
-        self.entry(flow, tick);
-        let ban_time = self.ban_duration(flow);
-        let logins = self
-            .entry(flow, tick)
-            .unverified
-            .logins
-            .get_or_insert_default();
-
-        let block = match outcome {
-            LoginOutcome::Accepted => {
-                logins.on_accepted(attempt);
-                None
-            }
-            LoginOutcome::Wrong => logins.on_wrong_password(attempt, ban_time),
-            LoginOutcome::Forbidden => logins.on_forbidden(attempt, ban_time),
-            LoginOutcome::OtherFailure => None,
-        };
-
         let is_wrong = outcome == LoginOutcome::Wrong;
         self.stats
             .auth
             .count(if is_wrong { "wrong" } else { "right" });
-        if ban_time.is_zero() {
-            return;
-        }
-
-        match block {
-            Some(Block::Source) if is_wrong => {
-                self.ban_automatically(flow, "a server has rejected too many of its logins", now);
-            }
-            Some(_) => tracing::warn!(
-                target: "callring::refused",
-                source = %flow.remote,
-                %method,
-                seconds = ban_time.as_secs(),
-                "login blocked, because a server has rejected it too often"
-            ),
-            None => {}
-        }
+        self.count_login(request, flow, login, outcome, now);
     }
 }

@@ -5,7 +5,7 @@
 //! Call-ID, the source address and the *nonce epoch*, a cluster-wide counter that rises every 15 s.
 //! The password hash comes from the user table or, for a user who is not listed there, from the
 //! HTTP directory. A caller must therefore run [`Authenticator::look_up_user_or_reject`] before
-//! [`Authenticator::authenticate`].
+//! [`Authenticator::authenticate`]. That step also rejects a login that has failed too often.
 
 use super::connection_auth::asserted_identity;
 use super::http_directory::{Account, LookupStatus};
@@ -14,9 +14,11 @@ use crate::shard::admission::{Admission, AdmissionControl};
 use crate::shard::transport::Sender;
 use callring_base::flow::Flow;
 use callring_base::reason::{EndedBy, Reason};
+use callring_sip::digest::relay::LoginOutcome;
 use callring_sip::digest::{AuthResult, Source};
 use callring_sip::header::HeaderName;
 use callring_sip::message::Message;
+use callring_sip::method::Method;
 
 /// Borrows the shard state that is needed to verify credentials and to send challenges.
 pub(crate) struct Authenticator<'a> {
@@ -70,13 +72,51 @@ impl Authenticator<'_> {
             listed.or(account.and_then(Account::secret)).cloned()
         };
         let auth = server.check(&source, HeaderName::Authorization, secret);
-        let AuthResult::Known { user, .. } = &auth else {
-            return (auth, None);
+        match &auth {
+            AuthResult::Known { user, .. } => {
+                let name = full_name(user, server.realm);
+                self.sender.stats.auth.count("right");
+                if *request.method() == Method::Register {
+                    self.count_login(request, flow, &name, LoginOutcome::Accepted);
+                }
+                (auth, Some(name))
+            }
+            // This is counted even if no challenge follows, because a sender that needs no login
+            // could still see whether it has gained the user's rights.
+            AuthResult::Wrong { user } => {
+                let name = full_name(user, server.realm);
+                self.count_login(request, flow, &name, LoginOutcome::Wrong);
+                (auth, None)
+            }
+            AuthResult::Nothing | AuthResult::Stale => (auth, None),
+        }
+    }
+
+    fn count_login(&mut self, request: &Message, flow: &Flow, user: &str, outcome: LoginOutcome) {
+        let now = self.admission_state.now;
+        let mut admission = self.admission();
+        let login = admission.login_of_user(user);
+        admission.count_login(request, flow, login, outcome, now);
+    }
+
+    /// Returns whether the request answers a challenge for a login that has failed too often.
+    fn is_blocked(&mut self, request: &Message, flow: &Flow) -> bool {
+        if !self.admission_state.has_failed_logins(flow) {
+            return false;
+        }
+        let Some(server) = self.state.digest_server(&self.sender.ids.sealer, request) else {
+            return false;
+        };
+        let address = flow.remote.ip();
+        let claim = server.claim(&Source { request, address });
+        let Some(claim) = claim.filter(|claim| claim.was_asked) else {
+            return false;
         };
 
-        let name = full_name(user, server.realm);
-        self.sender.stats.auth.count("right");
-        (auth, Some(name))
+        let user = full_name(&claim.user, server.realm);
+        let now = self.admission_state.now;
+        let admission = self.admission();
+        admission.blocks_user(flow, admission.login_of_user(&user), now)
     }
 
     /// Sends a 401 challenge that fits the result `auth`. Returns false if authentication is not
@@ -128,7 +168,7 @@ impl Authenticator<'_> {
 
     /// Counts, logs and reports a failed login. The response does not reveal the `reason`.
     fn on_failed_login(&mut self, request: &Message, flow: &Flow, user: &str, reason: Reason) {
-        self.admission_state.count_failed_login(flow);
+        self.admission_state.count_rejection(flow);
         tracing::warn!(
             target: "callring::login",
             method = %request.method(),
@@ -156,8 +196,16 @@ impl Authenticator<'_> {
         }
     }
 
-    /// Starts a directory lookup if the request's user is not known locally.
+    /// Starts a directory lookup if the request's user is not known locally. Responds with 503 if
+    /// the login is blocked, whatever its password.
     pub(crate) fn look_up_user(&mut self, request: &Message, flow: &Flow) -> LookupStatus {
+        if self.is_blocked(request, flow) {
+            self.admission()
+                .charge_and_log_rejection(request, flow, 503, "login_blocked");
+            self.sender.respond_unavailable(request, flow);
+            return LookupStatus::Blocked;
+        }
+
         let sealer = &self.sender.ids.sealer;
         let query = self.state.user_query(sealer, request, flow);
         match (query, &mut self.state.directory) {

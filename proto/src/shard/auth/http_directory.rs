@@ -159,6 +159,8 @@ pub(crate) enum LookupStatus {
     Pending,
     /// The directory lookup failed.
     Failed,
+    /// The login has failed too often, and the request has been rejected.
+    Blocked,
 }
 
 impl Directory {

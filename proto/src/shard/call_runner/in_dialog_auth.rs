@@ -226,7 +226,7 @@ fn require_user(cx: &mut ShardContext, user: &str, request: &Message, flow: &Flo
     match cx.authenticator().look_up_user_or_reject(request, flow) {
         LookupStatus::Ready => {}
         LookupStatus::Pending => return SenderCheck::Deferred,
-        LookupStatus::Failed => return SenderCheck::Rejected,
+        LookupStatus::Failed | LookupStatus::Blocked => return SenderCheck::Rejected,
     }
 
     let (auth, name) = cx.authenticator().authenticate(request, flow);

@@ -420,6 +420,7 @@ impl Shard {
 
     /// Handles one input. Several inputs may be handled before outputs are polled.
     pub fn handle(&mut self, now: Instant, input: Input) {
+        self.cx.admission_state.now = now;
         match input {
             Input::Sip { flow, bytes } => self.on_sip(flow, bytes, now),
             Input::Opened(flow) => self.connections.on_opened(&self.cx, &flow, now),
@@ -464,7 +465,8 @@ impl Shard {
                 self.cx.admission_state.set_overloaded(overloaded, now);
             }
             Input::Room(bytes) => self.cx.admission_state.free_bytes = bytes,
-            Input::Ban(ban) => self.cx.admission_state.on_ban(ban, now),
+            Input::Ban(ban) => self.cx.admission().on_ban(ban, now),
+            Input::Logins(report) => self.cx.admission().on_logins(&report, now),
             Input::Counts(counts) => self.calls.on_counts(&counts),
             Input::Arrived(listener) => self.cx.sender().on_address_arrived(listener, now),
             Input::Trace(rules) => self.cx.tracer.rules = Some(rules),
@@ -484,6 +486,7 @@ impl Shard {
 
     /// Processes the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
+        self.cx.admission_state.now = now;
         // This comes first, so that no tombstone with an undelivered CDR is purged after a stall.
         self.cdrs.on_timeout(&mut self.cx, now);
         self.cx.cluster.on_timeout(now);

@@ -48,7 +48,7 @@ pub(super) fn register(cx: &mut ShardContext, inbound: &InboundRequest, now: Ins
 
     match cx.authenticator().look_up_user(request, flow) {
         LookupStatus::Ready => authorize_register(cx, inbound, key, &aor, now),
-        LookupStatus::Pending => {}
+        LookupStatus::Pending | LookupStatus::Blocked => {}
         LookupStatus::Failed => {
             // While the directory is down, existing bindings may still be refreshed.
             request_unverified_refresh(cx, key, request, flow, now);

@@ -9,11 +9,11 @@ use callring_proto::base::quota::{Ban, BanStatus};
 use callring_proto::wire::{
     Abandoned, Abstention, Address, AntiEntropySummary, Bans, Batch, Claim, ClaimRejection, Egress,
     Ending, Frame, Gaps, Greeting, HandoverRequest, Hello, HelloRefusal, InviteOutcome, Isolated,
-    Keys, Locate, LocateResult, Located, MergeAck, MergeRequest, Missed, NotOwner, OutcomeBatch,
-    Ping, Pong, Promise, PromiseRecord, Record, RejectedRecord, RejectionReason, Relay,
-    RelayPayload, Release, ReplicaMark, ReplicationAck, Reservation, ReservationBatch,
-    ReservationResult, SignalAnswer, SilenceQuery, SilenceReply, Submit, TakeOver,
-    TransactionQuery, TransactionReply, Verdict, Verdicts,
+    Keys, Locate, LocateResult, Located, LoginEndpoint, LoginEvent, LoginFailure, LoginReport,
+    MergeAck, MergeRequest, Missed, NotOwner, OutcomeBatch, Ping, Pong, Promise, PromiseRecord,
+    Record, RejectedRecord, RejectionReason, Relay, RelayPayload, Release, ReplicaMark,
+    ReplicationAck, Reservation, ReservationBatch, ReservationResult, SignalAnswer, SilenceQuery,
+    SilenceReply, Submit, TakeOver, TransactionQuery, TransactionReply, Verdict, Verdicts,
 };
 
 pub(crate) fn member(name: &str, number: u32) -> MemberId {
@@ -437,5 +437,29 @@ fn member_frames(member: MemberId) -> Vec<(&'static str, Frame)> {
         ("locate-all", Frame::LocateAll(Keys { keys: vec![key()] })),
         ("unknown", Frame::Unknown(Keys { keys: vec![key()] })),
         ("bans", Frame::Bans(Bans { bans: vec![ban] })),
+        ("logins", Frame::Logins(login_report())),
     ]
+}
+
+fn login_report() -> LoginReport {
+    let endpoint = LoginEndpoint {
+        source: "192.0.2.9".parse().unwrap(),
+        port: 5060,
+        login: 1,
+    };
+    let failure = LoginFailure {
+        attempt: 2,
+        request: 3,
+        forbidden_method: Some(4),
+        is_per_account: true,
+        block_ms: 60_000,
+    };
+    let events = [
+        LoginEvent::Failed(failure),
+        LoginEvent::Accepted { request: 3 },
+        LoginEvent::Registered,
+    ];
+    LoginReport {
+        events: events.map(|event| (endpoint, event)).into(),
+    }
 }

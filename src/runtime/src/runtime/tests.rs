@@ -130,6 +130,7 @@ impl ShardMachine for Echo {
                 question: query, ..
             } => self.log.push(format!("dns {query}")),
             Input::Room(_) | Input::Ban(_) | Input::Counts(_) | Input::Arrived(_) => {}
+            Input::Logins(_) => {}
             Input::Overloaded(so) => self.log.push(format!("overloaded {so}")),
             Input::Peers(_) | Input::Refused(_) => {} // the stub has no peers
             Input::Opened(_) => self.log.push("opened".into()),
