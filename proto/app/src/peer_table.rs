@@ -483,10 +483,8 @@ impl PeerTable {
     #[must_use]
     pub fn source(&self, address: IpAddr) -> Source<'_> {
         Source {
-            address,
             peer: self.peer_at(address),
-            names: &[],
-            user: None,
+            ..Source::from(address)
         }
     }
 
@@ -517,6 +515,7 @@ impl PeerTable {
         let connection = flow.connection.as_ref();
         Source {
             names: connection.map_or(&[], |connection| &connection.proven.tls_names),
+            is_web_page: connection.is_some_and(|connection| connection.is_from_web_page()),
             ..self.source(flow.remote.ip())
         }
     }

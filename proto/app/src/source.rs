@@ -14,6 +14,9 @@ pub struct Source<'b> {
     pub names: &'b [String],
     /// The authenticated user, as `name@realm`. See [`Apps::users`](super::Apps::users).
     pub user: Option<&'b str>,
+    /// Whether the sender is a web page whose origin the listener does not list. Any site can make
+    /// a browser connect, so the address and the certificate identify a peer only with a `user`.
+    pub is_web_page: bool,
 }
 
 impl From<IpAddr> for Source<'_> {
@@ -24,6 +27,7 @@ impl From<IpAddr> for Source<'_> {
             peer: None,
             names: &[],
             user: None,
+            is_web_page: false,
         }
     }
 }

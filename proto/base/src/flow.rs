@@ -148,6 +148,11 @@ pub struct FlowId {
 }
 
 impl Connection {
+    /// Is added to the `count` of [`Connection::number`] if a web page has opened the connection,
+    /// and the listener does not list the page's origin (FLOWS.md F8.3). No other count gets this
+    /// high. The number carries the mark because a flow's encoding is frozen.
+    pub const WEB_PAGE_COUNT: u64 = 1 << 44;
+
     /// Computes the number of the `count`-th connection of a *shard*, a worker thread of the node.
     /// `shard` is its index and the number of shards. Accepted connections (numbered by the
     /// runtime) are even and outbound ones (numbered by the core) are odd, so the two never
@@ -163,6 +168,12 @@ impl Connection {
     #[must_use]
     pub const fn is_ours(&self) -> bool {
         is_outbound(self.number)
+    }
+
+    /// Whether the connection has the mark [`Connection::WEB_PAGE_COUNT`].
+    #[must_use]
+    pub const fn is_from_web_page(&self) -> bool {
+        self.transport.is_web() && !self.is_ours() && self.number / 2 >= Self::WEB_PAGE_COUNT
     }
 
     /// The shard of its member that receives all of the connection's messages.

@@ -36,6 +36,10 @@ pub struct Peer {
 impl Peer {
     /// Returns whether `source` meets all of this peer's criteria.
     pub(super) fn matches(&self, source: Source<'_>) -> bool {
+        if source.is_web_page && source.user.is_none() {
+            return false;
+        }
+
         // A peer that authenticates and has no configured address may connect from anywhere.
         // `PeerName::called` marks a host name to which calls are sent, as opposed to one from
         // which they come.

@@ -44,10 +44,10 @@ pub(super) struct TestCaller {
 impl TestCaller {
     pub(super) fn source(&self) -> Source<'_> {
         Source {
-            address: self.address,
             peer: self.peer.as_deref(),
             names: &self.names,
             user: self.user.as_deref(),
+            ..Source::from(self.address)
         }
     }
 }

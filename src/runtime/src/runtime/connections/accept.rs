@@ -384,6 +384,7 @@ impl IncomingConnection {
             self.addresses,
             self.proxied,
             client_identity,
+            &framing,
         );
         context
             .counters

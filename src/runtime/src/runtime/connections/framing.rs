@@ -56,6 +56,11 @@ pub(super) struct FramingError {
 }
 
 impl Framing {
+    /// See [`SipWebSocket::is_from_unlisted_page`].
+    pub(super) fn is_from_unlisted_page(&self) -> bool {
+        matches!(self, Self::WebSocket(framing) if framing.socket.is_from_unlisted_page)
+    }
+
     pub(super) fn websocket(socket: SipWebSocket) -> Self {
         Self::WebSocket(WebSocketFraming {
             socket: Box::new(socket),

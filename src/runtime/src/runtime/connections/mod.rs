@@ -157,12 +157,17 @@ impl ConnectionContext {
         addresses: ConnectionAddresses,
         proxied: bool,
         proven: TlsIdentity,
+        framing: &framing::Framing,
     ) -> Flow {
         let count = self
             .accepted_count
             .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let shards = u16::try_from(self.inboxes.len()).unwrap_or(u16::MAX).max(1);
         let shard = u16::try_from(count % u64::from(shards)).unwrap_or_default();
+        let mut count_of_shard = count / u64::from(shards);
+        if framing.is_from_unlisted_page() {
+            count_of_shard += Connection::WEB_PAGE_COUNT;
+        }
 
         let ConnectionAddresses { local, remote } = addresses;
         let connection = Connection {
@@ -170,7 +175,7 @@ impl ConnectionContext {
             // The connection belongs to this incarnation of the node.
             life: self.me.incarnation,
             // The last argument marks the number as that of an accepted connection.
-            number: Connection::number(count / u64::from(shards), (shard, shards), true),
+            number: Connection::number(count_of_shard, (shard, shards), true),
             local,
             proxied,
             proven,

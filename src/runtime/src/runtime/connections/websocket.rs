@@ -40,7 +40,11 @@ pub(super) struct UpgradePolicy {
 
 /// The server side of an open WebSocket.
 #[derive(Debug)]
-pub(super) struct SipWebSocket(WebSocket<BufferIo>);
+pub(super) struct SipWebSocket {
+    socket: WebSocket<BufferIo>,
+    /// Whether a web page has opened it, although the listener lists no origins.
+    pub(super) is_from_unlisted_page: bool,
+}
 
 /// A complete message or control frame from the client.
 #[derive(Debug, PartialEq, Eq)]
@@ -66,8 +70,10 @@ impl SipWebSocket {
             outgoing: Vec::new(),
         };
 
+        let mut has_origin = false;
         #[expect(clippy::result_large_err, reason = "tungstenite's signature")]
         let callback = |request: &Request, mut response: Response| {
+            has_origin = request.headers().contains_key(header::ORIGIN);
             if let Err((status, reason)) = check_upgrade(request, policy) {
                 let mut rejection = ErrorResponse::new(Some(reason.to_owned()));
                 *rejection.status_mut() = status;
@@ -80,22 +86,26 @@ impl SipWebSocket {
             Ok(response)
         };
 
-        match accept_hdr_with_config(io, callback, Some(config)) {
+        let accepted = accept_hdr_with_config(io, callback, Some(config));
+        let accepted = accepted.map_err(|error| match &error {
+            tungstenite::HandshakeError::Failure(Error::Http(rejection)) => {
+                let reason = rejection.body().clone().unwrap_or_default();
+                let reason = String::from_utf8_lossy(&reason).into_owned();
+                (rejection.status(), reason)
+            }
+            other => (StatusCode::BAD_REQUEST, other.to_string()),
+        });
+
+        match accepted {
             Ok(mut socket) => {
                 let response = std::mem::take(&mut socket.get_mut().outgoing);
-                (response, Ok(Self(socket)))
-            }
-            Err(error) => {
-                let (status, reason) = match &error {
-                    tungstenite::HandshakeError::Failure(Error::Http(rejection)) => {
-                        let reason = rejection.body().clone().unwrap_or_default();
-                        (
-                            rejection.status(),
-                            String::from_utf8_lossy(&reason).into_owned(),
-                        )
-                    }
-                    other => (StatusCode::BAD_REQUEST, other.to_string()),
+                let opened = Self {
+                    socket,
+                    is_from_unlisted_page: has_origin && policy.origins.is_empty(),
                 };
+                (response, Ok(opened))
+            }
+            Err((status, reason)) => {
                 let response = format!(
                     "HTTP/1.1 {status}\r\nSec-WebSocket-Version: 13\r\nConnection: close\r\n\
                      Content-Length: 0\r\n\r\n"
@@ -107,13 +117,13 @@ impl SipWebSocket {
 
     /// Adds received bytes. Call [`SipWebSocket::poll`] until it returns `None` before adding more.
     pub(super) fn push(&mut self, bytes: &[u8]) {
-        self.0.get_mut().incoming.extend_from_slice(bytes);
+        self.socket.get_mut().incoming.extend_from_slice(bytes);
     }
 
     /// Returns the next complete event.
     pub(super) fn poll(&mut self) -> Result<Option<WebSocketEvent>, String> {
         loop {
-            match self.0.read() {
+            match self.socket.read() {
                 Ok(Message::Text(text)) => return Ok(Some(WebSocketEvent::Sip(text.into()))),
                 Ok(Message::Binary(bytes)) => return Ok(Some(WebSocketEvent::Sip(bytes))),
                 Ok(Message::Close(_)) | Err(Error::ConnectionClosed) => {
@@ -136,8 +146,8 @@ impl SipWebSocket {
     /// Takes the pending automatic responses to pings and to a close.
     pub(super) fn take_responses(&mut self) -> Option<Bytes> {
         // Writing to a buffer cannot fail, and a closed WebSocket has nothing left to send.
-        let _ = self.0.flush();
-        let outgoing = std::mem::take(&mut self.0.get_mut().outgoing);
+        let _ = self.socket.flush();
+        let outgoing = std::mem::take(&mut self.socket.get_mut().outgoing);
         (!outgoing.is_empty()).then(|| outgoing.into())
     }
 }
