@@ -32,10 +32,22 @@ on_host() { # SHELL-COMMAND
     fi </dev/null
 }
 
+# Sets $callring to a command that may query the host's node, and fails if there is none. A user
+# other than root and the node's own needs a token or sudo.
+find_callring() {
+    callring=callring
+    problem=$(on_host "$callring status --json" 2>&1 >/dev/null) && return
+    callring='sudo -n callring'
+    case $problem in
+    *token*) on_host "$callring status --json" >/dev/null ;;
+    *) return 1 ;;
+    esac
+}
+
 # Succeeds if the cluster can lose a node, and sets $members and $incarnation. Otherwise it sets
 # $problem. jq succeeds on empty input, so only an explicit "ready" counts.
 cluster_is_ready() { # MINIMUM-MEMBERS INCARNATION-THAT-MUST-BE-GONE
-    if ! report=$(on_host 'callring status --json && callring members --json'); then
+    if ! report=$(on_host "$callring status --json && $callring members --json"); then
         problem="the node does not respond"
         return 1
     fi
@@ -63,7 +75,7 @@ cluster_is_ready() { # MINIMUM-MEMBERS INCARNATION-THAT-MUST-BE-GONE
 }
 
 node_can_stop() {
-    cluster_is_ready "$members" "" && problem=$(on_host 'callring safe-to-stop' 2>&1)
+    cluster_is_ready "$members" "" && problem=$(on_host "$callring safe-to-stop" 2>&1)
 }
 
 wait_until() { # FAILURE-MESSAGE COMMAND...
@@ -103,13 +115,14 @@ command -v jq >/dev/null || fail 1 "jq is not installed"
 
 # A mistyped host or a stopped node is found before anything is restarted.
 for host in "$@"; do
-    on_host 'callring status --json' >/dev/null ||
-        fail 1 "${host:-this machine}: no node responds; nothing was restarted"
+    find_callring ||
+        fail 1 "${host:-this machine}: no node responds; nothing was restarted: $problem"
 done
 
 members=1
 for host in "$@"; do
     label=${host:-this machine}
+    find_callring || fail 1 "$label: not restarted: $problem"
     wait_until "not restarted" node_can_stop
     echo "$label: restarting"
     on_host "$restart" || fail 1 "$label: \"$restart\" failed"

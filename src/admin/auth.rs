@@ -2,9 +2,9 @@
 //!
 //! Browsers are not trusted, even on loopback. The `Host` must be one of the node's names (DNS
 //! rebinding), and cross-origin requests are rejected. A mutating request needs a JSON content type
-//! or an `X-Callring` header, neither of which a foreign page can send without a CORS preflight. If
-//! tokens are configured, everything except the health probes and the web UI's files requires one,
-//! unless it comes from a trusted local user.
+//! or an `X-Callring` header, neither of which a foreign page can send without a CORS preflight.
+//! Everything except the health probes and the web UI's files requires a token, unless it comes
+//! from a trusted local user. The metrics require one only if a token file is configured.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::http::server::guard::{
     ANONYMOUS, ClientAddr, SkipAudit, bearer, check_origin, no_token, run_with_timeout,
     single_header,
 };
-use crate::http::server::listeners::LocalClient;
+use crate::http::server::listeners::LocalUser;
 use crate::http::server::{ErrorReason, HttpError, forbidden};
 
 /// Middleware that authorises a request, or responds with the reason for rejecting it.
@@ -33,7 +33,7 @@ pub(super) async fn guard(
     next: Next,
 ) -> Response {
     let mut response = match authorize(&access, &request) {
-        Ok(client) => run_audited(client, remote, request, next).await,
+        Ok(client) => run_audited(&client, remote, request, next).await,
         Err(failure) => {
             let HttpError(status, reason) = &failure;
             let status = status.as_u16();
@@ -86,10 +86,10 @@ fn is_read_only(method: &Method) -> bool {
 }
 
 /// Returns the client's name for the audit log, or the reason for rejecting the request.
-fn authorize<'a>(access: &'a Access, request: &Request) -> Result<&'a str, HttpError> {
+fn authorize(access: &Access, request: &Request) -> Result<String, HttpError> {
     // The web UI's files are the same on every node, and any alert may link to it.
     if is_read_only(request.method()) && super::web_ui::is_asset(request.uri().path()) {
-        return Ok(ANONYMOUS);
+        return Ok(ANONYMOUS.to_owned());
     }
 
     let headers = request.headers();
@@ -112,21 +112,22 @@ fn authorize<'a>(access: &'a Access, request: &Request) -> Result<&'a str, HttpE
 }
 
 /// Checks the client's token if it needs one, and returns the client's name for the audit log.
-pub(super) fn authenticate<'a>(
-    access: &'a Access,
-    request: &Request,
-) -> Result<&'a str, HttpError> {
+pub(super) fn authenticate(access: &Access, request: &Request) -> Result<String, HttpError> {
     // Health probes carry no credentials, and reveal only whether the node is healthy or ready.
-    let is_probe =
-        matches!(request.uri().path(), "/healthz" | "/readyz") && is_read_only(request.method());
-    let local = request.extensions().get::<LocalClient>();
-    let is_trusted = matches!(local, Some(LocalClient::Trusted));
-    if access.tokens.is_empty() || is_trusted || is_probe {
-        return Ok(ANONYMOUS);
+    let is_open = match request.uri().path() {
+        "/healthz" | "/readyz" => true,
+        "/metrics" => !access.has_token_file(),
+        _ => false,
+    };
+    let user = request.extensions().get::<LocalUser>();
+    if access.trusts(user) || (is_open && is_read_only(request.method())) {
+        return Ok(ANONYMOUS.to_owned());
     }
 
-    let token = bearer(request.headers()).and_then(|presented| access.tokens.find(presented));
-    let token = token.ok_or_else(|| token_required(local))?;
+    let token = bearer(request.headers())
+        .zip(request.extensions().get::<ClientAddr>())
+        .and_then(|(presented, ClientAddr(remote))| access.find_token(remote.ip(), presented));
+    let token = token.ok_or_else(|| token_required(access, user))?;
 
     if token.read_only && !is_read_only(request.method()) {
         return Err(forbidden("this token is read-only"));
@@ -136,26 +137,23 @@ pub(super) fn authenticate<'a>(
         return Err(forbidden(text));
     }
 
-    Ok(&token.name)
+    Ok(token.name)
 }
 
-/// Returns the 401 for a client without a valid token. For a local client, the text also explains
-/// why its user is not trusted.
-fn token_required(local: Option<&LocalClient>) -> HttpError {
-    let reason = match local {
-        None | Some(LocalClient::Trusted) => return no_token(),
-        Some(LocalClient::OtherUser(uid)) => {
-            format!("user {uid} is neither root nor the node's user. Run this as one of them")
-        }
-        Some(LocalClient::Unknown(error)) => format!(
-            "the node cannot determine the local user: {error}. Allow it to use AF_NETLINK and \
-             the kernel's tcp_diag"
+/// Returns the 401 for a client without a valid token, with the way to get one.
+fn token_required(access: &Access, user: Option<&LocalUser>) -> HttpError {
+    let source = match access.generated_token_file() {
+        Some(file) => format!(
+            ". For a read-only token, run this on the node: sudo cat {}",
+            file.display()
         ),
+        None if access.has_token_file() => String::new(),
+        None => ". This node has no tokens; set [admin] `token_file`, or set CALLRING_STATE to a \
+                 directory into which it can write a read-only token"
+            .to_owned(),
     };
 
-    let text = format!(
-        "missing or invalid token, and {reason}, or send a token (--token-file FILE, or \
-         Authorization: Bearer TOKEN)"
-    );
-    HttpError(StatusCode::UNAUTHORIZED, text)
+    let how_to_send =
+        format!("send a token (--token-file FILE, or Authorization: Bearer TOKEN){source}");
+    no_token(access, user, &how_to_send)
 }

@@ -20,6 +20,7 @@ mod node_api;
 mod record_list;
 mod reload;
 mod safe_to_stop;
+mod secrets;
 mod server;
 mod servers;
 mod service;

@@ -34,7 +34,7 @@ use super::convert::with_registrations;
 use super::fan_out::{MemberQuery, MemberReply, content_of};
 use super::flows::{FLOWS_MAX, FlowFilter};
 use super::service::{AdminHandler, CALLS_MAX, no_such_call};
-use super::{duties, metrics, reload, servers, sources, watch};
+use super::{duties, metrics, reload, secrets, servers, sources, watch};
 use crate::http::server::access::Access;
 use crate::http::server::listen::{accept, has_member_at};
 use crate::http::server::listeners::Listeners;
@@ -77,13 +77,21 @@ pub(crate) async fn serve_on(
         .map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
 
     let tls_source = access.clone();
+    let mut tokens = access.watch_tokens();
     let node_api = handler.fan_out.node_api.clone();
     let app = router(handler.clone(), Arc::new(access));
+    // A client whose token is still valid opens its event stream again.
+    let close_streams_on_new_tokens = async {
+        while tokens.changed().await.is_ok() {
+            handler.watchers.close_all();
+        }
+    };
     // The snapshots for `GET /v1/watch` are produced for as long as the server runs.
     let stop = async {
         tokio::select! {
             () = stop => {}
             () = watch::run(&handler) => {}
+            () = close_streams_on_new_tokens => {}
         }
         // Shutdown would otherwise wait for the watchers' event streams.
         handler.watchers.close_all();
@@ -387,7 +395,10 @@ async fn calls(handler: Handler, mut params: Params) -> JsonResult<CallsResponse
 async fn call(handler: Handler, key: PathParam) -> JsonResult<CallResponse> {
     let key = parse_path_key(key)?;
     match handler.find_call(key, &[]).await {
-        Ok(call) => Ok(Json(call)),
+        Ok(call) => Ok(Json(CallResponse {
+            app_state: secrets::mask(&call.app_state),
+            ..call
+        })),
         Err(unreachable) => {
             // If an unreachable member may have the only copy of the call, the response is 503
             // instead of 404.

@@ -17,6 +17,7 @@ use super::server::router;
 use super::service::fake::{FakeNode, handler_of};
 use super::{Access, Tokens};
 use crate::http::server::guard::ClientAddr;
+use crate::http::server::listeners::LocalUser;
 
 /// A token that may do everything, and one that may only read.
 const ALL: &str = "all-0123456789abcdef";
@@ -30,7 +31,10 @@ fn tokens() -> Tokens {
 fn app(access: Access) -> Router {
     let handler = handler_of(Arc::default(), 1);
     let remote = ClientAddr(([192, 0, 2, 1], 4711).into());
-    router(handler, Arc::new(access)).layer(Extension(remote))
+    let user = LocalUser(Ok(rustix::process::geteuid().as_raw()));
+    router(handler, Arc::new(access))
+        .layer(Extension(remote))
+        .layer(Extension(user))
 }
 
 fn request(method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Request<Body> {

@@ -3,8 +3,8 @@
 //!
 //! A token belongs to one application, and grants some [`Right`]s for it. The middleware only
 //! checks that the token exists. Each handler then requests the application and the right that it
-//! needs from the [`ApiClient`]. If no tokens are configured, which is allowed only on loopback, a
-//! client has every right for every application.
+//! needs from the [`ApiClient`]. Without a token file, which is allowed only on loopback, root and
+//! the node's user have every right for every application, and other users have none.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use axum::http::header::{CONNECTION, WWW_AUTHENTICATE};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
-use tokio::sync::watch;
 
 use crate::http::server::access::Access;
 use crate::http::server::connection_slots::ConnectionPermit;
 use crate::http::server::guard::{
     ANONYMOUS, ClientAddr, bearer, check_origin, no_token, run_with_timeout,
 };
-use crate::http::server::tokens::{Right, Token};
+use crate::http::server::listeners::LocalUser;
+use crate::http::server::tokens::{Right, Token, Tokens};
 use crate::http::server::{HttpError, bad_request, forbidden, not_found};
 use crate::remote::{RemoteApp, RemoteApps};
 
@@ -34,8 +34,8 @@ pub(super) struct ApiClient {
     token: Option<Token>,
     /// The `app` query parameter.
     app: Option<String>,
-    /// The current tokens. A long-lived request watches them, to notice when its token is revoked.
-    access: watch::Receiver<Access>,
+    /// A long-lived request watches the tokens, to notice when its own is revoked.
+    access: Arc<Access>,
 }
 
 #[derive(Default, Deserialize)]
@@ -47,14 +47,14 @@ struct Parameters {
 
 /// Middleware that authenticates a request and adds its [`ApiClient`], or rejects it.
 pub(super) async fn guard(
-    State(access): State<watch::Receiver<Access>>,
+    State(access): State<Arc<Access>>,
     Extension(ClientAddr(remote)): Extension<ClientAddr>,
     Extension(permit): Extension<Arc<ConnectionPermit>>,
     mut request: Request,
     next: Next,
 ) -> Response {
     let Query(Parameters { token, app }) = Query::try_from_uri(request.uri()).unwrap_or_default();
-    let admitted = authenticate(&access.borrow(), &request, token);
+    let admitted = authenticate(&access, remote, &request, token);
 
     match admitted {
         Ok(token) => {
@@ -79,18 +79,23 @@ pub(super) async fn guard(
 /// Returns the request's token, or `None` if no tokens are configured.
 fn authenticate(
     access: &Access,
+    remote: SocketAddr,
     request: &Request,
     query_token: Option<String>,
 ) -> Result<Option<Token>, HttpError> {
-    if access.tokens.is_empty() {
+    let user = request.extensions().get::<LocalUser>();
+    if access.trusts(user) {
         return check_origin(access, request.headers()).map(|()| None);
     }
 
     // Tokens contain no spaces, so a space here is an unescaped plus.
     let query_token = query_token.unwrap_or_default().replace(' ', "+");
     let presented = bearer(request.headers()).unwrap_or(query_token.as_bytes());
-    let token = access.tokens.find(presented).ok_or_else(no_token)?;
-    Ok(Some(token.clone()))
+    let how_to_send = "set [api] `token_file` and send Authorization: Bearer TOKEN";
+    access
+        .find_token(remote.ip(), presented)
+        .map(Some)
+        .ok_or_else(|| no_token(access, user, how_to_send))
 }
 
 impl ApiClient {
@@ -151,13 +156,11 @@ impl ApiClient {
     }
 
     /// Completes when a reload of the tokens removes `right` from this client's token.
-    pub(super) async fn until_revoked(mut self, right: Right) {
+    pub(super) async fn until_revoked(self, right: Right) {
         let token = self.token.as_ref();
         let is_revoked =
-            |access: &Access| token.is_some_and(|token| !access.tokens.still_grants(token, right));
-        if self.access.wait_for(is_revoked).await.is_err() {
-            // No more reloads can happen.
-            std::future::pending::<()>().await;
-        }
+            |tokens: &Tokens| token.is_some_and(|token| !tokens.still_grants(token, right));
+        // This cannot fail, because `self.access` keeps the sender.
+        let _ = self.access.watch_tokens().wait_for(is_revoked).await;
     }
 }

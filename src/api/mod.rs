@@ -19,7 +19,6 @@ use axum::http::Method;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{MethodRouter, get, post};
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 
 use crate::admin::AdminHandler;
 use crate::http::server::access::Access;
@@ -64,12 +63,7 @@ fn routes() -> [(Method, &'static str, MethodRouter<Api>); 9] {
 
 /// Serves the API until the future is dropped. Each request is checked against the current
 /// `access`.
-async fn serve(
-    listener: TcpListener,
-    node: Node,
-    streams: Arc<Streams>,
-    access: watch::Receiver<Access>,
-) {
+async fn serve(listener: TcpListener, node: Node, streams: Arc<Streams>, access: Arc<Access>) {
     let is_exposed = !listener
         .local_addr()
         .is_ok_and(|address| address.ip().is_loopback());
@@ -91,7 +85,7 @@ async fn serve(
         .with_state(api.clone())
         .merge(twilio::router(api, access.clone()));
 
-    let tls = move || access.borrow().tls();
+    let tls = move || access.tls();
     accept(
         "API",
         listener.into(),

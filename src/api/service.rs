@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 
 use crate::http::server::access::Access;
 use crate::media::stream::Streams;
@@ -22,7 +21,7 @@ use crate::util::spawn;
 pub(crate) struct Remotes {
     pub(crate) apps: Arc<RemoteApps>,
     /// The API's tokens and certificate. A reload replaces them for the running listener.
-    access: watch::Sender<Access>,
+    access: Arc<Access>,
     /// The bound `[api]` socket, until [`Self::serve`] takes it.
     listener: Option<TcpListener>,
 }
@@ -52,7 +51,7 @@ impl Remotes {
 
         let apps = RemoteApps::of_node(configs, tasks)?;
         Ok(Self {
-            access: watch::Sender::new(with_tls12_for_twiml(access()?, &apps)),
+            access: Arc::new(with_tls12_for_twiml(access()?, &apps)),
             apps,
             listener,
         })
@@ -64,8 +63,8 @@ impl Remotes {
         spawn(self.apps.clone().serve(node.clone()));
 
         let listener = self.listener.take()?;
-        let access = self.access.subscribe();
-        let scheme = access.borrow().scheme();
+        let access = self.access.clone();
+        let scheme = access.scheme();
         let address = listener.local_addr();
         spawn(super::serve(
             listener,
@@ -82,7 +81,7 @@ impl Remotes {
         let apply_secrets = self.apps.read_secrets()?;
         Ok(move || {
             self.access
-                .send_replace(with_tls12_for_twiml(access, &self.apps));
+                .reload(&with_tls12_for_twiml(access, &self.apps));
             apply_secrets();
         })
     }

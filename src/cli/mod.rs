@@ -264,7 +264,10 @@ impl Query {
                 let text = secret(path).map_err(|error| Failure(error.to_string()))?;
                 let tokens = Tokens::parse(&text)
                     .map_err(|reason| format!("{}: {reason}", path.display()))?;
-                tokens.first().map(str::to_owned)
+                let token = tokens.first();
+                let token =
+                    token.ok_or_else(|| format!("{}: contains no token", path.display()))?;
+                Some(token.to_owned())
             }
             None => env.get("CALLRING_ADMIN_TOKEN").map(str::to_owned),
         };

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use super::certificates::{RawTlsFiles, TlsFiles};
 use crate::config_reader::address::socket_addr;
 use crate::config_reader::{Problem, Section, Sourced, Validator};
-use crate::http::server::access::Access;
-use crate::http::server::listeners::{Loopback, TrustedUsers};
+use crate::http::server::access::{Access, TrustedUsers};
+use crate::http::server::listeners::Loopback;
 use crate::http::server::tokens::Tokens;
 use crate::pki::{self, PkiError};
 
@@ -21,9 +21,10 @@ pub struct Admin {
     pub listen: SocketAddr,
     /// The server certificate; `None` means plain HTTP, which is allowed only on loopback.
     pub tls: Option<TlsFiles>,
-    /// The file of bearer tokens; `None` disables authentication, which is allowed only on
-    /// loopback.
+    /// The file of bearer tokens; `None` is allowed only on loopback.
     pub token_file: Option<PathBuf>,
+    /// The users that need no token on a loopback address.
+    pub(crate) trusted: TrustedUsers,
 }
 
 impl Admin {
@@ -55,7 +56,7 @@ impl Admin {
             None => Tokens::default(),
             Some(path) => parse(&pki::secret(path)?).map_err(|reason| invalid(path, reason))?,
         };
-        let access = Access::new(name, tokens);
+        let access = Access::new(name, tokens).trusting(self.trusted.clone());
 
         let Some(files) = &self.tls else {
             return Ok(access);
@@ -75,8 +76,8 @@ pub(super) struct RawAdmin {
     pub(super) listen: Option<Sourced<String>>,
     tls: Option<RawTlsFiles>,
     token_file: Option<Sourced<String>>,
-    /// Whether all local users, or none, are served on the default loopback address. Only `[admin]`
-    /// has this key.
+    /// True trusts all local users, and false disables the additional loopback address. Only
+    /// `[admin]` has this key.
     loopback: Option<Sourced<bool>>,
 }
 
@@ -97,17 +98,27 @@ impl RawAdmin {
     /// Returns the default loopback address, if it must be served in addition to `admin.listen`.
     /// That keeps local commands working when the admin interface listens on a network.
     pub(super) fn loopback(&self, admin: &Admin) -> Option<Loopback> {
-        let trusted = match self.loopback.as_ref().map(|given| given.value) {
-            None => TrustedUsers::root_and_own(),
-            Some(true) => TrustedUsers::All,
-            Some(false) => return None,
-        };
+        if self.loopback.as_ref().is_some_and(|given| !given.value) {
+            return None;
+        }
         let address = LISTEN_DEFAULT;
 
         // With port 0, the system chooses the port, so no local client expects this node at the
         // default address.
         let is_needed = !admin.listen.ip().is_loopback() && admin.listen.port() != 0;
-        is_needed.then_some(Loopback { address, trusted })
+        is_needed.then_some(Loopback { address })
+    }
+
+    /// Returns the users that need no token. A token file applies to all users of `listen`, but not
+    /// of the additional loopback address.
+    fn trusted_users(&self, listen: SocketAddr) -> TrustedUsers {
+        if listen.ip().is_loopback() && self.token_file.is_some() {
+            TrustedUsers::Nobody
+        } else if self.loopback.as_ref().is_some_and(|given| given.value) {
+            TrustedUsers::All
+        } else {
+            TrustedUsers::root_and_own()
+        }
     }
 
     /// Reads the keys that both tables have.
@@ -208,6 +219,7 @@ impl RawAdmin {
             listen,
             tls,
             token_file: self.token_file.as_ref().map(path),
+            trusted: self.trusted_users(listen),
         }
     }
 }

@@ -6,6 +6,7 @@
 #![doc = include_str!("../../examples/digits.rs")]
 //! ```
 
+mod admin_access;
 mod credentials;
 mod flags;
 mod lifecycle;

@@ -17,9 +17,10 @@ use tokio::signal::unix::Signal;
 use tokio::task::AbortHandle;
 use tracing::{info, warn};
 
+use super::admin_access;
 use super::flags::Settings;
 use super::log::LevelHandle;
-use crate::admin::{AdminHandler, ReloadOutcome, SharedReloadState};
+use crate::admin::{Access, AdminHandler, ReloadOutcome, SharedReloadState};
 use crate::api::service::Remotes;
 use crate::cdr::CdrWriter;
 use crate::config::{Config, ConfigDiff, Env, ListedConfig, UsersFile, without_secrets};
@@ -49,6 +50,7 @@ struct Reloader {
     node: Node,
     source: ConfigSource,
     remotes: Remotes,
+    admin_access: Access,
     /// Lets the blocking methods wait for the node's asynchronous ones.
     runtime: Handle,
     /// The results that `callring status` reports.
@@ -65,12 +67,14 @@ pub(super) fn start(
     source: ConfigSource,
     running: ListedConfig,
     remotes: Remotes,
+    admin_access: Access,
     hangup: Option<Signal>,
 ) -> (AdminHandler, AbortHandle) {
     let reloader = Arc::new(Reloader {
         node: node.clone(),
         source,
         remotes,
+        admin_access,
         runtime: Handle::current(),
         state: admin_handler.reload_state(),
         running: Mutex::new(running),
@@ -207,12 +211,13 @@ impl Reloader {
             }
         }
 
+        let unchanged =
+            |reason| format!("{reason}; the previous tokens and secrets remain in effect");
         let apply_remotes = config
             .api_access()
             .and_then(|access| self.remotes.prepare_reload(access))
-            .map_err(|reason| {
-                format!("{reason}; the previous tokens and secrets remain in effect")
-            })?;
+            .map_err(unchanged)?;
+        let admin_access = admin_access::load(config, &self.source.env).map_err(unchanged)?;
         let http = config.http.load()?;
         let hep_password = config.trace.read_hep_password()?;
 
@@ -222,6 +227,7 @@ impl Reloader {
             .reload_certificates(&certificates)
             .map_err(|error| error.to_string())?;
         apply_remotes();
+        self.admin_access.reload(&admin_access);
         for warning in config
             .app
             .remotes
@@ -336,12 +342,13 @@ fn modification_times(config: &Config) -> ModificationTimes {
         .collect()
 }
 
-/// Returns the paths of the applications' secrets, the API's tokens, certificate and key, the files
-/// of `[[http]]`, and the HEP password.
+/// Returns the paths of the applications' secrets, the tokens, certificates and keys of `[api]` and
+/// `[admin]`, the files of `[[http]]`, and the HEP password.
 fn remote_files(config: &Config) -> impl Iterator<Item = &PathBuf> {
     let secrets = config.app.remotes.iter().flat_map(|app| &app.secret_file);
-    let tokens = config.api.iter().flat_map(|api| &api.token_file);
-    let tls = config.api.iter().flat_map(|api| &api.tls);
+    let listeners = config.api.iter().chain([&config.admin]);
+    let tokens = listeners.clone().flat_map(|listener| &listener.token_file);
+    let tls = listeners.flat_map(|listener| &listener.tls);
     secrets
         .chain(tokens)
         .chain(config.http.files())

@@ -1,6 +1,9 @@
 //! Tests the admin interface on a non-loopback address: its startup requirements, authentication of
 //! the command line, and that no secret leaks.
 
+mod revocation;
+mod web_pages;
+
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::SystemTime;

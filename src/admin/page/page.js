@@ -156,7 +156,7 @@ async function watch() {
     }
     setTimeout(watch, 100)
   } catch (error) {
-    if (error.status === 401) return askForToken(true)
+    if (error.status === 401) return askForToken(true, error.message)
     const since = picture ? ` The data shown is from ${new Date(picture.at_ms).toLocaleTimeString('sv')}.` : ''
     trouble(`This node does not respond (${error.message}).${since} Every other member serves the same page.`)
     document.title = 'no response · callring'
@@ -164,7 +164,8 @@ async function watch() {
   }
 }
 
-function askForToken(asks) {
+function askForToken(asks, reason = '') {
+  $('#login-reason').textContent = reason
   $('#login').hidden = !asks
   $('main').hidden = asks
   $('#sign-out').hidden = asks || !sessionStorage.token

@@ -8,7 +8,8 @@ use super::*;
 use crate::admin::server::serve_on;
 use crate::admin::{Client, ClientError, Credentials};
 use crate::config::{Config, Env, Flags};
-use crate::http::server::listeners::{Listeners, Loopback, TrustedUsers};
+use crate::http::server::access::TrustedUsers;
+use crate::http::server::listeners::{Listeners, Loopback};
 use crate::util::blocking;
 
 /// Starts a server with tokens, and returns a client of its loopback address.
@@ -16,11 +17,11 @@ async fn client(trusted: TrustedUsers, token: Option<&str>) -> Client {
     let main = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = ([127, 0, 71, 1], main.local_addr().unwrap().port()).into();
     let mut listeners = Listeners::from(main);
-    let loopback = Loopback { address, trusted };
+    let loopback = Loopback { address };
     listeners.add_loopback(loopback).await.unwrap();
 
     let handler = handler_of(Arc::default(), 1);
-    let access = Access::new("sip-1", tokens());
+    let access = Access::new("sip-1", tokens()).trusting(trusted);
     tokio::spawn(serve_on(listeners, handler, access, std::future::pending()));
 
     let credentials = Credentials {
@@ -85,7 +86,59 @@ fn only_an_explicit_setting_trusts_all_users() {
              tls = {{ cert = 'c', key = 'k' }}\n{setting}"
         );
         let config = Config::load(Some(("c.toml", &text)), &Env::default(), &Flags::default());
-        let loopback = config.unwrap().admin_loopback;
-        assert_eq!(loopback.map(|loopback| loopback.trusted), expected);
+        let config = config.unwrap();
+        assert_eq!(
+            config.admin_loopback.map(|_| config.admin.trusted),
+            expected
+        );
+    }
+}
+
+#[test]
+fn loopback_listeners_trust_only_root_and_the_own_user_by_default() {
+    let load = |text: &str| {
+        Config::load(Some(("c.toml", text)), &Env::default(), &Flags::default()).unwrap()
+    };
+    let config = load("[api]\nlisten = '127.0.0.1:8443'");
+    assert_eq!(config.admin.trusted, TrustedUsers::root_and_own());
+    assert_eq!(config.api.unwrap().trusted, TrustedUsers::root_and_own());
+
+    let admin = |setting| load(&format!("[admin]\n{setting}")).admin.trusted;
+    assert_eq!(admin("loopback = true"), TrustedUsers::All);
+    assert_eq!(admin("token_file = 't'"), TrustedUsers::Nobody);
+}
+
+#[tokio::test]
+async fn other_user_gets_the_metrics_and_the_way_to_a_read_only_token() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let access = Access::default()
+        .trusting(another_user())
+        .with_generated_token(Tokens::parse_generated(READ).unwrap(), "/state/t".into());
+    let handler = handler_of(Arc::default(), 1);
+    tokio::spawn(serve_on(
+        listener.into(),
+        handler,
+        access,
+        std::future::pending(),
+    ));
+
+    let anonymous = Client::new(&url).unwrap();
+    let error = anonymous.get_async::<Value>("/v1/calls").await.unwrap_err();
+    assert_contains(&error.to_string(), "sudo cat /state/t");
+    blocking(move || anonymous.text("/metrics")).await.unwrap();
+
+    let credentials = Credentials {
+        ca_pem: None,
+        token: Some(READ.to_owned()),
+    };
+    let reader = Client::with(&url, &credentials).unwrap();
+    reader.get_async::<Value>("/v1/calls").await.unwrap();
+    let trace = reader.get_async::<Value>("/v1/trace?from=a").await;
+    for result in [trace, drain(&reader).await] {
+        assert!(matches!(
+            result,
+            Err(ClientError::Refused { status: 403, .. })
+        ));
     }
 }

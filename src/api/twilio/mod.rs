@@ -33,13 +33,13 @@ use axum::{Extension, Json, Router};
 use callring_twiml::{API_VERSION, Form, Invalid, Settings, is_sid};
 use data_encoding::BASE64;
 use serde_json::{Value, json};
-use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::Api;
 use crate::http::server::access::Access;
 use crate::http::server::connection_slots::ConnectionPermit;
 use crate::http::server::guard::{ClientAddr, REQUEST_TIMEOUT, check_origin};
+use crate::http::server::listeners::LocalUser;
 use crate::http::server::tokens::Right;
 use crate::http::server::{HttpError, PathParam};
 use crate::remote::RemoteApp;
@@ -331,29 +331,43 @@ fn audio_file<'a>(path: &str, segments: &[&'a str]) -> Option<&'a str> {
 /// A request for a path of one application, before its authentication.
 struct UnauthenticatedRequest<'a> {
     api: &'a Api,
-    access: &'a watch::Receiver<Access>,
+    access: &'a Access,
     app: &'a Arc<RemoteApp>,
     twiml: &'a Twiml,
     remote: SocketAddr,
+    /// Whether the client is a local user that needs no token.
+    is_trusted_user: bool,
     permit: Arc<ConnectionPermit>,
 }
 
 impl UnauthenticatedRequest<'_> {
+    /// Returns whether a password is the application's secret, or one of its API tokens with
+    /// `right`. Without a `right`, no token is accepted.
+    fn is_password(&self, password: &[u8], right: Option<Right>) -> bool {
+        let checked = self
+            .access
+            .check_secret(self.remote.ip(), password, |tokens| {
+                let has_right = tokens
+                    .find(password)
+                    .zip(right)
+                    .is_some_and(|(token, right)| {
+                        token.app == self.app.config.settings.name && token.rights.contains(&right)
+                    });
+                let is_app_secret = self.app.outlet.has_secret(password) == Some(true);
+                (is_app_secret || has_right).then_some(())
+            });
+        checked.is_some()
+    }
+
     /// Accepts the application's secret, or one of its API tokens with this right, as the password.
     fn authorise(&self, headers: &HeaderMap, right: Right) -> Result<(), TwilioError> {
-        let access = self.access.borrow();
         let password = password(headers);
-        let token = access.tokens.find(&password);
-        let has_right = token.is_some_and(|token| {
-            token.app == self.app.config.settings.name && token.rights.contains(&right)
-        });
-
         // `has_secret` is `None` if the application has no secret.
-        let is_allowed = match self.app.outlet.has_secret(&password) {
-            Some(is_app_secret) => is_app_secret || has_right,
-            // With neither a secret nor tokens, there is no password to check.
-            None if access.tokens.is_empty() => check_origin(&access, headers).is_ok(),
-            None => has_right,
+        let is_allowed = if self.is_trusted_user && self.app.outlet.has_secret(&password).is_none()
+        {
+            check_origin(self.access, headers).is_ok()
+        } else {
+            self.is_password(&password, Some(right))
         };
         match is_allowed {
             true => Ok(()),
@@ -390,7 +404,7 @@ impl UnauthenticatedRequest<'_> {
         if let Some(origin) = &self.twiml.config.upstream
             && upstream::is_unimplemented(self.twiml, &segments)
         {
-            if self.app.outlet.has_secret(&password(&head.headers)) != Some(true) {
+            if !self.is_password(&password(&head.headers), None) {
                 return Err(unauthorised(self.remote, &head.headers, "the auth token"));
             }
             self.permit.set_authenticated();
@@ -430,7 +444,7 @@ impl UnauthenticatedRequest<'_> {
 #[derive(Clone)]
 struct RouterState {
     api: Api,
-    access: watch::Receiver<Access>,
+    access: Arc<Access>,
 }
 
 async fn handle(
@@ -462,6 +476,7 @@ async fn handle(
         app,
         twiml,
         remote,
+        is_trusted_user: access.trusts(request.extensions().get::<LocalUser>()),
         permit,
     };
     let response = match request.method() {
@@ -471,7 +486,7 @@ async fn handle(
     Ok(cors::allow(response.into_response(), origin))
 }
 
-pub(super) fn router(api: Api, access: watch::Receiver<Access>) -> Router {
+pub(super) fn router(api: Api, access: Arc<Access>) -> Router {
     let routes = Router::new().route(&format!("/{API_VERSION}/Accounts/{{*path}}"), any(handle));
     routes.with_state(RouterState { api, access })
 }

@@ -118,7 +118,7 @@ async def strangers(site):
 
 
 async def pages(site):
-    """Without tokens everybody on this machine may, but no page in a browser."""
+    """Without tokens the node's own user may, but no page in a browser."""
     _, node = await start(site, 1, "[app.b]", 'listen = "{ip}:8443"')
     assert (await node.post("/v1/calls", order(), token="", fields=["Origin: https://evil.example"]))[0] == 403
     assert (await node.post("/v1/calls", order(app="c"), token=""))[0] == 404

@@ -1,42 +1,158 @@
-//! Access control for the admin interface: TLS, bearer tokens and the accepted `Host` names.
+//! Access control for the admin interface and the API: TLS, bearer tokens, the local users that
+//! need no token, and the accepted `Host` names.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ServerConfig};
+use tokio::sync::watch;
 use webpki::EndEntityCert;
 
-use super::tokens::Tokens;
+use super::listeners::LocalUser;
+use super::tokens::{Token, Tokens};
+use super::wrong_tokens::WrongTokens;
 use crate::util::tls::{provider, tls13_client, tls13_server};
 use crate::util::{locked, pem};
 
-/// The TLS configuration, shared by all clones so that a reload reaches them. The accepted names
-/// stay those of the first certificate.
-type SharedTlsConfig = Arc<Mutex<Arc<ServerConfig>>>;
+#[derive(Clone)]
+struct ServerTls {
+    config: Arc<ServerConfig>,
+    /// The certificate whose names are accepted as a `Host`.
+    certificate: CertificateDer<'static>,
+}
 
-/// The access rules of the admin interface. The default suits loopback: plain HTTP without
-/// credentials.
-#[derive(Clone, Default)]
+/// The users that need no token on a loopback address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TrustedUsers {
+    Nobody,
+    All,
+    /// Those with these user IDs.
+    Only(Vec<u32>),
+}
+
+impl TrustedUsers {
+    /// Root and the user of this process, both of which can read the node's secrets anyway.
+    #[must_use]
+    pub fn root_and_own() -> Self {
+        Self::Only(vec![0, rustix::process::geteuid().as_raw()])
+    }
+}
+
+/// The access rules of a listener. The default suits loopback: plain HTTP for root and the user of
+/// this process. All clones share the tokens and the certificate, so that a reload reaches them.
+#[derive(Clone)]
 pub struct Access {
     /// The node's name in lower case, which is accepted as a `Host`.
     name: String,
-    /// The TLS configuration, and the certificate whose names are accepted as a `Host`.
-    tls: Option<(SharedTlsConfig, CertificateDer<'static>)>,
-    pub tokens: Tokens,
+    tls: Option<Arc<Mutex<ServerTls>>>,
+    tokens: watch::Sender<Tokens>,
+    trusted: TrustedUsers,
+    /// The file of the read-only token that the node has generated.
+    generated_token_file: Option<PathBuf>,
+    wrong_tokens: Arc<Mutex<WrongTokens>>,
+}
+
+impl Default for Access {
+    fn default() -> Self {
+        Self::new("", Tokens::default())
+    }
 }
 
 impl Access {
-    /// Creates rules that accept `tokens`, and `name` as a `Host`.
+    /// Creates rules that accept `tokens`, and `name` as a `Host`. If the tokens come from a token
+    /// file, every client needs one. Otherwise root and the user of this process have access.
     #[must_use]
     pub fn new(name: &str, tokens: Tokens) -> Self {
+        let trusted = if tokens.is_configured() {
+            TrustedUsers::Nobody
+        } else {
+            TrustedUsers::root_and_own()
+        };
+
         Self {
             name: name.to_ascii_lowercase(),
             tls: None,
-            tokens,
+            tokens: watch::Sender::new(tokens),
+            trusted,
+            generated_token_file: None,
+            wrong_tokens: Arc::default(),
         }
+    }
+
+    /// Sets the users that need no token on a loopback address.
+    #[must_use]
+    pub fn trusting(self, trusted: TrustedUsers) -> Self {
+        Self { trusted, ..self }
+    }
+
+    /// Accepts the token that the node has generated, and names its file in a 401.
+    #[must_use]
+    pub fn with_generated_token(self, tokens: Tokens, file: PathBuf) -> Self {
+        Self {
+            tokens: watch::Sender::new(tokens),
+            generated_token_file: Some(file),
+            ..self
+        }
+    }
+
+    pub fn generated_token_file(&self) -> Option<&Path> {
+        self.generated_token_file.as_deref()
+    }
+
+    /// Whether the listener has a token file.
+    pub fn has_token_file(&self) -> bool {
+        self.tokens.borrow().is_configured()
+    }
+
+    /// Returns the tokens, and notifies the receiver when a reload changes them.
+    pub fn watch_tokens(&self) -> watch::Receiver<Tokens> {
+        self.tokens.subscribe()
+    }
+
+    /// Looks up the token that a client has presented.
+    pub fn find_token(&self, client: IpAddr, presented: &[u8]) -> Option<Token> {
+        self.check_secret(client, presented, |tokens| tokens.find(presented).cloned())
+    }
+
+    /// Checks a token or password with `check`, unless the client has sent too many wrong ones.
+    pub fn check_secret<T>(
+        &self,
+        client: IpAddr,
+        presented: &[u8],
+        check: impl FnOnce(&Tokens) -> Option<T>,
+    ) -> Option<T> {
+        let check = || check(&self.tokens.borrow());
+        locked(&self.wrong_tokens).limit(client, presented, Instant::now(), check)
+    }
+
+    /// Whether a client needs no token. `user` is `None` unless it has connected to loopback.
+    pub fn trusts(&self, user: Option<&LocalUser>) -> bool {
+        match (&self.trusted, user) {
+            (TrustedUsers::All, Some(_)) => true,
+            (TrustedUsers::Only(trusted), Some(LocalUser(Ok(uid)))) => trusted.contains(uid),
+            _ => false,
+        }
+    }
+
+    /// Returns why a local client needs a token, if other local clients need none.
+    pub fn distrust_reason(&self, user: Option<&LocalUser>) -> Option<String> {
+        let (TrustedUsers::Only(_), Some(LocalUser(uid))) = (&self.trusted, user) else {
+            return None;
+        };
+        Some(match uid {
+            Ok(uid) => {
+                format!("user {uid} is neither root nor the node's user. Run this as one of them")
+            }
+            Err(error) => format!(
+                "the node cannot determine the local user: {error}. Allow it to use AF_NETLINK and \
+                 the kernel's tcp_diag"
+            ),
+        })
     }
 
     /// Enables TLS 1.3. The certificate's names are also accepted as a `Host`.
@@ -45,30 +161,35 @@ impl Access {
     /// If the arguments are not a matching PEM certificate and key.
     pub fn with_tls(mut self, cert_pem: &[u8], key_pem: &[u8]) -> Result<Self, String> {
         let key = pem::certified_key(pem::certificates(cert_pem)?, pem::private_key(key_pem)?)?;
-        let leaf = key.cert[0].clone();
+        let certificate = key.cert[0].clone();
 
         let mut config = tls13_server()
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
 
-        self.tls = Some((Arc::new(Mutex::new(Arc::new(config))), leaf));
+        let tls = ServerTls {
+            config: Arc::new(config),
+            certificate,
+        };
+        self.tls = Some(Arc::new(Mutex::new(tls)));
         Ok(self)
     }
 
     /// Also accepts TLS 1.2, if TLS is enabled.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_tls12(mut self) -> Self {
-        if let Some((shared, _)) = &mut self.tls {
-            let strict = locked(shared).clone();
+    pub fn with_tls12(self) -> Self {
+        if let Some(shared) = &self.tls {
+            let mut tls = locked(shared);
+            let strict = &tls.config;
             let mut config = ServerConfig::builder_with_provider(provider())
                 .with_safe_default_protocol_versions()
                 .expect("ring supports both versions")
                 .with_no_client_auth()
                 .with_cert_resolver(strict.cert_resolver.clone());
             config.alpn_protocols.clone_from(&strict.alpn_protocols);
-            *shared = Arc::new(Mutex::new(Arc::new(config)));
+            tls.config = Arc::new(config);
         }
         self
     }
@@ -84,14 +205,27 @@ impl Access {
     }
 
     pub fn tls(&self) -> Option<Arc<ServerConfig>> {
-        self.tls.as_ref().map(|(config, _)| locked(config).clone())
+        self.tls.as_ref().map(|tls| locked(tls).config.clone())
     }
 
     /// Presents the certificate of `reloaded` on new connections.
     pub fn reload_certificate(&self, reloaded: &Self) {
-        if let (Some((config, _)), Some(renewed)) = (&self.tls, reloaded.tls()) {
-            *locked(config) = renewed;
+        if let (Some(tls), Some(renewed)) = (&self.tls, &reloaded.tls) {
+            let renewed = locked(renewed).clone();
+            *locked(tls) = renewed;
         }
+    }
+
+    /// Takes over the tokens and the certificate of `reloaded`.
+    pub fn reload(&self, reloaded: &Self) {
+        self.reload_certificate(reloaded);
+
+        let renewed = reloaded.tokens.borrow().clone();
+        self.tokens.send_if_modified(|tokens| {
+            let has_changed = *tokens != renewed;
+            *tokens = renewed;
+            has_changed
+        });
     }
 
     /// Checks that the rules are strict enough for a listener on `listen`.
@@ -99,7 +233,7 @@ impl Access {
     /// # Errors
     /// If `listen` is not a loopback address, and TLS or tokens are missing.
     pub fn suffices(&self, listen: SocketAddr) -> Result<(), String> {
-        if listen.ip().is_loopback() || (self.is_tls() && !self.tokens.is_empty()) {
+        if listen.ip().is_loopback() || (self.is_tls() && self.has_token_file()) {
             return Ok(());
         }
         Err(format!(
@@ -119,8 +253,8 @@ impl Access {
         }
 
         let certified = || {
-            let (_, certificate) = self.tls.as_ref()?;
-            let certificate = EndEntityCert::try_from(certificate).ok()?;
+            let tls = locked(self.tls.as_ref()?);
+            let certificate = EndEntityCert::try_from(&tls.certificate).ok()?;
             let name = ServerName::try_from(host).ok()?;
             certificate.verify_is_valid_for_subject_name(&name).ok()
         };
@@ -133,8 +267,9 @@ impl fmt::Debug for Access {
         f.debug_struct("Access")
             .field("name", &self.name)
             .field("tls", &self.is_tls())
-            .field("tokens", &self.tokens)
-            .finish()
+            .field("tokens", &*self.tokens.borrow())
+            .field("trusted", &self.trusted)
+            .finish_non_exhaustive()
     }
 }
 

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use super::access::Access;
 use super::error::{HttpError, forbidden};
+use super::listeners::LocalUser;
 
 /// The header in which a browser reports whether a request is cross-site.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -76,9 +77,14 @@ pub fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     })
 }
 
-pub fn no_token() -> HttpError {
-    let text = "missing or invalid token; send Authorization: Bearer TOKEN";
-    HttpError(StatusCode::UNAUTHORIZED, text.into())
+/// Returns the 401 for a client without a valid token. For a local client, the text explains why
+/// its user is not trusted, and ends with `how_to_send`.
+pub fn no_token(access: &Access, user: Option<&LocalUser>, how_to_send: &str) -> HttpError {
+    let text = match access.distrust_reason(user) {
+        Some(reason) => format!("missing or invalid token, and {reason}, or {how_to_send}"),
+        None => "missing or invalid token; send Authorization: Bearer TOKEN".to_owned(),
+    };
+    HttpError(StatusCode::UNAUTHORIZED, text)
 }
 
 /// Returns a header's value in lower case, if the header occurs exactly once.

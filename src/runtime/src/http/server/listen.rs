@@ -25,7 +25,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::connection_slots::{ConnectionPermit, ConnectionSlots};
 use super::guard::ClientAddr;
-use super::listeners::{Accepted, Listeners, is_plain};
+use super::listeners::{Accepted, Listeners, Via, is_plain};
 use crate::log;
 use crate::util::{JoinSetExt as _, Stream};
 
@@ -113,25 +113,27 @@ async fn serve_connection(
     name: &str,
     accepted: Accepted,
     tls: Option<TlsAcceptor>,
-    app: Router,
+    mut app: Router,
     stopped: watch::Receiver<()>,
     permit: &ConnectionPermit,
 ) {
     let Accepted {
         stream,
         remote,
-        local,
+        via,
     } = accepted;
-    // A local client may use plain HTTP even if the server has TLS. Its first byte shows which.
-    if let Some(client) = local {
-        match timeout(HEAD_TIMEOUT, is_plain(&stream)).await {
+    match via {
+        Via::Network => {}
+        Via::MainLoopback(user) => app = app.layer(Extension(user)),
+        // This client may use plain HTTP even if the server has TLS. Its first byte shows which.
+        Via::ExtraLoopback(user) => match timeout(HEAD_TIMEOUT, is_plain(&stream)).await {
             Ok(true) => {
-                let app = app.layer(Extension(client));
+                let app = app.layer(Extension(user));
                 return serve_http(Box::new(stream), app, stopped, Some(permit)).await;
             }
             Ok(false) => {}
             Err(_) => return,
-        }
+        },
     }
 
     let Some(tls) = tls else {

@@ -12,49 +12,15 @@ use super::client_uid::client_uid;
 /// The first byte of a TLS handshake (RFC 8446 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
-/// A request extension: the client has connected to the loopback address without TLS.
+/// A request extension of a client on a loopback address: the ID of the user that owns its socket,
+/// or why that is unknown.
 #[derive(Clone, Debug)]
-pub enum LocalClient {
-    /// Its user needs no token.
-    Trusted,
-    /// It runs as another user, with this ID.
-    OtherUser(u32),
-    /// Its user could not be determined, for this reason.
-    Unknown(String),
-}
+pub struct LocalUser(pub Result<u32, String>);
 
-/// The users that need no token on the loopback address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TrustedUsers {
-    All,
-    /// Those with these user IDs.
-    Only(Vec<u32>),
-}
-
-impl TrustedUsers {
-    /// Root and the user of this process, both of which can read the token file.
-    #[must_use]
-    pub fn root_and_own() -> Self {
-        Self::Only(vec![0, rustix::process::geteuid().as_raw()])
-    }
-
-    fn classify(&self, stream: &TcpStream) -> LocalClient {
-        let Self::Only(trusted) = self else {
-            return LocalClient::Trusted;
-        };
-        match client_uid(stream) {
-            Ok(uid) if trusted.contains(&uid) => LocalClient::Trusted,
-            Ok(uid) => LocalClient::OtherUser(uid),
-            Err(error) => LocalClient::Unknown(error.to_string()),
-        }
-    }
-}
-
-/// The settings of the address for local clients.
+/// The address at which a server on a network also serves local clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loopback {
     pub address: SocketAddr,
-    pub trusted: TrustedUsers,
 }
 
 /// The listening sockets of one HTTP server.
@@ -72,8 +38,16 @@ pub struct Listeners {
 pub(super) struct Accepted {
     pub(super) stream: TcpStream,
     pub(super) remote: SocketAddr,
-    /// Set if the client has connected to the loopback address.
-    pub(super) local: Option<LocalClient>,
+    pub(super) via: Via,
+}
+
+/// The kind of address to which a client has connected.
+pub(super) enum Via {
+    Network,
+    /// The configured address, which is on loopback.
+    MainLoopback(LocalUser),
+    /// The additional address for local clients.
+    ExtraLoopback(LocalUser),
 }
 
 impl Loopback {
@@ -136,16 +110,16 @@ impl Listeners {
             None => self.main.accept().await?,
         };
 
-        let local = match &self.loopback {
-            Some(loopback) if loopback.receives(&stream, remote) => {
-                Some(loopback.trusted.classify(&stream))
-            }
-            _ => None,
+        let user = || LocalUser(client_uid(&stream).map_err(|error| error.to_string()));
+        let via = match &self.loopback {
+            Some(loopback) if loopback.receives(&stream, remote) => Via::ExtraLoopback(user()),
+            _ if self.main.local_addr()?.ip().is_loopback() => Via::MainLoopback(user()),
+            _ => Via::Network,
         };
         Ok(Accepted {
             stream,
             remote,
-            local,
+            via,
         })
     }
 }
@@ -165,14 +139,12 @@ mod tests {
         let mut listeners = Listeners::from(TcpListener::bind("0.0.0.0:0").await.unwrap());
         let port = listeners.local_addr().unwrap().port();
         let at = |last| SocketAddr::from(([127, 0, 0, last], port));
-        let loopback = Loopback {
-            address: at(1),
-            trusted: TrustedUsers::All,
-        };
+        let loopback = Loopback { address: at(1) };
         listeners.add_loopback(loopback).await.unwrap();
         for (last, is_local) in [(1, true), (2, false)] {
             let _client = TcpStream::connect(at(last)).await.unwrap();
-            assert_eq!(listeners.accept().await.unwrap().local.is_some(), is_local);
+            let via = listeners.accept().await.unwrap().via;
+            assert_eq!(matches!(via, Via::ExtraLoopback(_)), is_local);
         }
     }
 }

@@ -10,6 +10,7 @@ pub mod listeners;
 mod params;
 pub mod sse;
 pub mod tokens;
+mod wrong_tokens;
 
 pub use self::error::ErrorResponse;
 pub use self::error::{

@@ -11,13 +11,19 @@ pub const TOKEN_CHARS_MIN: usize = 16;
 const TOKENS_MAX: usize = 64;
 /// The name given to an unnamed token.
 const DEFAULT_NAME: &str = "admin";
+/// The name of the token that the node generates.
+const GENERATED_NAME: &str = "read";
 
-/// The accepted tokens. If there are none, every client that can connect has all rights.
-#[derive(Clone, Default)]
-pub struct Tokens(Vec<Token>);
+/// The accepted tokens. The default has none, and stands for a listener without a token file.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Tokens {
+    list: Vec<Token>,
+    /// Whether they come from the operator's token file, which may be empty.
+    is_configured: bool,
+}
 
 /// A bearer token and its rights.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     /// The client's name, for the log.
     pub name: String,
@@ -93,6 +99,21 @@ impl Tokens {
         })
     }
 
+    /// Parses the file of the read-only token that the node has generated.
+    pub fn parse_generated(text: &str) -> Result<Self, String> {
+        let tokens = Self::parse_lines(text, "`TOKEN`", |words| match words {
+            [secret] => Some(Token {
+                read_only: true,
+                ..Token::new(GENERATED_NAME, secret)
+            }),
+            _ => None,
+        })?;
+        Ok(Self {
+            is_configured: false,
+            ..tokens
+        })
+    }
+
     /// Parses an API token file, whose lines are `NAME TOKEN APP RIGHTS`.
     pub fn parse_api(text: &str) -> Result<Self, String> {
         let shape = "`NAME TOKEN APP RIGHTS`, where RIGHTS is a subset of work,call,signal,read";
@@ -131,23 +152,25 @@ impl Tokens {
             tokens.push(token);
         }
 
-        match tokens.len() {
-            0 => Err("contains no token".to_owned()),
-            1..=TOKENS_MAX => Ok(Self(tokens)),
-            _ => Err(format!("contains more than {TOKENS_MAX} tokens")),
+        if tokens.len() > TOKENS_MAX {
+            return Err(format!("contains more than {TOKENS_MAX} tokens"));
         }
+        Ok(Self {
+            list: tokens,
+            is_configured: true,
+        })
     }
 
-    /// Whether no token is required.
+    /// Whether the listener has a token file, even an empty one.
     #[must_use]
-    pub const fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    pub const fn is_configured(&self) -> bool {
+        self.is_configured
     }
 
     /// Returns the first token's secret, for a client that reads the same file.
     #[must_use]
     pub fn first(&self) -> Option<&str> {
-        self.0.first().map(|token| token.secret.as_str())
+        self.list.first().map(|token| token.secret.as_str())
     }
 
     /// Whether a token from before a reload still has `right`.
@@ -159,7 +182,7 @@ impl Tokens {
     /// Looks a token up in constant time, which reveals at most the token's length.
     pub fn find(&self, presented: &[u8]) -> Option<&Token> {
         // Every token is compared, even after a match.
-        self.0.iter().fold(None, |found, token| {
+        self.list.iter().fold(None, |found, token| {
             let same = bool::from(token.secret.as_bytes().ct_eq(presented));
             if same { Some(token) } else { found }
         })
@@ -168,7 +191,7 @@ impl Tokens {
 
 impl fmt::Debug for Tokens {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = self.0.iter().map(|token| token.name.as_str());
+        let names = self.list.iter().map(|token| token.name.as_str());
         f.debug_list().entries(names).finish()
     }
 }
@@ -204,8 +227,6 @@ mod tests {
     #[test]
     fn tokens_stay_secret() {
         for bad in [
-            "",
-            "# none\n",
             "0123456789abcde",
             &format!("a {SECRET} write"),
             &format!("a {SECRET}\u{e4}"),
