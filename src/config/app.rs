@@ -59,6 +59,9 @@ pub struct AppConfig {
     pub(super) route_options: BTreeMap<usize, RouteOptions>,
     /// The peers with `transfers = "execute"`.
     pub(super) transferring_peers: BTreeSet<String>,
+    /// The peers and routes with `transfers = "pass"`. They are not hashed, because 0.1.2 does not
+    /// distinguish that value from the default.
+    pub(super) passed_transfers: callring_apps::b2bua::PassedTransfers,
     /// The peers with `media_profile`.
     pub(super) media_profiles: BTreeMap<String, MediaProfile>,
     /// The cluster-wide periodic tasks.
@@ -363,5 +366,6 @@ impl AppConfig {
             .with_route_options(self.route_options.clone())
             .with_media_profiles(self.media_profiles.clone())
             .with_transferring_peers(self.transferring_peers.clone())
+            .with_passed_transfers(self.passed_transfers.clone())
     }
 }

@@ -77,6 +77,7 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         route_options: super::route_options::validate(check, &raw.routes, &routes, kind),
         media_profiles: super::peer::media_profiles(check, &raw.peers, &raw.routes),
         transferring_peers: super::peer::peers_executing_transfers(check, &raw.peers),
+        passed_transfers: super::route_options::passed_transfers(&raw.peers, &raw.routes),
         pbx_rules: super::pbx_rules::validate(check, &raw.peers, &routes.peers, sip),
         pbx_urls: raw
             .registrar

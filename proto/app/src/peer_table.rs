@@ -25,6 +25,7 @@ mod local_domains;
 mod outages;
 mod servers;
 mod timed_addresses;
+mod timeouts;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -80,6 +80,7 @@ use crate::dialler::forking::{UserBindings, log_push_failure};
 pub use crate::dialler::header_policy::is_reserved;
 pub use crate::dialler::header_policy::{AddressField, HeaderPolicy};
 pub use crate::dialler::router::{Balance, FarmOptions, Plan, Redirects, RouteOptions, Router};
+pub use crate::dialler::transfer_rules::{PassedTransfers, TransferRules};
 
 /// The timer IDs that the submodules use.
 const TIMERS: std::ops::RangeInclusive<TimerId> = reinvite::RETRY_TIMER..=silent_pbx::LIMIT_TIMER;
@@ -146,7 +147,7 @@ impl B2bua {
                 mark,
                 method,
                 message,
-            } => in_dialog::on_response(call, mark, &method, message.as_ref()),
+            } => in_dialog::on_response(router, call, mark, &method, message.as_ref()),
             Event::Ended { cause, message } => {
                 attempt::on_ended(router, call, cause, message.as_ref());
             }
@@ -229,7 +230,7 @@ fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
                 on_dialog_found(router, call, result);
             }
         }
-        replaces::REFERRAL_TIMER => call.state.tail.expects_third_party = false,
+        replaces::REFERRAL_TIMER => replaces::close_referral_window(call),
         attempt::PROGRESS_TIMER => attempt::on_progress_timeout(router, call),
         silent_pbx::CHECK_TIMER | silent_pbx::LIMIT_TIMER => {
             if silent_pbx::on_timer(router, call, id) == NextTarget::Due {
@@ -260,7 +261,7 @@ fn on_dialog_found(router: &dyn Router, call: &mut Call<'_, State>, result: Look
     };
 
     match message.method() {
-        Method::Refer if transfer::executes_refer(router, &call) => {
+        Method::Refer if transfer::executes_refer_to(router, &call, dialog.as_ref()) => {
             transfer::on_refer(router, &mut call, id, &message, dialog);
         }
         Method::Refer => {

@@ -11,6 +11,7 @@ pub(crate) mod internal;
 pub(crate) mod rights;
 pub(crate) mod ringing;
 pub(crate) mod router;
+pub(crate) mod transfer_rules;
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -50,16 +51,25 @@ impl FailoverPolicy {
     }
 }
 
-/// Removes and returns the first target that is not down, or the first one if all are down.
+/// Removes and returns the next target. Those that have recently timed out follow the others, and
+/// those that are down come last.
 pub(crate) fn take_target<S>(call: &Call<'_, S>, targets: &mut Vec<String>) -> Option<String> {
     if targets.is_empty() {
         return None;
     }
 
-    let first_up = targets
+    let is_up = |target: &String| !call.is_target_down(target);
+    let next = targets
         .iter()
-        .position(|target| !call.is_target_down(target));
-    Some(targets.remove(first_up.unwrap_or(0)))
+        .position(|target| is_up(target) && !peer_table(call).has_target_timed_out(target))
+        .or_else(|| targets.iter().position(is_up));
+    Some(targets.remove(next.unwrap_or(0)))
+}
+
+/// Returns whether `target` has recently timed out, and is tried only because another target has
+/// rejected the call with `failure`. It then gets the short timeout, even as the last target.
+pub(crate) fn is_last_resort<S>(call: &Call<'_, S>, target: &str, failure: Option<u16>) -> bool {
+    failure.is_some_and(|status| status != 408) && peer_table(call).has_target_timed_out(target)
 }
 
 /// Returns the target as `registered:USER` if it is a URI of one of the registrar's domains, and

@@ -22,7 +22,7 @@ use crate::dialler::forking::{
 };
 use crate::dialler::ringing::{RING_EMERGENCY, is_network_failure, is_same_callee};
 use crate::dialler::router::Router;
-use crate::dialler::{is_better, resolve_local, take_target};
+use crate::dialler::{is_better, is_last_resort, resolve_local, take_target};
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::line_session::LineSession;
 use crate::media::profile::is_websocket;
@@ -133,6 +133,8 @@ impl ForkDialler<LineId> for Driver<'_, '_, '_, &mut LineSession> {
 /// The state of a party that is being dialled. `codec::party` defines how it is stored.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Dialing {
+    /// See [`is_last_resort`]. It is not stored.
+    pub(super) is_last_resort: bool,
     /// The current target. It is empty until the first is tried.
     pub(super) target: String,
     /// The remaining targets, in order.
@@ -242,6 +244,8 @@ impl Dialing {
             return false;
         };
 
+        let failure = (self.status != 0).then_some(self.status);
+        self.is_last_resort = is_last_resort(call, &target, failure);
         self.target = resolve_local(call, target);
         self.status = 480;
         self.takeover_retries = 0;
@@ -327,7 +331,7 @@ impl Dialing {
         Dial {
             headers: self.headers.clone(),
             ring_timeout: Duration::from_millis(self.ring_ms),
-            others: !self.untried.is_empty() && !needs_push,
+            others: (!self.untried.is_empty() || self.is_last_resort) && !needs_push,
             ..dial
         }
     }

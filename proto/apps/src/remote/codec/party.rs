@@ -316,6 +316,7 @@ impl<'a> StoredDialing<'a> {
             has_failure: extension.has_failure,
             has_rung: extension.has_rung,
             is_emergency: extension.is_emergency,
+            is_last_resort: false,
         };
         dialing.resume_forking();
         dialing
