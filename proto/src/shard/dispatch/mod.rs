@@ -646,7 +646,7 @@ impl Shard {
             if self.is_cut_off() {
                 None
             } else {
-                self.duties.next_deadline()
+                self.duties.next_deadline(&self.cx)
             },
             self.peer_resolver.next_deadline(),
             self.cx.peers.next_deadline(),
