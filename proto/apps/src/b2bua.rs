@@ -147,7 +147,7 @@ impl B2bua {
                 mark,
                 method,
                 message,
-            } => in_dialog::on_response(router, call, mark, &method, message.as_ref()),
+            } => in_dialog::on_response(call, mark, &method, message.as_ref()),
             Event::Ended { cause, message } => {
                 attempt::on_ended(router, call, cause, message.as_ref());
             }
