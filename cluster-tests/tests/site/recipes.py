@@ -216,7 +216,7 @@ async def proxy(site):
     site.has("10.0.0.7", NODE)
     kamailio = await Proxy("alice", "tcp").listen(("10.0.0.7", 5060))
     Node(site, "n1", recipe("Kamailio"))
-    await until("it is asked by OPTIONS", lambda: kamailio.said)
+    await site.meet()
     await both_ways(kamailio, "bob", kamailio, "bob")
     await strangers_are_refused(site)
 

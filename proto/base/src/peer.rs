@@ -16,7 +16,9 @@ use std::time::Duration;
 pub use self::drain::{DrainMode, DrainSetting};
 #[doc(hidden)]
 pub use self::keys::{CLOSED_REPORT, REPLACED_REPORT, STALLED_REPORT, placed_report};
-pub use self::keys::{MISSED_REPORT, OVERLOAD_REPORT, REDIALS_REPORT, calls_report};
+pub use self::keys::{
+    MISSED_REPORT, OVERLOAD_REPORT, REDIALS_REPORT, TIMED_OUT_REPORT, calls_report,
+};
 pub use self::port_check::PORT_CHECK_TASK;
 #[doc(hidden)]
 pub use self::port_check::TCP_PORT_CHECK_TASK;

@@ -4,10 +4,12 @@
 //! A duty runs on exactly one shard of the cluster. Pings and registrations belong to the first
 //! member at the hash ring position of the peer's name, so they move whenever the membership
 //! changes. A periodic task belongs to the member that owns its replicated record.
+//!
+//! The probes of addresses that have timed out run here too, on each shard that has seen a timeout.
 
 use super::common::earliest;
 use super::context::ShardContext;
-use super::peers::{OptionsPings, Trunks};
+use super::peers::{OptionsPings, Trunks, send_timeout_probes};
 use super::periodic::Schedules;
 use super::startup_hold::StartupHold;
 use crate::io::{DutyKind, DutyState, DutySummary};
@@ -43,10 +45,11 @@ impl Duties {
         }
     }
 
-    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self, cx: &ShardContext) -> Option<Instant> {
         earliest([
             self.startup.until,
             self.pings.next_deadline(),
+            cx.peers.next_probe(),
             self.trunks.next_deadline(),
             self.schedules.next_deadline(),
         ])
@@ -58,6 +61,7 @@ impl Duties {
             self.reassign(cx, now);
         }
         self.pings.on_timeout(cx, now);
+        send_timeout_probes(cx, now);
         self.trunks.on_timeout(cx, now);
         self.schedules.on_timeout(cx, now);
     }
@@ -74,6 +78,8 @@ impl Duties {
             self.trunks.on_response(cx, position, response, now);
         } else if let Some(recovered) = self.pings.on_response(cx, position, response, now) {
             self.trunks.on_peer_recovered(recovered, now);
+        } else {
+            cx.peers.on_probe_response(position, now);
         }
     }
 

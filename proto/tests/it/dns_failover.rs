@@ -154,6 +154,9 @@ fn silent_server_is_skipped_and_its_late_dialog_ended() {
     respond(&mut world, 0, 5081, "BYE", 200);
     let sent = respond(&mut world, 0, 5082, "INVITE", 200);
     assert_eq!(sent, "ACK to two, 200 INVITE to caller");
+    // The late responses have come from another address, so the first server is still probed.
+    world.advance(SECOND * 5);
+    respond(&mut world, 0, 5081, "OPTIONS", 200);
     assert_clean_hangup(&mut world, 0, 5082);
 }
 

@@ -128,6 +128,25 @@ fn a_peer_is_called_over_tcp() {
 }
 
 #[test]
+fn server_is_avoided_after_an_attempt_to_connect_has_timed_out() {
+    let mut world = world();
+    call(&mut world, "sip:b@trunk.example;transport=tcp");
+    world.advance(SECOND * 3);
+    end_flow(&mut world, &Method::Invite, FlowEnd::Unreached, 20);
+    respond(&mut world, &Method::Invite, 180);
+
+    let before = world.sent.len();
+    let extra = "X-Dial: sip:b@trunk.example;transport=tcp\n";
+    world.send(0, "INVITE", "second", 1, "j", extra);
+    let sent = sent_since(&mut world, before, 20);
+    assert_eq!(sent, ["INVITE to 192.0.2.22:5082 by tcp"]);
+
+    world.advance(SECOND * 5);
+    let (_, _, flow) = last_request(&world, &Method::Options);
+    assert_eq!(flow.remote.port(), 5081);
+}
+
+#[test]
 fn connect_failure_fails_over_at_once() {
     let mut world = world();
     let sent = call(&mut world, "sip:b@trunk.example;transport=tcp");

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 
 use callring_base::peer::{
     CLOSED_REPORT, DrainMode, DrainSetting, MISSED_REPORT, PeerReportMap, REDIALS_REPORT,
-    REPLACED_REPORT, STALL_MAX, STALLED_REPORT,
+    REPLACED_REPORT, STALL_MAX, STALLED_REPORT, TIMED_OUT_REPORT,
 };
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
@@ -19,6 +19,7 @@ use callring_sip::uri::Uri;
 
 use super::counters::{Counter, Counters};
 use super::timed_addresses::TimedAddresses;
+use super::timeouts::Timeouts;
 use super::{PeerEntry, PeerTable};
 
 /// How long an address is reported after a missed ping. The report must reach every member.
@@ -46,6 +47,8 @@ pub(super) struct Servers {
     /// The peers whose `max_calls` or `max_cps` delays a redial. Each is represented by its lowest
     /// address.
     peers_delaying_redials: TimedAddresses,
+    /// The addresses that have not responded to an INVITE, which need not belong to a peer.
+    pub(super) timeouts: Timeouts,
 }
 
 impl Servers {
@@ -56,6 +59,7 @@ impl Servers {
             .map(|(address, setting)| (address, setting.mode))
             .collect();
 
+        self.timeouts.on_report(reports.get(TIMED_OUT_REPORT));
         self.missed.on_report(reports.get(MISSED_REPORT));
         self.stalled.on_report(reports.get(STALLED_REPORT));
         self.closed.on_report(reports.get(CLOSED_REPORT));
@@ -68,6 +72,10 @@ impl Servers {
     pub(super) fn report(&mut self, reports: &mut PeerReportMap, now: Instant) -> Option<Instant> {
         self.counters.report(reports);
 
+        if let Some(report) = self.timeouts.report(now) {
+            reports.insert(TIMED_OUT_REPORT.to_owned(), report);
+        }
+
         let sets = [
             (MISSED_REPORT, &mut self.missed),
             (STALLED_REPORT, &mut self.stalled),
@@ -75,7 +83,7 @@ impl Servers {
             (REPLACED_REPORT, &mut self.redialled_from),
             (REDIALS_REPORT, &mut self.peers_delaying_redials),
         ];
-        let mut next_change = None;
+        let mut next_change = self.timeouts.next_deadline();
         for (name, set) in sets {
             if let Some(report) = set.report(now) {
                 reports.insert(name.to_owned(), report);

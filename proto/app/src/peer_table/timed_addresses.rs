@@ -28,6 +28,20 @@ impl TimedAddresses {
         self.local.contains_key(&address) || self.remote.contains(&address)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.local.is_empty() && self.remote.is_empty()
+    }
+
+    /// When this shard's period for an address ends, if it has started one.
+    pub(super) fn own_end(&self, address: SocketAddr) -> Option<Instant> {
+        self.local.get(&address).copied()
+    }
+
+    /// Ends this shard's period for an address.
+    pub(super) fn remove(&mut self, address: SocketAddr) {
+        self.local.remove(&address);
+    }
+
     /// Starts or extends the period of an address.
     pub(super) fn insert(&mut self, address: SocketAddr, end: Instant) {
         if let Some(until) = self.local.get_mut(&address) {

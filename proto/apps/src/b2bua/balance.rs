@@ -69,14 +69,16 @@ fn balanced_targets<S>(farm: &FarmOptions, call: &mut Call<'_, S>, plan: &mut Pl
     plan.weights.resize(plan.targets.len(), 1);
     let mut order = plan.ordered_targets(call.id().nonce);
     let weights = plan.weights.iter().copied().map(u64::from);
+    let peers = peer_table(call);
+    let is_available =
+        |target: &str| !call.is_target_down(target) && !peers.has_target_timed_out(target);
     let available: Vec<_> = plan
         .targets
         .iter()
         .zip(weights)
-        .filter(|(target, weight)| *weight > 0 && !call.is_target_down(target))
+        .filter(|(target, weight)| *weight > 0 && is_available(target))
         .collect();
 
-    let peers = peer_table(call);
     let first = if farm.balance == Balance::RoundRobin {
         call.push_command(Command::TakeTurn(farm.route));
         round_robin(&available, peers.turn(farm.route).into())

@@ -15,8 +15,8 @@ use super::identity::IdentityFilter;
 use super::legs::user_of;
 use super::state::Call;
 use crate::common::{Body, Fields};
-use crate::dialler::header_policy;
 use crate::dialler::internal::REQUEST_FIELD;
+use crate::dialler::{header_policy, is_last_resort};
 use crate::media::relay_session::CallSide;
 
 /// Completes an outgoing INVITE with the addresses, header fields and body of the caller's
@@ -63,13 +63,15 @@ pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message)
         headers.insert(0, ("Supported".to_owned(), "100rel, timer".to_owned()));
     }
 
+    let failure = call.state.best_failure.as_ref().map(|best| best.status);
     Dial {
         from,
         to,
         headers,
         max_forwards: invite.max_forwards().unwrap_or(70).saturating_sub(1),
         // Tells the core that other targets remain, so that it gives up early on a silent one.
-        others: !call.state.targets.is_empty(),
+        others: !call.state.targets.is_empty()
+            || is_last_resort(&call, &call.state.current_target, failure),
         body: body_of(invite),
         ..dial
     }

@@ -24,7 +24,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const LIMIT_TIMER: TimerId = 14;
 const LIMIT: Duration = Duration::from_secs(8);
 
-/// Removes and returns the next target. A PBX that is down but not yet lost keeps its place.
+/// Removes and returns the next target. A PBX that is down or has timed out keeps its place until
+/// it is lost.
 pub(super) fn take_target(
     router: &dyn Router,
     call: &Call<'_>,
@@ -34,7 +35,9 @@ pub(super) fn take_target(
     let first = targets
         .iter()
         .position(|target| !peers.is_target_lost(target));
-    let is_stalled_pbx = |target: &str| call.is_target_down(target) && router.is_pbx(target);
+    let is_stalled_pbx = |target: &str| {
+        (call.is_target_down(target) || peers.has_target_timed_out(target)) && router.is_pbx(target)
+    };
 
     match first {
         Some(index) if is_stalled_pbx(&targets[index]) => Some(targets.remove(index)),

@@ -22,6 +22,7 @@ mod reinvite;
 mod relayed;
 mod ringing;
 mod session_timers;
+mod timeouts;
 mod transfer;
 mod trunks;
 
@@ -152,7 +153,9 @@ fn caller_gets_best_failure_after_all_targets_fail() {
     let mut shard = B2buaFixture::new();
     shard.caller("INVITE", 1, "", OFFER);
     // The ring timeout of 20 seconds applies even to a dead target.
-    let sent = shard.advance(SECOND * 21);
+    let sent = shard
+        .advance(SECOND * 21)
+        .replace(", OPTIONS to callee", "");
     assert!(sent.ends_with("INVITE to other"), "{sent}");
     let sent = shard.reply(OTHER, &Method::Invite, 503, "");
     assert_eq!(sent, "ACK to other, 408 INVITE to caller"); // RFC 3261 16.7

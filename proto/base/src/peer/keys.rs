@@ -24,6 +24,8 @@ pub const REPLACED_REPORT: &str = "\treplaced";
 /// The key of the addresses whose port has just been found closed.
 #[doc(hidden)]
 pub const CLOSED_REPORT: &str = "\tclosed";
+/// The key of the addresses at which an INVITE has recently had no response.
+pub const TIMED_OUT_REPORT: &str = "\ttimeouts";
 
 /// The keys of the kind [`ReportKind::AddressSet`].
 const ADDRESS_SETS: &[&str] = &[
@@ -33,6 +35,7 @@ const ADDRESS_SETS: &[&str] = &[
     STALLED_REPORT,
     REPLACED_REPORT,
     CLOSED_REPORT,
+    TIMED_OUT_REPORT,
 ];
 /// The prefix of the keys of the kind [`ReportKind::Drain`]. The server's address follows it.
 const DRAIN_PREFIX: &str = "\tdrain ";

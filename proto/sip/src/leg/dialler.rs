@@ -71,6 +71,9 @@ pub(super) struct DialState<T = Instant> {
     /// Whether the application has an alternative destination. Not replicated.
     #[serde(skip)]
     has_alternative: bool,
+    /// Whether the INVITE goes to a registered binding. Not replicated.
+    #[serde(skip)]
+    is_to_binding: bool,
     /// When to give up on a target that has sent no response at all. Not replicated.
     #[serde(skip)]
     silent_until: Option<Instant>,
@@ -83,6 +86,10 @@ struct UnsentInvite {
     /// When to send it; `None` while its next hop is being resolved.
     due: Option<Instant>,
 }
+
+/// How long before the end of `TARGET_SILENCE` a target counts as unresponsive. An attempt to
+/// connect to a dead host fails within this time, and so ends the wait early.
+const UNRESPONSIVE_MARGIN: Duration = Duration::from_millis(1_500);
 
 /// A due time that has always passed.
 const AT_ONCE: Instant = Instant::START;
@@ -110,6 +117,7 @@ impl DialState {
             unsent: None,
             target_set: None,
             has_alternative: dial.others,
+            is_to_binding: dial.way.is_some(),
             silent_until: None,
         }
     }
@@ -250,6 +258,18 @@ impl DialState {
             return None;
         }
         self.silent_until
+    }
+
+    /// Whether the server that has `invite` is about to be left for another, because it has not
+    /// responded. A fallback to another transport of the same address does not count.
+    pub(super) fn is_unresponsive(&self, invite: &ClientTx, now: Instant) -> bool {
+        let is_overdue = self
+            .silence_deadline(invite)
+            .is_some_and(|deadline| deadline <= after(now, UNRESPONSIVE_MARGIN));
+        let next = self.targets().and_then(TargetSet::peek);
+        is_overdue
+            && !self.is_to_binding
+            && next.is_none_or(|next| next.address != invite.flow.remote)
     }
 
     /// When [`Dialler::on_timeout`] or the unsent INVITE is due.
@@ -427,6 +447,7 @@ impl<T: Copy> DialState<T> {
             unsent: None,
             target_set: None,
             has_alternative: false,
+            is_to_binding: false,
             silent_until: None,
         }
     }

@@ -57,6 +57,18 @@ impl TargetSet {
         usize::from(self.current).saturating_add(1) < self.targets.len()
     }
 
+    /// All targets in order, including those that have been abandoned.
+    #[must_use]
+    pub fn all(&self) -> &[Target] {
+        &self.targets
+    }
+
+    /// The target after the current one.
+    pub(crate) fn peek(&self) -> Option<&Target> {
+        self.targets
+            .get(usize::from(self.current).saturating_add(1))
+    }
+
     /// Whether any target has been abandoned.
     #[must_use]
     pub fn has_advanced(&self) -> bool {

@@ -217,6 +217,15 @@ impl Dialer<'_> {
         }
     }
 
+    /// Records the servers that have not responded to an INVITE, before the INVITE moves on.
+    pub(crate) fn note_timeouts(&mut self, now: Instant) {
+        for (_, leg) in self.sip.legs() {
+            if let Some((target, hop, resolved)) = leg.unresponsive_target(now) {
+                self.cx.peers.set_timed_out(target, &hop, resolved, now);
+            }
+        }
+    }
+
     // ---- pending INVITEs after a change of address ----
 
     /// Handles our pending INVITEs after a takeover. Cancels those whose responses would go to a

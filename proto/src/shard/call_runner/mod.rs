@@ -314,6 +314,7 @@ impl CallRunner<'_> {
             );
         }
 
+        self.dialer().note_timeouts(now);
         self.flow_repair().detect_lost_flows(now);
         self.call.sip.on_timeout(now);
         self.flow_repair().resolve_alternatives(now);

@@ -349,6 +349,7 @@ impl CallsHandler<'_> {
             Signal::FlowLost(lost) => {
                 runner.cx.trace_step(key, Step::FlowLost);
 
+                runner.dialer().note_timeouts(now);
                 for leg in runner.call.sip.legs_mut() {
                     leg.on_flow_lost(lost.flow, lost.unsaid.as_deref(), now);
                 }

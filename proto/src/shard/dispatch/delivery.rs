@@ -182,6 +182,9 @@ impl Shard {
             return Delivery::Unserved;
         }
 
+        if *response.method() == Method::Invite {
+            self.cx.peers.on_invite_response(flow.remote, now);
+        }
         if response.status() == Some(503) {
             note_overload(&mut self.cx, &call.sip, response, now);
         }

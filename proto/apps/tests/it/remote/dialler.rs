@@ -351,3 +351,21 @@ fn transfer_command_takes_headers() {
     let refer = app.shard.last_request(CALLER, &Refer);
     assert_eq!(refer.header_named("X-Ticket"), Some("7"));
 }
+
+#[test]
+fn application_avoids_a_target_that_has_timed_out() {
+    let to = [CALLEE, OTHER].map(|address| format!("sip:b@{address}"));
+    let mut app = AppFixture::called(settings(false));
+    let sent = app.on("incoming", json!([{"dial": {"to": to}}]));
+    assert!(sent.contains("INVITE to callee"), "{sent}");
+    assert!(app.pass(4).contains("INVITE to other"));
+    app.shard.reply(OTHER, &Invite, 486, "");
+    app.pass(0);
+
+    let sent = app.on("failed", json!([{"dial": {"to": to}}]));
+    assert_eq!(sent, "INVITE to other");
+    let sent = app.shard.reply(OTHER, &Invite, 503, "");
+    assert!(sent.ends_with("INVITE to callee"), "{sent}");
+    app.pass(4);
+    app.expect_event("failed");
+}

@@ -15,6 +15,7 @@ use crate::leg::{Egress, Leg};
 use crate::message::Message;
 use crate::resolve::{Target, TargetSet};
 use callring_base::flow::Flow;
+use callring_base::time::Instant;
 
 /// # DNS resolution and target failover
 impl Leg {
@@ -209,6 +210,24 @@ impl Leg {
         self.clients
             .unanswered_initial_invite()
             .is_some_and(|invite| !invite.is_proceeding())
+    }
+
+    /// The initial INVITE's target, if it is about to be left for another because it has not
+    /// responded. The URI of the next hop and all its resolved targets follow it.
+    #[must_use]
+    pub fn unresponsive_target(&self, now: Instant) -> Option<(Target, String, &[Target])> {
+        let dialing = self.dialing.as_ref()?;
+        let invite = self.clients.unanswered_initial_invite()?;
+        if !dialing.is_unresponsive(invite, now) {
+            return None;
+        }
+
+        let target = Target {
+            transport: invite.flow.transport(),
+            address: invite.flow.remote,
+        };
+        let resolved = dialing.targets().map_or(&[][..], TargetSet::all);
+        Some((target, dialing.next_hop(), resolved))
     }
 
     /// Starts a failover from a server that has stopped responding to in-dialog requests. Resets
