@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use callring_apps::b2bua::RouteOptions;
 use callring_apps::b2bua::routes::{Route, Routes};
+use callring_apps::b2bua::{PassedTransfers, RouteOptions};
 
 use super::app::AppKind;
 use super::keywords;
+use super::raw_peer::RawPeer;
 use super::raw_route::RawRoute;
 use super::routing::is_b2bua;
-use crate::config_reader::{Validator, in_range};
+use crate::config_reader::{Sourced, Validator, in_range};
 
 /// The largest `progress_timeout_s`, which equals the largest `ring_timeout_s`.
 const PROGRESS_TIMEOUT_S_MAX: u64 = 3_600;
@@ -64,6 +65,22 @@ pub(super) fn validate(
     }
 
     by_index
+}
+
+/// Returns the peers and routes with `transfers = "pass"`.
+pub(super) fn passed_transfers(raw_peers: &[RawPeer], raw_routes: &[RawRoute]) -> PassedTransfers {
+    let passes = |given: Option<&Sourced<String>>| given.is_some_and(|given| given.value == "pass");
+    let peers = raw_peers
+        .iter()
+        .filter(|raw| passes(raw.transfers.as_ref()))
+        .filter_map(|raw| Some(raw.name.as_ref()?.value.clone()));
+    let routes =
+        (0..raw_routes.len()).filter(|index| passes(raw_routes[*index].options.transfers.as_ref()));
+
+    PassedTransfers {
+        peers: peers.collect(),
+        routes: routes.collect(),
+    }
 }
 
 /// Validates `retry_on`, `retry_after_ringing` and `progress_timeout_s` into `options`.

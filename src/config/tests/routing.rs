@@ -381,3 +381,16 @@ fn route_to_a_pbx_is_checked() {
         assert!(found.contains(error), "{keys}: {found}");
     }
 }
+
+#[test]
+fn only_an_explicit_pass_overrides_the_default_for_transfers() {
+    let text = "[app]\nkind = 'b2bua'\n\
+                [[peer]]\nname = 'unset'\nsources = '192.0.2.1'\n\
+                [[peer]]\nname = 'set'\nsources = '192.0.2.2'\ntransfers = 'pass'\n\
+                [[route]]\nmatch = { peer = 'unset' }\nto = 'sip:a@192.0.2.9'\n\
+                [[route]]\nto = 'sip:b@192.0.2.9'\ntransfers = 'pass'";
+    let loaded = Config::load(Some(("c", text)), &Env::default(), &Flags::default());
+    let passed = loaded.unwrap().app.passed_transfers;
+    assert_eq!(Vec::from_iter(passed.peers), ["set"]);
+    assert_eq!(Vec::from_iter(passed.routes), [1]);
+}

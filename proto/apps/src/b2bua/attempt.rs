@@ -31,7 +31,7 @@ use super::identity::{Party, Trust};
 use super::legs::{caller_invite, invite_being_dialled};
 use super::outcome::NextTarget;
 use super::plan::{self, ROUTE_TASK};
-use super::replaces::LookupStart;
+use super::replaces::{LookupStart, RouteUse};
 use super::route_webhook::RouteResponse;
 use super::state::{Call, TargetKind, TransferStage, set_failure_reason};
 use super::{
@@ -211,11 +211,24 @@ pub(super) fn dial_named_dialog(
         found.internal_target(invite)
     };
 
+    let has_way = internal.is_some() || may_dial_directly || routed_target.is_some();
+    if !has_way
+        && !is_unverified
+        && replaces::direct_to_server(router, call, invite, &found, task.is_some())
+            == RouteUse::Replaced
+    {
+        call.state.ring_ms = call.state.ring_ms.max(REPLACES_RING_MS_MIN);
+        return dial_next(router, call, invite);
+    }
+
     if let Some(internal) = internal {
         call.state.targets.clear();
         call.state.set_internal_target(internal);
         dial_next(router, call, invite);
     } else if may_dial_directly {
+        call.state
+            .tail
+            .update(|extension| extension.replaced_user = found.user);
         call.state.replace_dialog(found.location);
         call.state.ring_ms = call.state.ring_ms.max(REPLACES_RING_MS_MIN);
         dial_next(router, call, invite);
@@ -579,14 +592,19 @@ fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Op
         return dial_next(router, call, &invite);
     }
 
-    // A 300, 301 or 302 is call forwarding if callring executes its sender's transfers: the Contact
-    // is routed as if the sender had dialled it. Any other 3xx is either followed as a redirect,
-    // further below, or counts as a failure.
     let forwarding =
         response.and_then(|response| forwarding::on_redirect(router, call, response, &invite));
-    let is_call_forwarding = forwarding.is_some();
     let failure = match forwarding {
         Some(Forwarding::Routed { webhook }) => return start_route(router, call, &invite, webhook),
+        // RFC 3261 16.7: a 3xx that is followed is not a candidate for the final response. Its
+        // targets are dialled even if the redirecting server has rung.
+        Some(Forwarding::Followed(contacts)) => {
+            call.state
+                .tail
+                .update(|extension| extension.has_rung = false);
+            call.state.targets.splice(..0, contacts);
+            return dial_next(router, call, &invite);
+        }
         Some(Forwarding::Failed(failure)) => Some(failure),
         None => response.map(|response| forwarded_failure(router, call, &invite, response)),
     };
@@ -601,28 +619,12 @@ fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Op
         return;
     }
 
-    let redirects = match response {
-        Some(response) if !is_call_forwarding => call
-            .state
-            .redirect_history
-            .redirect_targets(router, response),
-        _ => Vec::new(),
-    };
-    // RFC 3261 16.7: a 3xx that is followed is not a candidate for the final response.
-    if redirects.is_empty() {
-        if let Some(failure) = &failure {
-            call.state.on_rejected(failure.status, TargetKind::Server);
-        }
-        ringing::on_failed(call, status);
-        let failure = failure.unwrap_or_else(|| Reply::new(status));
-        call.state.record_failure(failure);
-    } else {
-        // The targets of a redirect are dialled even if the redirecting server has rung.
-        call.state
-            .tail
-            .update(|extension| extension.has_rung = false);
-        call.state.targets.splice(..0, redirects);
+    if let Some(failure) = &failure {
+        call.state.on_rejected(failure.status, TargetKind::Server);
     }
+    ringing::on_failed(call, status);
+    let failure = failure.unwrap_or_else(|| Reply::new(status));
+    call.state.record_failure(failure);
 
     dial_next(router, call, &invite);
 }

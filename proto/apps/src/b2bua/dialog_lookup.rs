@@ -10,7 +10,7 @@
 //! A field or parameter called `name` is a dialog ID, and the *named* dialog is the one with that
 //! ID. An *internal dialog* links two calls of this cluster.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use callring_app::{Call, LegId, Message, internal_dialog};
@@ -77,6 +77,16 @@ pub(crate) struct FoundDialog {
     /// Whether callring executes the transfers of the named dialog's UA.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) executes_transfers: bool,
+    /// The address from which the messages of the dialog at `location` come.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) address: Option<SocketAddr>,
+    /// Whether the other party of the queried call has just referred a third party to that dialog.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_referred: bool,
+    /// For an ID that is meant for the UA at `location`, how to replace that UA's other party over
+    /// an internal dialog.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) partner: Option<Box<InternalTarget>>,
 }
 
 impl FoundDialog {
@@ -164,7 +174,9 @@ pub(crate) fn respond<S>(
     if requester == call.id()
         && let Some(found) = &mut result
     {
-        found.internal = None; // A call cannot have both ends of a dialog.
+        // A call cannot have both ends of a dialog.
+        found.internal = None;
+        found.partner = None;
     }
     send(
         call,
@@ -263,6 +275,9 @@ pub(crate) fn locate<S>(
             || internal_dialog::is_internal(&dialog.flow),
         internal: internal.map(Box::new),
         executes_transfers: false,
+        address: (!internal_dialog::is_internal(&dialog.flow)).then_some(dialog.flow.remote),
+        is_referred: false,
+        partner: None,
         user: None,
         is_early: has_no_location || dialog.stage == DialogState::Early,
     };

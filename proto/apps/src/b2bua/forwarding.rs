@@ -2,11 +2,16 @@
 //! *executes*, callring dials the new target itself, and does not pass the 3xx to the caller. The
 //! Contact is routed as if that callee had dialled it, so the caller gets no address that it cannot
 //! use.
+//!
+//! A route that follows redirects dials the Contacts as they are, if that gives the callee no right
+//! that it lacks. Otherwise its redirect is executed in the same way.
 
-use callring_app::{Callee, Command, Message, Reply, Source, Task};
+use callring_app::{Command, Message, Reply, Source, Task};
 use callring_base::cdr::{CdrTransfer, TransferKind};
-use callring_sip::HeaderName;
+use callring_sip::dialog::next_hop_of;
+use callring_sip::{HeaderName, Uri};
 
+use super::legs::dialled_user;
 use super::state::Call;
 use super::{forking, plan, transfer};
 use crate::common::{is_among, uri_of};
@@ -20,37 +25,61 @@ const FORWARDS_MAX: u8 = 5;
 pub(super) enum Forwarding {
     /// The call has a new route. The task of its webhook, if any, must run before dialling.
     Routed { webhook: Option<Task> },
+    /// These Contacts are tried before the call's remaining targets.
+    Followed(Vec<String>),
     /// The current target fails with this response.
     Failed(Reply),
 }
 
-/// Forwards the call to the Contact in the current leg's `response`. Returns `None` if that is no
-/// redirect, or if callring does not execute the redirects of its sender.
+/// Follows or executes the current leg's `response`. Returns `None` if that is no 3xx, or if it is
+/// passed to the caller.
 pub(super) fn on_redirect(
     router: &dyn Router,
     call: &mut Call<'_>,
     response: &Message,
     invite: &Message,
 ) -> Option<Forwarding> {
-    // 305 names a proxy and 380 another service.
-    if !matches!(response.status(), Some(300..=302)) {
-        return None;
-    }
-
-    let user = Callee::of(&call.state.current_target).map(|callee| callee.user.to_owned());
+    let status = response
+        .status()
+        .filter(|status| (300..400).contains(status))?;
+    let user = dialled_user(call.state);
     let source = Source {
         user: user.as_deref(),
         ..call.source()
     };
-    if !transfer::executes_for(router, call, source) {
+    let forwarder = transfer::address_of(call, user.as_deref());
+
+    // A phone's redirect concerns all forks, so it is never followed in place of one of them.
+    let candidates = if call.state.is_fork(call.dialled()) {
+        Vec::new()
+    } else {
+        let history = &call.state.redirect_history;
+        history.redirect_targets(router, response)
+    };
+    let (followed, routed): (Vec<_>, Vec<_>) = candidates
+        .into_iter()
+        .partition(|contact| may_follow(router, call, contact, &forwarder, source));
+    if !followed.is_empty() {
+        return Some(Forwarding::Followed(followed));
+    }
+    if routed.is_empty() && !transfer::executes_redirect(router, call, source) {
         return None;
     }
 
-    let forwarder = transfer::address_of(call, user.as_deref());
+    // 305 names a proxy and 380 another service, to which callring cannot route a call.
+    if status > 302 {
+        transfer::warn(
+            call,
+            &format!("{forwarder} has redirected the call with {status}"),
+        );
+        return Some(Forwarding::Failed(Reply::new(480)));
+    }
+
     let contact = response.contact();
-    let to = contact
+    let first_contact = contact
         .as_ref()
         .map_or("", |contact| contact.uri.without_headers());
+    let to = routed.first().map_or(first_contact, String::as_str);
     let request = plan::invite_for(to, &forwarder, &Vec::new(), &[]);
     let routed = match &request {
         _ if call.state.tail.extension().forwards >= FORWARDS_MAX => Err(Reply::new(482)),
@@ -79,6 +108,8 @@ pub(super) fn on_redirect(
     forking::on_answered(call);
     call.state.tail.update(|extension| {
         extension.forwards += 1;
+        extension.is_rerouted = true;
+        extension.replaced_user = None;
         extension.has_rung = false;
     });
     call.state.best_failure = None;
@@ -86,6 +117,45 @@ pub(super) fn on_redirect(
     add_diversion(&mut call.state.header_policy, &forwarder, response);
 
     Some(Forwarding::Routed { webhook })
+}
+
+/// Returns whether the Contact of a redirect from `source` may be dialled as it is. It must be a
+/// destination of the call's own route, or the result of routing it for `forwarder`. A server that
+/// is no trunk may also name any user at its own peer.
+fn may_follow(
+    router: &dyn Router,
+    call: &Call<'_>,
+    contact: &str,
+    forwarder: &str,
+    source: Source<'_>,
+) -> bool {
+    let is_contact = |target: &String| is_same_destination(router, target, contact);
+    let is_at_own_server = router.peer_of(contact).is_some_and(|peer| {
+        let rules = router.transfer_rules();
+        router.peer_from(source) == Some(peer)
+            && rules.is_some_and(|rules| rules.own_servers.contains(peer))
+    });
+    let state = &*call.state;
+    if is_at_own_server || is_contact(&state.current_target) || state.targets.iter().any(is_contact)
+    {
+        return true;
+    }
+
+    // A route's webhook may reject the call, so its targets alone give no right.
+    plan::invite_for(contact, forwarder, &Vec::new(), &[])
+        .and_then(|request| router.route(&request, source).ok())
+        .is_some_and(|plan| plan.ask.is_none() && plan.targets.iter().any(is_contact))
+}
+
+/// Returns whether two URIs have the same user, at the same peer or else at the same IP address.
+fn is_same_destination(router: &dyn Router, one: &str, other: &str) -> bool {
+    let user = |uri: &str| Uri::parse(uri).ok().map(|uri| uri.user.map(str::to_owned));
+    let ip = |uri: &str| next_hop_of(uri, &[]).address().map(|address| address.ip());
+    let is_same_server = match (router.peer_of(one), router.peer_of(other)) {
+        (None, None) => ip(one).is_some() && ip(one) == ip(other),
+        (one, other) => one == other,
+    };
+    is_same_server && user(one) == user(other)
 }
 
 /// Names the forwarding party in a Diversion field, unless the route sets or drops that field.

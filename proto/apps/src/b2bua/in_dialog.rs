@@ -302,7 +302,10 @@ pub(super) fn on_response(
     if request.is_delayed_offer && success_response.is_some_and(has_sdp) {
         call.await_answer();
     }
+    let is_redirect = message.is_some_and(|message| matches!(message.status(), Some(300..400)));
     let mut reply = match message {
+        // The Contact belongs to this leg's dialog. The sender would dial it with its own rights.
+        Some(_) if is_redirect => Reply::new(500),
         Some(message) => forwarded_reply(call, message),
         // Let the sender retry. A 408 would end its dialog (RFC 3261 12.2.1.2).
         None if *method == Method::Invite => Reply::new(491),

@@ -4,9 +4,10 @@
 //! The *current leg* is the one to which the `Call` handle refers. A *mark* is a number that the
 //! B2BUA attaches to a request, and that the core returns with the response.
 
-use callring_app::{Callee, Leg, LegId, Message, RequestId};
+use callring_app::{Callee, Leg, LegId, Message, RequestId, Source};
 
-use super::state::Call;
+use super::state::{Call, State};
+use crate::common::peer_table;
 use crate::dialler::internal::is_internal_leg;
 
 /// Returns the leg that is bridged to the current one, if it still exists.
@@ -57,7 +58,21 @@ pub(super) fn user_of(call: &Call<'_>, leg: LegId) -> Option<String> {
     if !call.state.is_callee(leg) || is_internal_leg(call, leg) {
         return None;
     }
-    Callee::of(&call.state.current_target).map(|callee| callee.user.to_owned())
+    dialled_user(call.state)
+}
+
+/// Returns the user that the current target leads to, by name or as the UA of a replaced dialog.
+pub(super) fn dialled_user(state: &State) -> Option<String> {
+    match Callee::of(&state.current_target) {
+        Some(callee) => Some(callee.user.to_owned()),
+        None => state.tail.extension().replaced_user.clone(),
+    }
+}
+
+/// Returns the source of the messages on `leg`, without its user.
+pub(super) fn source_of<'a>(call: &Call<'a>, leg: LegId) -> Option<Source<'a>> {
+    let flow = &call.context().legs.leg(leg)?.dialog().flow;
+    Some(peer_table(call).source_of(flow))
 }
 
 /// Releases ACKs that wait for an SDP answer, using the previous SDP.

@@ -59,7 +59,9 @@ pub(super) fn apply_plan(
     call.state.redirect_history.redirects = plan.redirects;
     call.state.ring_ms = ms(plan.ring_timeout);
     let options = router.route_options(request, source);
+    let passes_transfers = router.passes_transfers(request, source);
     call.state.tail.update(|added_fields| {
+        added_fields.passes_transfers = passes_transfers;
         added_fields.failover = options.failover;
         added_fields.rings_again = options.rings_again || plan.is_emergency;
         added_fields.is_emergency = plan.is_emergency;

@@ -1,5 +1,6 @@
 //! Follows 3xx redirects (RFC 3261 8.1.3.4, 21.3). The callee is not trusted: the router must allow
-//! each address, each is tried once, and their number is limited.
+//! each address, each is tried once, and their number is limited. `forwarding` then applies the
+//! callee's rights to them.
 
 use callring_app::Message;
 use callring_base::sort::DynSort as _;

@@ -14,19 +14,24 @@
 //! call only from the address of one of its UAs, or shortly after a REFER from such an address has
 //! named the call.
 
+mod server;
+
+use std::net::IpAddr;
 use std::time::Duration;
 
 use callring_app::{Callee, Dial, LegId, Message, Method, RequestId, TimerId};
 use callring_sip::HeaderName;
 
+pub(super) use self::server::{RouteUse, direct_to_server};
 use super::dialog_id::{DialogRef, rewrite_dialog_ids};
 use super::dialog_lookup::{
     self, DialogQuery, FoundDialog, LOOKUP_TIMEOUT, LookupSignal, Requester, is_participant,
 };
-use super::legs::user_of;
+use super::legs::{source_of, user_of};
 use super::state::{Call, PendingLookup};
 use super::transfer;
 use crate::common::peer_table;
+use crate::dialler::internal::InternalTarget;
 use crate::dialler::router::Router;
 
 /// Fires when a lookup times out.
@@ -114,7 +119,7 @@ pub(super) fn on_signal(
             requester: reply_to,
             mark,
         } => {
-            let mut found = locate(router, call, dialog.name);
+            let mut found = locate(router, call, dialog.name, dialog.by);
             if found.is_some() {
                 open_referral_window(call, dialog.by);
                 if !may_look_up(call, dialog.by) {
@@ -148,6 +153,37 @@ fn open_referral_window(call: &mut Call<'_>, by: Option<Requester>) {
         call.state.tail.expects_third_party = true;
         call.set_timer(REFERRAL_TIMER, REFERRAL_WINDOW);
     }
+}
+
+/// Ends the time in which a referred third party may enter the call.
+pub(super) fn close_referral_window(call: &mut Call<'_>) {
+    call.state.tail.expects_third_party = false;
+    call.state
+        .tail
+        .update(|extension| extension.referred_leg = None);
+}
+
+/// Returns whether the UA of `leg` has this address, or belongs to the same peer.
+fn is_party_at(router: &dyn Router, call: &Call<'_>, leg: LegId, address: IpAddr) -> bool {
+    let peer = router.peer_from(peer_table(call).source(address));
+    source_of(call, leg).is_some_and(|source| {
+        source.address.to_canonical() == address.to_canonical()
+            || (peer.is_some() && router.peer_from(source) == peer)
+    })
+}
+
+/// Returns how another call can replace the party to which `leg` is bridged.
+fn partner_target(call: &Call<'_>, leg: LegId, name: DialogRef) -> Option<Box<InternalTarget>> {
+    let partner = call.state.other_leg(leg).filter(|_| call.state.answered)?;
+    let dialog = call.context().legs.leg(partner)?.dialog();
+    let name = DialogRef {
+        call_id: dialog.call_id.clone(),
+        to_tag: dialog.local_tag.clone(),
+        ..name
+    };
+
+    let (_, found) = dialog_lookup::locate(call, name, |_| Some(leg))?;
+    found.internal
 }
 
 /// Returns whether the requester may look up this call. `None` is a requester that may find any
@@ -190,7 +226,12 @@ pub(super) fn direct_to_dialog(call: &Call<'_>, mut dial: Dial, invite: &Message
 }
 
 /// Finds the dialog of this call that `name` is meant for.
-fn locate(router: &dyn Router, call: &mut Call<'_>, name: DialogRef) -> Option<FoundDialog> {
+fn locate(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    name: DialogRef,
+    by: Option<Requester>,
+) -> Option<FoundDialog> {
     let is_dialling =
         !call.state.answered && transfer::executes_refer(router, &call.at(call.state.caller));
     let state = &*call.state;
@@ -214,6 +255,21 @@ fn locate(router: &dyn Router, call: &mut Call<'_>, name: DialogRef) -> Option<F
     found.user = user_of(call, leg);
     found.executes_transfers =
         named_leg.is_some_and(|leg| transfer::executes_refer(router, &call.at(leg)));
+    if named_leg.is_none() {
+        found.partner = partner_target(call, leg, found.location.name.clone());
+    }
+
+    // A party cannot refer others to itself, which would let a trunk make callring dial it.
+    if let Some(Requester::Referrer(address)) = by
+        && named_leg.is_some_and(|named| is_party_at(router, call, named, address))
+        && !is_party_at(router, call, leg, address)
+    {
+        call.state
+            .tail
+            .update(|extension| extension.referred_leg = Some(leg));
+        call.set_timer(REFERRAL_TIMER, REFERRAL_WINDOW);
+    }
+    found.is_referred = call.state.tail.extension().referred_leg == Some(leg);
 
     // A Contact that is a GRUU has the registrar's host, and not the UA's. If it belongs to the
     // dialog's own user, it still leads to that UA.

@@ -131,6 +131,12 @@ pub(super) struct StateExtension {
     pub(super) is_emergency: bool,
     /// Whether the route executes the REFERs and redirects of both parties.
     pub(super) executes_transfers: bool,
+    /// Whether the route has `transfers = "pass"`, so that only a peer's setting executes them.
+    pub(super) passes_transfers: bool,
+    /// Whether an executed transfer or redirect has chosen the callee.
+    pub(super) is_rerouted: bool,
+    /// The leg to which the other party has just referred a third party.
+    pub(super) referred_leg: Option<LegId>,
     /// The number of REFERs that were executed or rejected.
     pub(super) transfers: u8,
     /// How often the call or its current transfer was forwarded, until it is answered.
@@ -138,7 +144,7 @@ pub(super) struct StateExtension {
     /// The registered user at the end of each leg whose user cannot be derived from its
     /// authentication or from `current_target`, such as a transferee.
     pub(super) users: Vec<(LegId, String)>,
-    /// The user whose dialog the current transfer replaces.
+    /// The user whose dialog the current transfer or the caller's INVITE replaces or joins.
     pub(super) replaced_user: Option<String>,
     /// The transfer that is in progress.
     pub(super) transfer: Option<Box<Transfer>>,
@@ -194,7 +200,8 @@ macro_rules! extension_fields {
 extension_fields!(
     1 => failover, 2 => has_rung, 3 => executes_transfers, 4 => transfers, 5 => forwards,
     6 => users, 7 => replaced_user, 8 => transfer, 9 => internal_target, 10 => replacement,
-    11 => codecs, 20 => rings_again, 21 => is_emergency
+    11 => codecs, 15 => passes_transfers, 16 => is_rerouted, 17 => referred_leg,
+    20 => rings_again, 21 => is_emergency
 );
 
 /// The encoding of [`StateTail`]. The `bool` in each variant is `expects_third_party`. The first

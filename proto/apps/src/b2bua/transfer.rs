@@ -23,6 +23,8 @@
 //! another call of this cluster. `state.tail` and its `extension()` hold the fields of the state
 //! that later releases have added.
 
+mod policy;
+
 use std::time::Duration;
 
 use callring_app::{Command, LegId, Message, Reply, RequestId, Source, Task, TimerId};
@@ -30,6 +32,7 @@ use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::uri::user_address;
 use callring_sip::{HeaderName, NameAddr, status};
 
+pub(super) use self::policy::{executes_redirect, executes_refer, executes_refer_to};
 use super::dialog_id::{DialogRef, USER_TO_USER, refer_to_fields};
 use super::dialog_lookup::{self, FoundDialog};
 use super::identity::Parties;
@@ -70,29 +73,12 @@ struct RoutedTransfer {
     webhook: Option<Task>,
 }
 
-/// Returns whether callring executes the REFERs and redirects of the current leg's UA, which is at
-/// `source`. Only the call at the other end of an internal leg knows the rights of its UA.
-pub(super) fn executes_for(router: &dyn Router, call: &Call<'_>, source: Source<'_>) -> bool {
-    (call.state.tail.extension().executes_transfers || router.executes_transfers(source))
-        && !is_internal_leg(call, call.leg())
-}
-
 /// Returns the address of the current leg's UA, which is `user` if that is known.
 pub(super) fn address_of(call: &Call<'_>, user: Option<&str>) -> String {
     match user {
         Some(user) => user_address(user),
         None => format!("<{}>", uri_of(&call.dialog().remote_uri)),
     }
-}
-
-/// Returns whether callring executes a REFER from the current leg.
-pub(super) fn executes_refer(router: &dyn Router, call: &Call<'_>) -> bool {
-    let user = user_of(call, call.leg());
-    let source = Source {
-        user: user.as_deref(),
-        ..call.source()
-    };
-    executes_for(router, call, source)
 }
 
 /// The header field without which some UAs offer no attended transfer (RFC 5589 7.3). A UA whose
@@ -121,8 +107,7 @@ pub(super) fn advertise_to_target(
         .add
         .retain(|(name, _)| name != "Supported");
 
-    let is_executed = call.state.tail.extension().executes_transfers
-        || router.executes_transfers_of_target(target);
+    let is_executed = policy::executes_for_target(router, call, target);
     if is_executed && !invite.lists(HeaderName::Supported, "replaces") {
         call.state.header_policy.add.push(supports_replaces());
     }
@@ -294,6 +279,7 @@ fn transferee_state(call: &Call<'_>, transferee: LegId) -> State {
 
     next.tail.update(|extension| {
         extension.executes_transfers = state.tail.extension().executes_transfers;
+        extension.is_rerouted = true;
         extension.transfers = state.tail.extension().transfers;
         extension.codecs.clone_from(&state.tail.extension().codecs);
         extension.codecs.retain(|(leg, _)| *leg == transferee);

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::FailoverPolicy;
 use super::header_policy::HeaderPolicy;
+use super::transfer_rules::TransferRules;
 use crate::media::commands::MediaProfile;
 
 /// How 3xx responses are handled.
@@ -20,7 +21,8 @@ pub enum Redirects {
     /// Treat a 3xx as a failure: try the next target, and forward it to the caller if none is left.
     #[default]
     Pass,
-    /// Try the addresses in its Contact that [`Router::may_call`] allows.
+    /// Try the addresses in its Contact that [`Router::may_call`] allows, with the rights of the
+    /// party that has sent it.
     Follow,
 }
 
@@ -222,17 +224,22 @@ pub trait Router: Send + Sync + 'static {
         false
     }
 
-    /// Returns whether the REFERs and redirects of the UA at `source` are executed, and not
-    /// forwarded. Their targets are then routed as if that UA had dialled them.
-    fn executes_transfers(&self, source: Source<'_>) -> bool {
-        let _ = source;
+    /// Returns the rules that decide whose REFERs and redirects are executed, and not forwarded.
+    /// Without them, only [`RouteOptions::executes_transfers`] does.
+    fn transfer_rules(&self) -> Option<&TransferRules> {
+        None
+    }
+
+    /// Returns whether the route that matches `invite` forwards the REFERs and redirects that would
+    /// be executed by default.
+    fn passes_transfers(&self, invite: &Message, source: Source<'_>) -> bool {
+        let _ = (invite, source);
         false
     }
 
-    /// Like `executes_transfers`, for the UA at `target` before it has responded.
-    fn executes_transfers_of_target(&self, target: &str) -> bool {
-        let _ = target;
-        false
+    /// Like `peer_of`, for a target that may be a registered user.
+    fn peer_of_callee(&self, target: &str) -> Option<&str> {
+        self.peer_of(target)
     }
 
     /// Returns the peers whose calls are counted. See [`callring_app::App::peers`].

@@ -19,10 +19,11 @@ use super::lookup::Lookup;
 use super::matching::{MatchInput, Origin};
 use super::proxy::{self, ProxyDecision};
 use super::route_entry::TableSettings;
-use super::{Peer, Routes, TestCall};
+use super::{Routes, TestCall};
 use crate::b2bua::peers;
 use crate::b2bua::template::with_sample_values;
-use crate::dialler::router::{FarmOptions, Plan, RouteOptions, Router};
+use crate::dialler::router::{Balance, FarmOptions, Plan, RouteOptions, Router};
+use crate::dialler::transfer_rules::{PassedTransfers, TransferRules};
 use crate::media::commands::MediaProfile;
 
 /// An immutable [`Routes`] with an index, so that the cost of a call does not grow with the number
@@ -35,8 +36,7 @@ pub struct DialPlan {
     table: Arc<Routes>,
     index: Arc<RouteIndex>,
     settings: Arc<TableSettings>,
-    /// The names of the peers whose REFERs and redirects callring executes.
-    transferring_peers: Arc<BTreeSet<String>>,
+    transfer_rules: Arc<TransferRules>,
     /// The peers that require RTP or SRTP in relayed calls, by name.
     media_profiles: Arc<BTreeMap<String, MediaProfile>>,
 }
@@ -48,8 +48,11 @@ impl DialPlan {
         Self {
             index: Arc::new(RouteIndex::new(&table)),
             settings: Arc::new(TableSettings::new(table.routes.len())),
+            transfer_rules: Arc::new(TransferRules {
+                has_phones: !table.domains.is_empty(),
+                ..TransferRules::default()
+            }),
             table: Arc::new(table),
-            transferring_peers: Arc::default(),
             media_profiles: Arc::default(),
         }
     }
@@ -66,6 +69,7 @@ impl DialPlan {
     #[must_use]
     pub fn with_farms(mut self, farms: Vec<FarmOptions>) -> Self {
         Arc::make_mut(&mut self.settings).set_farms(farms);
+        self.classify_peers();
         self
     }
 
@@ -73,14 +77,53 @@ impl DialPlan {
     #[must_use]
     pub fn with_route_options(mut self, options: BTreeMap<usize, RouteOptions>) -> Self {
         Arc::make_mut(&mut self.settings).set_options(&self.table.routes, options);
+        self.classify_peers();
         self
     }
 
     /// Sets the peers whose REFERs and redirects are executed.
     #[must_use]
     pub fn with_transferring_peers(mut self, names: BTreeSet<String>) -> Self {
-        self.transferring_peers = names.into();
+        Arc::make_mut(&mut self.transfer_rules).executing = names;
         self
+    }
+
+    /// Sets the peers and routes whose REFERs and redirects are forwarded, also between a phone and
+    /// a trunk.
+    #[must_use]
+    pub fn with_passed_transfers(mut self, passed: PassedTransfers) -> Self {
+        Arc::make_mut(&mut self.transfer_rules).passed = passed;
+        self
+    }
+
+    /// Derives from the routes' options which peers are servers, and which are balanced.
+    fn classify_peers(&mut self) {
+        let (mut own_servers, mut balanced) = (BTreeSet::new(), BTreeSet::new());
+        for route in self.lookup().routes() {
+            let has_own_servers = route.farm.redial
+                || route.options.server_authenticates
+                || route.proxied_methods().contains(&Method::Register);
+            let is_balanced =
+                route.farm.balance != Balance::Order || route.options.hash_on.is_some();
+            if !has_own_servers && !is_balanced {
+                continue;
+            }
+
+            let peer_of = |target: &String| {
+                peers::peer_for_target(&self.table.peers, &with_sample_values(target))
+            };
+            for peer in route.targets.iter().filter_map(peer_of) {
+                if has_own_servers {
+                    own_servers.insert(peer.rules.name.clone());
+                } else if peer.rules.register.is_none() {
+                    balanced.insert(peer.rules.name.clone());
+                }
+            }
+        }
+
+        let rules = Arc::make_mut(&mut self.transfer_rules);
+        rules.own_servers = own_servers;
+        rules.balanced = balanced;
     }
 
     /// Sets the peers that require RTP or SRTP in relayed calls, by name.
@@ -242,18 +285,22 @@ impl Router for DialPlan {
         Some(&*self.media_profiles).filter(|profiles| !profiles.is_empty())
     }
 
-    fn executes_transfers(&self, source: Source<'_>) -> bool {
-        let names = &self.transferring_peers;
-        !names.is_empty()
-            && self
-                .peer_from(source)
-                .is_some_and(|peer| names.contains(peer))
+    fn transfer_rules(&self) -> Option<&TransferRules> {
+        Some(&self.transfer_rules)
     }
 
-    fn executes_transfers_of_target(&self, target: &str) -> bool {
-        let names = &self.transferring_peers;
-        let is_listed = |peer: &Peer| names.contains(&peer.rules.name);
-        !names.is_empty() && self.table.target_peer(target).is_some_and(is_listed)
+    fn passes_transfers(&self, invite: &Message, source: Source<'_>) -> bool {
+        let routes = &self.transfer_rules.passed.routes;
+        !routes.is_empty()
+            && self
+                .lookup()
+                .route(invite, source)
+                .is_some_and(|route| routes.contains(&route.position))
+    }
+
+    fn peer_of_callee(&self, target: &str) -> Option<&str> {
+        let peer = self.table.target_peer(target)?;
+        Some(&peer.rules.name)
     }
 
     fn may_call(&self, _: &str, address: SocketAddr) -> bool {

@@ -1,6 +1,8 @@
 //! Transfers and call forwarding that callring executes itself (SIP.md S13).
 
 mod application;
+mod defaults;
+mod farm;
 mod faults;
 mod joined_calls;
 mod office;

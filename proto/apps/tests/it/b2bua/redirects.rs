@@ -1,17 +1,24 @@
-//! A 3xx is followed only if the route allows it, only to permitted addresses, and a limited number
-//! of times. Otherwise it is forwarded to the caller.
+//! A 3xx is followed only if the route allows it, only to permitted addresses, with the rights of
+//! its sender, and a limited number of times. Otherwise it is forwarded to the caller.
 
 use std::net::IpAddr;
 
 use callring_apps::b2bua::{Plan, Redirects, Router};
 use callring_proto::app::{Message, Method, Reply, Source};
-use callring_testkit::{ANSWER, B2buaFixture, CALLEE, OFFER, OTHER, response};
+use callring_testkit::{ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, OTHER, response};
 
 struct Table(Redirects);
 
 impl Router for Table {
-    fn route(&self, _: &Message, _: Source<'_>) -> Result<Plan, Reply> {
-        let targets = vec![format!("sip:a@{CALLEE}")];
+    /// The caller reaches one target. The callees may call any URI but a premium number, and their
+    /// short numbers lead to another server.
+    fn route(&self, invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
+        let targets = vec![match invite.request_uri() {
+            _ if CALLER.starts_with(&format!("{}:", source.address)) => format!("sip:a@{CALLEE}"),
+            uri if uri.starts_with("sip:0900") => return Err(Reply::new(404)),
+            uri if uri.starts_with("sip:55@") => format!("sip:+493055@{OTHER}"),
+            uri => uri.to_owned(),
+        }];
         Ok(Plan {
             targets,
             redirects: self.0,
@@ -79,6 +86,18 @@ fn disallowed_redirect_is_forwarded_to_the_caller() {
         assert_eq!(sent, "ACK to callee, 302 INVITE to caller");
         assert_eq!(shard.last_sent().header_named("Contact"), Some(contact));
     }
+}
+
+#[test]
+fn contact_is_dialled_only_as_the_routes_of_its_sender_allow() {
+    let mut shard = setup(Redirects::Follow);
+    let sent = moves(&mut shard, CALLEE, &format!("<sip:0900@{OTHER}>"));
+    assert_eq!(sent, "ACK to callee, 480 INVITE to caller");
+
+    let mut shard = setup(Redirects::Follow);
+    moves(&mut shard, CALLEE, &format!("<sip:55@{OTHER}>"));
+    let invite = shard.last_request(OTHER, &Method::Invite);
+    assert_eq!(invite.request_uri(), format!("sip:+493055@{OTHER}"));
 }
 
 #[test]

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use callring_apps::b2bua::media_relay::Relay;
 use callring_apps::b2bua::routes::{DialPlan, Peer, Routes};
-use callring_apps::b2bua::{B2bua, Redirects};
-use callring_proto::app::{Apps, CdrSink, Login, Message, Method};
+use callring_apps::b2bua::{B2bua, Balance, FarmOptions, PassedTransfers, Redirects};
+use callring_proto::app::{Apps, CdrSink, Login, Message, Method, RegistrarRules, Users};
 use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::CallId;
 use callring_proto::cluster::policy::Replication;
+use callring_proto::sip::digest::{DigestClient, Hash, SignedRequest};
 use callring_testkit::{
     AudioPath, CALLEE, CALLER, MS, MediaAddress, MediaEngines, OTHER, Request, SECOND, Sent, World,
     request, response,
@@ -22,6 +23,7 @@ use super::application;
 use crate::b2bua::endpoint::Endpoint;
 use crate::b2bua::peers::route_to;
 use crate::b2bua::relayed::{execute, host, sdp};
+use crate::registrar_fixture::REALM;
 
 /// The indexes of the UAs. Extension 20N has the index N + 1.
 pub(super) const CARRIER: usize = 0;
@@ -37,12 +39,45 @@ pub(super) struct Setup {
     pub(super) virtual_ip: bool,
     /// The peers whose transfers are executed, if they are not those of the extensions.
     pub(super) transferring: Option<&'static [&'static str]>,
+    /// The peers with `transfers = "pass"`.
+    pub(super) passing_peers: &'static [&'static str],
+    /// The UAs whose routes have `transfers = "pass"`.
+    pub(super) passing_routes: &'static [usize],
+    /// The UAs whose routes balance their calls.
+    pub(super) balanced: &'static [usize],
+    /// The UAs whose routes redial lost calls.
+    pub(super) redialled: &'static [usize],
+    /// Whether the extensions are registered users.
+    pub(super) has_registrar: bool,
+    /// Whether the carrier is no peer.
+    pub(super) omits_carrier: bool,
     pub(super) redirects: Redirects,
     /// If set, a webhook application with these patterns serves the calls.
     pub(super) dial_to: Option<&'static [&'static str]>,
 }
 
 impl Setup {
+    fn dial_plan(self, table: Routes) -> DialPlan {
+        let names = |names: &[&str]| names.iter().copied().map(str::to_owned).collect();
+        let farms = self.balanced.iter().chain(self.redialled).map(|route| {
+            let mut farm = FarmOptions::default();
+            farm.route = *route;
+            farm.redial = self.redialled.contains(route);
+            if self.balanced.contains(route) {
+                farm.balance = Balance::LeastCalls;
+            }
+            farm
+        });
+
+        DialPlan::new(table)
+            .with_farms(farms.collect())
+            .with_transferring_peers(names(self.transferring.unwrap_or(&["phones", "guests"])))
+            .with_passed_transfers(PassedTransfers {
+                peers: names(self.passing_peers),
+                routes: self.passing_routes.iter().copied().collect(),
+            })
+    }
+
     fn apps(self) -> Apps {
         let peer = |name: &str, addresses: &[&'static str]| {
             let mut peer = Peer::default();
@@ -60,12 +95,15 @@ impl Setup {
             let user = at
                 .checked_sub(1)
                 .map_or("0".to_owned(), |index| format!("20{index}"));
+            if self.has_registrar && at != CARRIER {
+                route.to = vec![format!("registered:{user}")];
+            }
             route.matches.uri = Some(format!("^sip:{user}").parse().unwrap());
             route.matches.peer = (at == CARRIER).then(|| "phones".to_owned());
             (route.redirects, route.ring_timeout) = (self.redirects, SECOND * 50);
             route
         });
-        let table = Routes {
+        let mut table = Routes {
             routes: routes.collect(),
             peers: vec![
                 peer("carrier", &[CALLER]),
@@ -74,10 +112,14 @@ impl Setup {
             ],
             ..Routes::default()
         };
-        let names = self.transferring.unwrap_or(&["phones", "guests"]);
-        let names = names.iter().copied().map(str::to_owned);
-        let plan = DialPlan::new(table).with_transferring_peers(names.collect());
-        let apps = match self.dial_to {
+        if self.omits_carrier {
+            table.peers.remove(CARRIER);
+        }
+        if self.has_registrar {
+            table.domains.push(REALM.to_owned());
+        }
+        let plan = self.dial_plan(table);
+        let mut apps = match self.dial_to {
             Some(dial_to) => application::new(plan, dial_to, self.relays),
             None if self.relays => {
                 let app = B2bua::new(plan);
@@ -85,6 +127,14 @@ impl Setup {
             }
             None => B2bua::new(plan).into(),
         };
+        if self.has_registrar {
+            let line = |user| format!("{user}:{REALM}:{}\n", Hash::Md5.secret(user, REALM, user));
+            let lines = ["200", "201", "202"].map(line).concat();
+            let users = Users::read(&lines, &[REALM.to_owned()]).unwrap();
+            apps = apps
+                .registrar(RegistrarRules::default())
+                .users(users.into());
+        }
 
         let login = Arc::new(Login::new("office", "secret").unwrap());
         let carrier: SocketAddr = CALLER.parse().unwrap();
@@ -150,7 +200,52 @@ impl Office {
             elapsed: Duration::ZERO,
         };
         office.run(SECOND * 5);
+        if setup.has_registrar {
+            (DESK..=THIRD).for_each(|ua| office.register(ua));
+        }
         office
+    }
+
+    fn register(&mut self, ua: usize) {
+        let user = format!("20{}", ua - 1);
+        let mut client = DigestClient::new(Arc::new(Login::new(&user, &user).unwrap()));
+        let (uri, aor) = (format!("sip:{REALM}"), format!("<sip:{user}@{REALM}>"));
+        let signed = SignedRequest {
+            method: "REGISTER",
+            uri: &uri,
+            body: b"",
+        };
+
+        for (cseq, expected) in [(1, "401 REGISTER"), (2, "200 REGISTER")] {
+            let branch = format!("{user}r{cseq}");
+            let credentials = client.show(&signed, &format!("z9hG4bK{branch}"));
+            let fields = credentials
+                .iter()
+                .map(|(name, value)| format!("{name}: {value}\n"));
+            let register = request("REGISTER", &user, cseq, &branch, &String::from_iter(fields))
+                .sent_by(ADDRESSES[ua])
+                .uri(&uri)
+                .from(&aor)
+                .to(&aor)
+                .contact(&format!("<sip:b@{}>", ADDRESSES[ua]));
+            self.transmit(ua, &register);
+            self.run(SECOND / 2);
+
+            let response = self.world.latest(expected).message;
+            assert_eq!(response.call_id(), user);
+            if cseq == 1 {
+                client.hear(&response);
+            }
+        }
+    }
+
+    /// Kills the node that has received all calls, and waits until the others have taken them over.
+    pub(super) fn kill_owners(&mut self) {
+        let owner = self.world.owners()[0];
+        self.world.kill(owner);
+        self.run(SECOND);
+        self.world.declare_down(owner);
+        self.run(SECOND * 3);
     }
 
     /// Returns the nodes that the UAs reach, starting with the one that they prefer.
@@ -181,10 +276,12 @@ impl Office {
         let (uri, own) = (format!("sip:{user}@192.0.2.1"), self.uas[ua].host());
         let invite = request("INVITE", &call_id, 1, &call_id, extra).sent_by(ADDRESSES[ua]);
         let invite = invite.uri(&uri).to(&format!("<{uri}>"));
+        let is_user = self.setup.has_registrar && ua != CARRIER;
+        let domain = if is_user { REALM } else { own };
         self.transmit(
             ua,
             &invite
-                .from(&format!("<sip:ua{ua}@{own}>"))
+                .from(&format!("<sip:ua{ua}@{domain}>"))
                 .sdp(&sdp(own, "").replace("AVP 0", &format!("AVP {}", self.formats))),
         );
         let invite = None;

@@ -64,7 +64,7 @@ fn refer_to_foreign_dialog(office: &mut Office, ua: usize) {
 }
 
 /// Returns the ID of a dialog as its UA knows it, so that it leads to that UA's Contact.
-fn reversed(office: &Office, dialog: &Dialog) -> String {
+pub(super) fn reversed(office: &Office, dialog: &Dialog) -> String {
     let id = office.replaces(dialog).replace("to-tag", "#");
     id.replace("from-tag", "to-tag").replace('#', "from-tag")
 }
@@ -196,13 +196,14 @@ fn parties_of_an_application_reach_only_its_dial_to() {
 }
 
 #[test]
-fn route_that_follows_redirects_reaches_only_peers_and_targets() {
+fn route_that_follows_redirects_gives_a_callee_only_its_own_rights() {
     let setup = Setup {
         transferring: Some(&[]),
         redirects: Redirects::Follow,
         ..Setup::default()
     };
-    assert!(reaches_carrier(setup, redirect, DESK));
+    let reached = [DESK, THIRD, CARRIER].map(|ua| reaches_carrier(setup, redirect, ua));
+    assert_eq!(reached, [true, false, false]);
 
     let mut office = Office::new(setup);
     super::forward(&mut office, DESK, "sip:0900@198.51.100.1");
