@@ -30,8 +30,6 @@ use crate::{media, remote};
 const RING_MS_MAX: u64 = 60_000;
 /// The longest call of the `answer` application: one day.
 const HANGUP_AFTER_S_MAX: u64 = 86_400;
-/// The default session interval, as RFC 4028 4 recommends.
-const SESSION_EXPIRES_S: u64 = 1_800;
 const SESSION_EXPIRES_S_MAX: u64 = 86_400;
 /// The largest `flow_wait_s`, the time that a call waits for a UA to reconnect. A call stops trying
 /// to reach its UA after three minutes in any case.
@@ -263,8 +261,8 @@ fn session_expires(check: &mut Validator, raw: &RawConfig) -> Option<u32> {
         return None;
     }
 
-    let min = u64::from(MIN_SE);
-    Some(check.number(given, min, SESSION_EXPIRES_S_MAX, SESSION_EXPIRES_S))
+    let (min, default) = (u64::from(MIN_SE), u64::from(Apps::SESSION_EXPIRES_S));
+    Some(check.number(given, min, SESSION_EXPIRES_S_MAX, default))
 }
 
 fn flow_wait(check: &mut Validator, raw: &RawConfig) -> Duration {

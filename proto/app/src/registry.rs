@@ -169,8 +169,7 @@ pub struct Apps {
     router: Option<Arc<dyn Choose>>,
     /// The tasks that one member runs for the whole cluster.
     periodic: Vec<Periodic>,
-    /// The session timer that every session gets, in seconds.
-    session_expires: Option<u32>,
+    session_timer: SessionTimer,
     /// See [`Apps::flow_wait`].
     flow_wait: Duration,
     minority: MinorityPolicy,
@@ -192,6 +191,17 @@ pub struct Apps {
     missing_cdr_sink: Option<CdrSink>,
 }
 
+/// Which sessions get a session timer (RFC 4028).
+#[derive(Clone, Copy)]
+enum SessionTimer {
+    /// The program has not chosen. See [`Apps::with_node_defaults`].
+    Unset,
+    /// Those whose UA requests one.
+    OnRequest,
+    /// All, with this interval in seconds.
+    Enforced(u32),
+}
+
 impl fmt::Debug for Apps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = self.all().map(|app| app.name());
@@ -206,7 +216,7 @@ impl<A: App> From<A> for Apps {
             others: Vec::new(),
             router: None,
             periodic: Vec::new(),
-            session_expires: None,
+            session_timer: SessionTimer::Unset,
             flow_wait: Self::FLOW_WAIT,
             minority: MinorityPolicy::default(),
             logins: None,
@@ -223,6 +233,8 @@ impl<A: App> From<A> for Apps {
 }
 
 impl Apps {
+    /// The default for [`Apps::session_expires`], as RFC 4028 4 recommends.
+    pub const SESSION_EXPIRES_S: u32 = 1_800;
     /// The default for [`Apps::flow_wait`].
     pub const FLOW_WAIT: Duration = Duration::from_mins(1);
 
@@ -258,10 +270,23 @@ impl Apps {
 
     /// Enforces a session timer of `seconds` on every session (RFC 4028). If the UA does not
     /// support session timers, callring refreshes with UPDATE or re-INVITE. With `None`, only
-    /// sessions whose UA requests a timer have one.
+    /// sessions whose UA requests a timer have one, so the call of a UA that vanishes may never
+    /// end. A node's default is [`Apps::SESSION_EXPIRES_S`].
     #[must_use]
     pub fn session_expires(mut self, seconds: Option<u32>) -> Self {
-        self.session_expires = seconds;
+        self.session_timer = seconds.map_or(SessionTimer::OnRequest, SessionTimer::Enforced);
+        self
+    }
+
+    /// Adds the quotas and the session timer that a node uses unless they are set. A shard without
+    /// a node, as in a test, enforces neither.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_node_defaults(mut self) -> Self {
+        self.quotas.get_or_insert_default();
+        if matches!(self.session_timer, SessionTimer::Unset) {
+            self.session_timer = SessionTimer::Enforced(Self::SESSION_EXPIRES_S);
+        }
         self
     }
 
@@ -445,8 +470,12 @@ impl Apps {
     /// the leg belongs to an authenticated user.
     #[doc(hidden)]
     pub fn apply_session_timer(&self, mut command: Command, is_user: bool) -> Command {
-        match (&mut command, self.session_expires) {
-            (Command::Respond(_, reply), Some(seconds)) if (200..300).contains(&reply.status) => {
+        let SessionTimer::Enforced(seconds) = self.session_timer else {
+            return command;
+        };
+
+        match &mut command {
+            Command::Respond(_, reply) if (200..300).contains(&reply.status) => {
                 let original = std::mem::take(reply);
                 *reply = if is_user && self.registrar.is_some() {
                     original.session_expires_registered(seconds)
@@ -454,7 +483,7 @@ impl Apps {
                     original.session_expires(seconds)
                 };
             }
-            (Command::Dial(dial), Some(seconds)) => {
+            Command::Dial(dial) => {
                 dial.session_expires.get_or_insert(seconds);
             }
             _ => {}

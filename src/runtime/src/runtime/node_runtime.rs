@@ -497,16 +497,13 @@ impl ShardLauncher<'_> {
     }
 
     fn shard_config(&self, shard: u16, config: &NodeConfig) -> Result<ShardConfig, StartError> {
-        // `granted` returns the configured quotas, and `shares` sets them. Without them, a shard
-        // would enforce none, so the defaults are filled in.
-        let quotas = config.apps.granted().cloned().unwrap_or_default();
         Ok(ShardConfig {
             shard,
             shards: config.shards,
             listeners: self.listeners.clone(),
             replication: config.replication.clone(),
             sealer: self.runtime.sealer.borrow().clone(),
-            apps: config.apps.clone().shares(quotas),
+            apps: config.apps.clone().with_node_defaults(),
             view: Arc::new(View::new(0, self.me, Vec::new())),
             seed: random_seed()?,
             wire_max: wire_max(config),

@@ -138,11 +138,8 @@ impl NodeRuntime {
     }
 
     pub(crate) async fn reload_apps(&self, apps: Apps, config_hash: u64) {
-        // `granted` returns the configured quotas, and `shares` sets them. Without them, a shard
-        // would enforce none, so the defaults are filled in.
-        let quotas = apps.granted().cloned().unwrap_or_default();
         let cdr_sinks = apps.cdr_sinks().to_vec();
-        let apps = Box::new(apps.shares(quotas));
+        let apps = Box::new(apps.with_node_defaults());
         self.broadcast_and_wait(|done| LocalInput::ReloadApps(apps.clone(), done))
             .await;
 
