@@ -142,6 +142,15 @@ fn limits_apply_to_embedded_applications() {
 }
 
 /// A program with its own application rejects the settings of the built-in ones.
+/// Without one, the call of an endpoint that vanishes would never end.
+#[test]
+fn embedded_applications_have_a_session_timer() {
+    let (_node, sip) = start("uas", &[]);
+    let (_, response) = invite(&new_phone(), sip, "anybody", AckRule::Same);
+    let timer = response.message.header_named("Session-Expires");
+    assert_eq!(timer, Some("1800;refresher=uas"));
+}
+
 #[test]
 fn settings_of_another_application_are_refused() {
     let mut program = Command::new(example("digits"));
