@@ -217,6 +217,8 @@ async def proxy(site):
     kamailio = await Proxy("alice", "tcp").listen(("10.0.0.7", 5060))
     Node(site, "n1", recipe("Kamailio"))
     await site.meet()
+    reader, kamailio.writer = await asyncio.open_connection(NODE, 5060, local_addr=("10.0.0.7", 0))
+    beside(kamailio.read(reader, kamailio.writer))
     await both_ways(kamailio, "bob", kamailio, "bob")
     await strangers_are_refused(site)
 
