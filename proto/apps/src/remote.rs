@@ -41,6 +41,7 @@ mod outbox;
 mod party;
 mod party_stream;
 mod passwords;
+mod peer_profile;
 mod prompt_loads;
 mod recognition;
 mod recording_pause;

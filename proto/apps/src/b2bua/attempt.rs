@@ -474,8 +474,9 @@ fn start_attempt(
         },
         _ => ChosenBy::Route,
     };
+    let target = Target::new(target, chosen_by).dialled_as(invite.request_uri());
     let priority = call.state.priority();
-    match Target::new(target, chosen_by).start_leg(call, router, dial, priority) {
+    match target.start_leg(call, router, dial, priority) {
         Ok(leg) => call.state.callee = Some(leg),
         Err(status) => return AttemptStart::Failed(status),
     }

@@ -133,7 +133,7 @@ fn replaced_leg(call: &mut Call<'_>, request: &ReplacementRequest) -> Result<Leg
         // An answered call without a callee has lost it.
         None => state.answered,
     };
-    if has_left || request.may_close_cycle(call, remaining) {
+    if has_left || request.may_close_cycle(call, remaining) || request.lacks_tls(call, remaining) {
         return Err(NOT_REPLACEABLE);
     }
 

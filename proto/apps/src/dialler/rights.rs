@@ -8,10 +8,12 @@
 use std::fmt;
 
 use callring_app::{Binding, Call, Callee, Command, Dial, EndedBy, LegId, Reason, internal_dialog};
+use callring_base::peer::is_sips;
 use callring_sip::dialog::{next_hop_of, next_hop_uri};
 use regex_lite::Regex;
 
 use super::router::Router;
+use super::tls;
 use crate::common::{peer_table, uri_of};
 
 /// The party that has chosen a target, with the source of its rights.
@@ -64,6 +66,8 @@ pub(crate) struct Target<'a> {
     /// A SIP URI, which may end in `;peer=NAME`, or a `registered:` user.
     pub(crate) uri: &'a str,
     pub(crate) chosen_by: ChosenBy<'a>,
+    /// Whether the target stands for a `sips:` URI, and so must be reached over TLS.
+    is_secure: bool,
 }
 
 /// The priority of a leg when its peer is at a call or rate limit.
@@ -78,7 +82,19 @@ pub(crate) enum Priority {
 
 impl<'a> Target<'a> {
     pub(crate) const fn new(uri: &'a str, chosen_by: ChosenBy<'a>) -> Self {
-        Self { uri, chosen_by }
+        Self {
+            uri,
+            chosen_by,
+            is_secure: false,
+        }
+    }
+
+    /// Sets the URI that the party has dialled, and that has led to this target.
+    pub(crate) fn dialled_as(self, uri: &str) -> Self {
+        Self {
+            is_secure: is_sips(uri),
+            ..self
+        }
     }
 
     /// Applies the party's rights.
@@ -133,6 +149,20 @@ impl<'a> Target<'a> {
             }
             _ => router.peer_of(self.uri),
         };
+
+        let needs_tls = !matches!(self.chosen_by, ChosenBy::OtherCall)
+            && (self.is_secure || tls::is_required(call));
+        if needs_tls && !tls::secure(call, peer, &mut dial) {
+            let text = format!(
+                "target skipped: a sips: call requires TLS, and {} is reached without it",
+                dial.target
+            );
+            tracing::warn!(key = ?call.id(), "{text}");
+            call.push_command(Command::Warning(text));
+            call.explain_failure(tls::NOT_SECURE, Reason::Unreachable.by(EndedBy::Callring));
+            return Err(tls::NOT_SECURE);
+        }
+
         let Some(peer) = peer else {
             return Ok(call.dial(dial));
         };

@@ -183,6 +183,9 @@ impl EventContext<'_> {
     }
 
     fn handle_event(&mut self, event: Event) {
+        if super::peer_profile::refuse_plain_rtp(&mut self.legs(), &event) {
+            return;
+        }
         self.warn_if_unencrypted(&event);
 
         let party = self.state.parties.by_leg(self.call.leg());

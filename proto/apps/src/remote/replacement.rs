@@ -37,6 +37,7 @@ fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(usize, LegId), u
     if partner_leg.is_none()
         || party.is_hangup_pending
         || request.may_close_cycle(&legs.call, partner_leg)
+        || request.lacks_tls(&legs.call, partner_leg)
     {
         return Err(NOT_REPLACEABLE);
     }
