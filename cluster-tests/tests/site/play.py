@@ -25,6 +25,7 @@ import apps
 import asterisk_calls
 import billing
 import call_queue
+import auto_relay
 import captures
 import conferences
 import consultation
@@ -102,6 +103,7 @@ SCENES.update({**recovery.SCENES, **redials.SCENES})
 SCENES.update({**office_day.SCENES, **pbx_features.SCENES})
 SCENES.update(pbx_phones.SCENES)
 SCENES.update(peer_profiles.SCENES)
+SCENES.update(auto_relay.SCENES)
 SCENES.update(dark.SCENES)
 SCENES.update(outages.SCENES)
 SCENES.update(upgrades.SCENES)

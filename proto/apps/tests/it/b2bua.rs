@@ -23,6 +23,7 @@ mod relayed;
 mod ringing;
 mod session_timers;
 mod timeouts;
+mod tls;
 mod transfer;
 mod trunks;
 

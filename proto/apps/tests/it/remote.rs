@@ -12,6 +12,7 @@ mod dial_plan;
 mod dialler;
 mod dialling_from_rooms;
 mod failed_handlers;
+mod encryption;
 pub(crate) mod fixture;
 mod legs;
 mod listeners;
