@@ -161,6 +161,13 @@ impl LineTable {
         self.lines.get(&line)?.key.clone()
     }
 
+    /// Makes the next move offer this line a new key under a new tag.
+    pub(super) fn renew_key(&mut self, line: LineId) {
+        if let Some(state) = self.lines.get_mut(&line) {
+            state.key = state.key.as_deref().and_then(super::rollover::renewal);
+        }
+    }
+
     pub(super) const fn law(&self) -> Law {
         if self.is_alaw { Law::Pcma } else { Law::Pcmu }
     }

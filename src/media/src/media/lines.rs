@@ -25,7 +25,7 @@ use super::sdp::{
     EndpointSdp, INNER_FLAGS, Law, OfferParams, SdpLayout, StreamMode, build_sdp,
     event_payload_type, inner_sdp, with_new_key,
 };
-use super::{DISCARD_ADDR, EngineSession, MediaError, hash};
+use super::{DISCARD_ADDR, EngineSession, MediaError, hash, rollover};
 
 /// Without this flag an engine allocates new ports whenever an address changes.
 const SAME_PORTS: &str = "port latching";
@@ -476,6 +476,8 @@ impl Lines<'_> {
         // (RFC 3711 9.1). rtpengine 10.5 picks new SSRCs when it renumbers payload types.
         let crypto_line = answer.lines().find(|line| line.starts_with("a=crypto:"));
         let key = match crypto_line {
+            // An endpoint that has needed a renewal once needs one at every move.
+            Some(key) if rollover::is_renewal(key) => rollover::renewal(key),
             Some(key) if is_renumbered && self.replaces_ssrcs(line).await? => Some(key.to_owned()),
             Some(key) => with_new_key(key),
             None => None,
@@ -587,6 +589,15 @@ impl Lines<'_> {
         }
 
         self.answer(line, sdp).await.map(drop)
+    }
+
+    /// Returns whether the line has moved to this engine with an SDES key that is no renewal, and
+    /// waits for the UA's answer.
+    pub(super) fn may_need_renewal(&self, line: LineId) -> bool {
+        self.table.lines.get(&line).is_some_and(|state| {
+            let key = state.key.as_deref();
+            state.mode.is_none() && key.is_some_and(|key| !rollover::is_renewal(key))
+        })
     }
 
     /// Connects two lines, so that each UA receives the other's audio.

@@ -30,6 +30,7 @@ mod prompt_copy;
 mod recording;
 mod relay;
 mod resolve;
+mod rollover;
 mod sdp;
 mod session;
 mod silence;

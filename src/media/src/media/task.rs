@@ -27,13 +27,13 @@ use super::memo::Memo;
 use super::prompt::loading::StepPrompt;
 use super::prompt::player::{Playback, Player};
 use super::prompt::{AudioFile, display_name, loading};
-use super::prompt_copy;
 use super::recording::{RecordingFile, RecordingUploader};
 use super::sdp::EndpointSdp;
 use super::silence::SilenceDetector;
 use super::stream::steps::{EngineCheck, StreamSteps};
 use super::stream::{Streams, connect_early, leave};
 use super::{Engine, EngineSession, Engines, MediaError};
+use super::{prompt_copy, rollover};
 use crate::remote::{RemoteApp, RemoteApps};
 use crate::tasks::Tasks;
 use crate::util::spawn_blocking;
@@ -136,6 +136,7 @@ impl MediaRunner {
             report: StreamReport::default(),
             memo: previous.clone(),
             engine_check: EngineCheck::NotChecked,
+            undecryptable: None,
         };
         let result = step.execute(&mut streams).await;
         let report = step.report;
@@ -154,6 +155,9 @@ impl MediaRunner {
                 } else {
                     step.memo.full_engines
                 };
+                if let Some(line) = step.undecryptable {
+                    previous.table.renew_key(line);
+                }
                 (StepResult::Lost, previous)
             }
             // The call responds with a move, which skips this engine.
@@ -189,6 +193,8 @@ struct StepRun<'a> {
     memo: Memo,
     /// Set by a move of a call that has streams, after it has queried the previous engine.
     engine_check: EngineCheck,
+    /// A line that has moved, and whose packets the new engine cannot decrypt.
+    undecryptable: Option<LineId>,
 }
 
 impl<'a> StepRun<'a> {
@@ -265,7 +271,7 @@ impl<'a> StepRun<'a> {
             MediaStep::Accept(line, ref answer) => {
                 let sdp = EndpointSdp::parse(answer, &[])?;
                 let sdp = self.runner.check_targets(sdp)?;
-                self.checked_lines().await?.accept(line, sdp).await?;
+                self.accept(line, sdp).await?;
             }
             MediaStep::Join(first, second) => self.lines()?.bridge(first, second).await?,
             MediaStep::Part(first, second) => self.lines()?.separate(first, second).await?,
@@ -556,6 +562,21 @@ impl<'a> StepRun<'a> {
         }
 
         Ok(StepResult::Recorded(recording.into_place()))
+    }
+
+    /// Applies the UA's answer. If the line has just moved and the engine cannot decrypt the UA,
+    /// the session is given up, so that the call moves again with new keys (see [`rollover`]).
+    async fn accept(&mut self, line: LineId, sdp: EndpointSdp) -> Result<(), MediaError> {
+        let mut lines = self.checked_lines().await?;
+        let may_need_renewal = lines.may_need_renewal(line);
+        lines.accept(line, sdp).await?;
+        if !may_need_renewal || !rollover::rejects_packets(&lines.session, &ua_tag(line)).await? {
+            return Ok(());
+        }
+
+        lines.session.free(0).await;
+        self.undecryptable = Some(line);
+        Err(MediaError::Lost)
     }
 
     /// Moves the call to the first engine that accepts it, unless it can stay on its current one.
