@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use callring_apps::b2bua::auto_relay::AutoRelay;
 use callring_apps::b2bua::media_relay::Relay;
 use callring_apps::b2bua::routes::{DialPlan, Routes};
 use callring_apps::b2bua::{FarmOptions, RouteOptions, Router as _};
@@ -17,7 +18,7 @@ use callring_apps::media_commands::MediaProfile;
 use callring_apps::remote::Remote;
 use callring_apps::{Answer, AnswerOptions, B2bua};
 use callring_proto::app::pbx_rules::PbxRules;
-use callring_proto::app::{Apps, MinorityPolicy, RegistrarUrls};
+use callring_proto::app::{App, Apps, MinorityPolicy, RegistrarUrls};
 use callring_proto::base::quota::Quotas;
 
 use super::peer_credentials::PeerLogin;
@@ -64,6 +65,8 @@ pub struct AppConfig {
     pub(super) passed_transfers: callring_apps::b2bua::PassedTransfers,
     /// The peers with `media_profile`.
     pub(super) media_profiles: BTreeMap<String, MediaProfile>,
+    /// The routes with `media = "direct"`, each by its name or else its number.
+    pub(super) direct_routes: BTreeSet<String>,
     /// The cluster-wide periodic tasks.
     pub tasks: Vec<TaskConfig>,
     /// The media servers.
@@ -286,7 +289,17 @@ impl AppConfig {
         let answer = Answer::new(options).with_peers(peers);
         let b2bua = B2bua::new(routes);
         let relaying_b2bua = Relay(b2bua.clone());
+        let apps = if self.media.is_empty() {
+            self.apps_with(answer, b2bua, dial_plan)
+        } else {
+            let b2bua = AutoRelay::new(b2bua, self.direct_routes.clone());
+            self.apps_with(answer, b2bua, dial_plan)
+        };
+        apps.with(relaying_b2bua)
+    }
 
+    /// Combines the built-in applications with the remote ones and the periodic tasks.
+    fn apps_with(&self, answer: Answer, b2bua: impl App, dial_plan: &DialPlan) -> Apps {
         let router = Arc::new(dial_plan.clone());
         let remote = |config: &RemoteConfig| {
             let refer_from = config.twiml.as_ref().map(|twiml| twiml.refer_from.clone());
@@ -311,7 +324,7 @@ impl AppConfig {
         for task in &self.tasks {
             apps = TaskConfig::add(apps, task);
         }
-        apps.with(relaying_b2bua)
+        apps
     }
 
     /// Whether the dial plan must select the application of each call. Otherwise the default

@@ -8,6 +8,7 @@
 //! its minimum, its maximum and its default. The last argument of `check.choice` is the default
 //! too.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use callring_apps::AnswerOptions;
@@ -73,7 +74,8 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         answer: answer(check, raw),
         farms: super::farm::validate(check, &raw.routes, &routes, kind),
         route_options: super::route_options::validate(check, &raw.routes, &routes, kind),
-        media_profiles: super::peer::media_profiles(check, &raw.peers, &raw.routes),
+        media_profiles: super::peer::media_profiles(check, raw),
+        direct_routes: direct_routes(&raw.routes),
         transferring_peers: super::peer::peers_executing_transfers(check, &raw.peers),
         passed_transfers: super::route_options::passed_transfers(&raw.peers, &raw.routes),
         pbx_rules: super::pbx_rules::validate(check, &raw.peers, &routes.peers, sip),
@@ -228,12 +230,22 @@ fn apply_open_with_b2bua(
     }
 }
 
+/// Returns the routes with `media = "direct"`, each by its name or else its number.
+fn direct_routes(raw_routes: &[RawRoute]) -> BTreeSet<String> {
+    let is_direct = |route: &RawRoute| route.media.iter().any(|media| media.value == "direct");
+    (1_usize..)
+        .zip(raw_routes)
+        .filter(|(_, route)| is_direct(route))
+        .map(|(number, route)| route.name().unwrap_or_else(|| number.to_string()))
+        .collect()
+}
+
 /// Assigns the routes with `media = "relay"` to the relaying application.
 fn assign_relay_routes(check: &mut Validator, raw_routes: &[RawRoute], app: &mut AppConfig) {
     for (raw, route) in raw_routes.iter().zip(&mut app.routes.routes) {
         let relays = check.choice(
             raw.media.as_ref(),
-            &[("direct", false), ("relay", true)],
+            &[("auto", false), ("direct", false), ("relay", true)],
             false,
         );
         let given = match &raw.media {

@@ -23,8 +23,8 @@ use callring_proto::sip::uri::Scheme;
 use ipnet::IpNet;
 
 use super::peer_credentials::registration;
+use super::raw::RawConfig;
 use super::raw_peer::RawPeer;
-use super::raw_route::RawRoute;
 use crate::config_reader::address::is_host;
 use crate::config_reader::{Problem, Sourced, Validator, in_range, networks};
 
@@ -102,30 +102,24 @@ pub(super) fn peers_executing_transfers(
 /// Returns the `media_profile` of each peer that has one.
 pub(super) fn media_profiles(
     check: &mut Validator,
-    raw_peers: &[RawPeer],
-    routes: &[RawRoute],
+    config: &RawConfig,
 ) -> BTreeMap<String, MediaProfile> {
     let choices = [
         ("any", None),
         ("rtp", Some(MediaProfile::Rtp)),
         ("srtp", Some(MediaProfile::Srtp)),
     ];
-    let relays = routes
-        .iter()
-        .filter_map(|route| route.media.as_ref())
-        .any(|mode| mode.value == "relay");
 
     let profile_of = |raw: &RawPeer| {
         let given = raw.media_profile.as_ref()?;
         let profile = check.choice(Some(given), &choices, None)?;
-        if !relays {
-            let text =
-                "only relayed media is converted; set media = \"relay\" in this peer's routes";
+        if config.media.is_empty() {
+            let text = "converting media needs a media server; add a [[media]] table";
             check.problems.push(given.problem(text));
         }
         Some((value_of(raw.name.as_ref())?, profile))
     };
-    raw_peers.iter().filter_map(profile_of).collect()
+    config.peers.iter().filter_map(profile_of).collect()
 }
 
 /// Validates `sources`, and splits it into networks and host names.

@@ -12,6 +12,7 @@ from srtp import CRYPTO, SrtpListener, aes_ctr
 from studio import Engine, Voice
 
 SECURE = "10.9.0.30"
+RELAY = ', media = "relay"'
 CALLER_HZ, CALLEE_HZ = 400, 600
 PACKETS, PAYLOAD_BYTES = 1 << 14, 160
 
@@ -52,14 +53,15 @@ class SrtpVoice(SrtpListener):
         await until("the audio is decrypted", partial(self.receives, hz))
 
 
-async def start(site: Site) -> list[Engine]:
+async def start(site: Site, keys: str) -> list[Engine]:
+    """Starts two engines, and a cluster whose routes have these further keys."""
     site.has(SECURE)
     site.registers = False
     routes = []
     for name, host in ("rtp", HERE), ("srtp", SECURE):
         site.tables += f'[[peer]]\nname = "{name}"\nsources = ["{host}"]\n'
         site.tables += f'media_profile = "{name}"\n'
-        target = f'to = ["sip:{name}@{host}:5070"], media = "relay"'
+        target = f'to = ["sip:{name}@{host}:5070"]{keys}'
         routes.append(f'{{ match = {{ uri = "^sip:{name}@" }}, {target} }}')
     site.route_list = ", ".join(routes)
 
@@ -93,9 +95,9 @@ async def hold_from_both_sides(caller: Voice, callee: Voice) -> None:
         await assert_audio(caller, callee)
 
 
-async def convert(site: Site, source: str, target: str) -> None:
+async def convert(site: Site, source: str, target: str, keys: str = "") -> None:
     """Audio flows both ways after re-INVITEs, the death of the owner, and that of the engine."""
-    engines = await start(site)
+    engines = await start(site, keys)
     near, far = await endpoint(source, 5072, CALLER_HZ), await endpoint(target, 5070, CALLEE_HZ)
     caller = await near.call(f"sip:{target}@{VIRTUAL}")
     callee = await far.call_for(target)
@@ -114,10 +116,13 @@ async def convert(site: Site, source: str, target: str) -> None:
     await until("the call moves", lambda: lost.host not in (caller.engine()[0], callee.engine()[0]))
     await assert_audio(caller, callee)
     await caller.end()
+    [left] = (engine for engine in engines if engine is not lost)
+    await until("the session is deleted", lambda: not left.calls())
 
 
 SCENES = {
     "sound-profile-to-srtp": partial(convert, source="rtp", target="srtp"),
     "sound-profile-to-rtp": partial(convert, source="srtp", target="rtp"),
-    "sound-profile-plain": partial(convert, source="rtp", target="rtp"),
+    "sound-profile-plain": partial(convert, source="rtp", target="rtp", keys=RELAY),
+    "sound-profile-relayed": partial(convert, source="rtp", target="srtp", keys=RELAY),
 }

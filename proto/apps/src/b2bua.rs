@@ -17,11 +17,12 @@
 //! 4. The features, such as `transfer`, `replaces`, `forking` and `in_dialog`. If the next target
 //!    is due, they return that to their caller.
 //! 5. `attempt`, which dials the targets and responds to the caller, and `replacement`.
-//! 6. This module, which dispatches the events, and `media_relay`, which wraps it.
+//! 6. This module, which dispatches the events, and `media_relay` and `auto_relay`, which wrap it.
 //! 7. `routes`, the built-in `Router`, which the others know only by that trait.
 
 mod attempt;
 mod auto_answer;
+pub mod auto_relay;
 mod balance;
 mod bridge;
 mod challenges;
@@ -38,7 +39,7 @@ mod mark;
 pub mod media_relay;
 mod offer_answer;
 mod outcome;
-mod peer_profiles;
+pub(crate) mod peer_profiles;
 #[doc(hidden)]
 pub mod peers;
 pub mod placement;
@@ -47,6 +48,7 @@ mod redial;
 mod redirect;
 mod refer;
 mod reinvite;
+mod relay_need;
 mod relay_queue;
 mod replacement;
 mod replaces;
@@ -105,6 +107,13 @@ impl B2bua {
         Self {
             router: router.into_router(),
         }
+    }
+
+    /// Takes the steps that any event may have made due. Each checks the state for itself.
+    fn take_due_steps(&self, call: &mut Call<'_, State>) {
+        attempt::dial_transfer(&*self.router, call);
+        replacement::advance(call);
+        reinvite::sync_sdp(call, None);
     }
 
     fn handle_event(&self, call: &mut Call<'_, State>, event: Event) {
@@ -307,11 +316,7 @@ impl App for B2bua {
 
     fn on_event(&self, call: &mut Call<'_, State>, event: Event) {
         self.handle_event(call, event);
-
-        // Any event may have made one of these steps due. Each checks the state for itself.
-        attempt::dial_transfer(&*self.router, call);
-        replacement::advance(call);
-        reinvite::sync_sdp(call, None);
+        self.take_due_steps(call);
     }
 }
 

@@ -11,6 +11,7 @@ pub(crate) mod internal;
 pub(crate) mod rights;
 pub(crate) mod ringing;
 pub(crate) mod router;
+mod tls;
 pub(crate) mod transfer_rules;
 
 use std::ops::RangeInclusive;

@@ -46,7 +46,7 @@ fn media_server_is_validated_and_part_of_shared_hash() {
 }
 
 #[test]
-fn media_profile_needs_a_relay_and_is_part_of_shared_hash() {
+fn media_profile_needs_an_engine_and_is_part_of_shared_hash() {
     let with = |profile: &str, media: &str| {
         load(&format!(
             "{MEDIA}[app]\nkind = \"b2bua\"\n\
@@ -55,11 +55,28 @@ fn media_profile_needs_a_relay_and_is_part_of_shared_hash() {
         ))
     };
     assert!(with("any", "direct").is_ok());
-    assert!(with("srtp", "direct").is_err());
+    assert!(with("srtp", "direct").is_ok());
+    let peer = "[[peer]]\nname = 'p'\nsources = ['10.0.0.9']\nmedia_profile = 'srtp'";
+    let problems = format!("{:?}", load(peer).expect_err("there is no engine"));
+    assert!(problems.contains("add a [[media]] table"), "{problems}");
     assert!(with("webrtc", "relay").is_err());
 
     let hash = |profile| with(profile, "relay").unwrap().shared_hash();
     assert_ne!(hash("rtp"), hash("srtp"));
+}
+
+#[test]
+fn only_routes_with_direct_media_are_never_relayed() {
+    let route = |keys: &str| format!("[[route]]\nto = ['sip:10.0.0.9']\n{keys}\n");
+    let routes = [
+        "match = { uri = '^sip:1' }",
+        "match = { uri = '^sip:2' }\nmedia = 'direct'",
+        "name = 'lan'\nmedia = 'direct'",
+    ];
+    let routes = routes.map(route).concat();
+    let peer = "[[peer]]\nname = 'p'\nsources = ['10.0.0.9']";
+    let config = load(&format!("{MEDIA}[app]\nkind = 'b2bua'\n{peer}\n{routes}")).unwrap();
+    assert_eq!(Vec::from_iter(&config.app.direct_routes), ["2", "lan"]);
 }
 
 #[test]

@@ -109,7 +109,10 @@ impl ForkDialler<LegId> for Driver<'_> {
         let user = call.state.current_target.clone();
         let target = Target::new(&user, ChosenBy::Registration(binding));
         let priority = call.state.priority();
-        target.start_leg(call, *router, dial, priority).ok()
+        target
+            .dialled_as(invite.request_uri())
+            .start_leg(call, *router, dial, priority)
+            .ok()
     }
 }
 

@@ -11,12 +11,13 @@
 //! A call has up to two engine sessions, because one offer cannot suit every callee. A session that
 //! is no longer used is *retired* until it has been deleted on the engine.
 
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
 use callring_app::{
-    App, Binding, Call, Command, Event, LegId, Message, Method, Reply, Task, TaskId, TaskOutcome,
-    TimerId,
+    App, Binding, Call, Callee, Command, Event, LegId, Message, Method, Reply, Task, TaskId,
+    TaskOutcome, TimerId,
 };
 use callring_base::ids::CallId;
 use callring_sip::dialog::{Session, has_sdp, sdp_of};
@@ -47,8 +48,10 @@ pub use crate::media::{
 };
 
 /// The task and timer IDs are above those of the inner `B2bua`.
-const ENGINE_TASK: TaskId = 100;
-const RESYNC_TIMER: TimerId = 100;
+pub(super) const ENGINE_TASK: TaskId = 100;
+/// The first of the tasks of [`free_at_once`].
+const FREE_TASK: TaskId = 101;
+pub(super) const RESYNC_TIMER: TimerId = 100;
 /// The number of consecutive requests that reach no engine before the waiting message fails.
 const ENGINE_FAILURES_MAX: u8 = 3;
 /// The polling interval while a leg is busy. Some exchanges end without an event: the refresh that
@@ -76,24 +79,47 @@ impl Relay {
 
     /// Consumes an event with SDP that permits unencrypted media, if its peer requires SRTP. A
     /// request is rejected, and any other such message ends the call.
-    fn refuse_plain_rtp(&self, call: &mut Call<'_, Relayed>, event: &Event) -> Dispatch {
+    pub(super) fn refuse_plain_rtp(&self, call: &mut Call<'_, Relayed>, event: &Event) -> Dispatch {
         let requirement = peer_profiles::of_leg(self.router(), call, &call.state.b2bua, call.leg());
-        let leg = call.context().legs.leg(call.leg());
-        let is_used = leg.is_some_and(|leg| !leg.is_ending() && !leg.is_cancelled());
-        let is_violation =
-            requirement == Requirement::Srtp && is_used && peer_profiles::permits_plain_rtp(event);
-        if !is_violation {
+        if requirement != Requirement::Srtp || !peer_profiles::is_plain_exchange(call, event) {
             return Dispatch::Continue;
         }
 
         let text = "a peer with media_profile = \"srtp\" sent SDP that permits unencrypted RTP";
-        tracing::warn!(key = ?call.id(), "{text}");
-        call.push_command(Command::Warning(text.to_owned()));
-        match event {
-            Event::Request { id, .. } => call.respond(*id, Reply::new(488)),
-            _ => relay_queue::fail_call(self.router(), call, &Reply::new(488)),
-        }
+        refuse_sdp(self.router(), call, event, text);
         Dispatch::Consumed
+    }
+
+    /// Handles an event. [`Self::resume`] must follow.
+    pub(super) fn accept(&self, call: &mut Call<'_, Relayed>, event: Event) {
+        if self.refuse_plain_rtp(call, &event) == Dispatch::Consumed {
+            return;
+        }
+
+        let leg = call.context().legs.leg(call.leg());
+        if leg.is_some_and(|leg| drops_encryption(leg.dialog(), &event)) {
+            let key = call.id();
+            tracing::warn!(?key, "an endpoint turned off media encryption on its leg");
+        }
+        self.handle_event(call, event);
+    }
+
+    /// Makes all progress that is possible, and sends the engine request that is needed next.
+    pub(super) fn resume(&self, call: &mut Call<'_, Relayed>) {
+        // Only one engine request is outstanding at a time. Its response resumes the call.
+        if call.state.outstanding.is_some() {
+            return;
+        }
+
+        // The hold prompt has no operation of its own, so it is sent with a check of the session.
+        let hold = take_hold_change(call);
+        let needed = match hold {
+            Some(_) => Err(NeededOp::new(FIRST_SESSION, RelayOp::Attend)),
+            None => self.advance(call),
+        };
+        if let Err(needed) = needed {
+            send_to_engine(call, needed, hold);
+        }
     }
 
     /// Rejects the INVITE if the B2BUA would, before any engine port is allocated.
@@ -120,6 +146,16 @@ impl Relay {
         let is_looped_back = call.is_looped_back();
         let session = &call.dialog().session;
         let is_internal = is_internal_leg(call, leg);
+        let lacks_offer = || {
+            call.state.offers[FIRST_SESSION].is_none()
+                && relay_queue::invite_being_dialled(call).is_some_and(|invite| has_sdp(&invite))
+        };
+        // If the call has had direct media until now, the bindings wait for the rewritten offer.
+        let is_forking = call.state.b2bua.forking.is_some();
+        if matches!(event, Event::Phones { .. }) && is_forking && lacks_offer() {
+            call.state.deferred = Some(DeferredEvent::Attempt);
+            return;
+        }
         let state = &mut *call.state;
 
         match &event {
@@ -165,7 +201,12 @@ impl Relay {
             Event::Task {
                 id: ENGINE_TASK,
                 outcome,
-            } => return on_engine_response(self.router(), call, outcome),
+            } => {
+                if let Some(failure) = record_engine_response(call, outcome) {
+                    fail(self.router(), call, failure);
+                }
+                return;
+            }
             Event::Timer(RESYNC_TIMER) => state.paused = false,
             Event::Signal(body)
                 if matches!(serde_json::from_slice(body), Ok(MediaEvent::Lost {})) =>
@@ -212,10 +253,7 @@ impl Relay {
         if call.state.deferred.is_none() {
             return Ok(());
         }
-        let invite = match call.state.b2bua.transfer() {
-            Some(transfer) => Some(transfer.invite.clone()),
-            None => call.open_invite().map(|(_, invite)| invite),
-        };
+        let invite = relay_queue::invite_being_dialled(&call);
         let (Some(deferred), Some(invite)) = (&call.state.deferred, invite) else {
             call.state.deferred = None; // The INVITE was cancelled.
             return Ok(());
@@ -234,6 +272,13 @@ impl Relay {
                 let targets = self.targets_of(&call, &invite);
                 prepare_offers(self.router(), call.state, &invite, &targets)?;
             }
+            DeferredEvent::Attempt => {
+                let targets = call.state.b2bua.targets.clone();
+                // The second offer is left to a user's bindings, of which one may be a browser.
+                let is_forking = call.state.b2bua.forking.is_some();
+                let targets = if is_forking { &[] } else { &targets[..] };
+                prepare_offers(self.router(), call.state, &invite, targets)?;
+            }
             DeferredEvent::Browser { .. } => {
                 prepare_offer(self.router(), call.state, &invite, OfferKind::Browser)?;
             }
@@ -249,15 +294,9 @@ impl Relay {
                 attempt::on_invite(self.router(), &mut inner, id, &invite);
                 relay_queue::intercept(self.router(), &mut call, commands);
             }
-            // The bindings were not stored with the deferred event, so look them up again.
-            (Some(DeferredEvent::Browser { user } | DeferredEvent::OtherFamily { user }), _) => {
-                call.look_up_bindings(&user);
-            }
-            (Some(DeferredEvent::Route(response)), _) => {
-                with_b2bua(self.router(), &mut call, |call| {
-                    attempt::on_route_response(self.router(), call, Ok(response));
-                });
-            }
+            (Some(deferred), _) => with_b2bua(self.router(), &mut call, |call| {
+                redeliver(self.router(), call, deferred);
+            }),
             _ => {}
         }
         Ok(())
@@ -323,6 +362,43 @@ impl Relay {
         self.deliver_deferred(call)?;
         relay_queue::flush(self.router(), call)?;
         resync(self.router(), call)
+    }
+}
+
+/// Rejects the request in `event` because of its SDP. Any other such message ends the call.
+pub(super) fn refuse_sdp(
+    router: &dyn Router,
+    call: &mut Call<'_, Relayed>,
+    event: &Event,
+    reason: &str,
+) {
+    tracing::warn!(key = ?call.id(), "{reason}");
+    call.push_command(Command::Warning(reason.to_owned()));
+    match event {
+        Event::Request { id, .. } => call.respond(*id, Reply::new(488)),
+        _ => relay_queue::fail_call(router, call, &Reply::new(488)),
+    }
+}
+
+/// Continues the dialling for which an event was deferred.
+pub(super) fn redeliver(router: &dyn Router, call: &mut Call<'_, State>, deferred: DeferredEvent) {
+    match deferred {
+        // The bindings were not stored with the deferred event, so look them up again.
+        DeferredEvent::Browser { user } | DeferredEvent::OtherFamily { user } => {
+            call.look_up_bindings(&user);
+        }
+        DeferredEvent::Attempt if call.state.forking.is_some() => {
+            let target = call.state.current_target.clone();
+            if let Some(callee) = Callee::of(&target) {
+                call.look_up_bindings(callee.user);
+            }
+        }
+        DeferredEvent::Attempt if call.state.callee.is_none() && !call.state.answered => {
+            attempt::dial_next_unless_cancelled(router, call);
+        }
+        DeferredEvent::Route(response) => attempt::on_route_response(router, call, Ok(response)),
+        // Another call has picked this one up meanwhile, or its INVITE was cancelled.
+        DeferredEvent::Attempt | DeferredEvent::Invite { .. } => {}
     }
 }
 
@@ -523,13 +599,32 @@ fn take_hold_change(call: &mut Call<'_, Relayed>) -> Option<String> {
     })
 }
 
-/// Records the result of the outstanding engine request. If the engine cannot serve the call, the
-/// first waiting message fails.
-fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome: &TaskOutcome) {
+/// Why the engines cannot serve a call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum EngineFailure {
+    Rejected,
+    Unavailable,
+}
+
+impl fmt::Display for EngineFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Rejected => "the media engine rejected the SDP",
+            Self::Unavailable => "no media engine is available",
+        })
+    }
+}
+
+/// Records the result of the outstanding engine request. Returns the failure if repeating the
+/// request would not help.
+pub(super) fn record_engine_response(
+    call: &mut Call<'_, Relayed>,
+    outcome: &TaskOutcome,
+) -> Option<EngineFailure> {
     let state = &mut *call.state;
     state.context = None;
     let Some((index @ FIRST_SESSION..=SECOND_SESSION, request)) = state.outstanding.take() else {
-        return;
+        return None;
     };
     let RelayRequest {
         deed: op,
@@ -537,7 +632,7 @@ fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome
         ..
     } = request;
     if matches!(op, RelayOp::Free { .. }) {
-        return; // If the delete has failed, the scan for orphaned sessions removes the session.
+        return None; // If the delete has failed, the scan for orphaned sessions removes the session.
     }
 
     // A failed task or an undecodable response counts as the loss of the engine.
@@ -549,8 +644,8 @@ fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome
     });
     state.sessions[index].memo = memo;
 
-    let (rejection, pause) = match result {
-        StepResult::Nothing if op == RelayOp::Attend => return,
+    match result {
+        StepResult::Nothing if op == RelayOp::Attend => None,
         // The engine has returned the rewritten SDP.
         StepResult::Described(rewritten) => {
             // Only an answer resets the count. An engine that accepts offers but loses answers
@@ -559,29 +654,61 @@ fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome
                 state.engine_failures = 0;
             }
             state.sessions[other_session(index)].on_sibling_changed(&op);
-            return state.sessions[index].record(&op, rewritten);
+            state.sessions[index].record(&op, rewritten);
+            None
         }
         StepResult::Refused(reason) => {
             state.sessions[index].invalidate();
             tracing::info!(key = ?call.id(), why = reason, "the media engine rejected the SDP");
-            (Reply::new(488), REJECTED_PAUSE)
+            Some(EngineFailure::Rejected)
         }
         // No engine was reached. The next request creates a new session in place of this one.
         _ => {
             state.retire_session(index);
             state.b2bua.sdp_sync.reset();
             state.engine_failures = state.engine_failures.saturating_add(1);
-            if state.engine_failures < ENGINE_FAILURES_MAX {
-                return;
-            }
-            (unavailable(), UNREACHABLE_PAUSE)
+            (state.engine_failures >= ENGINE_FAILURES_MAX).then_some(EngineFailure::Unavailable)
         }
+    }
+}
+
+/// Fails the first message that waits for the engine.
+pub(super) fn fail(router: &dyn Router, call: &mut Call<'_, Relayed>, failure: EngineFailure) {
+    let (rejection, pause) = match failure {
+        EngineFailure::Rejected => (Reply::new(488), REJECTED_PAUSE),
+        EngineFailure::Unavailable => (unavailable(), UNREACHABLE_PAUSE),
     };
 
     // If no message was waiting, the request was a resynchronisation, which is repeated later.
     if relay_queue::fail_first(router, call, &rejection) == FailedMessage::NoneWaiting {
         call.state.paused = true;
         call.set_timer(RESYNC_TIMER, pause);
+    }
+}
+
+/// Deletes a retired session of a call that no longer uses the engines.
+pub(super) fn free_next_retired(call: &mut Call<'_, Relayed>) {
+    if call.state.outstanding.is_none()
+        && let Err(needed) = call.state.free_retired()
+    {
+        send_to_engine(call, needed, None);
+    }
+}
+
+/// Deletes all sessions of a call that ends with its last leg, and so cannot await responses.
+pub(super) fn free_at_once(call: &mut Call<'_, Relayed>) {
+    call.state.retire_all_sessions();
+    for (id, memo) in (FREE_TASK..).zip(std::mem::take(&mut call.state.retired)) {
+        call.state.request_number = call.state.request_number.wrapping_add(1);
+        let request = RelayRequest {
+            number: call.state.request_number,
+            memo,
+            deed: RelayOp::Free {
+                others: Default::default(),
+            },
+        };
+        let payload = postcard::to_stdvec(&request).expect("writing to a Vec cannot fail");
+        call.run_task(id, Task::new(TASK, payload));
     }
 }
 
@@ -612,6 +739,7 @@ fn send_to_engine(call: &mut Call<'_, Relayed>, needed: NeededOp, hold: Option<S
         sibling: state.sessions[other_session(index)].memo.clone(),
         is_monitored: state.b2bua.tail.redial.is_some(),
         hold,
+        is_optional: false,
     });
 
     call.run_task(ENGINE_TASK, Task::of_state(TASK));
@@ -660,29 +788,8 @@ impl App for Relay {
     }
 
     fn on_event(&self, call: &mut Call<'_, Relayed>, event: Event) {
-        if self.refuse_plain_rtp(call, &event) == Dispatch::Continue {
-            let leg = call.context().legs.leg(call.leg());
-            if leg.is_some_and(|leg| drops_encryption(leg.dialog(), &event)) {
-                let key = call.id();
-                tracing::warn!(?key, "an endpoint turned off media encryption on its leg");
-            }
-            self.handle_event(call, event);
-        }
-
-        // Only one engine request is outstanding at a time. Its response resumes the call.
-        if call.state.outstanding.is_some() {
-            return;
-        }
-
-        // The hold prompt has no operation of its own, so it is sent with a check of the session.
-        let hold = take_hold_change(call);
-        let needed = match hold {
-            Some(_) => Err(NeededOp::new(FIRST_SESSION, RelayOp::Attend)),
-            None => self.advance(call),
-        };
-        if let Err(needed) = needed {
-            send_to_engine(call, needed, hold);
-        }
+        self.accept(call, event);
+        self.resume(call);
     }
 }
 

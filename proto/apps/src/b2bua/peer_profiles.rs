@@ -1,13 +1,13 @@
-//! Applies the `media_profile` of peers to the legs of a relayed call (docs/media.md).
+//! Applies the `media_profile` of peers to the legs of a call (docs/media.md).
 //!
 //! A profile requires either RTP or SRTP. The media engine writes the first offer before all
 //! callees are known. If any peer requires SRTP, that offer has keys, and they are removed for each
 //! callee that does not need them. The engine is set to a callee's profile when that callee sends
 //! SDP.
 
-use callring_app::{Call, Callee, Dial, Event, LegId, Method, Source};
+use callring_app::{Call, Callee, Dial, Event, LegId, Source};
 use callring_base::flow::Flow;
-use callring_sip::dialog::DialogState;
+use callring_sip::dialog::{DialogState, next_hop_of};
 use callring_sip::sdp::description::Description;
 
 use super::state::State;
@@ -15,10 +15,12 @@ use crate::common::peer_table;
 use crate::dialler::internal::is_internal_leg;
 use crate::dialler::router::Router;
 use crate::media::commands::MediaProfile;
-use crate::media::profile::{Requirement, is_webrtc};
+use crate::media::profile::{
+    KeyExchange, Requirement, is_webrtc, negotiating_sdp, permits_plain_rtp,
+};
 
 /// Returns the SRTP requirement of a UA that belongs to this peer, or to none.
-pub(super) fn of_peer(router: &dyn Router, peer: Option<&str>) -> Requirement {
+pub(crate) fn of_peer(router: &dyn Router, peer: Option<&str>) -> Requirement {
     let Some(profiles) = router.media_profiles() else {
         return Requirement::None;
     };
@@ -44,20 +46,26 @@ pub(super) fn of_first_offer(router: &dyn Router) -> Requirement {
 
 /// Returns the SRTP requirement of the callee at `target`. A registered phone is identified by its
 /// `flow`.
-fn of_callee<S>(
+pub(crate) fn of_callee<S>(
     router: &dyn Router,
     call: &Call<'_, S>,
     target: &str,
     flow: Option<&Flow>,
 ) -> Requirement {
-    let user = Callee::of(target).map(|callee| callee.user);
-    let by_flow = || {
-        router.peer_from(Source {
-            user,
-            ..peer_table(call).source_of(flow?)
-        })
+    if router.media_profiles().is_none() {
+        return Requirement::None;
+    }
+
+    let peers = peer_table(call);
+    let by_address = || {
+        let source = match flow {
+            Some(flow) => peers.source_of(flow),
+            None => peers.source(next_hop_of(target, &[]).address()?.ip()),
+        };
+        let user = Callee::of(target).map(|callee| callee.user);
+        router.peer_from(Source { user, ..source })
     };
-    of_peer(router, router.peer_of(target).or_else(by_flow))
+    of_peer(router, router.peer_of(target).or_else(by_address))
 }
 
 /// Returns the SRTP requirement of the UA at the end of a leg.
@@ -125,31 +133,34 @@ pub(super) fn adapt_offer<S>(
     match profile {
         Some(profile) if !is_webrtc(&sdp) => {
             profile.restrict(&mut sdp);
+            if profile.keys == KeyExchange::Sdes {
+                add_missing_keys(call, &mut sdp);
+            }
             sdp.to_string()
         }
         _ => offer,
     }
 }
 
-/// Returns whether the event carries an offer or answer that permits unencrypted RTP.
-pub(super) fn permits_plain_rtp(event: &Event) -> bool {
-    let (Event::Request { message, .. }
-    | Event::Response {
-        message: Some(message),
-        ..
+/// Adds a key to each stream without one. A redial needs that after a server with plain RTP,
+/// because it repeats the SDP that this server was sent. The engine's own key follows in a new
+/// offer once the call is answered.
+fn add_missing_keys<S>(call: &Call<'_, S>, offer: &mut Description) {
+    for (salt, stream) in (0..).step_by(3).zip(&mut offer.streams) {
+        if stream.is_rtp() && stream.is_enabled() && stream.value("a=crypto:").is_none() {
+            // Hexadecimal digits are valid base64, and 40 of them encode a key with its salt.
+            let [first, second, third] = [0, 1, 2].map(|part| call.random(salt + part));
+            let key = format!("{first:016x}{second:016x}{:08x}", third >> 32);
+            let attribute = format!("a=crypto:1 AES_CM_128_HMAC_SHA1_80 inline:{key}");
+            stream.lines.push(attribute);
+        }
     }
-    | Event::Progress { message, .. }
-    | Event::Ack { message }
-    | Event::Redescribed { message }) = event
-    else {
-        return false;
-    };
+}
 
-    let sdp = Description::parse(message.sdp());
-    let is_plain = sdp
-        .enabled()
-        .any(|stream| stream.is_rtp() && !stream.protocol.contains("SAVP"));
-    // The SDP in OPTIONS or in a failure response is neither an offer nor an answer.
-    let is_failure = message.status().is_some_and(|status| status >= 300);
-    is_plain && *message.method() != Method::Options && !is_failure
+/// Returns whether the event carries an offer or answer that permits unencrypted RTP, on a leg that
+/// is still in use.
+pub(crate) fn is_plain_exchange<S>(call: &Call<'_, S>, event: &Event) -> bool {
+    let leg = call.context().legs.leg(call.leg());
+    let is_used = leg.is_some_and(|leg| !leg.is_ending() && !leg.is_cancelled());
+    is_used && negotiating_sdp(event).is_some_and(permits_plain_rtp)
 }

@@ -237,6 +237,9 @@ fn advance(router: &dyn Router, call: &mut Call<'_>, redial: &mut RedialState) {
 
             let target = Target::new(&target, ChosenBy::Route);
             redial.leg = target.start_leg(call, router, dial, Priority::Redial).ok();
+            if redial.leg.is_none() {
+                call.set_timer(REDIAL_TIMER, Duration::ZERO); // No leg will report this failure.
+            }
         }
         RedialStep::WaitUntil(deadline) => {
             let wait = deadline.saturating_sub(ms(call.age()));

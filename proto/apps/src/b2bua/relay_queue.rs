@@ -155,6 +155,11 @@ impl Relayed {
         }
     }
 
+    /// Returns whether an engine has rewritten SDP that the parties are about to get.
+    pub(super) fn has_rewritten_sdp(&self) -> bool {
+        self.sessions.iter().any(RelaySession::has_offer)
+    }
+
     pub(super) fn retire_all_sessions(&mut self) {
         self.retire_session(FIRST_SESSION);
         self.retire_session(SECOND_SESSION);
@@ -186,6 +191,8 @@ pub(super) enum DeferredEvent {
     OtherFamily { user: String },
     /// The response of a routing webhook, which names a target of the other address family.
     Route(Bytes),
+    /// The attempt with which a call that had direct media turns to the relay.
+    Attempt,
 }
 
 /// What a callee requires of an offer.
@@ -311,10 +318,23 @@ pub(super) fn with_b2bua(
 pub(super) fn intercept(
     router: &dyn Router,
     call: &mut Call<'_, Relayed>,
-    commands: Vec<(LegId, Command)>,
+    mut commands: Vec<(LegId, Command)>,
 ) {
     let from = call.leg();
     let caller = call.state.b2bua.caller;
+
+    // If the call has had direct media until now, its offer is not rewritten yet.
+    let state = &mut *call.state;
+    if state.offers[FIRST_SESSION].is_none()
+        && dialled_offer(&state.b2bua, &commands).is_some_and(|offer| !offer.is_empty())
+    {
+        withdraw_attempt(&mut state.b2bua, &mut commands);
+        if state.b2bua.tail.extension().internal_target.is_none() {
+            let target = state.b2bua.current_target.clone();
+            state.b2bua.targets.insert(0, target);
+        }
+        state.deferred = Some(DeferredEvent::Attempt);
+    }
 
     for (to, command) in commands {
         let Some(content) = execute_or_queue(router, &mut call.at(to), from, command) else {
@@ -334,6 +354,34 @@ pub(super) fn intercept(
             content,
         });
     }
+}
+
+/// Returns the offer of the attempt that `commands` start, if they dial a server or another call.
+/// It is empty for an INVITE without SDP.
+pub(super) fn dialled_offer(state: &State, commands: &[(LegId, Command)]) -> Option<Vec<u8>> {
+    commands.iter().find_map(|(leg, command)| match command {
+        Command::Dial(dial) if state.callee == Some(*leg) => {
+            Some(sdp_in(&dial.body).map(<[u8]>::to_vec).unwrap_or_default())
+        }
+        _ => None,
+    })
+}
+
+/// Removes the attempt of [`dialled_offer`] from `commands`, before its leg exists.
+pub(super) fn withdraw_attempt(state: &mut State, commands: &mut Vec<(LegId, Command)>) {
+    let callee = state.callee.take();
+    commands.retain(|(leg, _)| Some(*leg) != callee);
+}
+
+/// Returns the INVITE for which targets are being dialled.
+pub(super) fn invite_being_dialled(call: &Call<'_, Relayed>) -> Option<Message> {
+    let state = &call.state.b2bua;
+    if let Some(transfer) = state.transfer() {
+        return Some(transfer.invite.clone());
+    }
+
+    let (_, invite) = call.context().legs.leg(state.caller)?.open_invite()?;
+    invite.to_tag().is_none().then_some(invite)
 }
 
 /// Puts the rewritten offer that suits its callee into the current leg's INVITE.
@@ -473,12 +521,7 @@ fn send(
                 sdp_in(&body).unwrap_or_default(),
             )?;
             replace_sdp(&mut body, rewritten);
-            let method = if invite {
-                Method::Invite
-            } else {
-                Method::Update
-            };
-            call.request_marked(mark, in_dialog_request(method, headers, body));
+            call.request_marked(mark, in_dialog_request(method_of(invite), headers, body));
         }
         QueuedContent::Answer(sdp) => {
             let rewritten = rewrite_answer(router, call, session_index, remote_sdp, &sdp)?;
@@ -486,6 +529,44 @@ fn send(
         }
     }
     Ok(())
+}
+
+const fn method_of(is_invite: bool) -> Method {
+    if is_invite {
+        Method::Invite
+    } else {
+        Method::Update
+    }
+}
+
+/// Stops using the engines, and sends the queued messages with their SDP unchanged. Returns the
+/// deferred event.
+pub(super) fn release(call: &mut Call<'_, Relayed>) -> Option<DeferredEvent> {
+    for QueuedMessage { to, content, .. } in std::mem::take(&mut call.state.queue) {
+        let leg = call.context().legs.leg(to);
+        if leg.is_none_or(|leg| leg.ended().is_some()) {
+            continue;
+        }
+
+        let mut call = call.at(to);
+        match content {
+            QueuedContent::Response(id, _) if call.open_request(id).is_none() => {}
+            QueuedContent::Response(id, reply) => call.respond(id, reply),
+            QueuedContent::Request {
+                mark,
+                invite,
+                headers,
+                body,
+            } => call.request_marked(mark, in_dialog_request(method_of(invite), headers, body)),
+            QueuedContent::Answer(sdp) => call.answer(sdp),
+        }
+    }
+
+    let state = &mut *call.state;
+    state.retire_all_sessions();
+    state.offers = [None, None];
+    state.second_session_legs.clear();
+    state.deferred.take()
 }
 
 /// Returns this leg's side.
@@ -731,6 +812,7 @@ mod tests {
             sibling: vec![7, 1],
             is_monitored: true,
             hold: Some("hold.wav".into()),
+            is_optional: false,
         });
         assert_eq!(postcard::to_stdvec(&state).unwrap(), golden);
         assert_eq!(read(golden).unwrap().context, state.context);

@@ -10,6 +10,8 @@ use callring_app::internal_dialog::is_internal;
 use callring_app::{Call, Command, Dial, LegId, Message};
 use serde::{Deserialize, Serialize};
 
+use super::tls;
+
 /// The other call has its own ring timeouts, and may try several targets.
 const RING_TIMEOUT: Duration = Duration::from_mins(5);
 
@@ -50,11 +52,18 @@ impl InternalTarget {
         leg: LegId,
         transfers: TransferPolicy,
     ) -> Dial {
+        // The scheme makes the other call keep to TLS as well.
+        let uri = match self.uri.strip_prefix("sip:") {
+            Some(rest) if tls::is_required(call) => format!("sips:{rest}"),
+            _ => self.uri.clone(),
+        };
+
         let dialog = call.at(leg).dialog();
         let request = ReplacementRequest {
             tag: self.tag.clone(),
             is_early_only: self.is_early_only,
             is_for_internal_leg: is_internal(&dialog.flow),
+            is_unencrypted: !dialog.flow.transport().is_secure(),
             executes_transfers: transfers == TransferPolicy::ExecuteAll,
         };
         let request = serde_json::to_string(&request).unwrap_or_default();
@@ -62,7 +71,7 @@ impl InternalTarget {
         Dial {
             to: format!("<{}>", self.party),
             ring_timeout: RING_TIMEOUT,
-            ..Dial::new(&self.uri, &dialog.remote_uri).header(REQUEST_FIELD, &request)
+            ..Dial::new(&uri, &dialog.remote_uri).header(REQUEST_FIELD, &request)
         }
     }
 }
@@ -76,6 +85,8 @@ pub(crate) struct ReplacementRequest {
     pub(crate) is_early_only: bool,
     /// Whether the party for which the sending call dials is itself at an internal leg.
     is_for_internal_leg: bool,
+    /// Whether that party's leg lacks TLS.
+    is_unencrypted: bool,
     /// Whether the sending call executes the transfers of both parties.
     pub(crate) executes_transfers: bool,
 }
@@ -91,6 +102,14 @@ impl ReplacementRequest {
             let is_present = leg.ended().is_none() && !leg.is_ending() && !leg.is_cancelled();
             is_present && leg.dialog().local_tag.eq_ignore_ascii_case(&self.tag)
         })
+    }
+
+    /// Returns whether a bridge to the leg `other` would continue a `sips:` call without TLS.
+    pub(crate) fn lacks_tls<S>(&self, call: &Call<'_, S>, other: Option<LegId>) -> bool {
+        let other = other.and_then(|leg| call.context().legs.leg(leg));
+        let is_other_unencrypted =
+            other.is_some_and(|leg| !leg.dialog().flow.transport().is_secure());
+        tls::is_required(call) && (self.is_unencrypted || is_other_unencrypted)
     }
 
     /// Returns whether a bridge to the leg `other` could close a cycle of calls. That is possible

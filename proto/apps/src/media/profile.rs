@@ -259,6 +259,32 @@ pub(crate) fn requires_srtp(sdp: &Description) -> bool {
     streams.peek().is_some() && streams.all(|stream| stream.protocol.contains("SAVP"))
 }
 
+/// Returns whether the SDP has a stream that permits plain RTP.
+pub(crate) fn permits_plain_rtp(sdp: &[u8]) -> bool {
+    Description::parse(sdp)
+        .enabled()
+        .any(|stream| stream.is_rtp() && !stream.protocol.contains("SAVP"))
+}
+
+/// Returns the offer or answer that the event carries.
+pub(crate) fn negotiating_sdp(event: &Event) -> Option<&[u8]> {
+    let (Event::Request { message, .. }
+    | Event::Response {
+        message: Some(message),
+        ..
+    }
+    | Event::Progress { message, .. }
+    | Event::Ack { message }
+    | Event::Redescribed { message }) = event
+    else {
+        return None;
+    };
+
+    // The SDP in OPTIONS or in a failure response only describes capabilities.
+    let is_capabilities = *message.method() == Method::Options || message.status() >= Some(300);
+    Some(message.sdp()).filter(|sdp| !sdp.is_empty() && !is_capabilities)
+}
+
 /// Returns whether the event carries SDP with which the dialog's UA turns its encryption off.
 pub(crate) fn drops_encryption(dialog: &Dialog, event: &Event) -> bool {
     // `had_keys` is whether the UA is taken to have used encryption before this message.

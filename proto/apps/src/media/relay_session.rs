@@ -7,6 +7,7 @@
 
 use std::hash::Hasher as _;
 
+use callring_base::extension::Tag;
 use callring_sip::sdp::description::Description;
 use serde::{Deserialize, Serialize};
 
@@ -59,6 +60,15 @@ pub struct RelayContext {
     pub is_monitored: bool,
     /// With [`RelayOp::Attend`], the file to play to the caller. An empty path stops it.
     pub hold: Option<String>,
+    /// Whether the call may continue with direct media, and so is signalled even when its last
+    /// engine fails. It follows the context, in the extension field [`Self::IS_OPTIONAL`].
+    #[serde(skip)]
+    pub is_optional: bool,
+}
+
+impl RelayContext {
+    /// The tag of [`Self::is_optional`].
+    pub const IS_OPTIONAL: Tag = 1;
 }
 
 /// SDP for the engine, and the profile that its recipient must keep.
@@ -241,6 +251,11 @@ impl RelaySession {
             Some(_) => Err(RelayStep::offer(offer)),
             None => Err(RelayStep::answer(answer)),
         }
+    }
+
+    /// Returns whether the engine has rewritten an offer in this session.
+    pub(crate) const fn has_offer(&self) -> bool {
+        self.offer.is_some()
     }
 
     /// Records the result of a completed operation.

@@ -232,24 +232,25 @@ impl Dialing {
         self.forks.is_empty() && self.lookup.is_none()
     }
 
-    /// Makes the next target the current one. Returns false if none is left.
-    pub(super) fn next_target(&mut self, call: &Call<'_, ()>, router: &dyn Router) -> bool {
+    /// Makes the next target the current one, and returns it as it was dialled.
+    pub(super) fn next_target(
+        &mut self,
+        call: &Call<'_, ()>,
+        router: &dyn Router,
+    ) -> Option<String> {
         let has_rung = std::mem::take(&mut self.has_rung);
         if has_rung && !self.is_emergency && !is_network_failure(self.status) {
             self.untried
                 .retain(|target| !is_same_callee(router, &self.target, target));
         }
-
-        let Some(target) = take_target(call, &mut self.untried) else {
-            return false;
-        };
+        let target = take_target(call, &mut self.untried)?;
 
         let failure = (self.status != 0).then_some(self.status);
         self.is_last_resort = is_last_resort(call, &target, failure);
-        self.target = resolve_local(call, target);
+        self.target = resolve_local(call, target.clone());
         self.status = 480;
         self.takeover_retries = 0;
-        true
+        Some(target)
     }
 
     /// Rebuilds `forking` in a decoded state that has only a `lookup`. Such a state comes from an

@@ -14,13 +14,13 @@ use std::collections::BTreeSet;
 
 use callring_app::{EndedBy, Reason, Reply, RequestId, TaskOutcome};
 
-use super::filler;
 use super::legs::Legs;
 use super::open_streams::OpenStreams;
 use super::party::Party;
 use super::streams::NO_ENGINE;
 use super::task_payloads::MEDIA_TASK;
 use super::uploads::Uploads;
+use super::{filler, peer_profile};
 use crate::common::{clear_if_due, is_ipv6_target, unavailable};
 use crate::media::commands::{
     LineId, MediaProfile, MediaStep, PlayingPrompt, StepOptions, StepResult,
@@ -318,6 +318,9 @@ impl MediaControl<'_> {
     /// Returns the step that produces the SDP a party waits for, or gives the engine the party's
     /// answer.
     fn next_sdp_step(&mut self, index: usize) -> NextStep {
+        let requires_srtp = self.legs.parties[index]
+            .leg
+            .is_some_and(|leg| peer_profile::leg_requires_srtp(&mut self.legs, leg));
         let request = self.legs.request_awaiting_sdp(index);
         let leg = self.legs.leg(index);
         let early_invite = self.legs.awaits_early_media(index);
@@ -340,7 +343,7 @@ impl MediaControl<'_> {
                 (MediaProfile::Rtp, Some(leg)) => profile_of(leg.dialog()),
                 (dialled, _) => dialled,
             };
-            MediaStep::Offer(line, profile)
+            MediaStep::Offer(line, peer_profile::at_least(profile, requires_srtp))
         };
 
         // The UA's request waits for an answer, or for an offer if it has no SDP.
@@ -371,9 +374,12 @@ impl MediaControl<'_> {
         }
 
         // A fork waits for the offer of its INVITE.
+        let party = &self.legs.parties[index];
         let fork = party.forks().find(|fork| fork.leg.is_none())?;
         lines.insert(fork.line);
-        let offer = MediaStep::Offer(fork.line, fork.profile);
+        let requires_srtp = peer_profile::fork_requires_srtp(&self.legs, index, fork);
+        let profile = peer_profile::at_least(fork.profile, requires_srtp);
+        let offer = MediaStep::Offer(fork.line, profile);
         Some((offer, StepPurpose::ForkOffer(fork.line)))
     }
 

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use callring_app::{
     Callee, Dial, EndCause, HangupOptions, LegId, Message, RedialStage, Reply, RequestId,
 };
+use callring_base::peer::is_sips;
 use serde::{Deserialize, Serialize};
 
 use super::arguments::is_uri;
@@ -246,14 +247,16 @@ impl LegSetup<'_> {
             }
         }
 
-        if !dialing.next_target(&legs.call, legs.router) {
+        let Some(dialled) = dialing.next_target(&legs.call, legs.router) else {
             party.cdr.status = dialing.status;
             return legs.end_party(index, FAILED);
-        }
+        };
 
         let uri = dialing.target.clone();
         let internal = party.internal_target.as_ref();
-        party.cdr.to = truncate(internal.map_or(&uri, |target| &target.party)).to_owned();
+        // A `registered:` target would not show that the user must be reached over TLS.
+        let shown = if is_sips(&dialled) { &dialled } else { &uri };
+        party.cdr.to = truncate(internal.map_or(shown, |target| &target.party)).to_owned();
 
         // This lets a callback to the caller's From URI reach a registered user as well.
         if let Some(user) = legs.router.user_at(&uri) {
@@ -425,6 +428,7 @@ impl LegSetup<'_> {
             Some(binding) => Target::new(&dialing.target, ChosenBy::Registration(binding)),
             None => party.target(&dialing.target, legs.settings),
         };
+        let target = target.dialled_as(&party.cdr.to);
         let started = target.start_leg(&mut legs.call, legs.router, dial, priority);
 
         if let Some(fork) = dialing.forks.iter_mut().find(|fork| fork.line == line) {

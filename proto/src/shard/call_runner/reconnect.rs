@@ -429,7 +429,11 @@ impl FlowRepair<'_> {
             };
             let matches = |leg: &Leg| {
                 let flow = &leg.dialog().flow;
+                // A leg never loses its encryption, because its SDP may have SRTP keys.
+                let is_downgrade =
+                    flow.transport().is_secure() && !binding.flow.transport().is_secure();
                 has_own_flow(leg)
+                    && !is_downgrade
                     && (binding.came_by(flow) || (has_wait_expired(leg) && binding.succeeds(flow)))
             };
 

@@ -27,6 +27,7 @@ use crate::shard::transport::DialogRoute;
 use callring_base::flow::{Flow, Transport};
 use callring_base::ids::CallId;
 use callring_base::limits::{T1, T2};
+use callring_base::peer::is_sips;
 use callring_base::quota::Net;
 use callring_base::reason::Reason;
 use callring_base::rng;
@@ -225,7 +226,15 @@ impl Fork {
             instance: self.message.instance.as_deref(),
         };
         let targets = proxied::follow(callee, &bindings.phones(), &mut self.followed);
-        let targets = target_bindings(cx, key, &bindings, targets);
+        let mut targets = target_bindings(cx, key, &bindings, targets);
+        // RFC 3261 26.2.2: a request for a `sips:` URI uses TLS on every hop.
+        if is_sips(self.request.request_uri()) {
+            targets.retain(|(_, binding)| {
+                let flow = flow_to_binding(cx, key, binding);
+                let flow = flow.as_ref().unwrap_or(&binding.flow);
+                flow.transport().is_secure()
+            });
+        }
         self.branches
             .retain(|branch_ua_id, _| targets.iter().any(|(ua_id, _)| ua_id == branch_ua_id));
 

@@ -138,6 +138,9 @@ pub struct Engine {
     /// The calls for which this member has sent commands to the engine. They are notified if the
     /// engine loses them.
     pub(super) tracked_calls: Mutex<BTreeSet<CallId>>,
+    /// Those of `tracked_calls` that are signalled even if no other engine can take them, because
+    /// they may continue with direct media.
+    pub(super) optional_calls: Mutex<BTreeSet<CallId>>,
     /// Those of `tracked_calls` that are signalled when their callee stops sending media.
     pub(super) inactivity_checked_calls: Mutex<BTreeSet<CallId>>,
     /// The calls of all members, from the engine's last listing.
@@ -172,6 +175,7 @@ impl Engine {
             connectivity_changed: Notify::new(),
             drain: Mutex::default(),
             tracked_calls: Mutex::default(),
+            optional_calls: Mutex::default(),
             inactivity_checked_calls: Mutex::default(),
             last_listed_calls: Mutex::default(),
             dtmf: DtmfBuffer::default(),

@@ -182,11 +182,16 @@ pub(super) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: N
                 .await
                 .is_ok();
         let tracked = locked(&engine.tracked_calls).clone();
+        locked(&engine.optional_calls).retain(|key| locked(&engine.tracked_calls).contains(key));
 
         let may_have_restarted = || has_connectivity_changed && engine.is_up();
         if engines.should_evacuate(&engine) || may_have_restarted() {
             signal_tracked_and_listed_calls(&engine, &node, &tracked).await;
             continue;
+        }
+        if !engine.is_up() {
+            let optional = locked(&engine.optional_calls).clone();
+            signal_lost_in_batches(&engine, &node, optional.into_iter().collect()).await;
         }
 
         // A long response is fragmented, and some networks drop fragments, hence the timeout.

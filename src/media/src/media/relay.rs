@@ -175,8 +175,9 @@ impl HoldPlayer {
 
 fn decode_payload(payload: &[u8]) -> postcard::Result<(RelayRequest, RelayContext)> {
     let (request, mut suffix) = Suffix::split(payload)?;
-    let context = suffix.section()?.unwrap_or_default();
-    suffix.finish()?;
+    let mut context: RelayContext = suffix.section()?.unwrap_or_default();
+    let fields = suffix.finish()?;
+    context.is_optional = fields.get(RelayContext::IS_OPTIONAL)?.unwrap_or(false);
     Ok((request, context))
 }
 
@@ -202,6 +203,9 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
     if result.is_ok()
         && let Some(engine) = engines.arc_by_id(memo.engine)
     {
+        if context.is_optional {
+            locked(&engine.optional_calls).insert(run.key);
+        }
         if context.is_monitored {
             locked(&engine.inactivity_checked_calls).insert(run.key);
         }

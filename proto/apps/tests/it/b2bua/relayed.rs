@@ -1,6 +1,8 @@
 //! With `media = "relay"`, neither UA sees the other's address, the engine holds the agreed SDP,
 //! and no session is leaked.
 
+mod automatic;
+mod automatic_faults;
 mod interworking;
 mod peer_profiles;
 

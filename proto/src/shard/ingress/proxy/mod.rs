@@ -34,6 +34,7 @@ use crate::shard::transport::{
 };
 use callring_app::{Callee, ProxyRoute, Source};
 use callring_base::flow::{Flow, Transport};
+use callring_base::peer::is_sips;
 use callring_base::time::Instant;
 use callring_sip::dialog::{next_hop_uri, udp_destination};
 use callring_sip::digest::relay::{DigestRelay, server_id};
@@ -542,6 +543,11 @@ impl Proxy<'_> {
         now: Instant,
     ) -> Result<(), Rejection> {
         let out_flow = next_hop.flow;
+        // RFC 3261 26.2.2: a request for a `sips:` URI uses TLS on every hop.
+        if is_sips(request.request_uri()) && !out_flow.transport().is_secure() {
+            return Err((480, "tls_required"));
+        }
+
         // When a server's challenge was forwarded to the endpoint, it was marked with the ID of
         // that server, so that any member can send the retry there. The server must get the
         // credentials without that mark.

@@ -10,12 +10,12 @@ use super::{
 };
 use crate::b2bua::peers::route_to;
 
-fn encrypted(host: &str) -> String {
+pub(super) fn encrypted(host: &str) -> String {
     sdp(host, "a=crypto:1 AES_CM_128_HMAC_SHA1_80 inline:k\r\n").replace("AVP", "SAVP")
 }
 
 /// The profiles are those of the caller and of the route's two targets.
-fn fixture(profiles: [Option<MediaProfile>; 3]) -> RelayFixture {
+pub(super) fn dial_plan(profiles: [Option<MediaProfile>; 3]) -> DialPlan {
     let addresses = [CALLER, CALLEE, OTHER];
     let peer = |address: &str| {
         let mut peer = Peer::default();
@@ -34,12 +34,16 @@ fn fixture(profiles: [Option<MediaProfile>; 3]) -> RelayFixture {
 
     let named = addresses.into_iter().zip(profiles);
     let named = named.filter_map(|(name, profile)| Some((name.to_owned(), profile?)));
-    let plan = DialPlan::new(routes).with_media_profiles(named.collect());
-    RelayFixture::at(B2buaFixture::running(Relay(B2bua::new(plan)).into()))
+    DialPlan::new(routes).with_media_profiles(named.collect())
+}
+
+fn fixture(profiles: [Option<MediaProfile>; 3]) -> RelayFixture {
+    let app = Relay(B2bua::new(dial_plan(profiles)));
+    RelayFixture::at(B2buaFixture::running(app.into()))
 }
 
 /// Returns the protocol to which the engine has converted each offer.
-fn conversions(rig: &RelayFixture) -> Vec<String> {
+pub(super) fn conversions(rig: &RelayFixture) -> Vec<String> {
     let protocols = rig.shard.tasks.iter().filter_map(|run| {
         let (request, context): (RelayRequest, RelayContext) =
             postcard::from_bytes(&run.task.payload).unwrap();

@@ -1,0 +1,227 @@
+//! Decides whether a party needs a media relay, from its addresses, its SDP and its peer.
+//!
+//! A wrong "yes" costs a detour through an engine, and a wrong "no" a call without audio. In doubt,
+//! the answer is therefore yes.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use callring_app::internal_dialog::is_internal;
+use callring_app::{Binding, Call, Event, Leg, LegId};
+use callring_base::flow::Flow;
+use callring_sip::Uri;
+use callring_sip::dialog::{Dialog, DialogRole};
+use callring_sip::sdp::description::Description;
+
+use super::peer_profiles;
+use super::relay_queue::{CalleeKind, Relayed};
+use super::state::State;
+use crate::dialler::router::Router;
+use crate::media::commands::MediaProfile;
+use crate::media::profile::{Requirement, is_webrtc, negotiating_sdp, profile_of, requires_srtp};
+
+/// Why media cannot flow directly between two parties.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Need {
+    Nat,
+    Browser,
+    Profile,
+    AddressFamily,
+}
+
+impl fmt::Display for Need {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Nat => "a party is behind NAT",
+            Self::Browser => "a party uses WebRTC",
+            Self::Profile => "a party requires another media profile",
+            Self::AddressFamily => "the parties have different address families",
+        })
+    }
+}
+
+/// Returns the legs of the caller and of the callees that are ringing or have answered.
+pub(super) fn parties<'a, S>(call: &Call<'a, S>, state: &State) -> Vec<(LegId, &'a Leg)> {
+    let legs = call.context().legs;
+    let redialled = state.tail.redial.as_ref().and_then(|redial| redial.leg);
+    let is_party = |id: LegId| {
+        let dialled = legs.root(id).unwrap_or(id);
+        id == state.caller
+            || state.is_callee(id)
+            || state.is_callee(dialled)
+            || redialled == Some(dialled)
+    };
+
+    legs.legs()
+        .filter(|(id, leg)| is_party(*id) && leg.ended().is_none())
+        .collect()
+}
+
+/// Returns whether one of the [`parties`] belongs to a peer with this requirement.
+pub(super) fn is_required(
+    router: &dyn Router,
+    call: &Call<'_, Relayed>,
+    requirement: Requirement,
+) -> bool {
+    let state = &call.state.b2bua;
+    router.media_profiles().is_some()
+        && parties(call, state)
+            .into_iter()
+            .any(|(id, _)| peer_profiles::of_leg(router, call, state, id) == requirement)
+}
+
+/// Returns what the caller needs with any callee.
+pub(super) fn of_caller(router: &dyn Router, call: &Call<'_, Relayed>) -> Option<Need> {
+    let state = &call.state.b2bua;
+    let dialog = call.context().legs.leg(state.caller)?.dialog();
+
+    if peer_profiles::of_leg(router, call, state, state.caller) == Requirement::Srtp {
+        Some(Need::Profile)
+    } else if profile_of(dialog) == MediaProfile::Webrtc {
+        Some(Need::Browser)
+    } else {
+        let is_hidden = has_translated_contact(dialog)
+            || has_hidden_media(&dialog.session.remote, &dialog.flow);
+        is_hidden.then_some(Need::Nat)
+    }
+}
+
+/// Returns what the server at `target` needs in order to accept `offer`.
+pub(super) fn of_server(
+    router: &dyn Router,
+    call: &Call<'_, Relayed>,
+    target: &str,
+    offer: &[u8],
+) -> Option<Need> {
+    let requirement = peer_profiles::of_callee(router, call, target, None);
+    of_callee(CalleeKind::of(None, target), requirement, offer)
+}
+
+/// Returns what a binding of the current target needs in order to accept `offer`.
+pub(super) fn of_binding(
+    router: &dyn Router,
+    call: &Call<'_, Relayed>,
+    binding: &Binding,
+    offer: &[u8],
+) -> Option<Need> {
+    let target = &call.state.b2bua.current_target;
+    let requirement = peer_profiles::of_callee(router, call, target, Some(&binding.flow));
+    let kind = CalleeKind::of(Some(&binding.flow), &binding.uri);
+
+    of_callee(kind, requirement, offer)
+        .or_else(|| has_hidden_host(&binding.uri, &binding.flow).then_some(Need::Nat))
+}
+
+fn of_callee(kind: CalleeKind, requirement: Requirement, offer: &[u8]) -> Option<Need> {
+    match requirement {
+        _ if kind.is_browser => Some(Need::Browser),
+        Requirement::Srtp => Some(Need::Profile),
+        Requirement::Rtp if requires_srtp(&Description::parse(offer)) => Some(Need::Profile),
+        _ => kind.differs_from(offer).then_some(Need::AddressFamily),
+    }
+}
+
+/// Returns the need that the offer or answer in an event reveals. The caller's first offer is
+/// examined only when a target is dialled, so that a rejected call never reaches an engine.
+pub(super) fn of_event(
+    router: &dyn Router,
+    call: &Call<'_, Relayed>,
+    event: &Event,
+) -> Option<Need> {
+    let sdp = negotiating_sdp(event)?;
+    let dialog = call.context().legs.leg(call.leg())?.dialog();
+    let parties = parties(call, &call.state.b2bua);
+
+    if matches!(event, Event::Request { initial: true, .. }) {
+        // Over an internal dialog, a party of another call takes the place of one of ours.
+        let differs = |(_, leg): &(LegId, &Leg)| {
+            !leg.dialog().session.remote.is_empty()
+                && profile_of(leg.dialog()) != profile_of(dialog)
+        };
+        return (is_internal(&dialog.flow) && parties.iter().any(differs)).then_some(Need::Profile);
+    }
+    if parties.iter().all(|(id, _)| *id != call.leg()) {
+        return None;
+    }
+
+    let description = Description::parse(sdp);
+    if is_webrtc(&description) {
+        Some(Need::Browser)
+    } else if is_required(router, call, Requirement::Srtp)
+        || (requires_srtp(&description) && is_required(router, call, Requirement::Rtp))
+    {
+        Some(Need::Profile)
+    } else {
+        has_hidden_media(sdp, &dialog.flow).then_some(Need::Nat)
+    }
+}
+
+/// Returns whether the signalling of a caller that passed no proxy shows a NAT. Its SDP may then
+/// have a public address from STUN, which a symmetric NAT does not honour.
+fn has_translated_contact(dialog: &Dialog) -> bool {
+    // A dialog with a GRUU is treated like one behind NAT, wherever its UA is.
+    let is_translated = dialog.is_behind_nat()
+        && dialog.orientation == DialogRole::Uas
+        && !dialog.remote_target.contains(";gr");
+    let is_hidden =
+        dialog.route_set.is_empty() && has_hidden_host(&dialog.remote_target, &dialog.flow);
+    is_translated || is_hidden
+}
+
+fn has_hidden_host(uri: &str, flow: &Flow) -> bool {
+    let host = Uri::parse(uri).ok().and_then(|uri| uri.host.ip());
+    host.is_some_and(|host| is_hidden(host, flow.remote.ip()))
+}
+
+/// Returns whether the SDP that came over `flow` has an address that only its sender's own network
+/// can reach. The call at the other end of an internal dialog looks after its own party.
+fn has_hidden_media(sdp: &[u8], flow: &Flow) -> bool {
+    let text = String::from_utf8_lossy(sdp);
+    let mut addresses = text.lines().filter_map(|line| {
+        let address = line.strip_prefix("c=IN ")?.split_whitespace().nth(1)?;
+        address.parse::<IpAddr>().ok()
+    });
+    !is_internal(flow) && addresses.any(|address| is_hidden(address, flow.remote.ip()))
+}
+
+/// Returns whether `address` is private, and outside the subnet of the `source` that has advertised
+/// it. The subnet's size is unknown, so a /24 or a /64 is assumed.
+fn is_hidden(address: IpAddr, source: IpAddr) -> bool {
+    match (address.to_canonical(), source.to_canonical()) {
+        (IpAddr::V4(address), source) => {
+            // The shared space of RFC 6598, and the addresses of 464XLAT and DS-Lite (RFC 7335).
+            let is_carrier_nat = matches!(address.octets(), [100, 64..128, ..] | [192, 0, 0, 0..8]);
+            let is_in_subnet = matches!(source, IpAddr::V4(source)
+                if source.to_bits() >> 8 == address.to_bits() >> 8);
+            (address.is_private() || address.is_link_local() || is_carrier_nat) && !is_in_subnet
+        }
+        (IpAddr::V6(address), source) => {
+            let is_in_subnet = matches!(source, IpAddr::V6(source)
+                if source.to_bits() >> 64 == address.to_bits() >> 64);
+            (address.is_unique_local() || address.is_unicast_link_local()) && !is_in_subnet
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn private_address_outside_the_senders_subnet_is_hidden() {
+        for (address, source, expected) in [
+            ("192.168.1.5", "198.51.100.7", true),
+            ("192.168.1.5", "10.0.0.2", true),
+            ("100.64.0.2", "198.51.100.7", true),
+            ("192.0.0.4", "2001:db8::1", true),
+            ("fd00::5", "2001:db8::1", true),
+            ("fd00::5", "fd00::6", false),
+            ("10.0.0.5", "::ffff:10.0.0.6", false),
+            ("203.0.113.5", "198.51.100.7", false),
+            ("0.0.0.0", "198.51.100.7", false),
+        ] {
+            let found = is_hidden(address.parse().unwrap(), source.parse().unwrap());
+            assert_eq!(found, expected, "{address} from {source}");
+        }
+    }
+}
