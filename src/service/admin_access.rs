@@ -20,11 +20,11 @@ pub(super) fn load(config: &Config, env: &Env) -> Result<Access, String> {
         .admin
         .access(&config.name)
         .map_err(|error| error.to_string())?;
-    let (None, Some(dir)) = (&config.admin.token_file, env.get("CALLRING_STATE")) else {
+    let (None, Some(dir)) = (&config.admin.token_file, env.state_directory()) else {
         return Ok(access);
     };
 
-    let path = Path::new(dir).join(READ_TOKEN_FILE);
+    let path = dir.join(READ_TOKEN_FILE);
     match read_or_create_token(&path) {
         Ok(tokens) => Ok(access.with_generated_token(tokens, path)),
         // Calls do not depend on the token, so the node runs without it.

@@ -99,6 +99,18 @@ fn next_callee_rings_after_a_minute() {
 }
 
 #[test]
+fn target_that_has_timed_out_does_not_shorten_the_ringing_of_another() {
+    let mut shard = with_two_servers("ivr", "ivr", "");
+    invite_to(&mut shard, "ivr", "1");
+    assert!(shard.advance(5 * SECOND).contains("INVITE to other"));
+    shard.reply(OTHER, &Method::Invite, 486, "");
+
+    assert_eq!(invite_to(&mut shard, "ivr", "2"), "INVITE to other");
+    shard.reply(OTHER, &Method::Invite, 180, "");
+    assert!(!shard.advance(120 * SECOND).contains("CANCEL"));
+}
+
+#[test]
 fn server_that_never_rings_is_replaced_after_a_minute() {
     let mut shard = with_two_servers(NUMBER, NUMBER, "");
     ring(&mut shard, 100);

@@ -63,8 +63,9 @@ pub(super) fn apply_plan(
     call.state.tail.update(|added_fields| {
         added_fields.passes_transfers = passes_transfers;
         added_fields.failover = options.failover;
-        added_fields.rings_again = options.rings_again || plan.is_emergency;
-        added_fields.is_emergency = plan.is_emergency;
+        // An emergency call remains one if it is forwarded.
+        added_fields.is_emergency |= plan.is_emergency;
+        added_fields.rings_again = options.rings_again || added_fields.is_emergency;
         added_fields.executes_transfers |= options.executes_transfers;
     });
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::state::Call;
+use crate::common::peer_table;
 use crate::dialler::ringing::{
     RING_BEFORE_NEXT, RING_EMERGENCY, is_network_failure, is_same_callee,
 };
@@ -19,7 +20,11 @@ pub(super) fn timeout(router: &dyn Router, call: &Call<'_>) -> Duration {
         return Duration::from_millis(call.state.ring_ms);
     }
 
-    let mut remaining = call.state.targets.iter();
+    // A target that is unlikely to respond is no reason to cancel one that rings.
+    let is_responsive = |target: &&String| {
+        !call.is_target_down(target) && !peer_table(call).has_target_timed_out(target)
+    };
+    let mut remaining = call.state.targets.iter().filter(is_responsive);
     if call.state.tail.extension().is_emergency {
         RING_EMERGENCY
     } else if remaining.any(|target| follows_ringing(router, call, target)) {

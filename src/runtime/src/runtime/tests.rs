@@ -199,6 +199,7 @@ fn member(ca: &Ca, name: &str, seeds: &[SocketAddr]) -> NodeConfig {
             listen: LOOPBACK.into(),
             advertise: None,
             seeds: seeds.iter().map(ToString::to_string).collect(),
+            members_file: None,
             pki: ca.pki(name),
             keys: keys(),
             membership: MembershipPreset::Local,
