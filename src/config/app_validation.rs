@@ -72,7 +72,7 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         kind,
         remotes,
         answer: answer(check, raw),
-        farms: super::farm::validate(check, &raw.routes, &routes, kind),
+        farms: super::farm::validate(check, &raw.routes, !raw.media.is_empty(), &routes, kind),
         route_options: super::route_options::validate(check, &raw.routes, &routes, kind),
         media_profiles: super::peer::media_profiles(check, raw),
         direct_routes: direct_routes(&raw.routes),

@@ -31,6 +31,7 @@ const ON_LOST: [(&str, bool); 2] = [("hangup", false), ("redial", true)];
 pub(super) fn validate(
     check: &mut Validator,
     raw_routes: &[RawRoute],
+    has_engines: bool,
     routes: &Routes,
     kind: AppKind,
 ) -> Vec<FarmOptions> {
@@ -54,12 +55,12 @@ pub(super) fn validate(
         farm.redial = check.choice(on_lost, &ON_LOST, false);
         farm.hold = hold.map(|hold| hold.value.clone());
 
-        let relays = raw.media.iter().any(|media| media.value == "relay");
+        let relays = has_engines && raw.media.iter().all(|media| media.value != "direct");
         match hold {
             Some(hold) if !(relays && farm.redial) => {
                 check.warn(
                     hold,
-                    "`hold` is played only with on_lost = \"redial\" and media = \"relay\"",
+                    "`hold` is played only with on_lost = \"redial\" and relayed media",
                 );
             }
             Some(hold) if !Path::new(&hold.value).is_absolute() => {

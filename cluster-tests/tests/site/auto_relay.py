@@ -41,7 +41,10 @@ async def behind_nat(site: Site, hidden: str) -> None:
     site.has(PRIVATE)
     for engine in engines:
         engine.kill()
-    hosts = lambda: {caller.engine()[0], callee.engine()[0]}
+
+    def hosts() -> set[str]:
+        return {caller.engine()[0], callee.engine()[0]}
+
     await until("the media is direct", lambda: hosts() == {HERE, PRIVATE})
     engines[0].start()
     await until("the media is relayed again", lambda: hosts() == {engines[0].host})

@@ -20,7 +20,7 @@ WELCOME, ACCOUNT, HOLD = 500, 900, 700
 
 async def start_cluster(site, relay=False, balance="order"):
     site.registers = False
-    more = f', media = "relay", hold = "{Path("hold.wav").absolute()}"' * relay
+    more = f', hold = "{Path("hold.wav").absolute()}"' * relay
     targets = [f"sip:100@{one}" for one in SERVERS]
     site.route_list = f'{{ to = {targets}, on_lost = "redial", balance = "{balance}"{more} }}'
     site.tables = f"""[cdr]\nfile = "NODE.cdr"\n[[peer]]\nname = "phones"\nsources = ["{HERE}"]

@@ -1,4 +1,4 @@
-"""JsSIP in Chromium over plain WebSockets, mostly with `media = "relay"` and engines that fail."""
+"""JsSIP in Chromium over plain WebSockets, mostly with relayed media and engines that fail."""
 
 from functools import partial
 
@@ -104,8 +104,8 @@ async def two_way_audio(browser, call):
 
 
 async def audio(site):
-    """DTLS-SRTP with ICE is bridged to plain RTP in both call directions."""
-    routes = route("registered", "bob", RELAY) + route(f"sip:far@{site.far}", keys=RELAY)
+    """DTLS-SRTP with ICE is bridged to plain RTP in both call directions, without a setting."""
+    routes = route("registered", "bob") + route(f"sip:far@{site.far}")
     engines = await relay_cluster(site, 3, routes)
     far = await rtp_endpoint(site, FAR[1], Voice)
     for browser in await web_phones(site):

@@ -264,8 +264,13 @@ impl Handler<'_> {
     /// wait for an engine, so the servers to which it may go count too.
     fn need_of_attempt(&self, offer: &[u8]) -> Option<Need> {
         let state = &self.call.state.b2bua;
-        let redials = state.tail.redial.iter();
-        let mut targets = redials
+        let redial = state.tail.redial.as_deref();
+        if redial.is_some_and(|redial| redial.hold.is_some()) {
+            return Some(Need::HoldPrompt);
+        }
+
+        let mut targets = redial
+            .into_iter()
             .flat_map(|redial| &redial.schedule.targets)
             .chain([&state.current_target]);
 

@@ -632,7 +632,8 @@ pub(super) fn record_engine_response(
         ..
     } = request;
     if matches!(op, RelayOp::Free { .. }) {
-        return None; // If the delete has failed, the scan for orphaned sessions removes the session.
+        // If the delete has failed, the scan for orphaned sessions removes the session.
+        return None;
     }
 
     // A failed task or an undecodable response counts as the loss of the engine.

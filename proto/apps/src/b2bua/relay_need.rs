@@ -20,13 +20,14 @@ use crate::dialler::router::Router;
 use crate::media::commands::MediaProfile;
 use crate::media::profile::{Requirement, is_webrtc, negotiating_sdp, profile_of, requires_srtp};
 
-/// Why media cannot flow directly between two parties.
+/// Why a call needs the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Need {
     Nat,
     Browser,
     Profile,
     AddressFamily,
+    HoldPrompt,
 }
 
 impl fmt::Display for Need {
@@ -36,6 +37,7 @@ impl fmt::Display for Need {
             Self::Browser => "a party uses WebRTC",
             Self::Profile => "a party requires another media profile",
             Self::AddressFamily => "the parties have different address families",
+            Self::HoldPrompt => "the route has a `hold` prompt",
         })
     }
 }

@@ -205,6 +205,15 @@ fn redial_offers_srtp_with_a_key_after_a_server_with_rtp() {
 }
 
 #[test]
+fn route_with_a_hold_prompt_is_relayed() {
+    let mut farm = FarmOptions::default();
+    (farm.redial, farm.hold) = (true, Some("/hold.wav".to_owned()));
+    let mut rig = with_plan(dial_plan([None; 3]).with_farms(vec![farm]));
+    rig.connect(&sdp("a", ""), &sdp("b", ""));
+    assert_eq!(rig.audio_hosts(CALLEE), ["e1"; 2]);
+}
+
+#[test]
 fn call_from_a_peer_that_requires_srtp_is_converted_or_refused() {
     let mut rig = fixture([Some(Srtp), None, None]);
     assert_eq!(rig.invite(&sdp("a", "")), "488 INVITE to caller");
