@@ -126,7 +126,7 @@ impl AppConfig {
     /// Whether any route bridges its calls to targets.
     pub(crate) fn has_b2bua_route(&self) -> bool {
         let mut routes = self.routes.routes.iter();
-        routes.any(|route| super::routing::is_b2bua(route, self.kind))
+        routes.any(|route| AppKind::B2bua.is_named(route.app.unwrap_or(self.kind.name())))
     }
 
     /// Returns the settings that all members should share, as text for hashing.
