@@ -2,7 +2,7 @@
 
 use callring_apps::B2bua;
 use callring_apps::b2bua::Plan;
-use callring_proto::app::{Apps, CdrSink, Message, RegistrarRules, Source};
+use callring_proto::app::{Apps, CdrSink, Message, MinorityPolicy, RegistrarRules, Source};
 use callring_proto::base::flow::Flow;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::io::Input;
@@ -33,7 +33,8 @@ impl Site {
         };
         let apps = Apps::from(B2bua::new(route)).cdrs([CdrSink::File]);
         let apps = apps.users(users()).registrar(RegistrarRules::default());
-        // Both sides of a partition have every record.
+        // Both sides of a partition serve, and have every record.
+        let apps = apps.minority(MinorityPolicy::Serve);
         let policy = replication(5, ReplicateFrom::Early);
         let mut world = World::cluster(5, Scope::Node, &policy, |at, meta| {
             meta.sip.push(format!("tcp://{}", address(at)).into());
