@@ -146,7 +146,7 @@ pub struct Metadata {
     /// The state of its persistent store after a start.
     pub night: ColdStartState,
     /// The addresses of cluster scope that it is bound to.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shared_ips: Vec<SharedIp>,
     /// Its CDR sinks, or `None` if its release does not advertise them.
     #[serde(skip)]
