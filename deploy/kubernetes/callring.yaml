@@ -30,9 +30,6 @@ data:
     [admin]
     token_file = "/etc/callring/secrets/admin.tokens"
 
-    [app]
-    kind = "b2bua"
-
     # Only these sources may call. Replace the addresses and the route with your own.
     [[peer]]
     name = "carrier"

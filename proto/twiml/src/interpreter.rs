@@ -763,6 +763,11 @@ impl<'a> Interpreter<'a> {
 
     /// Handles `left` and `failed`.
     fn on_ended(&mut self, leg_name: &str) {
+        // `Connect` counts a leg as answered while it still waits for its bot.
+        if self.event_text("cause") == "cancelled" {
+            self.leg(leg_name).answered_at = None;
+        }
+
         let code = self.event["status"].as_u64();
         let status = self.final_status(leg_name, code);
 

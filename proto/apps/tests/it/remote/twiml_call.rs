@@ -98,6 +98,7 @@ impl TwimlCall {
         let route = |_: &Message, _: Source<'_>| Ok(Plan::to(&format!("sip:{CALLEE}")));
         let remote = Remote::new(settings, Arc::new(route))
             .twiml(true)
+            .connect_first(true)
             .recogniser(true);
         Self {
             app: AppFixture::running(Apps::from(remote).cdrs([CdrSink::File])),
