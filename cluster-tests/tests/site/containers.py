@@ -124,7 +124,7 @@ async def kubernetes(site):
         assert "callring_verdict" in run(f"{scrape} --oauth2-bearer {token}")
         run("callring leave")
         await until("the pod has stopped", lambda process=process: process.poll() is not None)
-    assert Path(pod.mounted("/var/lib/callring/store/records")).exists()
+    assert Path(pod.mounted("/var/lib/callring/records")).exists()
 
 
 async def kubernetes_keys(site):
