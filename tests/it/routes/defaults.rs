@@ -2,7 +2,7 @@
 
 use callring::config::{Config, Env, Flags};
 use callring_proto::app::{Message, Method};
-use callring_testkit::{ANSWER, B2buaFixture, CALLEE, OFFER, OTHER, SECOND, invite_to};
+use callring_testkit::{ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, OTHER, SECOND, invite_to};
 
 use super::apps::start_shard;
 
@@ -157,6 +157,18 @@ fn emergency_call_is_not_cancelled_in_a_queue() {
     assert!(!shard.advance(1_800 * SECOND).contains("CANCEL"));
     let sent = shard.respond(CALLEE, &invite, 200, ANSWER);
     assert!(sent.contains("200 INVITE to caller"), "{sent}");
+}
+
+#[test]
+fn emergency_call_to_a_sips_uri_needs_no_tls() {
+    for (keys, expected) in [
+        ("", "480 INVITE to caller"),
+        ("emergency = true", "INVITE to callee"),
+    ] {
+        let mut shard = with_two_servers("112", "112", keys);
+        let invite = shard.request("INVITE", 1, "").uri("sips:112@192.0.2.1");
+        assert_eq!(shard.receive(CALLER, invite.sdp(OFFER).bytes()), expected);
+    }
 }
 
 #[test]

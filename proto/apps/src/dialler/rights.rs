@@ -150,7 +150,9 @@ impl<'a> Target<'a> {
             _ => router.peer_of(self.uri),
         };
 
+        // An emergency call must not fail for lack of TLS.
         let needs_tls = !matches!(self.chosen_by, ChosenBy::OtherCall)
+            && priority != Priority::Emergency
             && (self.is_secure || tls::is_required(call));
         if needs_tls && !tls::secure(call, peer, &mut dial) {
             let text = format!(

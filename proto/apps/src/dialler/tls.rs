@@ -4,6 +4,7 @@
 //! lasts for as long as the party that has dialled the `sips:` URI is in the call.
 
 use callring_app::{Call, Dial};
+use callring_base::flow::Transport;
 use callring_base::peer::is_sips;
 use callring_sip::Uri;
 use callring_sip::resolve::transport_of;
@@ -49,5 +50,5 @@ fn is_left_to_dns(uri: &Uri<'_>) -> bool {
 
 fn has_secure_transport(uri: &str) -> bool {
     let transport = Uri::parse(uri).ok().and_then(|uri| transport_of(&uri));
-    transport.is_some_and(|transport| transport.is_secure())
+    transport.is_some_and(Transport::is_secure)
 }
