@@ -41,9 +41,7 @@ use tokio::task::AbortHandle;
 use self::accept::StreamListener;
 use self::admission::Admission;
 use self::handshakes::HandshakePool;
-pub use self::host_addresses::AddressWatcher;
-#[cfg(feature = "server")]
-pub use self::host_addresses::is_unassigned;
+pub use self::host_addresses::{AddressWatcher, is_unassigned};
 use self::stall_detector::StallDetector;
 use super::config::{NodeConfig, SipLimits, SipListener, StartError};
 use super::readiness::Readiness;
