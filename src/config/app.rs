@@ -198,9 +198,9 @@ impl AppConfig {
             }
             if let Some(twiml) = &remote.twiml {
                 text += &twiml.settings.account_sid;
-                for peer in &twiml.refer_from {
-                    text += &format!(" REFER from {peer:?}");
-                }
+            }
+            for peer in &remote.refer_from {
+                text += &format!(" REFER from {peer:?}");
             }
         }
 
@@ -302,13 +302,12 @@ impl AppConfig {
     fn apps_with(&self, answer: Answer, b2bua: impl App, dial_plan: &DialPlan) -> Apps {
         let router = Arc::new(dial_plan.clone());
         let remote = |config: &RemoteConfig| {
-            let refer_from = config.twiml.as_ref().map(|twiml| twiml.refer_from.clone());
             Remote::new(config.settings.clone(), router.clone())
                 .cut_prompts(config.cuts_prompts)
                 .twiml(config.twiml.is_some())
                 .retry_errors(config.retries_errors)
                 .recogniser(config.speech.has_recogniser())
-                .refer_from(refer_from.unwrap_or_default())
+                .refer_from(config.refer_from.clone())
                 .connect_first(config.streams.connects_first)
         };
 

@@ -70,7 +70,8 @@ def localised(text, name="", address=""):
         "/etc/callring/tls/fullchain": "sip",
         "/etc/callring/tls/privkey.pem": "sip.key",
         "/var/lib/callring/": "",
-        "/var/lib/callring": str(Path(f"{name}-store").absolute()),
+        # These nodes lack the state directory of the systemd unit.
+        "[sip]\n": f'[replication]\ndisk = "{Path(f"{name}-store").absolute()}"\n[sip]\n',
         **{re.escape(old): re.escape(new) for old, new in SERVERS.items()},
         re.escape("203.0.113.10"): re.escape(VIRTUAL),
         "pbx.example": "example",

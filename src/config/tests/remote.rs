@@ -57,7 +57,7 @@ fn invalid_twiml_settings_are_reported() {
             "[app.a]\ntwiml_url = 'https://a/'\npublic_url = 'https://a/'\nstorage = 'https://a/'",
             "HOST/BUCKET",
         ),
-        ("[app.a]\nrefer_from = '*'", "needs `twiml_url`"),
+        ("[app.a]\nrefer_from = 'pbx'", "name of a [[peer]]"),
         (
             "[app.a]\ntwiml_url = 'https://a/'\nrefer_from = 'pbx'",
             "name of a [[peer]]",

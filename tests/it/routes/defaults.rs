@@ -2,7 +2,9 @@
 
 use callring::config::{Config, Env, Flags};
 use callring_proto::app::{Message, Method};
-use callring_testkit::{ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, OTHER, SECOND, invite_to};
+use callring_testkit::{
+    ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, OTHER, SECOND, invite_to, response,
+};
 
 use super::apps::start_shard;
 
@@ -74,10 +76,10 @@ fn application_without_peers_serves_any_caller() {
 }
 
 #[test]
-fn last_callee_rings_for_five_minutes() {
+fn last_server_rings_for_an_hour() {
     let mut shard = with_two_servers(NUMBER, NUMBER, "");
     ring(&mut shard, 183);
-    assert!(!shard.advance(295 * SECOND).contains("CANCEL"));
+    assert!(!shard.advance(3_595 * SECOND).contains("CANCEL"));
     assert!(shard.advance(10 * SECOND).contains("CANCEL to callee"));
 }
 
@@ -190,6 +192,49 @@ fn emergency_call_exceeds_the_limits_of_both_peers_and_is_counted() {
 }
 
 #[test]
+fn emergency_call_is_offered_during_a_retry_after() {
+    for host in [CALLEE, "carrier.example:5080"] {
+        let mut shard = start_shard(&format!(
+            "{PEERS}[[route]]\nmatch = {{ uri = '^sip:112@' }}\nto = ['sip:112@{host}']\n\
+             emergency = true\n[[route]]\nto = ['sip:{CALLEE}', 'sip:{OTHER}']"
+        ));
+        invite_to(&mut shard, "030", "1");
+        for server in [CALLEE, OTHER] {
+            let invite = shard.last_request(server, &Method::Invite);
+            shard.receive(
+                server,
+                response(&invite, 503, "To-tag: b\nRetry-After: 120\n", ""),
+            );
+        }
+
+        assert_eq!(invite_to(&mut shard, "030", "2"), "503 INVITE to caller");
+        let sent = invite_to(&mut shard, "112", "3") + &shard.advance(SECOND / 10);
+        assert!(sent.starts_with("INVITE to"), "{host}: {sent}");
+    }
+}
+
+#[test]
+fn forwarding_counts_the_diversions_before_it() {
+    let route = format!(
+        "{PEERS}trusted = true\n[[route]]\nto = ['sip:201@{CALLEE}']\ntransfers = 'execute'"
+    );
+    for (diversion, expected) in [
+        ("<sip:1@h>;counter=3, \"A, B\" <sip:2@h>", Some("counter=5")),
+        ("<sip:1@h>;reason=unknown;counter=5", None),
+    ] {
+        let mut shard = start_shard(&route);
+        let invite = shard.dial(&format!("Diversion: {diversion}\r\n"), OFFER);
+        let sent = shard.respond(CALLEE, &invite, 302, "");
+
+        let latest = shard.last_request(CALLEE, &Method::Invite);
+        match expected {
+            Some(count) => assert!(latest.header_named("Diversion").unwrap().ends_with(count)),
+            None => assert!(sent.ends_with("482 INVITE to caller"), "{sent}"),
+        }
+    }
+}
+
+#[test]
 fn emergency_call_is_offered_to_a_server_that_is_down() {
     let peers = format!("{PEERS}options_interval_s = 1\n");
     let mut shard = start_shard(&format!(
@@ -221,6 +266,7 @@ fn outside_caller_cannot_request_an_automatic_answer() {
         ("Answer-Mode", "Auto", false),
         ("Priv-Answer-Mode", "Auto;require", false),
         ("P-Auto-Answer", "normal", false),
+        ("Intercom", "true", false),
         ("Alert-Info", "<urn:alert:source:external>", true),
         (
             "Call-Info",

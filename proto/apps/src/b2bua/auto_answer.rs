@@ -12,7 +12,7 @@ use crate::dialler::router::Router;
 /// The fields whose only purpose is to request an automatic answer (RFC 5373, OMA PoC).
 const ANSWER_MODE_FIELDS: [&str; 3] = ["Answer-Mode", "Priv-Answer-Mode", "P-Alerting-Mode"];
 /// The names of vendors' fields, such as `P-Auto-Answer`, end in one of these.
-const VENDOR_SUFFIXES: [&str; 2] = ["auto-answer", "autoanswer"];
+const VENDOR_SUFFIXES: [&str; 3] = ["auto-answer", "autoanswer", "intercom"];
 /// The values of Alert-Info that only select a ring tone: RFC 7462's, and Telcordia's cadences.
 const RING_TONE_PREFIXES: [&str; 3] = ["urn:alert:", "bellcore-", "http://127.0.0.1/bellcore-"];
 

@@ -81,8 +81,10 @@ pub(super) fn on_redirect(
         .map_or("", |contact| contact.uri.without_headers());
     let to = routed.first().map_or(first_contact, String::as_str);
     let request = plan::invite_for(to, &forwarder, &Vec::new(), &[]);
+    // A loop through a carrier returns as a new call, with the count in Diversion.
+    let forwards = diversion_count(invite).saturating_add(call.state.tail.extension().forwards);
     let routed = match &request {
-        _ if call.state.tail.extension().forwards >= FORWARDS_MAX => Err(Reply::new(482)),
+        _ if forwards >= FORWARDS_MAX => Err(Reply::new(482)),
         Some(request) => plan::route_and_apply(router, call, request, source, invite),
         None => Err(Reply::new(400)),
     };
@@ -114,7 +116,12 @@ pub(super) fn on_redirect(
     });
     call.state.best_failure = None;
     call.state.replaces = None;
-    add_diversion(&mut call.state.header_policy, &forwarder, response);
+    add_diversion(
+        &mut call.state.header_policy,
+        &forwarder,
+        response,
+        forwards + 1,
+    );
 
     Some(Forwarding::Routed { webhook })
 }
@@ -158,8 +165,30 @@ fn is_same_destination(router: &dyn Router, one: &str, other: &str) -> bool {
     is_same_server && user(one) == user(other)
 }
 
-/// Names the forwarding party in a Diversion field, unless the route sets or drops that field.
-fn add_diversion(policy: &mut HeaderPolicy, forwarder: &str, response: &Message) {
+/// Returns how often a call was forwarded before it reached callring (RFC 5806 4).
+fn diversion_count(invite: &Message) -> u8 {
+    let fields = invite.fields();
+    let diversions = fields.filter(|field| is_among(field.name_text, &["Diversion"]));
+    let count_of = |entry: &str| {
+        let mut counters = entry
+            .split(';')
+            .filter_map(|param| param.trim().strip_prefix("counter="));
+        counters
+            .next()
+            .and_then(|count| count.parse().ok())
+            .unwrap_or(1)
+    };
+
+    // Each entry ends its address with `>`, and a display name may contain a comma.
+    diversions
+        .flat_map(|field| field.value.split('>').skip(1))
+        .map(|rest| count_of(rest.split(',').next().unwrap_or(rest)))
+        .fold(0, u8::saturating_add)
+}
+
+/// Names the forwarding party in a Diversion field, unless the route sets or drops that field. It
+/// replaces the earlier entries, so `count` includes them.
+fn add_diversion(policy: &mut HeaderPolicy, forwarder: &str, response: &Message, count: u8) {
     let is_set = policy
         .add
         .iter()
@@ -175,6 +204,6 @@ fn add_diversion(policy: &mut HeaderPolicy, forwarder: &str, response: &Message)
         .find(|reason| received.contains(reason))
         .unwrap_or("deflection");
 
-    let value = format!("{forwarder};reason={reason};counter=1");
+    let value = format!("{forwarder};reason={reason};counter={count}");
     policy.add.push(("Diversion".to_owned(), value));
 }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use callring_app::Callee;
+
 use super::state::Call;
 use crate::common::peer_table;
-use crate::dialler::ringing::{
-    RING_BEFORE_NEXT, RING_EMERGENCY, is_network_failure, is_same_callee,
-};
+use crate::dialler::ringing::{RING_BEFORE_NEXT, RING_MAX, is_network_failure, is_same_callee};
 use crate::dialler::router::{Plan, Router};
 
 /// Returns whether neither the route nor its webhook has set a ring timeout.
@@ -26,11 +26,14 @@ pub(super) fn timeout(router: &dyn Router, call: &Call<'_>) -> Duration {
     };
     let mut remaining = call.state.targets.iter().filter(is_responsive);
     if call.state.tail.extension().is_emergency {
-        RING_EMERGENCY
+        RING_MAX
     } else if remaining.any(|target| follows_ringing(router, call, target)) {
         RING_BEFORE_NEXT
-    } else {
+    } else if Callee::of(&call.state.current_target).is_some() || call.state.transfer().is_some() {
+        // A phone has no queue, and a transferred party gets no early media.
         Plan::DEFAULT_RING_TIMEOUT
+    } else {
+        RING_MAX
     }
 }
 

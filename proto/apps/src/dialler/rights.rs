@@ -141,6 +141,7 @@ impl<'a> Target<'a> {
             return Err(403);
         }
 
+        dial.is_emergency = priority == Priority::Emergency;
         let context = call.context();
         let peer = match self.chosen_by {
             ChosenBy::OtherCall => {

@@ -8,8 +8,9 @@ use super::router::Router;
 
 /// The default ring timeout of a target that another callee can follow.
 pub(crate) const RING_BEFORE_NEXT: Duration = Duration::from_mins(1);
-/// The default ring timeout of an emergency call, whose early media may be a queue's announcement.
-pub(crate) const RING_EMERGENCY: Duration = Duration::from_hours(1);
+/// The default ring timeout of an emergency call, and of a server that no other callee follows.
+/// Their early media may be a queue's announcement, so the caller decides how long to wait.
+pub(crate) const RING_MAX: Duration = Duration::from_hours(1);
 /// A number with fewer significant digits is an extension, which is unique only at its own server.
 const PUBLIC_NUMBER_DIGITS_MIN: usize = 7;
 
@@ -41,6 +42,15 @@ pub(crate) fn is_same_callee(router: &dyn Router, first: &str, second: &str) -> 
     let is_extension = first_user.bytes().all(|byte| byte.is_ascii_digit());
     (is_extension && router.peer_of(first) == router.peer_of(second))
         || (router.is_pbx(first) && router.is_pbx(second))
+}
+
+/// Returns whether a target is a public telephone number, as opposed to a user or an extension.
+pub(crate) fn is_public_number(target: &str) -> bool {
+    let user = Uri::parse(target)
+        .ok()
+        .filter(Uri::is_sip)
+        .and_then(|uri| uri.user_text());
+    user.is_some_and(|user| public_number(&user).is_some())
 }
 
 /// Returns the significant digits of a user part that is a public telephone number.

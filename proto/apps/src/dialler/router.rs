@@ -113,8 +113,9 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// Lets a target ring for one minute if another callee follows it, and otherwise for five. The
-    /// odd millisecond distinguishes it from a timeout of five minutes for every target.
+    /// Lets a target ring for one minute if another callee follows it. Otherwise a user's phones
+    /// ring for five minutes, and a server for an hour. The odd millisecond distinguishes this from
+    /// a timeout of five minutes for every target.
     pub const DEFAULT_RING_TIMEOUT: Duration = Duration::from_millis(300_001);
 
     /// Creates a plan with one target.

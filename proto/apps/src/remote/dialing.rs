@@ -20,7 +20,7 @@ use crate::common::{Ms, clear_if_due, ms};
 use crate::dialler::forking::{
     ForkDialler, ForkDriver, ForkPath, ForkTimer, Forking, ForkingEnd, UserBindings,
 };
-use crate::dialler::ringing::{RING_EMERGENCY, is_network_failure, is_same_callee};
+use crate::dialler::ringing::{RING_MAX, is_network_failure, is_same_callee};
 use crate::dialler::router::Router;
 use crate::dialler::{is_better, is_last_resort, resolve_local, take_target};
 use crate::media::commands::{LineId, MediaProfile};
@@ -209,7 +209,7 @@ impl Dialing {
 
     pub(super) fn new(dial: commands::Dial) -> Self {
         let ring_ms = if dial.is_emergency {
-            ms(RING_EMERGENCY)
+            ms(RING_MAX)
         } else {
             dial.ring_s.map_or(RING_DEFAULT, |seconds| seconds.0)
         };

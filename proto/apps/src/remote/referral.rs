@@ -34,6 +34,7 @@ use crate::b2bua::dialog_lookup::{
 use crate::common::{Fields, Headers, header_uri, ms, retry_later};
 use crate::dialler::internal::InternalTarget;
 use crate::dialler::rights::{ChosenBy, Target};
+use crate::dialler::ringing::is_public_number;
 
 /// What is dialled for a REFER.
 struct Destination {
@@ -94,6 +95,14 @@ fn dial_command(
         ..Dial::default()
     });
     Command { verb, leg: None }
+}
+
+/// The targets within `dial_to` to which a party may transfer a call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    Any,
+    /// All but public telephone numbers.
+    Internal,
 }
 
 impl EventContext<'_> {
@@ -221,10 +230,12 @@ impl EventContext<'_> {
     /// Dials the target of the party's REFER for the transferee, and returns the response to the
     /// REFER. `found` is the consulted party's dialog, if a lookup has found it.
     fn transfer(&mut self, index: usize, refer: &Message, found: Option<FoundDialog>) -> Reply {
+        let reach = self.reach_of(index);
         let parties = &self.state.parties;
-        let destination = self.destination(refer, found);
+        let destination = self.destination(refer, found, reach);
         let (Some(transferee), Some(destination)) = (parties.partner_of(index), destination) else {
-            let reason = "a transfer requires a bridged leg and a target that matches dial_to";
+            let reason = "a transfer requires a bridged leg and a target that matches dial_to, \
+                          and that of an outside party to a public number requires refer_from";
             self.legs().warn(reason, "REFER declined");
             return Reply::new(603);
         };
@@ -270,8 +281,31 @@ impl EventContext<'_> {
         Reply::new(202)
     }
 
+    /// Returns which targets the party at `index` may transfer a call to. Anybody can be a caller,
+    /// or answer a public number, so such a party must not place a call that the operator pays for.
+    fn reach_of(&mut self, index: usize) -> Reach {
+        let party = &self.state.parties[index];
+        let is_outside = match party.leg {
+            Some(leg) if party.cdr.incoming => self.call.at(leg).source().user.is_none(),
+            _ => is_public_number(&party.cdr.to),
+        };
+
+        let peer = party.cdr.peer.as_deref();
+        let mut listed = self.refer_from.iter();
+        if is_outside && !listed.any(|name| name == "*" || Some(name.as_str()) == peer) {
+            Reach::Internal
+        } else {
+            Reach::Any
+        }
+    }
+
     /// Returns the destination of a REFER, unless it is invalid or its sender may not call it.
-    fn destination(&self, refer: &Message, found: Option<FoundDialog>) -> Option<Destination> {
+    fn destination(
+        &self,
+        refer: &Message,
+        found: Option<FoundDialog>,
+        reach: Reach,
+    ) -> Option<Destination> {
         let named_dialog = DialogRef::named_by(refer);
         let mut headers = refer_to_fields(refer, USER_TO_USER);
 
@@ -315,7 +349,7 @@ impl EventContext<'_> {
         }
         if let Some(dialog) = &dialog {
             targets.push(dialog.target.clone());
-        } else if self.is_allowed_transfer_target(&to) {
+        } else if self.is_allowed_transfer_target(&to, reach) {
             targets.push(to.clone());
         }
 
@@ -329,10 +363,10 @@ impl EventContext<'_> {
         destination.is_valid().then_some(destination)
     }
 
-    /// Returns whether a `dial_to` pattern allows a transferor to choose this URI.
-    fn is_allowed_transfer_target(&self, uri: &str) -> bool {
+    /// Returns whether a transferor may choose this URI.
+    fn is_allowed_transfer_target(&self, uri: &str, reach: Reach) -> bool {
         let dial_to = &self.settings.dial_to;
         let target = Target::new(uri, ChosenBy::Transferor { dial_to });
-        target.check(self.router).is_ok()
+        target.check(self.router).is_ok() && (reach == Reach::Any || !is_public_number(uri))
     }
 }

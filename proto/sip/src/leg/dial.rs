@@ -35,6 +35,8 @@ pub struct Dial {
     /// True if the application has an alternative destination. A target that sends no response at
     /// all is then given up after 4 seconds.
     pub others: bool,
+    /// True if the INVITE is also sent to a server that has requested a pause with Retry-After.
+    pub is_emergency: bool,
     /// The session interval to request, in seconds (RFC 4028 7.1). `None` requests no timer.
     pub session_expires: Option<u32>,
     /// The flow (connection or UDP address pair) on which the UA registered. If set, it is used
@@ -56,6 +58,7 @@ impl Dial {
             max_forwards: DEFAULT_MAX_FORWARDS,
             ring_timeout: RING_TIMEOUT,
             others: false,
+            is_emergency: false,
             session_expires: None,
             way: None,
         }

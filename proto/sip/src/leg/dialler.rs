@@ -71,6 +71,9 @@ pub(super) struct DialState<T = Instant> {
     /// Whether the application has an alternative destination. Not replicated.
     #[serde(skip)]
     has_alternative: bool,
+    /// See [`Dial::is_emergency`]. Not replicated.
+    #[serde(skip)]
+    pub(super) is_emergency: bool,
     /// Whether the INVITE goes to a registered binding. Not replicated.
     #[serde(skip)]
     is_to_binding: bool,
@@ -117,6 +120,7 @@ impl DialState {
             unsent: None,
             target_set: None,
             has_alternative: dial.others,
+            is_emergency: dial.is_emergency,
             is_to_binding: dial.way.is_some(),
             silent_until: None,
         }
@@ -447,6 +451,7 @@ impl<T: Copy> DialState<T> {
             unsent: None,
             target_set: None,
             has_alternative: false,
+            is_emergency: false,
             is_to_binding: false,
             silent_until: None,
         }

@@ -20,7 +20,8 @@ const PREFIX_LENGTH: u8 = 48;
 /// What checks a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verifier {
-    /// This cluster does. A block applies to the account at all ports of the source.
+    /// This cluster does. A block applies to the account at all ports of the source, unless the
+    /// account is registered there.
     Cluster,
     /// A PBX's server does. It may also reject a single device, such as one that exceeds the
     /// account's number of contacts, so a block applies only to the ports that have failed.
@@ -104,8 +105,14 @@ impl LoginTable {
                 forbidden_method,
             };
             self.counts.get(&key).is_some_and(|logins| match verifier {
-                Verifier::Cluster => logins.blocks_account(endpoint.login, now),
-                Verifier::Server { .. } => logins.blocks_endpoint(endpoint, now),
+                _ if logins.blocks_endpoint(endpoint, now) => true,
+                // A phone that reconnects has a new port, and may share its account with a device
+                // that has an old password.
+                Verifier::Cluster => {
+                    logins.blocks_account(endpoint.login, now)
+                        && !self.registered.has_account(endpoint, now)
+                }
+                Verifier::Server { .. } => false,
             })
         };
         let is_blocked_for = |forbidden_method| {

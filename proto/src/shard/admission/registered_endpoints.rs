@@ -96,6 +96,13 @@ impl RegisteredEndpoints {
             .any(|(_, known)| known.is_current(now))
     }
 
+    /// Returns whether the endpoint's account has registered from any port of its source.
+    pub(super) fn has_account(&self, endpoint: LoginEndpoint, now: Instant) -> bool {
+        self.0
+            .range(keys_in(endpoint.source))
+            .any(|((_, _, login), known)| *login == endpoint.login && known.is_current(now))
+    }
+
     /// Returns the endpoints in `net` that have registered through this shard.
     pub(super) fn to_report(&self, net: Net, now: Instant) -> Vec<LoginEndpoint> {
         self.0

@@ -100,7 +100,8 @@ impl Dialer<'_> {
             .similar_flow_to(first_flow, remote)
             .ok_or_else(|| CallError::NoAddress(dial.target.clone()))?;
 
-        if selection == FlowSelection::Immediate && !self.cx.peers.is_overloaded(remote) {
+        let is_admitted = dial.is_emergency || !self.cx.peers.is_overloaded(remote);
+        if selection == FlowSelection::Immediate && is_admitted {
             return self.begin_on(id, dial, flow);
         }
 

@@ -186,6 +186,7 @@ impl RequestSender<'_> {
         if let Some(leg) = self.sip.leg_mut(id).filter(|leg| !leg.needs_new_cseq())
             && let Some(target) = leg.target()
             && self.cx.peers.is_overloaded(target.address)
+            && !leg.is_emergency()
         {
             tracing::info!(key = ?self.key, %target, "skipping a target during its Retry-After");
             self.cx.trace_warning(

@@ -128,6 +128,17 @@ fn members_share_one_limit_that_outlives_a_node() {
 }
 
 #[test]
+fn registered_phone_reconnects_beside_a_device_with_its_old_password() {
+    let mut site = Site::cluster(2);
+    assert_eq!(site.log_in(NEIGHBOUR, "REGISTER", ALICE), 200);
+    assert_eq!(site.guess("REGISTER", thirty_times(PHONE)), 20);
+
+    site.node = 1;
+    assert_eq!(site.log_in("198.51.100.7:6000", "REGISTER", ALICE), 200);
+    assert_eq!(site.log_in(PHONE, "REGISTER", ALICE), 503);
+}
+
+#[test]
 fn registration_does_not_exempt_a_phone_from_its_own_failures() {
     let mut site = Site::cluster(1);
     assert_eq!(site.log_in(PHONE, "REGISTER", ALICE), 200);

@@ -67,6 +67,8 @@ pub struct RemoteConfig {
     pub cuts_prompts: bool,
     /// Whether an event is sent again after its handler has failed.
     pub retries_errors: bool,
+    /// The peers whose parties have an agent's right to transfer a call, or `*`.
+    pub refer_from: Vec<String>,
     /// The node's settings for outgoing HTTP requests.
     pub http: Arc<HttpConfig>,
     pub streams: StreamConfig,
@@ -134,6 +136,7 @@ pub struct RawRemote {
     allow_plain: Option<Sourced<bool>>,
     cut_prompts: Option<Sourced<bool>>,
     retry_errors: Option<Sourced<bool>>,
+    refer_from: Vec<Sourced<String>>,
     streams: RawStreams,
     speech: RawSpeech,
     room: RawRoom,
@@ -163,6 +166,7 @@ impl RawRemote {
             allow_plain: app.boolean("allow_plain"),
             cut_prompts: app.boolean("cut_prompts"),
             retry_errors: app.boolean("retry_errors"),
+            refer_from: app.strings("refer_from"),
             streams: RawStreams::read(&mut app),
             speech: RawSpeech::read(&mut app),
             room: RawRoom::read(&mut app),
@@ -344,6 +348,7 @@ fn validate_app(check: &mut Validator, raw: &RawRemote, node: NodeFeatures<'_>) 
         allow_plain,
         cuts_prompts: raw.cut_prompts.as_ref().is_some_and(|given| given.value),
         retries_errors: raw.retry_errors.as_ref().is_none_or(|given| given.value),
+        refer_from: refer_from(check, &raw.refer_from, node.peers),
         http: Arc::default(),
         streams: raw
             .streams
@@ -378,6 +383,15 @@ fn add_built_ins(
             .fallback
             .get_or_insert_with(|| agent::FALLBACK.into());
     }
+}
+
+fn refer_from(check: &mut Validator, names: &[Sourced<String>], peers: &[&str]) -> Vec<String> {
+    for given in names {
+        if given.value != "*" && !peers.contains(&&*given.value) {
+            check.error(given, "expected the name of a [[peer]], or \"*\"");
+        }
+    }
+    Sourced::values(names)
 }
 
 fn dial_pattern(check: &mut Validator, given: &Sourced<String>) -> Option<Regex> {

@@ -67,8 +67,12 @@ impl RemoteApps {
             .map(|(member, _)| *member)
             .collect();
 
+        let secret_digits = match app.twiml {
+            Some(_) => SecretDigits::All,
+            None => SecretDigits::Marked,
+        };
         if (!members.is_empty() || app.watchers.count() > 0)
-            && let Some(data) = redacted_event(delivery, outcome)
+            && let Some(data) = redacted_event(delivery, outcome, secret_digits)
         {
             let data = data.to_string();
             let text = format!(
@@ -89,9 +93,22 @@ impl RemoteApps {
     }
 }
 
+/// Which of an application's digits are secret.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SecretDigits {
+    /// Those of a call in which a `collect` has had `secret`.
+    Marked,
+    /// TwiML cannot mark a `Gather` as secret, so any digit may be.
+    All,
+}
+
 /// Returns an event with the commands of its response, as watchers get it. Returns `None` if the
 /// event has not been delivered yet.
-fn redacted_event(delivery: &EventDelivery, outcome: &DeliveryOutcome) -> Option<Value> {
+fn redacted_event(
+    delivery: &EventDelivery,
+    outcome: &DeliveryOutcome,
+    secret_digits: SecretDigits,
+) -> Option<Value> {
     let mut response: Map<String, Value> = match outcome {
         DeliveryOutcome::Answered(text) => {
             serde_json::from_slice(text.as_bytes()).unwrap_or_default()
@@ -106,11 +123,14 @@ fn redacted_event(delivery: &EventDelivery, outcome: &DeliveryOutcome) -> Option
     event.remove("state");
     event.remove("text");
     if delivery.secret {
-        // Command arguments may contain the secret digits too.
         const SAFE_FIELDS: [&str; 10] = [
             "call", "n", "id", "event", "leg", "legs", "bridged", "why", "status", "cause",
         ];
         event.retain(|name, _| SAFE_FIELDS.contains(&name.as_str()));
+    }
+    if delivery.secret || secret_digits == SecretDigits::All {
+        event.remove("digits");
+        // Command arguments may contain the secret digits too.
         for command in &mut commands {
             command.remove("leg");
             command.values_mut().for_each(|value| *value = json!({}));
@@ -119,4 +139,33 @@ fn redacted_event(delivery: &EventDelivery, outcome: &DeliveryOutcome) -> Option
 
     event.insert("do".into(), json!(commands));
     Some(event.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn digits_of_a_twiml_application_are_hidden() {
+        let delivery = EventDelivery {
+            app: "shop".to_owned(),
+            n: 2,
+            id: "1".to_owned(),
+            event: "digits".to_owned(),
+            tries: 0,
+            state_version: None,
+            secret: false,
+            body: json!({"event": "digits", "digits": "4111"}).to_string(),
+            span_ms: 0,
+        };
+        let response = json!({"do": [{"say": "You entered 4111."}]});
+        let outcome = DeliveryOutcome::Answered(response.to_string());
+
+        let shown = |secret_digits| redacted_event(&delivery, &outcome, secret_digits).unwrap();
+        assert_eq!(shown(SecretDigits::Marked)["digits"], "4111");
+        assert_eq!(
+            shown(SecretDigits::All),
+            json!({"event": "digits", "do": [{"say": {}}]})
+        );
+    }
 }

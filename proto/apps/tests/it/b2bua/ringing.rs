@@ -2,8 +2,12 @@
 
 use callring_apps::B2bua;
 use callring_apps::b2bua::Plan;
-use callring_proto::app::{Message, Source};
+use callring_proto::app::{Message, Method, Source};
+use callring_proto::base::flow::Transport;
 use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER, OTHER, SECOND, World, request, response};
+
+use super::registered;
+use crate::registrar_fixture::{REALM, with_registrar};
 
 /// A call that rings at the first of two carriers' servers, and whose owner has then crashed.
 struct RingingCall {
@@ -53,10 +57,35 @@ impl RingingCall {
 }
 
 #[test]
-fn last_callee_can_answer_after_four_minutes() {
+fn last_callee_can_answer_after_ten_minutes() {
     let mut call = RingingCall::taken_over(false);
-    assert!(!call.world.advance(SECOND * 240).contains("CANCEL"));
+    assert!(!call.world.advance(SECOND * 600).contains("CANCEL"));
     assert!(call.respond(1, 200, ANSWER).contains("200 INVITE"));
+}
+
+/// A node tracks the transactions on its connections for less time than a call may ring.
+#[test]
+fn call_between_connections_is_answered_after_ten_minutes() {
+    let route = |_: &Message, _: Source<'_>| {
+        Ok(Plan {
+            ring_timeout: SECOND * 900,
+            ..Plan::to(&format!("registered:b@{REALM}"))
+        })
+    };
+    let mut shard = with_registrar(B2bua::new(route).into());
+    let phone = registered::connect(&mut shard, (1, 5060), Transport::Tcp, CALLEE);
+    registered::register_with(&mut shard, &phone, 0, |text| text);
+    let caller = registered::connect(&mut shard, (2, 5060), Transport::Tcp, CALLER);
+    let invite = shard.request("INVITE", 1, "").sdp(OFFER).to_string();
+    registered::receive_on(&mut shard, &caller, invite.replace("/UDP ", "/TCP "));
+    shard.advance(SECOND / 10);
+
+    let invite = shard.last_request(CALLEE, &Method::Invite);
+    registered::respond(&mut shard, &phone, &invite, 180);
+    shard.advance(SECOND * 590);
+    registered::respond(&mut shard, &phone, &invite, 200);
+    shard.advance(SECOND / 10);
+    assert_eq!(shard.sent_to(CALLER).last().unwrap().status(), Some(200));
 }
 
 #[test]

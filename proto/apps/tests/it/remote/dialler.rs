@@ -369,3 +369,39 @@ fn application_avoids_a_target_that_has_timed_out() {
     app.pass(4);
     app.expect_event("failed");
 }
+
+#[test]
+fn outside_party_transfers_to_a_public_number_only_with_refer_from() {
+    const NUMBER: &str = "+4990012300";
+    for (transferor, callee, target, refer_from, status) in [
+        (CALLER, "201", NUMBER, None, "603"),
+        (CALLER, "201", "%2B4990012300;npdi", None, "603"),
+        (CALLER, "201", NUMBER, Some("*"), "202"),
+        (CALLER, "201", "202", None, "202"),
+        (CALLEE, "201", NUMBER, None, "202"),
+        (CALLEE, "+4930123456", NUMBER, None, "603"),
+    ] {
+        let settings = Settings {
+            dial_to: vec!["^sip:".parse().unwrap()],
+            ..settings(false)
+        };
+        let remote = Remote::new(settings, Arc::new(OneTarget(String::new())))
+            .refer_from(Vec::from_iter(refer_from.map(str::to_owned)));
+        let mut app = AppFixture::running(remote.into());
+        app.shard.caller("INVITE", 1, "", OFFER);
+        let dial = json!({"to": format!("sip:{callee}@{CALLEE}"), "join": "caller"});
+        app.on("incoming", json!([{ "dial": dial }]));
+        app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+        app.shard.caller("ACK", 1, "", "");
+
+        let refer_to = format!("Refer-To: <sip:{target}@{OTHER}>\r\n");
+        let sent = match transferor {
+            CALLER => app.caller("REFER", &refer_to, ""),
+            _ => app.shard.callee_with("REFER", 1, &refer_to, ""),
+        };
+        assert!(
+            sent.contains(&format!("{status} REFER")),
+            "{callee} {target}: {sent}"
+        );
+    }
+}

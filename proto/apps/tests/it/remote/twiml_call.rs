@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use callring_apps::b2bua::Plan;
+use callring_apps::media_commands::CONNECT_BOT;
 use callring_apps::media_commands::DELIVER_RECORDING;
 use callring_apps::remote::task_payloads::{DeliveryOutcome, SEND_CALLBACK};
 use callring_apps::remote::{Remote, Settings};
@@ -34,6 +35,8 @@ pub(super) struct TwimlCall {
     pub(super) are_callbacks_slow: bool,
     /// While this is set, no recording is uploaded, and storing a resource fails.
     pub(super) is_storage_down: bool,
+    /// If true, no bot accepts a connection.
+    pub(super) are_bots_slow: bool,
     /// The results of the next transcription tasks.
     pub(super) transcripts: VecDeque<Value>,
     pub(super) requests: Vec<Received>,
@@ -106,6 +109,7 @@ impl TwimlCall {
             is_slow: false,
             are_callbacks_slow: false,
             is_storage_down: false,
+            are_bots_slow: false,
             transcripts: VecDeque::new(),
             requests: Vec::new(),
             callbacks: Vec::new(),
@@ -314,6 +318,13 @@ impl TwimlCall {
 
     /// Takes one step that needs no time. Returns false if there is none.
     pub(super) fn step(&mut self) -> bool {
+        if !self.are_bots_slow
+            && let Some(run) = self.app.take(CONNECT_BOT)
+        {
+            self.app.finish(&run, &Ok::<(), &str>(()));
+            self.app.run_engine();
+            return true;
+        }
         self.run_endpoint() || self.run_effect() || self.run_task() || self.interpret()
     }
 

@@ -185,7 +185,9 @@ fn loop_of_verbs_that_take_no_time_is_paced_and_keeps_its_caller() {
 
 #[test]
 fn call_that_is_cancelled_while_its_bot_connects_is_not_completed() {
-    let mut call = running("<Connect><Stream url='wss://a'/></Connect>");
+    let mut call = TwimlCall::incoming("<Connect><Stream url='wss://a'/></Connect>");
+    call.are_bots_slow = true;
+    call.pass(1);
     assert!(call.app.shard.caller("CANCEL", 1, "", "").contains("487"));
     call.pass(1);
     assert_eq!(call.reported("/status", "CallStatus"), ["no-answer"]);

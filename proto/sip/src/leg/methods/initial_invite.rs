@@ -106,6 +106,12 @@ impl Leg {
         self.dialing.as_ref().is_some_and(DialState::needs_new_cseq)
     }
 
+    /// Whether the initial INVITE is that of an emergency call.
+    #[must_use]
+    pub fn is_emergency(&self) -> bool {
+        self.dialing.as_ref().is_some_and(|dial| dial.is_emergency)
+    }
+
     /// Postpones the unsent INVITE.
     pub fn delay_invite(&mut self, until: Instant) {
         if let Some(dialing) = &mut self.dialing {

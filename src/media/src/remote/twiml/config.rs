@@ -18,8 +18,6 @@ pub struct TwimlConfig {
     pub settings: Settings,
     /// The application's URLs that the settings name.
     pub urls: Vec<Url>,
-    /// The peers whose parties may transfer a call, or `*`.
-    pub refer_from: Vec<String>,
     /// The origin to which REST API requests are forwarded if callring lacks their resource.
     pub upstream: Option<String>,
     /// The origins of the web pages that may use the REST API, or `*`.
@@ -40,7 +38,6 @@ pub(in crate::remote) struct RawTwiml {
     upstream_url: Option<Sourced<String>>,
     on_takeover: Option<Sourced<String>>,
     storage: RawStorage,
-    refer_from: Vec<Sourced<String>>,
     cors_origins: Vec<Sourced<String>>,
 }
 
@@ -66,7 +63,6 @@ impl RawTwiml {
             upstream_url: app.string("upstream_url"),
             on_takeover: app.string("on_takeover"),
             storage: RawStorage::read(app),
-            refer_from: app.strings("refer_from"),
             cors_origins: app.strings("cors_origins"),
         }
     }
@@ -83,27 +79,17 @@ impl RawTwiml {
             &self.upstream_url,
             &self.on_takeover,
         ];
-        let lists = [self.refer_from.first(), self.cors_origins.first()];
         let all = self
             .urls
             .given()
             .chain(self.numbers.given())
             .chain(own.into_iter().flatten())
             .chain(self.storage.given())
-            .chain(lists.into_iter().flatten());
+            .chain(self.cors_origins.first());
 
         for given in all {
             check.error(given, "this setting needs `twiml_url`");
         }
-    }
-
-    fn refer_from(&self, check: &mut Validator, peers: &[&str]) -> Vec<String> {
-        for given in &self.refer_from {
-            if given.value != "*" && !peers.contains(&&*given.value) {
-                check.error(given, "expected the name of a [[peer]], or \"*\"");
-            }
-        }
-        Sourced::values(&self.refer_from)
     }
 
     fn cors_origins(&self, check: &mut Validator) -> Vec<String> {
@@ -219,7 +205,6 @@ impl RawTwiml {
         Some(TwimlConfig {
             settings,
             urls,
-            refer_from: self.refer_from(check, node.peers),
             upstream: self.upstream(check, app),
             cors_origins: self.cors_origins(check),
             repeats_after_takeover: check.choice(self.on_takeover.as_ref(), &on_takeover, true),
