@@ -41,7 +41,7 @@ export interface Events {
   timer: { name: string }
   signal: { signal_id: string | null, body: any }
   shared: { name: string, value: any, version: string | null, written: boolean, error?: string }
-  left: { leg: string, cause: Cause, digits?: string, prompt_failed?: PromptFailure }
+  left: { leg: string, cause: Cause, digits?: string, ago_ms?: number, prompt_failed?: PromptFailure }
   over: { cdr: Cdr }
 }
 

@@ -514,7 +514,7 @@ impl Interpreter<'_> {
             return;
         };
 
-        let now = self.now;
+        let now = self.event_time();
         let is_bridged = dialling.bridged.as_deref() == Some(callee);
         let sid = self.sid(callee);
         let leg = self.leg(callee);

@@ -761,6 +761,12 @@ impl<'a> Interpreter<'a> {
         }
     }
 
+    /// Returns when the event occurred. It may have waited for the response to an earlier request.
+    pub(crate) fn event_time(&self) -> u64 {
+        self.now
+            .saturating_sub(self.event["ago_ms"].as_u64().unwrap_or(0))
+    }
+
     /// Handles `left` and `failed`.
     fn on_ended(&mut self, leg_name: &str) {
         // `Connect` counts a leg as answered while it still waits for its bot.
@@ -783,9 +789,9 @@ impl<'a> Interpreter<'a> {
             .map(|kind| (format!("{kind}{leg_name}"), Value::Null));
         self.command(json!({"timer": Value::from_iter(timers)}));
 
-        let now = self.now;
+        let ended_at = self.event_time();
         let leg = self.leg(leg_name);
-        leg.ended_at = Some(now);
+        leg.ended_at = Some(ended_at);
         leg.activity = Activity::Ending;
         leg.program = Program::default();
 

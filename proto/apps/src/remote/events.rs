@@ -140,6 +140,8 @@ pub(super) enum AppEvent<'a> {
         cause: &'a str,
         #[serde(skip_serializing_if = "str::is_empty")]
         digits: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        ago_ms: Option<Ms>,
     },
     Over {
         cdr: &'a Cdr,

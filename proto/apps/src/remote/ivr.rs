@@ -206,7 +206,7 @@ impl Ivr<'_> {
                 self.finish_collect(index, TIMED_OUT)
             }
             InboxEntry::Timer(name) => Some(AppEvent::Timer { name: &name }.to_stored()),
-            InboxEntry::PartyEnded(number) => self.parties.remove(number),
+            InboxEntry::PartyEnded(number) => self.parties.remove(number, self.now),
         }
     }
 

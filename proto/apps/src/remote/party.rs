@@ -34,6 +34,8 @@ use crate::media::speech::SpeechOptions;
 
 /// How many leg names are remembered after the legs have ended.
 const NAMES_MAX: usize = 64;
+/// A `left` event that has waited this long behind other events states its delay.
+const LATE_MS: Ms = 500;
 /// The end cause of a dialled leg that was never answered.
 pub(super) const FAILED: &str = "failed";
 /// The end cause of a leg whose endpoint or server has vanished.
@@ -606,7 +608,7 @@ impl Parties {
     }
 
     /// Removes a party whose end has reached the front of the queue, and returns its last event.
-    pub(super) fn remove(&mut self, number: PartyNumber) -> Option<StoredEvent> {
+    pub(super) fn remove(&mut self, number: PartyNumber, now: Ms) -> Option<StoredEvent> {
         let party = self.all.remove(self.by_number(number)?);
 
         let status = party.cdr.status;
@@ -615,9 +617,14 @@ impl Parties {
             .collecting
             .as_ref()
             .map_or("", |collector| &collector.digits);
+        let ago_ms = Some(now.saturating_sub(party.cdr.ended_ms)).filter(|ago| *ago >= LATE_MS);
         let event = party.event(&match cause {
             FAILED => AppEvent::Failed { status },
-            _ => AppEvent::Left { cause, digits },
+            _ => AppEvent::Left {
+                cause,
+                digits,
+                ago_ms,
+            },
         });
 
         for other in &mut self.all {

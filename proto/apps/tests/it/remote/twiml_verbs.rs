@@ -194,6 +194,21 @@ fn call_that_is_cancelled_while_its_bot_connects_is_not_completed() {
 }
 
 #[test]
+fn duration_ends_at_the_hang_up_although_a_handler_is_slow() {
+    let mut call = running("<Gather numDigits='1' action='/choice'/>");
+    call.is_slow = true;
+    call.app.press("1");
+    call.pass(2);
+    call.app.bye();
+    call.pass(10);
+
+    call.is_slow = false;
+    call.pass(1);
+    let seconds: u32 = call.reported("/status", "CallDuration")[0].parse().unwrap();
+    assert!((3..=4).contains(&seconds), "{seconds}");
+}
+
+#[test]
 fn bot_gets_the_stream_sid_of_the_callbacks() {
     let call = running("<Connect><Stream url='wss://a' statusCallback='/stream'/></Connect>");
     let (spec, _) = call.app.host.streams.values().next().unwrap();
