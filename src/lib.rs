@@ -33,7 +33,7 @@
 //!
 //! - `server`: the `callring` binary, and `run`, which gives your application the same command
 //!   line, configuration file, logging and admin interface. An embedded node does not need it:
-//!   `callring = { version = "0.1", default-features = false }`.
+//!   `callring = { version = "0.2", default-features = false }`.
 //! - `rsip`: conversion to and from the types of the [rsip](https://docs.rs/rsip) crate
 //!   (`Message::to_rsip`, `Reply::typed`).
 //! - `redis`: a [`store`] in Redis.
@@ -41,8 +41,6 @@
 
 #[cfg(all(test, feature = "server"))]
 mod golden_tests;
-mod legacy;
-mod reexports;
 #[cfg(feature = "server")]
 mod registrar;
 
@@ -73,13 +71,6 @@ pub mod service;
 #[doc(hidden)]
 pub mod trace;
 
-#[cfg(feature = "server")]
-use callring_media::http_client_config;
-#[cfg(feature = "server")]
-use callring_runtime::{config_reader, service_errors};
-use callring_runtime::{runtime, util};
-
-pub use callring_proto as proto;
 #[doc(inline)]
 pub use callring_proto::app::{
     App, AppSelection, Apps, BoxError, Call, Dial, EndCause, Event, LegId, Message, Method,
@@ -97,40 +88,69 @@ pub use callring_proto::base::task::{Periodic, PeriodicRun};
 pub use callring_proto::rsip;
 #[doc(inline)]
 pub use callring_proto::sip::sdp::{self, Media};
-pub use legacy::*;
 #[doc(inline)]
-pub use node::{
+pub use callring_runtime::node::{
     AdminService, ClusterConfig, DrainTimeout, MembershipPreset, Node, NodeConfig, NodeFailed,
     Placement, RevocationReport, RevokeError, Scope, SipCertificate, SipLimits, SipListener,
     StartError, Transport,
 };
 #[doc(inline)]
-pub use pki::Pki;
-pub use reexports::*;
+pub use callring_runtime::pki::Pki;
 #[doc(inline)]
-pub use runtime::{
+pub use callring_runtime::runtime::{
     ConnectionCounts, ConnectionInfo, DuplicateNodeName, FabricError, FabricStats, FabricTotals,
     LinkStats, NodeStats, StreamStats, TraceEvent, TraceEventKind,
 };
-#[doc(hidden)]
-pub use runtime::{RecordedEvent, Recording};
+#[doc(inline)]
+pub use callring_runtime::tasks::Tasks;
+#[doc(inline)]
+pub use callring_runtime::util::Dscp;
 #[cfg(feature = "server")]
 pub use service::{run, run_with};
-#[doc(inline)]
-pub use tasks::Tasks;
-#[doc(inline)]
-pub use util::Dscp;
 
-// The names of earlier releases.
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use self::remote as exchange;
-#[doc(hidden)]
-pub use self::{
-    AppSelection as Choice, ConnectionCounts as Connections, ConnectionInfo as Standing,
-    DrainTimeout as Undrained, DuplicateNodeName as Twin, EndCause as Cause,
-    OriginateError as BeginError, PeriodicRun as Tick, PlacementHint as Placing, Quotas as Shares,
-    RecordedEvent as Recorded, RevocationReport as Revoked, RevokeError as NotRevoked,
-    SharedRecord as Shared, SignalRejection as Refusal, SourcePinning as Pin, TraceEvent as Tapped,
-    TraceEventKind as Seen,
-};
+/// The built-in applications.
+pub mod apps {
+    #[doc(inline)]
+    pub use callring_apps::b2bua::Router;
+    #[doc(inline)]
+    pub use callring_apps::{Answer, AnswerOptions, B2bua};
+
+    /// What a [`Router`] returns to the [`B2bua`].
+    pub mod b2bua {
+        #[doc(inline)]
+        pub use callring_apps::b2bua::{Plan, Router};
+    }
+}
+
+/// The cluster's PKI: certificates and secrets that `callring pki` creates and `callring node`
+/// reads.
+///
+/// A PKI directory contains `ca.pem`, `ca.key` (needed only to issue certificates), `cluster.key`
+/// (the same on every node), `NAME.pem` and `NAME.key` for each node, and optionally `revoked`.
+pub mod pki {
+    #[doc(inline)]
+    pub use callring_runtime::pki::{
+        CA_KEY, CA_PEM, CLUSTER_KEY, ClusterSecrets, DEFAULT_DIR, Identity, PkiError, REVOKED,
+        Revocations, load, secret,
+    };
+    #[cfg(feature = "server")]
+    #[doc(inline)]
+    pub use callring_runtime::pki::{check_name, init, issue, revoke};
+}
+
+/// Durable storage for a member's records, from which the cluster recovers after all members were
+/// down: a file, Redis, or your own [`Store`](store::Store).
+pub mod store {
+    #[cfg(feature = "redis")]
+    #[doc(inline)]
+    pub use callring_runtime::store::Redis;
+    #[doc(inline)]
+    pub use callring_runtime::store::{Archive, Disk, EXPIRY, Key, Store, StoreOptions};
+}
+
+/// The registry of functions that durable tasks run, both built-in and an embedder's. Unlike the
+/// core, they may wait, open connections and read clocks. Results return to the core as bytes.
+pub mod tasks {
+    #[doc(inline)]
+    pub use callring_runtime::tasks::{Tasks, post};
+}

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use callring::demo::capture::{Capture, Direction, Packet};
-use callring::proto::sip::{Message, ResponseBuilder};
+use callring_proto::sip::{Message, ResponseBuilder};
 
 use crate::util::eventually;
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use callring::demo::phone::AdoptedDialog;
-use callring::proto::sip::NameAddr;
+use callring_proto::sip::NameAddr;
 use rustix::process::Signal;
 
 use crate::ports;

@@ -9,21 +9,21 @@
 
 use std::collections::BTreeMap;
 
-use callring_proto::io::Histogram;
-use serde::{Deserialize, Serialize};
-
-use crate::config_reader::Setting;
-pub use crate::http::server::ErrorResponse;
-pub use crate::media::admin::{MediaEngine, MediaEnginesResponse};
-pub use crate::media::stream::StreamRow;
-pub use crate::media::stream::conference::control::{
+pub use callring_media::media::admin::{MediaEngine, MediaEnginesResponse};
+pub use callring_media::media::stream::StreamRow;
+pub use callring_media::media::stream::conference::control::{
     Conference, ConferenceParticipant, ConferencesResponse,
 };
+use callring_proto::io::Histogram;
+pub use callring_proto::io::MissingRegistration;
+use callring_runtime::config_reader::Setting;
+pub use callring_runtime::http::server::ErrorResponse;
+pub use callring_runtime::service_errors::CallError;
+use serde::{Deserialize, Serialize};
+
 pub use crate::registrar::admin::{Contact, Registration, RegistrationsResponse};
 pub use crate::registrar::subscriptions::{Subscription, SubscriptionsResponse};
-pub use crate::service_errors::CallError;
 pub use crate::trace::admin::{TraceResponse, TracedCall};
-pub use callring_proto::io::MissingRegistration;
 
 /// The overall health of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -476,7 +476,7 @@ pub struct Draining {
     pub stop_timeout_s: u64,
 }
 
-crate::util::former_key::with_former_key!(
+callring_runtime::util::former_key::with_former_key!(
     unresponsive_shards,
     usize,
     shards_unresponsive,

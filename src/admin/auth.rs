@@ -16,14 +16,13 @@ use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use callring_proto::base::escape::Escaped;
-
-use crate::http::server::access::Access;
-use crate::http::server::guard::{
+use callring_runtime::http::server::access::Access;
+use callring_runtime::http::server::guard::{
     ANONYMOUS, ClientAddr, SkipAudit, bearer, check_origin, no_token, run_with_timeout,
     single_header,
 };
-use crate::http::server::listeners::LocalUser;
-use crate::http::server::{ErrorReason, HttpError, forbidden};
+use callring_runtime::http::server::listeners::LocalUser;
+use callring_runtime::http::server::{ErrorReason, HttpError, forbidden};
 
 /// Middleware that authorises a request, or responds with the reason for rejecting it.
 pub(super) async fn guard(

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_runtime::http;
+use callring_runtime::http::server::ErrorResponse;
+use callring_runtime::http::server::access::{client_tls_config, host_of};
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{Method, StatusCode, Uri};
 use rustls::pki_types::ServerName;
@@ -14,10 +17,6 @@ use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-
-use crate::http;
-use crate::http::server::ErrorResponse;
-use crate::http::server::access::{client_tls_config, host_of};
 
 /// The request timeout. It exceeds the time for which a node waits for other members (1 s) and for
 /// its shards (2 s).

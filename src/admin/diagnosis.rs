@@ -14,18 +14,18 @@ mod report;
 mod services;
 mod trunks;
 
+use callring_media::media::{Capacity, EngineReport};
+use callring_media::remote::AppStats;
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::FormerMember;
 use callring_proto::io::DutySummary;
+use callring_runtime::runtime::{BACK_OFF_PERCENT, DuplicateNodeName, LinkLoss};
+use callring_runtime::service_errors::FailingService;
 
 pub(crate) use self::report::Finding;
 use self::report::Report;
 use super::api::{Member, Peer, State, Verdict};
 use super::summaries::NodeSummary;
-use crate::media::{Capacity, EngineReport};
-use crate::remote::AppStats;
-use crate::runtime::{BACK_OFF_PERCENT, DuplicateNodeName, LinkLoss};
-use crate::service_errors::FailingService;
 
 /// The observations on which the diagnosis is based.
 #[derive(Clone, Debug, Default)]
@@ -656,10 +656,11 @@ pub(crate) fn pluralize(count: impl TryInto<u64>, singular: &str, plural: &str) 
 
 #[cfg(test)]
 mod tests {
+    use callring_testkit::text::assert_starts_with;
+
     use super::State::{Alive, Down, Left, Suspect};
     use super::Verdict::{Critical, Degraded};
     use super::*;
-    use callring_testkit::text::assert_starts_with;
 
     fn member(name: &str, state: State) -> Member {
         Member {

@@ -18,6 +18,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_media::media::stream::{StreamRow, Streams};
+use callring_media::media::{EngineReport, Engines};
 use callring_proto::base::escape::Escaped;
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::base::sort::DynSort as _;
@@ -26,6 +28,15 @@ use callring_proto::io::{
     CallDetail, CallFilter, CallSummary, ControlRequest, ControlResponse, SourcesSummary,
     TraceRules, UserFilter, UserSummary,
 };
+use callring_runtime::config_reader::Setting;
+use callring_runtime::node::replies::Replies;
+use callring_runtime::node::{Node, coverage};
+use callring_runtime::pki::CredentialBundle;
+use callring_runtime::pki::issuer::{Keyring, SecretFile};
+use callring_runtime::runtime::is_unassigned;
+use callring_runtime::service_errors::{CallError, ServiceErrors};
+use callring_runtime::store::Health;
+use callring_runtime::util::locked;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
@@ -36,18 +47,7 @@ use super::node_api::NodeApi;
 use super::reload::SharedReloadState;
 use super::summaries::{NodeSummary, Summaries};
 use crate::capture::{self, Batch, CaptureSlot, Poll};
-use crate::config_reader::Setting;
-use crate::media::stream::{StreamRow, Streams};
-use crate::media::{EngineReport, Engines};
-use crate::node::replies::Replies;
-use crate::node::{Node, coverage};
-use crate::pki::CredentialBundle;
-use crate::pki::issuer::{Keyring, SecretFile};
-use crate::runtime::is_unassigned;
-use crate::service_errors::{CallError, ServiceErrors};
-use crate::store::Health;
 use crate::trace::{Entry, EntryQuery, Failure, TraceFilter, Tracer, now_us};
-use crate::util::locked;
 
 /// The default time limit for a member's reply.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -8,25 +8,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use callring_media::media::EngineReport;
+use callring_media::media::admin::MediaCluster;
+use callring_media::media::stream::Streams;
 use callring_proto::app::SignalError;
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::cluster::view::View;
 use callring_proto::io::{CallFilter, TraceRules, UserFilter, UserSummary};
+use callring_runtime::http::server::HttpError;
+use callring_runtime::node::replies::Replies;
+use callring_runtime::pki::CredentialBundle;
+use callring_runtime::pki::issuer::{IssuerCluster, SecretFile};
+use callring_runtime::service_errors::CallError;
 
 use super::fan_out::{MemberQuery, MemberReply, content_of};
 use super::record_list;
 use super::service::AdminHandler;
 use crate::capture::admin::CaptureCluster;
 use crate::capture::{Batch, Poll};
-use crate::http::server::HttpError;
-use crate::media::EngineReport;
-use crate::media::admin::MediaCluster;
-use crate::media::stream::Streams;
-use crate::node::replies::Replies;
-use crate::pki::CredentialBundle;
-use crate::pki::issuer::{IssuerCluster, SecretFile};
 use crate::registrar::admin::RegistrarCluster;
-use crate::service_errors::CallError;
 use crate::trace::admin::{MemberEntries, TraceCluster};
 use crate::trace::{Entry, EntryQuery, Failure, TraceFilter};
 

@@ -2,10 +2,10 @@
 //! connections, both inbound and outbound.
 
 use callring_proto::base::sort::DynSort as _;
+use callring_runtime::runtime::ConnectionInfo;
 use serde::{Deserialize, Serialize};
 
 use super::api::Flow;
-use crate::runtime::ConnectionInfo;
 
 /// The maximum number of connections in one list.
 pub(super) const FLOWS_MAX: usize = 10_000;

@@ -9,14 +9,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use callring_media::remote;
 use callring_proto::io::{DutyKind, FlowSummary, Summary};
+use callring_runtime::runtime::{FabricTotals, LinkLoss, NodeStats, StreamStats};
+use callring_runtime::util::metrics::{MetricsWriter, micros};
 
 use super::api::{State, Verdict};
 use super::convert::is_registered;
 use super::diagnosis::Finding;
-use crate::runtime::{FabricTotals, LinkLoss, NodeStats, StreamStats};
-use crate::util::metrics::{MetricsWriter, micros};
-use crate::{cdr, registrar, remote};
+use crate::{cdr, registrar};
 
 /// Media type of the text.
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";

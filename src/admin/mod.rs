@@ -33,6 +33,9 @@ mod watch;
 mod watchers;
 pub(crate) mod web_ui;
 
+pub use callring_runtime::http::server::access::Access;
+pub use callring_runtime::http::server::tokens::Tokens;
+
 pub use self::client::{Client, ClientError, Credentials};
 pub(crate) use self::reload::SharedReloadState;
 pub use self::server::serve;
@@ -40,8 +43,6 @@ pub(crate) use self::server::serve_on;
 pub(crate) use self::service::no_such_call;
 pub use self::service::{AdminHandler, NodeInfo, Reload, ReloadOutcome};
 pub(crate) use self::starting::Starting;
-pub use crate::http::server::access::Access;
-pub use crate::http::server::tokens::Tokens;
 
 /// The default URL of the admin interface.
 pub const DEFAULT_URL: &str = "http://127.0.0.1:8060";

@@ -8,9 +8,8 @@ use callring_proto::app::SignalError;
 use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::view::View;
 use callring_proto::io::{ControlRequest, ControlResponse};
-
-use crate::node::Node;
-use crate::runtime::FabricStats;
+use callring_runtime::node::Node;
+use callring_runtime::runtime::FabricStats;
 
 /// The admin handler's interface to a node.
 #[async_trait]

@@ -12,10 +12,10 @@
 
 use callring_proto::base::ids::{MemberId, NodeId};
 use callring_proto::base::sort::DynSort as _;
+use callring_runtime::node::replies::Replies;
 use tokio::time::Instant;
 
 use super::fan_out::{FanOut, MemberQuery, MemberReply};
-use crate::node::replies::Replies;
 
 /// Returns each member's entries. A record may appear several times, so the caller must keep its
 /// newest version. `query` builds the query for the given `listing_owners`.

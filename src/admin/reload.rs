@@ -10,13 +10,13 @@ use std::sync::{Arc, Mutex};
 use axum::Json;
 use axum::extract::State;
 use callring_proto::base::sort::DynSort as _;
+use callring_runtime::http::server::{JsonResult, Params, conflict};
+use callring_runtime::node::Node;
+use callring_runtime::util::{blocking, locked};
 
 use super::api::{Certificate, ClusterReloaded, Reloaded};
 use super::fan_out::{FanOut, MemberQuery, MemberReply, content_of};
 use super::service::{AdminHandler, Reload};
-use crate::http::server::{JsonResult, Params, conflict};
-use crate::node::Node;
-use crate::util::{blocking, locked};
 
 /// The files that a reload reads.
 #[derive(Clone, Copy, PartialEq, Eq)]

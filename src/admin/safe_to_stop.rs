@@ -160,8 +160,9 @@ fn safe_reason(answered: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use callring_testkit::text::assert_starts_with;
+
+    use super::*;
 
     #[test]
     fn unreplicated_records_block_only_if_replicable() {

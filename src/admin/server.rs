@@ -17,10 +17,20 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use callring_apps::b2bua::routes::{DryRun, TestCall};
+use callring_media::media;
 use callring_proto::base::escape::Escaped;
 use callring_proto::base::ids::NodeId;
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::CallFilter;
+use callring_runtime::http::server::access::Access;
+use callring_runtime::http::server::listen::{accept, has_member_at};
+use callring_runtime::http::server::listeners::Listeners;
+use callring_runtime::http::server::{
+    HttpError, JsonResult, Params, PathParam, bad_request, conflict, not_found, parse_path_key,
+    sse, with_fallbacks,
+};
+use callring_runtime::node::{RevocationReport, RevokeError};
+use callring_runtime::util::blocking;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -35,16 +45,7 @@ use super::fan_out::{MemberQuery, MemberReply, content_of};
 use super::flows::{FLOWS_MAX, FlowFilter};
 use super::service::{AdminHandler, CALLS_MAX, no_such_call};
 use super::{duties, metrics, reload, secrets, servers, sources, watch};
-use crate::http::server::access::Access;
-use crate::http::server::listen::{accept, has_member_at};
-use crate::http::server::listeners::Listeners;
-use crate::http::server::{
-    HttpError, JsonResult, Params, PathParam, bad_request, conflict, not_found, parse_path_key,
-    sse, with_fallbacks,
-};
-use crate::node::{RevocationReport, RevokeError};
-use crate::util::blocking;
-use crate::{capture, media, registrar, trace};
+use crate::{capture, registrar, trace};
 
 /// The largest request body. The only large bodies are signals for an application.
 const BODY_BYTES_MAX: usize = 16 * 1024;

@@ -10,12 +10,12 @@ use std::net::{IpAddr, SocketAddr};
 use axum::Json;
 use axum::extract::State;
 use callring_proto::base::peer::{DrainMode, DrainSetting, calls_report};
+use callring_runtime::http::server::{JsonResult, Params, bad_request, not_found};
 use serde_json::{Value, json};
 
 use super::api::{PeerServer, PeerServersResponse};
 use super::fan_out::{MemberQuery, MemberReply, content_of};
 use super::service::AdminHandler;
-use crate::http::server::{JsonResult, Params, bad_request, not_found};
 
 const ADDRESS_EXPECTED: &str = "a server's IP address, with an optional port";
 const INVALID_MOVE: &str = "move must be true or false, and applies only to drain";

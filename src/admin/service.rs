@@ -18,11 +18,20 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use callring_apps::b2bua::routes::{DryRun, TestCall};
+use callring_media::media::stream::Streams;
+use callring_media::media::{self, Engines};
+use callring_media::remote::AppStats;
 use callring_proto::app::SignalError;
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::{MemberState, Role, View};
 use callring_proto::io::{CallFilter, CallSummary, ControlRequest, ControlResponse, Summary};
+use callring_runtime::config_reader::Setting;
+use callring_runtime::http::server::HttpError;
+use callring_runtime::node::replies::newest;
+use callring_runtime::node::{Node, coverage};
+use callring_runtime::pki::issuer::{self, Keyring};
+use callring_runtime::util::{JoinSetExt as _, locked};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time;
@@ -42,16 +51,7 @@ use super::reload::ReloadScope;
 use super::safe_to_stop::{self, Assessment, StateAtRisk};
 use super::summaries::Summaries;
 use super::watchers::Watchers;
-use crate::config_reader::Setting;
-use crate::http::server::HttpError;
-use crate::media::stream::Streams;
-use crate::media::{self, Engines};
-use crate::node::replies::newest;
-use crate::node::{Node, coverage};
-use crate::pki::issuer::{self, Keyring};
-use crate::remote::AppStats;
 use crate::trace::{self, Tracer};
-use crate::util::{JoinSetExt as _, locked};
 
 /// The maximum number of calls in one list, which keeps the JSON below the size limit for replies
 /// between members.
@@ -691,7 +691,7 @@ impl AdminHandler {
             node: node.map(Node::node_stats).unwrap_or_default(),
             connections: node.map(Node::stream_stats).unwrap_or_default(),
             store_failing: own.store_problem.is_some(),
-            log_lines_dropped: crate::util::log_queue::lines_dropped(),
+            log_lines_dropped: callring_runtime::util::log_queue::lines_dropped(),
             summary: own.summary,
             apps: self.app_stats(),
             service_errors: self.fan_out.service_errors().totals(),

@@ -9,12 +9,12 @@ use axum::http::StatusCode;
 use callring_proto::base::quota::{Ban, BanStatus, Net, Quotas};
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::{ControlRequest, ControlResponse, SourcesSummary};
+use callring_runtime::http::server::{HttpError, JsonResult, Params, bad_request};
 use serde_json::{Value, json};
 
 use super::api::{Source, SourcesResponse};
 use super::fan_out::{MemberQuery, MemberReply, content_of};
 use super::service::AdminHandler;
-use crate::http::server::{HttpError, JsonResult, Params, bad_request};
 
 /// The maximum number of rows in one list.
 const SOURCES_MAX: usize = 2_000;

@@ -13,6 +13,13 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
+use callring_runtime::http::server::HttpError;
+use callring_runtime::http::server::access::Access;
+use callring_runtime::http::server::guard::ClientAddr;
+use callring_runtime::http::server::listen::accept;
+use callring_runtime::http::server::listeners::Listeners;
+use callring_runtime::store::Health;
+use callring_runtime::util::spawn;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use tokio::sync::watch;
@@ -21,13 +28,6 @@ use tokio::time::timeout;
 use super::auth::authenticate;
 use super::server::router;
 use super::service::AdminHandler;
-use crate::http::server::HttpError;
-use crate::http::server::access::Access;
-use crate::http::server::guard::ClientAddr;
-use crate::http::server::listen::accept;
-use crate::http::server::listeners::Listeners;
-use crate::store::Health;
-use crate::util::spawn;
 
 /// A request waits this long for the start to finish. The CLI gives up after 2 s.
 const START_WAIT: Duration = Duration::from_millis(1_500);

@@ -12,14 +12,14 @@ use callring_proto::base::ids::NodeId;
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::Role;
 use callring_proto::io::Summary;
+use callring_runtime::node::replies::Replies;
+use callring_runtime::runtime::LinkLoss;
+use callring_runtime::service_errors::FailingService;
 use serde::{Deserialize, Serialize};
 
 use super::aggregate::total;
 use super::api::Peer;
 use super::convert::peer_row;
-use crate::node::replies::Replies;
-use crate::runtime::LinkLoss;
-use crate::service_errors::FailingService;
 
 /// One node's counters, summed over its shards (worker threads), and its problems.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

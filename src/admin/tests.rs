@@ -12,12 +12,12 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::Request;
 use axum::{Extension, Router};
+use callring_runtime::http::server::guard::ClientAddr;
+use callring_runtime::http::server::listeners::LocalUser;
 
 use super::server::router;
 use super::service::fake::{FakeNode, handler_of};
 use super::{Access, Tokens};
-use crate::http::server::guard::ClientAddr;
-use crate::http::server::listeners::LocalUser;
 
 /// A token that may do everything, and one that may only read.
 const ALL: &str = "all-0123456789abcdef";

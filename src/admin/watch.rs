@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_media::media;
 use callring_proto::cluster::view::{MemberState, View};
+use callring_runtime::util::wall;
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::service::AdminHandler;
-use crate::media;
-use crate::util::wall;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const CHANGES_MAX: usize = 100;

@@ -4,10 +4,9 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_runtime::util::locked;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-
-use crate::util::locked;
 
 /// A stream is ended before the HTTP server's limit on the lifetime of a connection is reached. The
 /// web UI then opens a new stream.

@@ -14,17 +14,16 @@ use axum::extract::{Query, Request, State};
 use axum::http::header::{CONNECTION, WWW_AUTHENTICATE};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use serde::Deserialize;
-
-use crate::http::server::access::Access;
-use crate::http::server::connection_slots::ConnectionPermit;
-use crate::http::server::guard::{
+use callring_media::remote::{RemoteApp, RemoteApps};
+use callring_runtime::http::server::access::Access;
+use callring_runtime::http::server::connection_slots::ConnectionPermit;
+use callring_runtime::http::server::guard::{
     ANONYMOUS, ClientAddr, bearer, check_origin, no_token, run_with_timeout,
 };
-use crate::http::server::listeners::LocalUser;
-use crate::http::server::tokens::{Right, Token, Tokens};
-use crate::http::server::{HttpError, bad_request, forbidden, not_found};
-use crate::remote::{RemoteApp, RemoteApps};
+use callring_runtime::http::server::listeners::LocalUser;
+use callring_runtime::http::server::tokens::{Right, Token, Tokens};
+use callring_runtime::http::server::{HttpError, bad_request, forbidden, not_found};
+use serde::Deserialize;
 
 /// An authenticated API client, as a request extension.
 #[derive(Clone)]

@@ -5,6 +5,9 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use callring_proto::io::CallFilter;
+use callring_runtime::http::server::HttpError;
+use callring_runtime::http::server::tokens::Right;
+use callring_runtime::node::coverage;
 use serde_json::json;
 
 use super::Api;
@@ -12,9 +15,6 @@ use super::auth::ApiClient;
 use super::call_status::CallStatus;
 use super::calls::retry_later;
 use crate::admin::api::CallsResponse;
-use crate::http::server::HttpError;
-use crate::http::server::tokens::Right;
-use crate::node::coverage;
 
 /// Returns the calls of an application, newest first. Fails if the list may be incomplete, because
 /// unreachable members may have the only copies of some calls.

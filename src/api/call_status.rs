@@ -9,6 +9,9 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use callring_apps::remote::CallSnapshot;
 use callring_proto::io::CallState;
+use callring_runtime::http::server::tokens::Right;
+use callring_runtime::http::server::{HttpError, PathParam, not_found, parse_path_key};
+use callring_runtime::node::{Node, coverage};
 use serde::Serialize;
 
 use super::Api;
@@ -16,9 +19,6 @@ use super::auth::ApiClient;
 use super::calls::retry_later;
 use crate::admin::api::Call;
 use crate::admin::{AdminHandler, NodeInfo, no_such_call};
-use crate::http::server::tokens::Right;
-use crate::http::server::{HttpError, PathParam, not_found, parse_path_key};
-use crate::node::{Node, coverage};
 
 #[derive(Serialize)]
 pub(super) struct CallStatus {

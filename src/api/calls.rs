@@ -12,8 +12,13 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use callring_apps::remote::task_payloads::RemoteSignal;
+use callring_media::remote::RemoteApp;
 use callring_proto::app::{OriginateError, SignalError, SignalRejection};
 use callring_proto::base::ids::CallId;
+use callring_runtime::http::server::tokens::Right;
+use callring_runtime::http::server::{
+    HttpError, PathParam, bad_request, forbidden, not_found, parse_path_key,
+};
 use callring_twiml::Update;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -21,11 +26,6 @@ use serde_json::{Value, json};
 
 use super::Api;
 use super::auth::ApiClient;
-use crate::http::server::tokens::Right;
-use crate::http::server::{
-    HttpError, PathParam, bad_request, forbidden, not_found, parse_path_key,
-};
-use crate::remote::RemoteApp;
 
 /// The longest idempotency key, which must fit in a [`RemoteSignal`].
 const KEY_BYTES_MAX: usize = 128;

@@ -7,14 +7,14 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
+use callring_media::media::stream::conference::control::{self, Control, RoomQuery};
+use callring_runtime::http::server::tokens::Right;
+use callring_runtime::http::server::{HttpError, PathParam, bad_request};
 use serde_json::json;
 
 use super::Api;
 use super::auth::ApiClient;
 use super::calls::{Body, parse_body, retry_later};
-use crate::http::server::tokens::Right;
-use crate::http::server::{HttpError, PathParam, bad_request};
-use crate::media::stream::conference::control::{self, Control, RoomQuery};
 
 type Client = Extension<ApiClient>;
 

@@ -18,15 +18,15 @@ use axum::extract::DefaultBodyLimit;
 use axum::http::Method;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{MethodRouter, get, post};
+use callring_media::media::stream::Streams;
+use callring_media::remote::RemoteApps;
+use callring_runtime::http::server::access::Access;
+use callring_runtime::http::server::listen::{accept, has_member_at};
+use callring_runtime::http::server::with_fallbacks;
+use callring_runtime::node::Node;
 use tokio::net::TcpListener;
 
 use crate::admin::AdminHandler;
-use crate::http::server::access::Access;
-use crate::http::server::listen::{accept, has_member_at};
-use crate::http::server::with_fallbacks;
-use crate::media::stream::Streams;
-use crate::node::Node;
-use crate::remote::RemoteApps;
 
 /// The largest request body. It leaves room for the application's initial state in a request that
 /// originates a call.

@@ -7,15 +7,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use callring_media::media::stream::Streams;
+use callring_media::remote::RemoteApps;
+use callring_media::remote::config::RemoteConfig;
+use callring_runtime::http::server::access::Access;
+use callring_runtime::node::Node;
+use callring_runtime::tasks::Tasks;
+use callring_runtime::util::spawn;
 use tokio::net::TcpListener;
-
-use crate::http::server::access::Access;
-use crate::media::stream::Streams;
-use crate::node::Node;
-use crate::remote::RemoteApps;
-use crate::remote::config::RemoteConfig;
-use crate::tasks::Tasks;
-use crate::util::spawn;
 
 /// The event delivery and API listener of a node's remote applications.
 pub(crate) struct Remotes {

@@ -12,16 +12,16 @@ use axum::extract::{Path, Request, State};
 use axum::http::header::SEC_WEBSOCKET_PROTOCOL;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
+use callring_media::remote::worker::WorkerConnection;
+use callring_runtime::http::server::tokens::Right;
+use callring_runtime::http::server::{HttpError, PathParam, bad_request, conflict, sse};
+use callring_runtime::util::spawn;
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 use tungstenite::handshake::server::create_response_with_body;
 
 use super::Api;
 use super::auth::ApiClient;
-use crate::http::server::tokens::Right;
-use crate::http::server::{HttpError, PathParam, bad_request, conflict, sse};
-use crate::remote::worker::WorkerConnection;
-use crate::util::spawn;
 
 const PROTOCOL: &str = "callring.1";
 /// The interval between SSE comments, which keep proxies from closing an idle stream and detect

@@ -8,10 +8,10 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use axum::{Extension, Json, Router};
+use callring_runtime::http::server::guard::SkipAudit;
+use callring_runtime::http::server::{HttpError, bad_request, conflict};
 
 use super::session::{Batch, Poll};
-use crate::http::server::guard::SkipAudit;
-use crate::http::server::{HttpError, bad_request, conflict};
 
 pub(crate) const BUSY: &str =
     "another capture is running or was active in the last 3 s; only one can run at a time";

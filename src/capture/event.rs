@@ -12,10 +12,9 @@ use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::cluster::view::Metadata;
 use callring_proto::io::{ControlRequest, FlowEnd, Input};
 use callring_proto::sip::locator::Sealer;
+use callring_runtime::config_reader::Setting;
+use callring_runtime::runtime::RecordedEvent;
 use serde::{Deserialize, Serialize};
-
-use crate::config_reader::Setting;
-use crate::runtime::RecordedEvent;
 
 /// Arbitrary bytes as a JSON string, with one character per byte (Latin-1).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

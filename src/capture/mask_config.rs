@@ -6,12 +6,12 @@
 //! the names.
 
 use callring_proto::base::sort::DynSort as _;
+use callring_runtime::config_reader::Setting;
 use regex_lite::Regex;
 use serde_json::{Value, json};
 
 use super::mask::{Mask, Patterns, is_among, prefix_len};
 use super::mask_json::{self, edit_bytes};
-use crate::config_reader::Setting;
 
 /// The placeholder for the users file. A replay generates its own.
 pub const USERS_FILE: &str = "{users}";

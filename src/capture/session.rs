@@ -14,15 +14,15 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use callring_proto::base::time::micros;
 use callring_proto::cluster::view::Metadata;
+use callring_runtime::config_reader::Setting;
+use callring_runtime::node::Node;
+use callring_runtime::runtime::Recording;
+use callring_runtime::util::spawn;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use super::event::{CaptureEvent, CaptureEventKind, Member};
-use crate::config_reader::Setting;
-use crate::node::Node;
-use crate::runtime::Recording;
 use crate::trace::now_us;
-use crate::util::spawn;
 
 /// The target size of a batch.
 const BATCH_BYTES: usize = 512 << 10;

@@ -3,9 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use callring_proto::app::CdrSink;
-
-use crate::config_reader::{Section, Sourced, Validator};
-use crate::http::Url;
+use callring_runtime::config_reader::{Section, Sourced, Validator};
+use callring_runtime::http::Url;
 
 /// The name of the file in the log directory. deploy/callring.logrotate rotates it.
 const DEFAULT_FILE: &str = "cdr.jsonl";

@@ -2,8 +2,7 @@
 //! the URL).
 
 use callring_proto::io::{CdrSinkSummary, OutcomeSummary};
-
-use crate::util::metrics::MetricsWriter;
+use callring_runtime::util::metrics::MetricsWriter;
 
 pub(crate) fn render(text: &mut MetricsWriter, summary: &OutcomeSummary) {
     let help = "Ended calls, by reason code and by the party that ended them.";

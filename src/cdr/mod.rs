@@ -19,15 +19,15 @@ use callring_proto::app::{CdrSink, TaskRun};
 use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::CallId;
 use callring_proto::io::CdrSinkSummary;
+use callring_runtime::http::{Client, Url, describe_response};
+use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
+use callring_runtime::tasks::Tasks;
+use callring_runtime::util::{JoinSetExt as _, locked, spawn_blocking};
 use hyper::Method;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 pub use self::config::CdrConfig;
-use crate::http::{Client, Url, describe_response};
-use crate::service_errors::{Service, ServiceErrors, ServiceKind};
-use crate::tasks::Tasks;
-use crate::util::{JoinSetExt as _, locked, spawn_blocking};
 
 /// The time limit for one HTTP request.
 const POST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use callring::admin::api::{CallResponse, StreamRow};
 use callring::config::Env;
-use callring::proto::base::ids::CallId;
+use callring_proto::base::ids::CallId;
 
 use super::table::{Table, age, entry};
 use super::{Outcome, Query, output};

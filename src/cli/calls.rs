@@ -3,7 +3,7 @@
 use callring::admin::Client;
 use callring::admin::api::{Call, CallsResponse};
 use callring::config::Env;
-use callring::proto::io::CallState;
+use callring_proto::io::CallState;
 
 use super::Outcome;
 use super::table::{Table, age, cut};

@@ -7,9 +7,9 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use callring::pki::rotation::{Rotation, Stage};
-use callring::pki::tokens::{self, Token};
-use callring::pki::{self, DEFAULT_DIR, PkiError};
+use callring_runtime::pki::rotation::{Rotation, Stage};
+use callring_runtime::pki::tokens::{self, Token};
+use callring_runtime::pki::{self, DEFAULT_DIR, PkiError};
 
 use super::table::{Table, age};
 use super::{Failure, Outcome, output};

@@ -6,8 +6,8 @@ use std::io::{BufRead as _, IsTerminal as _};
 use callring::admin::Client;
 use callring::admin::api::{Call, CallsResponse};
 use callring::config::Env;
-use callring::proto::base::ids::CallId;
-use callring::proto::io::CallState;
+use callring_proto::base::ids::CallId;
+use callring_proto::io::CallState;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 

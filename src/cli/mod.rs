@@ -47,9 +47,9 @@ use std::time::Duration;
 
 use callring::admin::{Client, ClientError, Credentials, DEFAULT_URL, Tokens};
 use callring::config::{Config, Env, Flags};
-use callring::pki::secret;
 use callring::service::{self, NodeArgs};
-use callring::text_file::{self, PEM_MAX};
+use callring_runtime::pki::secret;
+use callring_runtime::util::text_file::{self, PEM_MAX};
 use clap::{Args, Parser, Subcommand};
 use serde::de::DeserializeOwned;
 use watch::WatchArgs;

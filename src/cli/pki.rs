@@ -7,7 +7,7 @@ use bytes::Bytes;
 use callring::RevocationReport;
 use callring::admin::Client;
 use callring::config::Env;
-use callring::pki::{self, CA_PEM, CLUSTER_KEY, REVOKED};
+use callring_runtime::pki::{self, CA_PEM, CLUSTER_KEY, REVOKED};
 
 use super::{Outcome, Query, examples, output};
 

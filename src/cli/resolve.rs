@@ -3,10 +3,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use callring::dns::{self, Dns};
-use callring::proto::base::flow::Transport;
-use callring::proto::sip::resolve::{ResolveError, ResolvedTarget, SupportedTransports};
-use callring::proto::sip::uri::UriBuf;
+use callring_proto::base::flow::Transport;
+use callring_proto::sip::resolve::{ResolveError, ResolvedTarget, SupportedTransports};
+use callring_proto::sip::uri::UriBuf;
+use callring_runtime::dns::{self, Dns};
 use serde::Serialize;
 
 use super::table::Table;

@@ -4,7 +4,7 @@
 use callring::admin::Client;
 use callring::admin::api::RingResponse;
 use callring::config::Env;
-use callring::proto::base::ids::CallId;
+use callring_proto::base::ids::CallId;
 
 use super::table::Table;
 use super::{Outcome, Query, output};

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use callring::admin::Client;
-use callring::apps::b2bua::routes::{DryRun, DryRunTarget, RouteLabel, TestCall};
 use callring::config::Env;
+use callring_apps::b2bua::routes::{DryRun, DryRunTarget, RouteLabel, TestCall};
 
 use super::table::escape_controls;
 use super::{Failure, Outcome, Query, config_file, examples, output};

@@ -1,7 +1,7 @@
 //! `callring signal KEY JSON`: sends a signal to a call's application through any member.
 
 use callring::config::Env;
-use callring::proto::base::ids::CallId;
+use callring_proto::base::ids::CallId;
 use serde_json::Value;
 
 use super::{Failure, Outcome, Query, output};

@@ -3,7 +3,7 @@
 
 use callring::admin::api::{DetailedStatus, MissingRegistration, Status};
 use callring::config::Env;
-use callring::proto::base::escape::Escaped;
+use callring_proto::base::escape::Escaped;
 
 use super::Outcome;
 use super::table::paragraph;

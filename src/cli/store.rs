@@ -7,9 +7,9 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use callring::proto::base::ids::{SHARED, SUBSCRIPTION, USER};
-use callring::proto::cluster::recovery::{Contents, StoredRecord};
-use callring::store::DiskContents;
+use callring_proto::base::ids::{SHARED, SUBSCRIPTION, USER};
+use callring_proto::cluster::recovery::{Contents, StoredRecord};
+use callring_runtime::store::DiskContents;
 use serde::Serialize;
 
 use super::table::Table;

@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 use callring::admin::Client;
 use callring::admin::api::{CallResponse, TraceResponse, TracedCall};
 use callring::config::Env;
-use callring::proto::base::ids::CallId;
-use callring::proto::io::Step;
 use callring::trace::explain::sentence;
 use callring::trace::{Entry, EntryKind, LEASE, pcap};
+use callring_proto::base::ids::CallId;
 use callring_proto::base::sort::DynSort as _;
+use callring_proto::io::Step;
 use time::OffsetDateTime;
 
 use super::table::{cut, escape_controls};

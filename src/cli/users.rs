@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use callring::config::Env;
-use callring::proto::app::Users;
-use callring::proto::sip::Uri;
-use callring::proto::sip::digest::Hash;
-use callring::text_file::{self, USERS_MAX};
+use callring_proto::app::Users;
+use callring_proto::sip::Uri;
+use callring_proto::sip::digest::Hash;
+use callring_runtime::util::text_file::{self, USERS_MAX};
 use serde_json::json;
 
 use self::locked_file::LockedFile;

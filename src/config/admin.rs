@@ -3,13 +3,14 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use callring_runtime::config_reader::address::socket_addr;
+use callring_runtime::config_reader::{Problem, Section, Sourced, Validator};
+use callring_runtime::http::server::access::{Access, TrustedUsers};
+use callring_runtime::http::server::listeners::Loopback;
+use callring_runtime::http::server::tokens::Tokens;
+use callring_runtime::pki::{self, PkiError};
+
 use super::certificates::{RawTlsFiles, TlsFiles};
-use crate::config_reader::address::socket_addr;
-use crate::config_reader::{Problem, Section, Sourced, Validator};
-use crate::http::server::access::{Access, TrustedUsers};
-use crate::http::server::listeners::Loopback;
-use crate::http::server::tokens::Tokens;
-use crate::pki::{self, PkiError};
 
 /// The default address of the admin interface.
 const LISTEN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8060);

@@ -17,17 +17,17 @@ use callring_apps::b2bua::{FarmOptions, RouteOptions, Router as _};
 use callring_apps::media_commands::MediaProfile;
 use callring_apps::remote::Remote;
 use callring_apps::{Answer, AnswerOptions, B2bua};
+use callring_media::media::EngineConfig;
+use callring_media::remote::config::RemoteConfig;
 use callring_proto::app::pbx_rules::PbxRules;
 use callring_proto::app::{App, Apps, MinorityPolicy, RegistrarUrls};
 use callring_proto::base::quota::Quotas;
+use callring_runtime::pki::PkiError;
+use callring_runtime::service_errors::ServiceKind;
 
 use super::peer_credentials::PeerLogin;
 use super::periodic::TaskConfig;
-use crate::media::EngineConfig;
-use crate::pki::PkiError;
 use crate::registrar::config::UsersFile;
-use crate::remote::config::RemoteConfig;
-use crate::service_errors::ServiceKind;
 
 /// An application that a configuration can name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,19 +13,19 @@ use std::time::Duration;
 
 use callring_apps::AnswerOptions;
 use callring_apps::b2bua::media_relay::Relay;
+use callring_media::remote::config::NodeFeatures;
+use callring_media::{media, remote};
 use callring_proto::app::Apps;
 use callring_proto::sip::dialog::session_timer::MIN_SE;
+use callring_runtime::config_reader::{Place, Problem, Validator, url};
+use callring_runtime::node::SipListener;
 
 use super::app::{AppConfig, AppKind};
 use super::raw::RawConfig;
 use super::raw_route::RawRoute;
 use super::routing::{self, RouteDefaults};
 use super::{keywords, peer_credentials, periodic};
-use crate::config_reader::{Place, Problem, Validator, url};
-use crate::node::SipListener;
 use crate::registrar::config::PeerUser;
-use crate::remote::config::NodeFeatures;
-use crate::{media, remote};
 
 /// The longest ringing time: one minute, well within a caller's Timer C.
 const RING_MS_MAX: u64 = 60_000;

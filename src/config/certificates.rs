@@ -5,12 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config_reader::toml_reader::StringOrTable;
-use crate::config_reader::{Place, Problem, Section, Sourced};
-use crate::node::SipCertificate;
-use crate::pki::PkiError;
-use crate::util::pem;
-use crate::util::text_file::{self, PEM_MAX, SECRET_MAX};
+use callring_runtime::config_reader::toml_reader::StringOrTable;
+use callring_runtime::config_reader::{Place, Problem, Section, Sourced};
+use callring_runtime::node::SipCertificate;
+use callring_runtime::pki::PkiError;
+use callring_runtime::util::pem;
+use callring_runtime::util::text_file::{self, PEM_MAX, SECRET_MAX};
 
 /// The notation that names both files, for error messages.
 pub(super) const BOTH_FILES: &str = "{ cert = \"FILE\", key = \"FILE\" }";

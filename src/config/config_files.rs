@@ -1,9 +1,10 @@
 //! Reads the certificates, keys and tokens that a configuration names.
 
+use callring_runtime::http::server::access::Access;
+use callring_runtime::node::SipCertificate;
+
 use super::Config;
 use super::certificates::{BOTH_FILES, TlsFiles};
-use crate::http::server::access::Access;
-use crate::node::SipCertificate;
 
 impl Config {
     /// Reads the files that `[api]` names.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use crate::config_reader::nearest;
-use crate::http_client_config::is_proxy_variable;
+use callring_media::http_client_config::is_proxy_variable;
+use callring_runtime::config_reader::nearest;
 
 /// The names of all variables that callring defines.
 pub(super) const VARIABLES: [&str; 23] = [

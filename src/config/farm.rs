@@ -9,11 +9,11 @@ use callring_apps::b2bua::routes::Routes;
 use callring_apps::b2bua::template::with_sample_values;
 use callring_apps::b2bua::{Balance, FarmOptions, accounts};
 use callring_proto::sip::dialog::next_hop_of;
+use callring_runtime::config_reader::{Sourced, Validator};
 
 use super::app::AppKind;
 use super::raw_route::RawRoute;
 use super::routing::{is_b2bua, is_registered};
-use crate::config_reader::{Sourced, Validator};
 
 /// `balance = "hash"` has no variant in `Balance`, because adding one to that exhaustive public
 /// enum would break its users. It maps to `Order`, and `RouteOptions::hash_on` selects the hashing.

@@ -4,10 +4,10 @@ use callring_apps::b2bua::Redirects;
 use callring_proto::app::MinorityPolicy;
 use callring_proto::cluster::policy::{AckPolicy, AlonePolicy, MergedPolicy, ReplicateFrom};
 use callring_proto::cluster::view::Role;
+use callring_runtime::config_reader::{Sourced, Validator};
+use callring_runtime::node::{MembershipPreset, Scope};
 
 use super::app::AppKind;
-use crate::config_reader::{Sourced, Validator};
-use crate::node::{MembershipPreset, Scope};
 
 /// `app.kind`, and `app` of a route.
 pub(super) const APPS: [(&str, AppKind); 2] = [
@@ -107,7 +107,7 @@ pub(super) const fn scope(scope: Scope) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use crate::remote::config::BUILT_IN;
+    use callring_media::remote::config::BUILT_IN;
 
     #[test]
     fn remote_applications_cannot_take_a_built_in_name() {

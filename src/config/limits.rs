@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
 use callring_proto::base::quota::{Quotas, SourcePinning};
+use callring_runtime::config_reader::{Sourced, Validator};
 
 use super::raw::RawConfig;
-use crate::config_reader::{Sourced, Validator};
 
 /// The largest quota of calls.
 const CALLS_MAX: u64 = 100_000_000;

@@ -4,10 +4,10 @@
 use std::str::FromStr as _;
 
 use callring_proto::base::sort::DynSort as _;
+use callring_runtime::config_reader::{Sourced, Validator};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use super::log_target_aliases::{MOVED, RENAMED};
-use crate::config_reader::{Sourced, Validator};
 
 pub(super) fn validate(check: &mut Validator, given: Option<&Sourced<String>>) -> String {
     let Some(given) = given else {

@@ -10,11 +10,11 @@ use callring_apps::b2bua::routes::{REGISTERED, Route, Routes};
 use callring_apps::b2bua::template::with_sample_values;
 use callring_apps::b2bua::{RouteOptions, accounts};
 use callring_proto::app::Method;
+use callring_runtime::config_reader::Validator;
 
 use super::farm::HASH;
 use super::raw_route::RawRoute;
 use super::routing::is_registered;
-use crate::config_reader::Validator;
 
 /// The values of `auth`, each with whether the route's servers authenticate the sender.
 const AUTH: [(&str, bool); 2] = [("callring", false), ("server", true)];

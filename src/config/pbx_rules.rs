@@ -10,12 +10,12 @@ use std::net::IpAddr;
 use callring_apps::b2bua::routes::Peer;
 use callring_proto::app::pbx_rules::{PbxRules, Permit, TlsServer, UserPattern};
 use callring_proto::base::flow::Transport;
+use callring_runtime::config_reader::address::is_host;
+use callring_runtime::config_reader::{Sourced, Validator, networks};
+use callring_runtime::runtime::SipListener;
 use ipnet::IpNet;
 
 use super::raw_peer::{RawPbx, RawPeer};
-use crate::config_reader::address::is_host;
-use crate::config_reader::{Sourced, Validator, networks};
-use crate::runtime::SipListener;
 
 /// The maximum number of entries of `permit` and of `keep_transport`. Each request is compared with
 /// all of them.

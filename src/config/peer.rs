@@ -20,13 +20,13 @@ use callring_proto::sip::Uri;
 use callring_proto::sip::dialog::udp_destination;
 use callring_proto::sip::resolve::{ResolveError, SupportedTransports};
 use callring_proto::sip::uri::Scheme;
+use callring_runtime::config_reader::address::is_host;
+use callring_runtime::config_reader::{Problem, Sourced, Validator, in_range, networks};
 use ipnet::IpNet;
 
 use super::peer_credentials::registration;
 use super::raw::RawConfig;
 use super::raw_peer::RawPeer;
-use crate::config_reader::address::is_host;
-use crate::config_reader::{Problem, Sourced, Validator, in_range, networks};
 
 /// The longest peer name in characters. The name is part of a call's state, and so is replicated
 /// with every change of the call.
@@ -443,8 +443,9 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::load_file as load;
     use callring_testkit::text::assert_ends_with;
+
+    use super::super::tests::load_file as load;
 
     const PEER: &str = "[[peer]]\nname = \"x\"\nsources = [\"192.0.2.0/24\"]\n";
 

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use callring_proto::app::Login;
 use callring_proto::base::peer::Registration;
 use callring_proto::sip::Uri;
+use callring_runtime::config_reader::address::is_host;
+use callring_runtime::config_reader::{Problem, in_range};
+use callring_runtime::node::SipListener;
+use callring_runtime::pki::{self, PkiError};
 
 use super::raw_peer::RawPeer;
-use crate::config_reader::address::is_host;
-use crate::config_reader::{Problem, in_range};
-use crate::node::SipListener;
-use crate::pki::{self, PkiError};
 
 /// The default expiry requested in an outbound REGISTER, in seconds.
 const REGISTER_S: u32 = 600;

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use callring_proto::app::{Apps, Task};
 use callring_proto::base::task::Periodic;
-
-use crate::config_reader::address::is_dns_label;
-use crate::config_reader::{Place, Problem, Section, Sourced, in_range, url};
+use callring_runtime::config_reader::address::is_dns_label;
+use callring_runtime::config_reader::{Place, Problem, Section, Sourced, in_range, url};
 
 /// The maximum number of tasks. A shard checks each of its tasks once a second.
 const TASKS_MAX: usize = 256;

@@ -7,9 +7,10 @@
 
 use std::time::Duration;
 
+use callring_runtime::config_reader::{Sourced, Validator};
+use callring_runtime::node::Placement;
+
 use super::raw::RawConfig;
-use crate::config_reader::{Sourced, Validator};
-use crate::node::Placement;
 
 /// The maximum number of labels that members read from each other's metadata.
 const LABELS_MAX: usize = 16;

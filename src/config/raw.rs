@@ -6,6 +6,15 @@
 
 use std::str::FromStr;
 
+use callring_media::http_client_config::RawHttp;
+use callring_media::media;
+use callring_media::media::config::RawMedia;
+use callring_media::remote::config::RawRemote;
+use callring_runtime::config_reader::toml_reader::Document;
+use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Section, Sourced};
+use callring_runtime::store::config::RawStore;
+use callring_runtime::util::Dscp;
+
 use super::admin::RawAdmin;
 use super::certificates::RawCertificate;
 use super::env::Env;
@@ -14,16 +23,8 @@ use super::periodic::{RawTask, read_task};
 use super::raw_peer::{RawPeer, read_peer};
 use super::raw_route::{RawRoute, read_route};
 use crate::cdr::config::RawCdr;
-use crate::config_reader::toml_reader::Document;
-use crate::config_reader::{NOT_YET, Place, Problem, Problems, Section, Sourced};
-use crate::http_client_config::RawHttp;
-use crate::media;
-use crate::media::config::RawMedia;
 use crate::registrar::config::RawRegistrar;
-use crate::remote::config::RawRemote;
-use crate::store::config::RawStore;
 use crate::trace::config::RawTrace;
-use crate::util::Dscp;
 
 /// A `[[sip.listener]]`, or one `--sip`.
 #[derive(Clone, Debug)]
@@ -334,7 +335,10 @@ impl RawConfig {
         self.overlay_lists(list("--sip", &flags.sip), list("--seed", &flags.seed));
 
         if let Some(issuer) = flag("--token", &flags.issuer) {
-            let default = flag("--token", &Some(crate::pki::DEFAULT_DIR.to_owned()));
+            let default = flag(
+                "--token",
+                &Some(callring_runtime::pki::DEFAULT_DIR.to_owned()),
+            );
             self.pki = self.pki.take().or(default);
             self.seeds.push(issuer);
         }

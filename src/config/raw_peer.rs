@@ -1,6 +1,6 @@
 //! Reads a `[[peer]]` table, without validating it.
 
-use crate::config_reader::{NOT_YET, Place, Problem, Section, Sourced};
+use callring_runtime::config_reader::{NOT_YET, Place, Problem, Section, Sourced};
 
 /// A `[[peer]]` as written.
 #[derive(Clone, Debug)]

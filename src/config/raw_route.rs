@@ -1,6 +1,6 @@
 //! Reads a `[[route]]` table, without validating it.
 
-use crate::config_reader::{Place, Problem, Section, Sourced};
+use callring_runtime::config_reader::{Place, Problem, Section, Sourced};
 
 /// A `[[route]]` as written.
 #[derive(Clone, Debug)]

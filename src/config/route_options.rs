@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use callring_apps::b2bua::routes::{Route, Routes};
 use callring_apps::b2bua::{PassedTransfers, RouteOptions};
+use callring_runtime::config_reader::{Sourced, Validator, in_range};
 
 use super::app::AppKind;
 use super::keywords;
 use super::raw_peer::RawPeer;
 use super::raw_route::RawRoute;
 use super::routing::is_b2bua;
-use crate::config_reader::{Sourced, Validator, in_range};
 
 /// The largest `progress_timeout_s`, which equals the largest `ring_timeout_s`.
 const PROGRESS_TIMEOUT_S_MAX: u64 = 3_600;

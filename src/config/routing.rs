@@ -23,14 +23,14 @@ use callring_apps::b2bua::{AddressField, HeaderPolicy, Plan, accounts, is_reserv
 use callring_proto::app::Method;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::sip::{HeaderName, Uri};
+use callring_runtime::config_reader::{Problem, Sourced, in_range, pattern, url};
+use callring_runtime::runtime::SipListener;
 
 use super::app::{AppConfig, AppKind};
 use super::keywords;
 use super::peer::{check_reachable, find_addresses, validate_peers};
 use super::raw_peer::RawPeer;
 use super::raw_route::{RawHeaders, RawMatch, RawRoute};
-use crate::config_reader::{Problem, Sourced, in_range, pattern, url};
-use crate::runtime::SipListener;
 
 /// The largest `ring_timeout_s`: one hour, to allow for call queues.
 const RING_TIMEOUT_S_MAX: u64 = 3_600;
@@ -264,7 +264,7 @@ fn choice<T: Copy>(
     choices: &[(&str, T)],
     problems: &mut Vec<Problem>,
 ) -> Option<T> {
-    match crate::config_reader::choice(given?, choices) {
+    match callring_runtime::config_reader::choice(given?, choices) {
         Ok(chosen) => Some(chosen),
         Err(problem) => {
             problems.push(problem);

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::config_reader::Setting;
+use callring_runtime::config_reader::Setting;
 
 /// For each value of a setting, as JSON, the names of the members that have it.
 type MembersByValue<'a> = BTreeMap<String, Vec<&'a str>>;

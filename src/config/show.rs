@@ -8,14 +8,14 @@
 use callring_proto::base::quota::Quotas;
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::base::time::millis;
+use callring_runtime::config_reader::toml_reader::WrittenKey;
+use callring_runtime::config_reader::{Place, Setting, Sourced};
+use callring_runtime::util::memory_limit;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::raw::{RawConfig, RawQuotas};
 use super::{AppKind, Config, keywords};
-use crate::config_reader::toml_reader::WrittenKey;
-use crate::config_reader::{Place, Setting, Sourced};
-use crate::util::memory_limit;
 
 /// Tables in the order of the example.
 const TABLES: &[&str] = &[

@@ -2,9 +2,9 @@
 
 use callring_apps::AnswerOptions;
 use callring_proto::cluster::policy::{AckPolicy, MergedPolicy, ReplicateFrom};
+use callring_testkit::text::{assert_contains, assert_ends_with, assert_starts_with};
 
 use super::*;
-use callring_testkit::text::{assert_contains, assert_ends_with, assert_starts_with};
 
 mod example;
 mod http_client;
@@ -411,7 +411,7 @@ fn shared_hash_ignores_per_node_settings() {
 
 #[test]
 fn host_port_accepts_only_valid_syntax() {
-    use crate::config_reader::address::host_port;
+    use callring_runtime::config_reader::address::host_port;
     let cases = [
         ("a", Some(("a", None))),
         ("a.b-c.example:5060", Some(("a.b-c.example", Some(5060)))),
@@ -437,7 +437,7 @@ fn host_port_accepts_only_valid_syntax() {
 
 #[test]
 fn scope_membership_and_wire_reach_the_node() {
-    use crate::node::{MembershipPreset, Scope};
+    use callring_runtime::node::{MembershipPreset, Scope};
     let text = "[node]\nname = \"a\"\n[[sip.listener]]\nlisten = \"udp://10.0.0.1:1\"\n\
                 scope = \"cluster\"\n[[sip.listener]]\nlisten = \"udp://10.0.0.2:1\"\n\
                 [cluster]\npki = \"p\"\nmembership = \"wan\"\nwire_max = 2";

@@ -12,18 +12,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use callring_media::http_client_config::HttpConfig;
 use callring_proto::cluster::policy::{
     AckPolicy, AlonePolicy, MergedPolicy, ReplicateFrom, Replication,
 };
 use callring_proto::cluster::view::Role;
 use callring_proto::wire;
+use callring_runtime::config_reader::address::{advertised, host_port, is_dns_label, listener};
+use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Sourced, Validator};
+use callring_runtime::node::{MembershipPreset, Scope, SipLimits, SipListener};
 
 use super::raw::{RawConfig, RawListener};
 use super::{Cluster, Config, Env, keywords, placement};
-use crate::config_reader::address::{advertised, host_port, is_dns_label, listener};
-use crate::config_reader::{NOT_YET, Place, Problem, Problems, Sourced, Validator};
-use crate::http_client_config::HttpConfig;
-use crate::node::{MembershipPreset, Scope, SipLimits, SipListener};
 
 /// The maximum number of shards (worker threads) of a node. More threads than cores bring no
 /// benefit.

@@ -5,12 +5,13 @@
 
 use std::time::{Duration, Instant};
 
+use callring_proto::sip::Method;
+
 use super::DemoError;
 use super::cluster::Cluster;
 use super::output::Printer;
 use super::percentiles::ms;
 use super::phone::{AckRule, Phone, TransactionNo};
-use crate::proto::sip::Method;
 
 /// The addresses of the balancer and the two nodes, as in the JAIN SIP HA sample of 2010.
 const BALANCER: &str = "udp://127.0.0.1:5050";

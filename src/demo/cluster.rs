@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
+use callring_runtime::pki;
+
 use super::process::{NodeProcess, ProcessSet, READY_TIMEOUT, ReadyLine, Server, callring_node};
 use crate::admin::api::{
     Call, CallResponse, CallsResponse, MembersResponse, Registration, RegistrationsResponse, State,
     StatusResponse,
 };
 use crate::admin::{Client, ClientError};
-use crate::pki;
 
 /// How long the cluster may take to form.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(30);

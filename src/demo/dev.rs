@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use callring_media::remote::default_account_sid;
 use serde_json::json;
 
 use self::journal::Journal;
@@ -32,7 +33,6 @@ use super::output::Printer;
 use super::process::ProcessSet;
 use super::rtpengine::Engine;
 use super::{DemoError, watch_signals};
-use crate::remote::default_account_sid;
 
 const SIP_PORT: u16 = 5060;
 const ADMIN_PORT: u16 = 8060;

@@ -8,6 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use callring_proto::sip::Method;
+
 use super::cluster::Cluster;
 use super::output::Printer;
 use super::percentiles::ms;
@@ -18,7 +20,6 @@ use super::steps::{
 use super::timeline::{self, CallHistory, RequestTimes};
 use super::{DemoArgs, DemoError};
 use crate::admin::api::Call as ListedCall;
-use crate::proto::sip::Method;
 
 /// One in this many calls is ended by the cluster instead of the user agent.
 const HANG_UP_EVERY: usize = 5;

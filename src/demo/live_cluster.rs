@@ -7,11 +7,12 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use callring_proto::sip::Uri;
+use callring_proto::sip::dialog::next_hop_of;
+
 use super::DemoError;
 use super::rehearsal::{CALL, Rehearsal, RehearsalTarget, Script, Victim};
 use super::rtp_ua::DTMF_DIGITS;
-use crate::proto::sip::Uri;
-use crate::proto::sip::dialog::next_hop_of;
 
 /// The arguments of `callring rehearse`.
 #[derive(Clone, Debug, clap::Args)]

@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use axum::Json;
+use callring_media::audio::pcm::{self, RATE};
 use serde_json::{Value, json};
 
 use super::tones::{self, NOTES};
-use crate::media::pcm::{self, RATE};
 
 /// Returns the frequency that a caller receives after `keys` digits.
 pub(super) const fn tone(keys: usize) -> u32 {

@@ -12,7 +12,7 @@ use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use crate::util::locked;
+use callring_runtime::util::locked;
 
 /// How long a child process may take to become ready.
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(30);

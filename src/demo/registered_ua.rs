@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use callring_proto::base::sort::DynSort as _;
+use callring_proto::sip::digest::{Hash, Login};
 
 use super::cluster::Cluster;
 use super::phone::{Agent, Call, CallNo, ClientTransaction, Phone, TransactionNo};
 use super::steps::TIMEOUT;
 use super::{DemoError, timeline};
-use crate::proto::sip::digest::{Hash, Login};
 
 /// The SIP domain of all users.
 pub(super) const DOMAIN: &str = "example.com";

@@ -11,6 +11,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use callring_proto::sip::Method;
+use callring_runtime::pki;
+
 use super::cluster::Cluster;
 use super::output::Printer;
 use super::percentiles::ms;
@@ -20,8 +23,6 @@ use super::steps::{
     self, BatchResult, TIMEOUT, count_names, list, summarise, wait_for_batch, wait_for_window,
 };
 use super::{DemoArgs, DemoError};
-use crate::pki;
-use crate::proto::sip::Method;
 
 /// The node that all phones register with.
 const FIRST_REGISTRAR: usize = 0;

@@ -10,14 +10,15 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use callring_proto::sip::Method;
+use callring_proto::sip::dialog::next_hop_of;
+
 use super::DemoError;
 use super::output::Printer;
 use super::phone::{AckRule, CallNo, CallState, End};
 use super::process::{NodeProcess, Server};
 use super::rtp_ua::Caller;
 use super::tones::AudioClass;
-use crate::proto::sip::Method;
-use crate::proto::sip::dialog::next_hop_of;
 
 /// The only call of each caller.
 pub(super) const CALL: CallNo = CallNo(0);

@@ -11,13 +11,13 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
+use callring_media::audio::pcm;
+use callring_runtime::util::locked;
 use callring_stream::{RtpPacket, g711};
 
 use super::phone::{Call, Phone};
 use super::tones::{self, AudioClass, AudioFrame};
-use crate::media::pcm;
 use crate::sdp::{Codec, Media};
-use crate::util::locked;
 
 const PACKET_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of samples in a packet.

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use callring_proto::sip::Method;
+
 use super::DemoError;
 use super::cluster::Cluster;
 use super::output::Printer;
@@ -14,7 +16,6 @@ use super::process::Server;
 use super::rtpengine::free_address;
 use crate::admin::Client;
 use crate::admin::api::StatusResponse;
-use crate::proto::sip::Method;
 
 const CALLS: usize = 20;
 const TIMEOUT: Duration = Duration::from_secs(40);

@@ -4,12 +4,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use callring_runtime::node::{Scope, SipListener};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use super::Finding;
 use crate::config::Config;
-use crate::node::{Scope, SipListener};
 
 /// The time limit for a DNS lookup.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,12 +1,11 @@
 //! Checks the remote applications' files, prompts and storage, and that their URLs accept
 //! connections. Sends no event.
 
+use callring_media::media::{prompt, stream};
+use callring_media::remote::config::RemoteConfig;
+use callring_media::remote::{WebhookClient, speech, twiml};
+use callring_runtime::util::Finding;
 use tokio::time::timeout;
-
-use crate::media::{prompt, stream};
-use crate::remote::config::RemoteConfig;
-use crate::remote::{WebhookClient, speech, twiml};
-use crate::util::Finding;
 
 /// Checks each application. `is_open` is true if any host on the network can call them.
 pub(super) async fn check(apps: &[RemoteConfig], is_open: bool) -> Vec<Finding> {

@@ -3,11 +3,11 @@
 use std::time::SystemTime;
 
 use callring_proto::base::sort::DynSort as _;
+use callring_runtime::http::server::access::host_of;
+use callring_runtime::pki::check_sip_certificate;
 
 use super::Finding;
 use crate::config::{Config, TlsFiles};
-use crate::http::server::access::host_of;
-use crate::pki::check_sip_certificate;
 
 /// The subject of this module's findings.
 const SUBJECT: &str = "SIP certificate";

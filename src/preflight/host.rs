@@ -2,11 +2,12 @@
 
 use std::fs;
 
+use callring_runtime::node::{Scope, SipListener};
+use callring_runtime::runtime::{SOCKET_BUFFER_BYTES, can_tickle};
+use callring_runtime::util::fd_limit;
+
 use super::Finding;
 use crate::config::Config;
-use crate::node::{Scope, SipListener};
-use crate::runtime::{SOCKET_BUFFER_BYTES, can_tickle};
-use crate::util::fd_limit;
 
 /// Open files other than listener sockets: links, admin connections, logs and timers.
 const FILES_OVERHEAD: u64 = 200;
@@ -115,9 +116,10 @@ fn buffer(subject: &str, key: &str, bytes: usize) -> Finding {
 
 #[cfg(test)]
 mod tests {
+    use callring_testkit::text::assert_contains;
+
     use super::*;
     use crate::preflight::Level;
-    use callring_testkit::text::assert_contains;
 
     /// Checks each limit at its boundary, and the suggested remedy.
     #[test]

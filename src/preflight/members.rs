@@ -6,6 +6,8 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use callring_proto::base::sort::DynSort as _;
+use callring_runtime::node::Pki;
+use callring_runtime::runtime::{MTU_BYTES, ProbeError, probe};
 use nix::sys::socket::{getsockopt, sockopt};
 use tokio::net::lookup_host;
 use tokio::task::JoinSet;
@@ -13,8 +15,6 @@ use tokio::time::timeout;
 
 use super::{Finding, Level};
 use crate::config::{Cluster, Config};
-use crate::node::Pki;
-use crate::runtime::{MTU_BYTES, ProbeError, probe};
 
 /// The time limit for a DNS lookup.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);

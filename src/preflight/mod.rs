@@ -12,12 +12,13 @@ mod resolve;
 
 use std::time::SystemTime;
 
+use callring_media::media;
 use callring_proto::sip::locator::Sealer;
+pub use callring_runtime::util::{Finding, Level};
+use callring_runtime::{pki, store};
 
 use crate::config::{Config, Env, first_of};
 use crate::service::check_startup;
-pub use crate::util::{Finding, Level};
-use crate::{media, pki, store};
 
 /// Runs all checks that `config` calls for, on this machine and on the hosts that it uses.
 pub async fn run_checks(config: &Config) -> Vec<Finding> {

@@ -8,15 +8,15 @@ use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
 use std::time::{Duration, SystemTime};
 
+use callring_runtime::http::server::listeners::Loopback;
+use callring_runtime::pki;
+use callring_runtime::runtime::{BindOptions, open, open_tcp, probe};
 use tokio::time::timeout;
 
 use super::Finding;
 use crate::admin::Client;
 use crate::admin::api::Draining;
 use crate::config::Config;
-use crate::http::server::listeners::Loopback;
-use crate::pki;
-use crate::runtime::{BindOptions, open, open_tcp, probe};
 
 /// The time limit for a running node to report its name.
 const NAME_TIMEOUT: Duration = Duration::from_secs(2);

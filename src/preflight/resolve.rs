@@ -7,10 +7,10 @@ use callring_proto::base::flow::Transport;
 use callring_proto::sip::dialog::next_hop_uri;
 use callring_proto::sip::resolve::SupportedTransports;
 use callring_proto::sip::uri::Uri;
+use callring_runtime::dns::{self, Dns};
 
 use super::Finding;
 use crate::config::Config;
-use crate::dns::{self, Dns};
 
 /// The subject of this module's findings.
 const SUBJECT: &str = "DNS";

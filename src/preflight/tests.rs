@@ -2,9 +2,10 @@
 
 use std::net::UdpSocket;
 
+use callring_testkit::text::assert_contains;
+
 use super::*;
 use crate::config::Flags;
-use callring_testkit::text::assert_contains;
 
 async fn found(text: &str) -> Vec<Finding> {
     let config = Config::load(Some(("c", text)), &Env::default(), &Flags::default());

@@ -8,13 +8,13 @@ use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::view::View;
 use callring_proto::io::{UserFilter, UserSummary};
 use callring_proto::sip::registrar::proxied::{bare_user, is_proxied};
+use callring_runtime::http::server::{JsonResult, Params, conflict, not_found};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub(crate) use super::listing::RegistrarCluster;
 use super::listing::{MergedUsers, USERS_MAX, merge};
 use super::subscriptions;
-use crate::http::server::{JsonResult, Params, conflict, not_found};
 
 /// A registered contact (a binding, RFC 3261 10).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -5,11 +5,10 @@ use std::path::PathBuf;
 
 use callring_proto::app::{RegistrarRules, RegistrarUrls, Users};
 use callring_proto::base::limits::CONTACTS_MAX;
-
-use crate::config_reader::address::is_host;
-use crate::config_reader::{self, Section, Sourced, Validator, in_range};
-use crate::pki::{self, PkiError};
-use crate::util::text_file::USERS_MAX;
+use callring_runtime::config_reader::address::is_host;
+use callring_runtime::config_reader::{self, Section, Sourced, Validator, in_range};
+use callring_runtime::pki::{self, PkiError};
+use callring_runtime::util::text_file::USERS_MAX;
 
 /// The longest registration: one day.
 const EXPIRES_S_MAX: u64 = 86_400;

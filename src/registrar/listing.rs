@@ -4,9 +4,8 @@ use async_trait::async_trait;
 use callring_proto::app::SignalError;
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::{UserFilter, UserSummary};
-
-use crate::http::server::HttpError;
-use crate::node::replies::{Replies, newest};
+use callring_runtime::http::server::HttpError;
+use callring_runtime::node::replies::{Replies, newest};
 
 /// The maximum number of entries in one list.
 pub(super) const USERS_MAX: usize = 10_000;

@@ -1,8 +1,7 @@
 //! Metrics of the registrar.
 
 use callring_proto::io::Summary;
-
-use crate::util::metrics::MetricsWriter;
+use callring_runtime::util::metrics::MetricsWriter;
 
 /// Renders the metrics of registrations, subscriptions and *shared records*, which are the values
 /// that applications share between calls.

@@ -3,10 +3,10 @@
 use axum::Json;
 use axum::extract::State;
 use callring_proto::io::{UserFilter, UserSummary};
+use callring_runtime::http::server::{JsonResult, Params};
 use serde::{Deserialize, Serialize};
 
 use super::listing::{MergedUsers, RegistrarCluster, USERS_MAX, merge};
-use crate::http::server::{JsonResult, Params};
 
 /// A subscription that callring has passed to a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

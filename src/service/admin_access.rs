@@ -5,11 +5,11 @@
 
 use std::path::Path;
 
+use callring_runtime::pki;
 use data_encoding::HEXLOWER;
 
 use crate::admin::{Access, Tokens};
 use crate::config::{Config, Env};
-use crate::pki;
 
 /// The name of the read-only token's file in the state directory.
 const READ_TOKEN_FILE: &str = "admin-read.token";

@@ -7,14 +7,14 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use callring_runtime::node::Node;
+use callring_runtime::pki::issuer::Keyring;
+use callring_runtime::pki::tokens::Token;
+use callring_runtime::pki::{self, Identity};
 use tokio::task::JoinSet;
 
 use crate::admin::{Access, AdminHandler};
 use crate::config::{Config, Env};
-use crate::node::Node;
-use crate::pki::issuer::Keyring;
-use crate::pki::tokens::Token;
-use crate::pki::{self, Identity};
 
 /// Obtains a certificate with `token`, unless the node has one from an earlier start.
 pub(super) async fn join(token: Option<&Token>, config: &Config) -> Result<(), String> {

@@ -3,8 +3,9 @@
 
 use std::path::Path;
 
+use callring_runtime::util::text_file::{self, CONFIG_MAX};
+
 use crate::config::{Config, Env, Flags, ListedConfig, Setting};
-use crate::util::text_file::{self, CONFIG_MAX};
 
 /// The flags that configure a node.
 #[derive(Clone, Debug, clap::Args)]

@@ -11,7 +11,15 @@ use std::io::IsTerminal as _;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
+use callring_media::media::stream::Streams;
+use callring_media::media::{self, Engines};
 use callring_proto::app::MinorityPolicy;
+use callring_runtime::http::server::listeners::Listeners;
+use callring_runtime::node::{Node, NodeConfig};
+use callring_runtime::pki::Identity;
+use callring_runtime::pki::tokens::Token;
+use callring_runtime::tasks::Tasks;
+use callring_runtime::util::{fd_limit, log_queue, spawn, spawn_blocking};
 use clap::ValueEnum as _;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -25,15 +33,7 @@ use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve_on};
 use crate::api::service::Remotes;
 use crate::cdr::CdrWriter;
 use crate::config::{Config, Env, ListedConfig, Setting, TaskConfig, without_secrets};
-use crate::http::server::listeners::Listeners;
-use crate::media::stream::Streams;
-use crate::media::{self, Engines};
-use crate::node::{Node, NodeConfig};
-use crate::pki::Identity;
-use crate::pki::tokens::Token;
-use crate::tasks::Tasks;
 use crate::trace::Tracer;
-use crate::util::{fd_limit, log_queue, spawn, spawn_blocking};
 
 type Outcome = Result<(), String>;
 

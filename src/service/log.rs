@@ -10,6 +10,7 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::Write as _;
 use std::panic::PanicHookInfo;
 
+use callring_runtime::util::log_queue::{self, Queue};
 use tracing_subscriber::Registry;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -19,7 +20,6 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use self::rate_limit::{LogRateLimiter, WINDOW};
 use self::sanitize::SanitizingWriter;
 use crate::config::log_targets as targets;
-use crate::util::log_queue::{self, Queue};
 
 /// A handle that changes the log filter at run time.
 pub(crate) struct LevelHandle(Handle<Targets, Registry>);
@@ -94,10 +94,10 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 
 #[cfg(test)]
 mod tests {
+    use callring_testkit::text::CapturedLog;
     use tracing::Level;
 
     use super::*;
-    use callring_testkit::text::CapturedLog;
 
     /// A bare level applies to callring only, a list applies as written, and anything else is
     /// rejected.

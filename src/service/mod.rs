@@ -20,6 +20,7 @@ use std::io::{ErrorKind, Write as _};
 use std::process::ExitCode;
 
 use callring_proto::app::{App, Apps};
+use callring_runtime::tasks::Tasks;
 use clap::Parser as _;
 use siphasher::sip::SipHasher24;
 
@@ -27,7 +28,6 @@ pub use self::flags::{Settings, read};
 pub use self::lifecycle::NodeArgs;
 pub use self::startup_check::{StartupReport, check_startup};
 use crate::config::Env;
-use crate::tasks::Tasks;
 
 /// The applications and tasks of a program that embeds a node.
 struct EmbeddedApps {

@@ -12,6 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use callring_proto::app::Users;
+use callring_runtime::node::Node;
+use callring_runtime::util::{fd_limit, locked, spawn, spawn_blocking};
 use tokio::runtime::Handle;
 use tokio::signal::unix::Signal;
 use tokio::task::AbortHandle;
@@ -24,9 +26,7 @@ use crate::admin::{Access, AdminHandler, ReloadOutcome, SharedReloadState};
 use crate::api::service::Remotes;
 use crate::cdr::CdrWriter;
 use crate::config::{Config, ConfigDiff, Env, ListedConfig, UsersFile, without_secrets};
-use crate::node::Node;
 use crate::trace::Tracer;
-use crate::util::{fd_limit, locked, spawn, spawn_blocking};
 
 /// How often the files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
@@ -176,7 +176,7 @@ impl Reloader {
             .logins
             .iter()
             .filter_map(|login| {
-                let password = crate::pki::secret(&login.password_file).ok()?;
+                let password = callring_runtime::pki::secret(&login.password_file).ok()?;
                 // The same keyed hash is applied to Call-IDs, and SIP tags are derived from the
                 // result. A caller could therefore test a guessed password by sending it as a
                 // Call-ID. The line break prevents that, because no Call-ID can contain one.
@@ -232,7 +232,7 @@ impl Reloader {
             .app
             .remotes
             .iter()
-            .filter_map(crate::remote::auth_token_warning)
+            .filter_map(callring_media::remote::auth_token_warning)
         {
             warn!("{warning}");
         }

@@ -6,10 +6,11 @@
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
 
+use callring_media::remote::{WebhookClient, auth_token_warning};
+use callring_runtime::pki;
+
 use super::credentials;
 use crate::config::{Config, Env, PeerLogin, UsersFile};
-use crate::pki;
-use crate::remote::{WebhookClient, auth_token_warning};
 
 /// The result of [`check_startup`]. Each line begins with the file or setting concerned.
 #[derive(Debug, Default)]

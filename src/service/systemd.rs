@@ -7,13 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use callring_proto::io::ControlRequest;
+use callring_runtime::node::Node;
+use callring_runtime::store::Health;
+use callring_runtime::util::spawn;
 use sd_notify::NotifyState;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{debug, warn};
-
-use crate::node::Node;
-use crate::store::Health;
-use crate::util::spawn;
 
 /// Extends systemd's start timeout every second while the store (disk or Redis) reports a problem,
 /// and shows that problem as the status. Never completes. The node's own wait for the store is

@@ -24,6 +24,11 @@ use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::{MemberState, View};
 use callring_proto::io::{CallFilter, TraceRules};
+use callring_runtime::http::server::{HttpError, JsonResult, Params, bad_request};
+use callring_runtime::node::Node;
+use callring_runtime::node::replies::Replies;
+use callring_runtime::service_errors::CallError;
+use callring_runtime::util::JoinSetExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -31,11 +36,6 @@ use tokio::task::JoinSet;
 use super::buffer::CallStart;
 use super::failures::{self, Failure, FailuresResponse};
 use super::{Entry, EntryKind, EntryQuery, TraceFilter, Tracer, latest, now_us, pcap};
-use crate::http::server::{HttpError, JsonResult, Params, bad_request};
-use crate::node::Node;
-use crate::node::replies::Replies;
-use crate::service_errors::CallError;
-use crate::util::JoinSetExt as _;
 
 /// The route that returns SIP messages. They contain digest credentials and SRTP keys, so read-only
 /// tokens may not use it.

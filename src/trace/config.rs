@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use callring_proto::io::TraceRules;
+use callring_runtime::config_reader::address::host_port;
+use callring_runtime::config_reader::{Section, Sourced, Validator};
+use callring_runtime::http::Url;
+use callring_runtime::pki;
 
 use super::hep::HepPassword;
-use crate::config_reader::address::host_port;
-use crate::config_reader::{Section, Sourced, Validator};
-use crate::http::Url;
-use crate::pki;
 
 /// The default size of the buffer for traced calls, in MiB.
 const MESSAGES_MB: u64 = 16;

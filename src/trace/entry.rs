@@ -13,11 +13,10 @@ use callring_proto::app::{EndCause, EndedBy, Reason};
 use callring_proto::base::ids::CallId;
 use callring_proto::io::{CallEnd, RejectedRequest, Step};
 use callring_proto::sip::message::Message;
+use callring_runtime::runtime::{TraceEvent, TraceEventKind};
 use data_encoding::BASE64;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-use crate::runtime::{TraceEvent, TraceEventKind};
 
 /// One event that a member observed for a call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

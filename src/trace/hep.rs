@@ -10,13 +10,13 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
+use callring_runtime::util::octets;
 use tokio::net::lookup_host;
 use tokio::time::{Instant, timeout};
 
 use super::correlation::Correlations;
 use super::entry::{Entry, EntryKind, Packet};
-use crate::service_errors::{Service, ServiceErrors, ServiceKind};
-use crate::util::octets;
 
 /// The interval at which the collector's name is resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_mins(1);

@@ -26,20 +26,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_proto::io::{Step, TraceRules};
+use callring_runtime::node::Node;
+use callring_runtime::runtime::{TraceEvent, TraceEventKind};
+use callring_runtime::util::{BatchPacer, locked};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::buffer::TraceBuffer;
-use self::entry::EntryId;
-use self::hep::{HepExporter, HepPassword};
-use crate::node::Node;
-use crate::runtime::{TraceEvent, TraceEventKind};
-use crate::util::{BatchPacer, locked};
-
 pub use self::buffer::{EntryQuery, TraceFilter, latest};
 pub use self::config::TraceConfig;
+use self::entry::EntryId;
 pub use self::entry::{End, Entry, EntryKind, LegEnd, Packet, now_us};
 pub use self::failures::{Failure, FailuresResponse};
+use self::hep::{HepExporter, HepPassword};
 
 /// The maximum number of events queued by the shards. Further events are dropped, and counted in
 /// `callring_traces_dropped_total`.

@@ -4,6 +4,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_runtime::http::{Client, Url, describe_response, retry_after};
+use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
+use callring_runtime::tasks::Tasks;
+use callring_runtime::util::{locked, spawn};
 use hyper::Method;
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -11,10 +15,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::entry::Entry;
 use super::otlp::{request_body, span};
-use crate::http::{Client, Url, describe_response, retry_after};
-use crate::service_errors::{Service, ServiceErrors, ServiceKind};
-use crate::tasks::Tasks;
-use crate::util::{locked, spawn};
 
 /// The maximum number of spans in the queue, and in one request.
 const QUEUE_MAX: usize = 4_096;

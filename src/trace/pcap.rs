@@ -4,8 +4,9 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 
+use callring_runtime::util::{self, octets};
+
 use super::entry::{Entry, EntryKind};
-use crate::util::{self, octets};
 
 const LINKTYPE_RAW: u32 = 101;
 const UDP: u8 = 17;

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use callring::admin::{Client, Credentials, Tokens};
 use callring::config::{Config, Env, Flags};
-use callring::pki;
+use callring_runtime::pki;
 use serde_json::Value;
 
 use crate::harness::{Dir, Process, Signal, callring, command_line, kill, run, stderr, stdout};

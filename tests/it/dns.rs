@@ -2,8 +2,8 @@
 
 use std::net::UdpSocket;
 
-use callring::dns::Dns;
-use callring::proto::sip::resolve::{Name, Question, RecordType, Reply};
+use callring_proto::sip::resolve::{Name, Question, RecordType, Reply};
+use callring_runtime::dns::Dns;
 
 use crate::harness::dns_server::{Server, ZONE};
 use crate::harness::{run, stderr, stdout};

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use callring::demo::cluster::{Cluster, Plan};
 use callring::demo::phone::{AckRule, CallNo, Phone};
-use callring::proto::sip::{Message, Method};
+use callring_proto::sip::{Message, Method};
 
 use crate::harness::examples::{example, start};
 use crate::harness::{LOOPBACK, Process, TIMEOUT, invite, new_phone, stderr, wait_for};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use callring::admin::api::Call;
 use callring::demo::cluster::{Cluster, Plan};
 use callring::demo::phone::{AckRule, Phone};
-use callring::proto::io::CallState;
+use callring_proto::io::CallState;
 
 use crate::harness::{Signal, command_line, invite, kill, new_phone, run, stderr, stdout};
 

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use callring::Method;
 use callring::demo::phone::{AckRule, CallNo, Phone};
 use callring::demo::process::ReadyLine;
-use callring::proto::app::Login;
+use callring_proto::app::Login;
 use serde_json::Value;
 
 use crate::harness::site::Site;

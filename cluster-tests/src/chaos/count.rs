@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use callring::demo::phone::{CallState, Phone};
-use callring::proto::io::CallState as ListedState;
-use callring::proto::sip::Method;
+use callring_proto::io::CallState as ListedState;
+use callring_proto::sip::Method;
 
 use super::{Options, Report, wait_recovered};
 use crate::load::{CallLoad, Pace};

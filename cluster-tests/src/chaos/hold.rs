@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use callring::demo::percentiles::Latencies;
 use callring::demo::phone::{Call, CallState, End, Phone};
-use callring::proto::sip::Method;
 use callring_observer::{Check, Listener};
+use callring_proto::sip::Method;
 
 use super::{Options, Report, wait_recovered};
 use crate::load::{CallLoad, Pace};

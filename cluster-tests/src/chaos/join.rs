@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use callring::proto::sip::Method;
+use callring_proto::sip::Method;
 
 use super::{Options, Report, wait_recovered};
 use crate::load::{CallLoad, Pace};

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use callring::admin::api::Call;
-use callring::proto::io::CallState;
-use callring::proto::sip::Method;
 use callring_observer::Check;
+use callring_proto::io::CallState;
+use callring_proto::sip::Method;
 
 use super::{Options, Report};
 use crate::load::{CallLoad, Pace, PlacedCall, SentRequest};

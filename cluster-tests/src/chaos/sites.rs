@@ -1,7 +1,7 @@
 //! Two distant sites. Measures the latency cost of replicating to the other site before responding,
 //! then kills one site during call setup and checks that no answered call is lost.
 
-use callring::proto::sip::Method;
+use callring_proto::sip::Method;
 
 use super::{Options, Report};
 use crate::load::{CallLoad, Pace};

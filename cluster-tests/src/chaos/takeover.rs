@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use callring::demo::percentiles::Latencies;
-use callring::proto::sip::Method;
+use callring_proto::sip::Method;
 
 use super::{Options, Report, check_latency, wait_recovered};
 use crate::load::{CallLoad, Pace, PlacedCall, SentRequest};

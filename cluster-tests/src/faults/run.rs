@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use callring::admin::api::Verdict;
-use callring::proto::io::CallState;
 use callring_observer::{Event, Fault, RECOVERY_TIME, Report};
+use callring_proto::io::CallState;
 use callring_proto::sip::Method;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use callring::proto::io::CallState;
 use callring_observer::Fault;
+use callring_proto::io::CallState;
 use callring_proto::sip::Method;
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;

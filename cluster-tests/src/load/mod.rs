@@ -14,11 +14,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use callring::demo::phone::{AckRule, CallNo, CallState, Phone, TransactionNo};
-use callring::proto::sip::Method;
+use callring_proto::sip::Method;
+pub use stats::{LoadStats, RequestStats};
 
 use crate::util::{TIMEOUT, eventually, new_phone};
-
-pub use stats::{LoadStats, RequestStats};
 
 /// The traffic that the generator sends in the background.
 #[derive(Clone, Copy, Debug)]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use callring::demo::percentiles::Latencies;
 use callring::demo::phone::{Agent, Call, CallState, ClientTransaction, End, Outcome};
-use callring::proto::sip::Method;
+use callring_proto::sip::Method;
 
 use super::{CallLoad, SentRequest};
 
@@ -281,7 +281,7 @@ impl fmt::Display for LoadStats {
 #[cfg(test)]
 mod tests {
     use callring::demo::phone::AdoptedDialog;
-    use callring::proto::sip::{Message, ResponseBuilder};
+    use callring_proto::sip::{Message, ResponseBuilder};
 
     use super::*;
 

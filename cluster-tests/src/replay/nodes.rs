@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use callring::node::{LEAVE_FLUSH, NONCE_EPOCH};
 use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::{MemberId, NodeId};
 use callring_proto::base::time::Instant;
@@ -11,6 +10,7 @@ use callring_proto::cluster::view::Metadata;
 use callring_proto::io::{Input, Output};
 use callring_proto::shard::Listener;
 use callring_proto::wire;
+use callring_runtime::node::{LEAVE_FLUSH, NONCE_EPOCH};
 use callring_sim::Fault;
 use callring_sim::scripted::{Clock, NOMINAL_PPM, NodeSetup, ScriptedCluster, fabric_addr};
 

@@ -17,30 +17,29 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
+pub use admin::Admin;
 use callring::admin::Client;
 use callring::admin::api::{Call, State};
 use callring::demo::cluster::TempDir;
 use callring::demo::phone::{AckRule, CallNo, FinalResponse, Phone};
 use callring::demo::process::{NodeProcess, ProcessSet, callring_node};
 use callring::demo::rtpengine::Engine;
-use callring::pki;
-use callring::proto::io::CallState;
-use callring::proto::sip::Method;
-
-use crate::binary;
-use crate::manual_ua::responds_to_options;
-use crate::util::{TIMEOUT, eventually, final_status, lock_machine, print_note, wait_until};
+use callring_proto::io::CallState;
+use callring_proto::sip::Method;
+use callring_runtime::pki;
 use faults::FaultLog;
-use spec::NodeAddresses;
-
-pub use admin::Admin;
 pub use faults::{StopMode, links_between};
 pub use host::Host;
 pub use network::Network;
 pub(crate) use network::{ADMIN_PORT, SIP_PORT};
 pub use relay::Impairment;
+use spec::NodeAddresses;
 pub use spec::{B2BUA, NodeSpec};
 pub use switch::{Switch, Traffic};
+
+use crate::binary;
+use crate::manual_ua::responds_to_options;
+use crate::util::{TIMEOUT, eventually, final_status, lock_machine, print_note, wait_until};
 
 /// A cluster of node processes, which are named `n1`, `n2` and so on and are addressed by index.
 ///

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use callring::demo::capture::{Capture, Direction};
-use callring::proto::io::CallState;
 use callring_observer::{Check, Listener, Observer, Path, Report, Settings, Tap};
+use callring_proto::io::CallState;
 
 use super::TestCluster;
 use crate::util::print_note;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use callring::demo::cluster::TempDir;
 use callring::demo::phone::{AckRule, AdoptedDialog, CallNo, CallState, End, Phone};
-use callring::proto::sip::Method;
 use callring_observer::Check;
+use callring_proto::sip::Method;
 use cluster_tests::manual_ua::{ManualUa, sdp, with_sdp};
 use cluster_tests::ports;
 use cluster_tests::sipp::{ScenarioPair, Sipp, between};

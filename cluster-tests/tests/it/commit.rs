@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use callring::demo::phone::{AckRule, Agent, CallNo, Phone};
-use callring::proto::sip::Method;
+use callring_proto::sip::Method;
 use cluster_tests::namespace::{cut, heal, isolated};
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, new_phone, print_note};

@@ -9,7 +9,7 @@ use callring::demo::phone::AckRule;
 use callring::demo::process::ProcessSet;
 use callring::demo::rtp_ua::Caller;
 use callring::demo::rtpengine::Engine;
-use callring::proto::sip::Method;
+use callring_proto::sip::Method;
 use cluster_tests::certificate;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -197,7 +197,7 @@ mod rtpengine {
     fn prompts_of_an_application_are_marked() {
         let (site, processes) = (Site::new(), ProcessSet::default());
         let engine = Engine::start_in(&processes, site.dir()).unwrap();
-        let prompt = callring::media::pcm::wav(&[4_000, -4_000].repeat(120_000));
+        let prompt = callring_media::audio::pcm::wav(&[4_000, -4_000].repeat(120_000));
         std::fs::write(site.dir().join("prompt.wav"), prompt).unwrap();
         let webhook = TcpListener::bind("127.0.0.1:0").unwrap();
         let node = site.start(&format!(

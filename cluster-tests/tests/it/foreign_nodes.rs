@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use callring::demo::phone::AckRule;
-use callring::pki;
-use callring::proto::sip::Method;
+use callring_proto::sip::Method;
+use callring_runtime::pki;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, eventually, new_phone, print_note};
 

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use callring::demo::capture::Direction;
 use callring::demo::phone::{AckRule, CallNo, Phone};
-use callring::proto::io::CallState;
-use callring::proto::sip::Method;
+use callring_proto::io::CallState;
+use callring_proto::sip::Method;
 use cluster_tests::manual_ua::ManualUa;
 use cluster_tests::namespace::isolated;
 use cluster_tests::test_cluster::{TestCluster, start_standalone};

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use callring::proto::sip::{HeaderName, Message, ResponseBuilder};
+use callring_proto::sip::{HeaderName, Message, ResponseBuilder};
 use cluster_tests::manual_ua::{ManualUa, sdp, summary, with_sdp};
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, StopMode, TestCluster};
 

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use callring::demo::percentiles::{Latencies, ms};
 use callring::demo::phone::{ClientTransaction, Phone, TransactionNo};
-use callring::proto::io::CallState;
-use callring::proto::sip::Method;
+use callring_proto::io::CallState;
+use callring_proto::sip::Method;
 use cluster_tests::sipp::Sipp;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, print_note, wait_until};

@@ -3,7 +3,7 @@
 
 use callring::admin::api::MembersResponse;
 use callring::demo::phone::AckRule;
-use callring::proto::sip::Method;
+use callring_proto::sip::Method;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, eventually, new_phone};
 

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 
 use callring::admin::api::Call;
-use callring::proto::io::CallState;
+use callring_proto::io::CallState;
 use cluster_tests::manual_ua::ManualUa;
 use cluster_tests::namespace::{add_address, add_nat, isolated};
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};

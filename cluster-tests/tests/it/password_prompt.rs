@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write as _;
 use std::process::Stdio;
 
-use callring::proto::sip::digest::Hash;
+use callring_proto::sip::digest::Hash;
 
 use crate::harness::{Dir, clean_command, read_until, stdout};
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use callring::admin::api::{PeerState, SafeToStop, Verdict};
 use callring::demo::phone::{AckRule, CallNo, Phone};
-use callring::proto::io::CallState;
-use callring::proto::sip::{Method, ResponseBuilder};
+use callring_proto::io::CallState;
+use callring_proto::sip::{Method, ResponseBuilder};
 use cluster_tests::manual_ua::ManualUa;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, eventually, final_status, wait_until};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use callring::admin::api::Verdict;
 use callring::demo::phone::AckRule;
-use callring::proto::sip::Method;
+use callring_proto::sip::Method;
 use cluster_tests::namespace::{isolated, release_machine};
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{new_phone, wait_until};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use callring::admin::api::Draining;
 use callring::demo::phone::{AckRule, CallNo, Phone};
-use callring::proto::io::CallState;
-use callring::proto::sip::Method;
+use callring_proto::io::CallState;
+use callring_proto::sip::Method;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, eventually, new_phone, wait_until};
 

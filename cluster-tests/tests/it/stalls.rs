@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use callring::admin::api::{CallResponse, Member, State};
 use callring::demo::phone::{AckRule, CallNo, Phone};
-use callring::proto::sip::{Message, Method};
+use callring_proto::sip::{Message, Method};
 use cluster_tests::manual_ua::ManualUa;
 use cluster_tests::test_cluster::{Impairment, Network, NodeSpec, TestCluster, Traffic};
 use cluster_tests::util::{TIMEOUT, eventually, final_status, new_phone, print_note};

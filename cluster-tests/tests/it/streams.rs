@@ -10,7 +10,7 @@ use std::time::Duration;
 use callring::admin::Client;
 use callring::admin::api::{Call, Draining, Reloaded};
 use callring::demo::process::NodeProcess;
-use callring::proto::io::CallState;
+use callring_proto::io::CallState;
 use cluster_tests::certificate;
 use cluster_tests::namespace::{drop_tcp_from, heal, isolated};
 use cluster_tests::sipp::over_tcp;

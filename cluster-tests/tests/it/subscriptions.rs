@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use callring::proto::sip::{HeaderName, Message, ResponseBuilder};
+use callring_proto::sip::{HeaderName, Message, ResponseBuilder};
 use cluster_tests::manual_ua::{ManualUa, summary};
 use cluster_tests::test_cluster::{NodeSpec, StopMode, TestCluster};
 use cluster_tests::util::{TIMEOUT, wait_until};

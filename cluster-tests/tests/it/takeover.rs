@@ -5,7 +5,7 @@
 use callring::demo::capture::{Direction, Packet};
 use callring::demo::percentiles::Latencies;
 use callring::demo::phone::{AckRule, CallNo, ClientTransaction, End, Phone, TransactionNo};
-use callring::proto::sip::{Message, Method};
+use callring_proto::sip::{Message, Method};
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, new_phone, print_note, wait_until};
 

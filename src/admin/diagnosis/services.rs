@@ -1,9 +1,9 @@
 //! Reports the webhooks, prompts, uploads, exports and tasks whose last attempt failed.
 
 use callring_proto::base::sort::DynSort as _;
+use callring_runtime::service_errors::{FailingService, ServiceKind};
 
 use super::{Observations, Report, Verdict, pluralize};
-use crate::service_errors::{FailingService, ServiceKind};
 
 /// The number of services that are listed for each member.
 const LISTED_MAX: usize = 5;

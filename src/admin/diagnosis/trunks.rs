@@ -109,9 +109,10 @@ fn registration_failure(duty: &DutySummary) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use callring_testkit::text::assert_starts_with;
+
     use super::*;
     use crate::admin::api::Verdict;
-    use callring_testkit::text::assert_starts_with;
 
     /// Checks that there is one finding with this prefix, or none if it is empty.
     #[track_caller]

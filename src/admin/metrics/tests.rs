@@ -3,10 +3,10 @@
 use callring_proto::io::{
     CdrSinkSummary, DutyKind, DutySummary, Histogram, OutcomeSummary, PeerSummary,
 };
+use callring_runtime::runtime::ConnectionCounts;
 
 use super::*;
 use crate::golden_tests::files::{RELEASES, read};
-use crate::runtime::ConnectionCounts;
 
 fn peers() -> Vec<PeerSummary> {
     vec![
@@ -217,7 +217,7 @@ fn exposition() -> String {
     metrics.apps.push(Default::default());
     metrics.apps[0].counters.tries.insert("answered", 1);
     metrics.apps[0].counters.events.insert("answered", 1);
-    render(&metrics) + &crate::media::metrics::render(&[Default::default()])
+    render(&metrics) + &callring_media::media::metrics::render(&[Default::default()])
 }
 
 /// Whether `sample` has the name and labels of `golden`: `NAME LABEL LABEL=VALUE ...`.

@@ -11,9 +11,9 @@ use callring_proto::cluster::view::{MemberInfo, Metadata};
 use callring_proto::io::{
     CallDetail, CallState, CallSummary, Coverage, PeerSummary, PhoneSummary, Summary, UserSummary,
 };
+use callring_runtime::runtime::{FabricStats, LinkStats};
 
 use super::*;
-use crate::runtime::{FabricStats, LinkStats};
 
 fn id(name: &str) -> MemberId {
     MemberId {

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
 use callring_proto::io::UserFilter;
+use callring_testkit::text::{assert_contains, assert_starts_with};
 use serde_json::{Value, json};
 
 use super::fake::{FakeNode, handler_of, key};
 use super::*;
 use crate::admin::{Access, Client, ClientError, Credentials, serve};
-use callring_testkit::text::{assert_contains, assert_starts_with};
 
 fn fields(value: &Value) -> Vec<&str> {
     value

@@ -4,6 +4,9 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
+use callring_runtime::http::server::connection_slots::ConnectionSlots;
+use callring_runtime::http::server::listen::serve_http;
+use callring_runtime::pki;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 use tokio::net::{TcpListener, TcpStream};
@@ -12,9 +15,6 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::admin::{Client, ClientError, Credentials, serve};
-use crate::http::server::connection_slots::ConnectionSlots;
-use crate::http::server::listen::serve_http;
-use crate::pki;
 
 /// The server disconnects a client that stalls in mid-request, one that keeps sending requests
 /// (after its current response), and one that does not read.

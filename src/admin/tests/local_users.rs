@@ -1,5 +1,8 @@
 //! Tests which local users need a token on the loopback address.
 
+use callring_runtime::http::server::access::TrustedUsers;
+use callring_runtime::http::server::listeners::{Listeners, Loopback};
+use callring_runtime::util::blocking;
 use callring_testkit::text::assert_contains;
 use serde_json::Value;
 use tokio::net::TcpListener;
@@ -8,9 +11,6 @@ use super::*;
 use crate::admin::server::serve_on;
 use crate::admin::{Client, ClientError, Credentials};
 use crate::config::{Config, Env, Flags};
-use crate::http::server::access::TrustedUsers;
-use crate::http::server::listeners::{Listeners, Loopback};
-use crate::util::blocking;
 
 /// Starts a server with tokens, and returns a client of its loopback address.
 async fn client(trusted: TrustedUsers, token: Option<&str>) -> Client {

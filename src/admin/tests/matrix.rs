@@ -1,11 +1,11 @@
 //! Tests every route against every reason for rejection.
 
 use axum::http::header::WWW_AUTHENTICATE;
+use callring_testkit::text::{CapturedLog, assert_ends_with};
 use tower::ServiceExt as _;
 
 use super::super::service::fake::key;
 use super::*;
-use callring_testkit::text::{CapturedLog, assert_ends_with};
 
 const OPEN: [&str; 2] = ["/healthz", "/readyz"];
 const READS: [&str; 9] = [

@@ -10,13 +10,13 @@ use axum::http::header::{
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::IntoResponse as _;
+use callring_media::remote::twiml::Twiml;
+use callring_media::remote::twiml::archive::Format;
+use callring_runtime::http::server::connection_slots::ConnectionPermit;
 use callring_twiml::is_sid;
 use futures_util::TryStreamExt as _;
 
 use super::{RestResult, not_found};
-use crate::http::server::connection_slots::ConnectionPermit;
-use crate::remote::twiml::Twiml;
-use crate::remote::twiml::archive::Format;
 
 /// Returns the bytes that a Range header selects, which are none if it is unsatisfiable. Returns
 /// `None` for one that is invalid or has several ranges, which is ignored (RFC 9110 14.2).

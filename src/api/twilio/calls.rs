@@ -15,7 +15,9 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use callring_apps::remote::task_payloads::RemoteSignal;
+use callring_media::remote::twiml::archive::{Kind, Listing};
 use callring_proto::app::{OriginateError, SignalError, SignalRejection};
+use callring_runtime::util::{locked, wall};
 use callring_twiml::{
     CallState, EARLY_LEGS_MAX, Update, call_sid, check_update, complete_resource, date, is_sid,
     late_leg_number, leg_name, new_call, parse_date,
@@ -29,8 +31,6 @@ use super::pages::Selection;
 use super::{AccountRequest, INVALID_PARAMETER, RestResult, TwilioError, none_if_not_found};
 use crate::api::call_list::calls_of;
 use crate::api::calls::{SIGNAL_BYTES_MAX, check_dial_to, idempotency_key, update_signal};
-use crate::remote::twiml::archive::{Kind, Listing};
-use crate::util::{locked, wall};
 
 /// The parameters that filter the list, each with the field that it compares.
 const FILTERS: [(&str, &str); 4] = [

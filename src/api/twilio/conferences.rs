@@ -8,7 +8,12 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use callring_media::media::stream::conference::control::{self, Conference, RoomQuery};
+use callring_media::remote::twiml::announcements;
+use callring_media::remote::twiml::archive::{Kind, Listing};
 use callring_proto::base::sort::DynSort as _;
+use callring_runtime::http::server::HttpError;
+use callring_runtime::util::spawn;
 use callring_twiml::{Target, complete_resource, conference_sid, is_shortened, is_sid, room_name};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -17,11 +22,6 @@ use super::calls::DURATION_MAX_S;
 use super::dates::{self, DateFilter};
 use super::pages::Selection;
 use super::{AccountRequest, INVALID_PARAMETER, RestResult, TwilioError, none_if_not_found};
-use crate::http::server::HttpError;
-use crate::media::stream::conference::control::{self, Conference, RoomQuery};
-use crate::remote::twiml::announcements;
-use crate::remote::twiml::archive::{Kind, Listing};
-use crate::util::spawn;
 
 /// For how long a request waits for the TwiML document of an announcement. The wait is short,
 /// because the server of that document may be unable to respond until this request has ended.

@@ -10,9 +10,9 @@ use axum::http::header::{
 };
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
+use callring_runtime::http::server::forbidden;
 
 use super::RestResult;
-use crate::http::server::forbidden;
 
 /// Returns the request's origin, if it is among the `allowed`.
 pub(super) fn allowed_origin(allowed: &[String], headers: &HeaderMap) -> Option<HeaderValue> {

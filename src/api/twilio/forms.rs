@@ -5,13 +5,13 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use bytes::Bytes;
+use callring_runtime::http::chunks;
+use callring_runtime::http::server::{HttpError, bad_request};
 use callring_twiml::Form;
 use multer::Multipart;
 
 use super::TwilioError;
 use crate::api::BODY_BYTES_MAX;
-use crate::http::chunks;
-use crate::http::server::{HttpError, bad_request};
 
 /// Decodes `multipart/form-data`, which earlier versions of Twilio's SDK for Node send.
 async fn multipart(body: Bytes, boundary: String) -> multer::Result<Form> {

@@ -30,21 +30,21 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use axum::{Extension, Json, Router};
+use callring_media::remote::RemoteApp;
+use callring_media::remote::twiml::archive::Archive;
+use callring_media::remote::twiml::{StorageError, Twiml};
+use callring_runtime::http::server::access::Access;
+use callring_runtime::http::server::connection_slots::ConnectionPermit;
+use callring_runtime::http::server::guard::{ClientAddr, REQUEST_TIMEOUT, check_origin};
+use callring_runtime::http::server::listeners::LocalUser;
+use callring_runtime::http::server::tokens::Right;
+use callring_runtime::http::server::{HttpError, PathParam};
 use callring_twiml::{API_VERSION, Form, Invalid, Settings, is_sid};
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::Api;
-use crate::http::server::access::Access;
-use crate::http::server::connection_slots::ConnectionPermit;
-use crate::http::server::guard::{ClientAddr, REQUEST_TIMEOUT, check_origin};
-use crate::http::server::listeners::LocalUser;
-use crate::http::server::tokens::Right;
-use crate::http::server::{HttpError, PathParam};
-use crate::remote::RemoteApp;
-use crate::remote::twiml::archive::Archive;
-use crate::remote::twiml::{StorageError, Twiml};
 
 /// Twilio's error code for an invalid parameter.
 const INVALID_PARAMETER: u32 = 20_001;

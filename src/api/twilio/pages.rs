@@ -8,11 +8,11 @@
 
 use axum::Json;
 use axum::response::IntoResponse as _;
+use callring_media::remote::twiml::archive::{Kind, Listing, Position, Query};
 use callring_proto::base::sort::DynSort as _;
 use serde_json::{Value, json};
 
 use super::{AccountRequest, INVALID_PARAMETER, RestResult, TwilioError};
-use crate::remote::twiml::archive::{Kind, Listing, Position, Query};
 
 const PAGE_SIZE: usize = 50;
 const PAGE_SIZE_MAX: usize = 1_000;

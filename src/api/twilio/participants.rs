@@ -8,13 +8,13 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use callring_apps::conference::ID_RANDOM_BITS;
+use callring_media::media::stream::conference::control::{Conference, Control};
 use callring_twiml::{CallState, call_sid, is_sid, leg_name, leg_number, new_participant};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::calls::{POLL_INTERVAL, now_ms};
 use super::{AccountRequest, RestResult, TwilioError, dates, none_if_not_found};
-use crate::media::stream::conference::control::{Conference, Control};
 
 /// The parameters of an update, and the fields that they set.
 const FLAGS: [(&str, &str); 4] = [

@@ -10,6 +10,10 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use callring_apps::conference::RecordingChange;
+use callring_media::media::stream::conference::control::{self, Conference};
+use callring_media::remote::twiml::archive::Kind;
+use callring_media::remote::twiml::room_recording_sid;
+use callring_runtime::http::server::HttpError;
 use callring_twiml::{
     RecordingUpdate, Update, call_sid, complete_resource, conference_sid, is_sid, leg_name,
     new_recording, parse_date, recorded_leg_numbers, recording_prefix, recording_sid,
@@ -22,10 +26,6 @@ use super::dates::{self, DateFilter};
 use super::pages::Selection;
 use super::{AccountRequest, INVALID_PARAMETER, RestResult, TwilioError, none_if_not_found};
 use crate::api::calls::idempotency_key;
-use crate::http::server::HttpError;
-use crate::media::stream::conference::control::{self, Conference};
-use crate::remote::twiml::archive::Kind;
-use crate::remote::twiml::room_recording_sid;
 
 /// Stands for the SID of the recording that was started last.
 const CURRENT: &str = "Twilio.CURRENT";

@@ -2,12 +2,12 @@
 
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
+use callring_media::remote::twiml::archive::Kind;
 use callring_twiml::transcription_sid;
 use serde_json::Value;
 
 use super::pages::Selection;
 use super::{AccountRequest, RestResult, TwilioError, dates};
-use crate::remote::twiml::archive::Kind;
 
 impl AccountRequest<'_> {
     async fn find_transcription(&self, sid: &str) -> Result<Option<Value>, TwilioError> {

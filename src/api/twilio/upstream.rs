@@ -10,14 +10,14 @@ use axum::http::header::VIA;
 use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode};
 use axum::response::Response;
+use callring_media::remote::RemoteApp;
+use callring_media::remote::twiml::Twiml;
+use callring_runtime::http::server::HttpError;
+use callring_runtime::http::{self, Content, Url};
+use callring_runtime::service_errors::{Service, ServiceKind};
 use tokio::time::{Instant, timeout};
 
 use super::{RestResult, not_found};
-use crate::http::server::HttpError;
-use crate::http::{self, Content, Url};
-use crate::remote::RemoteApp;
-use crate::remote::twiml::Twiml;
-use crate::service_errors::{Service, ServiceKind};
 
 const BODY_BYTES_MAX: usize = 1 << 20;
 /// The time for the request's body, and for the head of the response.

@@ -1,9 +1,9 @@
 //! Validates `method` in a route's `match`.
 
 use callring_proto::app::Method;
+use callring_runtime::config_reader::{Problem, Sourced};
 
 use crate::config::app::AppKind;
-use crate::config_reader::{Problem, Sourced};
 
 /// The methods that a route can match.
 const ROUTED: [(&str, Method); 7] = [

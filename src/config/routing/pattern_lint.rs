@@ -93,8 +93,9 @@ fn from_asterisk(pattern: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use callring_testkit::text::assert_ends_with;
+
+    use super::*;
 
     #[test]
     fn mistakes_get_a_corrected_pattern() {

@@ -1,8 +1,9 @@
 //! Tests that each mistake in a route is reported with its line and a remedy.
 
+use callring_testkit::text::assert_starts_with;
+
 use super::load_file;
 use crate::config::{Config, Env, Flags};
-use callring_testkit::text::assert_starts_with;
 
 /// Returns the first line of the error message.
 fn first_error(text: &str) -> String {

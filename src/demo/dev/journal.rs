@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
+use callring_runtime::util::{locked, wall};
 use serde::Serialize;
 
 use crate::demo::output::Printer;
-use crate::util::{locked, wall};
 
 const ENTRIES_MAX: usize = 1_000;
 

@@ -11,15 +11,15 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use callring_media::remote::EXCHANGE_TARGET;
+use callring_runtime::pki;
+use callring_runtime::util::locked;
 use serde_json::{Value, json};
 
 use crate::admin::api::CallsResponse;
 use crate::admin::{Client, ClientError};
 use crate::demo::cluster::await_members;
 use crate::demo::process::{NodeProcess, ProcessSet, READY_TIMEOUT, callring_node};
-use crate::pki;
-use crate::remote::EXCHANGE_TARGET;
-use crate::util::locked;
 
 const EDGE: &str = "edge";
 /// The time in which the calls of a cluster send their BYEs and save their recordings.

@@ -11,6 +11,8 @@ use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use callring_proto::sip::digest::Hash;
+use callring_runtime::http::server::{HttpError, bad_request, conflict};
+use callring_runtime::util::{spawn, wall};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -21,8 +23,6 @@ use super::services::{DOMAIN, ha1};
 use super::{relay, takeover};
 use crate::admin::web_ui::{POLICY, StaticFile, serve_files};
 use crate::admin::{Client, ClientError};
-use crate::http::server::{HttpError, bad_request, conflict};
-use crate::util::{spawn, wall};
 
 const FILES: [StaticFile; 9] = [
     StaticFile::new("/", "html", include_str!("page/index.html")),

@@ -8,11 +8,11 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use callring_runtime::util::spawn;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 use crate::demo::rehearsal::host_towards;
-use crate::util::spawn;
 
 /// An address for documentation (RFC 5737). It selects the default route, and gets no packet.
 const OUTSIDE: ([u8; 4], u16) = ([192, 0, 2, 1], 9);

@@ -13,17 +13,17 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::map_request;
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use callring_media::audio::pcm::{self, RATE};
+use callring_media::remote::speech::is_twilio_voice;
 use callring_proto::sip::digest::Hash;
+use callring_runtime::http::server::HttpError;
+use callring_runtime::http::server::guard::check_origin;
+use callring_runtime::util::spawn_blocking;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::journal::Journal;
 use crate::admin::{Access, Tokens};
-use crate::http::server::HttpError;
-use crate::http::server::guard::check_origin;
-use crate::media::pcm::{self, RATE};
-use crate::remote::speech::is_twilio_voice;
-use crate::util::spawn_blocking;
 
 /// The domain and the password of all phones. No DNS server has a name below `test` (RFC 6761).
 pub(super) const DOMAIN: &str = "dev.test";

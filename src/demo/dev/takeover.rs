@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use callring_proto::app::BoxError;
 use callring_proto::base::ids::CallId;
+use callring_runtime::util::spawn_blocking;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::sleep_until;
 
@@ -15,7 +16,6 @@ use super::journal::Journal;
 use super::nodes::Nodes;
 use crate::admin::Client;
 use crate::admin::api::CallResponse;
-use crate::util::spawn_blocking;
 
 /// The resolution of the measurement.
 const STEP: Duration = Duration::from_millis(50);

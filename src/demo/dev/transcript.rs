@@ -3,11 +3,11 @@
 //! The nodes log each *exchange*, which is an event that they send to the application together with
 //! its response. Any other line that they log is shown as a warning.
 
+use callring_media::remote::EXCHANGE_TARGET;
 use callring_proto::base::escape::Escaped;
 use serde_json::{Map, Value};
 
 use super::journal::Journal;
-use crate::remote::EXCHANGE_TARGET;
 
 /// The characters of a call key that are shown.
 const KEY_SHOWN: usize = 8;

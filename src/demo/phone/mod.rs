@@ -16,15 +16,15 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::capture::{Capture, Direction, Packet};
-use crate::proto::sip::Method;
-use crate::proto::sip::digest::Login;
-use transport::{MessageReader, UaSocket};
-
+use callring_proto::sip::Method;
+use callring_proto::sip::digest::Login;
 pub use callring_test_ua::{
     AckRule, AdoptedDialog, Agent, Call, CallNo, CallState, ClientTransaction, End, FinalResponse,
     Incoming, Outcome, Outgoing, T1, T2, TRANSACTION_TIMEOUT, TransactionNo,
 };
+use transport::{MessageReader, UaSocket};
+
+use super::capture::{Capture, Direction, Packet};
 
 /// The longest time that the reader thread blocks, and so the longest delay of a timer that is set
 /// meanwhile.
@@ -254,7 +254,7 @@ impl Drop for Phone {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        crate::util::locked(&self.state)
+        callring_runtime::util::locked(&self.state)
     }
 
     /// The reader thread: passes messages and timers to the agent, until it is stopped or the TCP

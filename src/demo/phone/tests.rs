@@ -3,9 +3,9 @@
 use std::net::UdpSocket;
 
 use bytes::Bytes;
+use callring_proto::sip::{Message, ResponseBuilder};
 
 use super::*;
-use crate::proto::sip::{Message, ResponseBuilder};
 
 #[test]
 fn rejected_invite_is_acked_and_captured() {

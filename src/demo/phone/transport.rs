@@ -5,12 +5,11 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_proto::base::flow::Transport;
+use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
+use callring_proto::base::time::Instant;
+use callring_proto::sip::framing::{Framed, StreamFramer};
 use callring_test_ua::UaAddresses;
-
-use crate::proto::base::flow::Transport;
-use crate::proto::base::limits::SIP_MESSAGE_BYTES_MAX;
-use crate::proto::base::time::Instant;
-use crate::proto::sip::framing::{Framed, StreamFramer};
 
 /// Enough for a few thousand datagrams.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;

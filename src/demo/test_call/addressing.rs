@@ -1,18 +1,18 @@
 //! The URIs and credentials of a test call, and the resolution of its next hop.
 
+use callring_proto::base::flow::Transport;
+use callring_proto::sip::Uri;
+use callring_proto::sip::digest::Login;
+use callring_proto::sip::resolve::{SupportedTransports, Target};
+use callring_proto::sip::uri::{Scheme, USER_UNRESERVED, escape};
+use callring_runtime::dns::{self, Dns};
+use callring_runtime::util::text_file::{self, SECRET_MAX};
 use callring_test_ua::Invitation;
 
 use super::args::TestCallArgs;
 use crate::config::Env;
 use crate::demo::DemoError;
-use crate::dns::{self, Dns};
-use crate::proto::base::flow::Transport;
-use crate::proto::sip::Uri;
-use crate::proto::sip::digest::Login;
-use crate::proto::sip::resolve::{SupportedTransports, Target};
-use crate::proto::sip::uri::{Scheme, USER_UNRESERVED, escape};
 use crate::sdp::Media;
-use crate::text_file::{self, SECRET_MAX};
 
 /// With this limit, every request fits into a datagram.
 const VALUE_BYTES_MAX: usize = 1_024;

@@ -8,6 +8,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use callring_proto::base::flow::Transport;
+use callring_proto::sip::resolve::Target;
+use callring_proto::sip::{Method, NameAddr};
 use callring_test_ua::Invitation;
 
 use super::CallFailure::{self, Failed, Unavailable};
@@ -20,9 +23,6 @@ use crate::demo::phone::{
 use crate::demo::rehearsal::{CALL, host_towards};
 use crate::demo::rtp_ua::Caller;
 use crate::demo::tones::AudioClass;
-use crate::proto::base::flow::Transport;
-use crate::proto::sip::resolve::Target;
-use crate::proto::sip::{Method, NameAddr};
 
 /// The caller sends silence, apart from the files that it plays.
 const NO_TONE_HZ: u32 = 0;

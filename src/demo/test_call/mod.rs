@@ -17,16 +17,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+pub use args::TestCallArgs;
+use attempt::CallAttempt;
+use callring_media::audio::pcm;
+use callring_proto::sip::resolve::Target;
 use callring_test_ua::Invitation;
+use script::CallScript;
 
 use super::output::Printer;
 use super::{DemoError, EXIT_INTERRUPTED, exit_code, watch_signals};
 use crate::config::Env;
-use crate::media::pcm;
-use crate::proto::sip::resolve::Target;
-pub use args::TestCallArgs;
-use attempt::CallAttempt;
-use script::CallScript;
 
 /// How long a CANCEL may take, and a BYE after a signal.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);

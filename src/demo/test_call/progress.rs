@@ -2,10 +2,11 @@
 
 use std::time::Instant;
 
+use callring_proto::sip::{HeaderName, Message, Method};
+
 use crate::demo::capture::Direction;
 use crate::demo::rtp_ua::{Caller, RemoteMedia};
 use crate::demo::tones::AudioClass;
-use crate::proto::sip::{HeaderName, Message, Method};
 
 /// What has been reported so far.
 #[derive(Default)]

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use callring_media::audio::pcm::RATE;
+use callring_media::media::prompt::decode_audio;
 use callring_proto::base::sort::DynSort as _;
+use callring_runtime::util::text_file;
 
 use super::args::{DURATION_MAX, TestCallArgs, Timed};
 use crate::demo::DemoError;
-use crate::media::pcm::RATE;
-use crate::media::prompt::decode_audio;
-use crate::util::text_file;
 
 /// The time between the starts of two digits.
 const DIGIT_INTERVAL: Duration = Duration::from_millis(250);

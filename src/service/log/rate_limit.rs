@@ -16,12 +16,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_proto::base::quota::Net;
+use callring_runtime::util::locked;
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
-
-use crate::util::locked;
 
 /// The number of lines that one call site may write per window.
 const LINES_MAX: u32 = 20;

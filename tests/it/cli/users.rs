@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::process::{Child, Stdio};
 
-use callring::proto::sip::digest::{Hash, Login};
+use callring_proto::sip::digest::{Hash, Login};
 use serde_json::json;
 
 use super::run_expecting;

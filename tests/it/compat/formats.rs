@@ -2,7 +2,7 @@
 
 use callring::admin::api;
 use callring::capture::{Capture, CaptureEvent};
-use callring::proto::app::Signal;
+use callring_proto::app::Signal;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -69,19 +69,19 @@ fn capture_lines_round_trip() {
 
 #[test]
 fn application_signals_round_trip() {
-    round_trip::<callring::apps::remote::task_payloads::RemoteSignal>(
+    round_trip::<callring_apps::remote::task_payloads::RemoteSignal>(
         "3bb3eee",
         "signals/application",
     );
-    round_trip::<callring::apps::media_commands::MediaEvent>("3bb3eee", "signals/media");
-    round_trip::<callring::apps::media_commands::StreamSignal>("2c442610", "signals/stream");
-    round_trip::<callring::apps::conference::ParticipantSignal>("2c442610", "signals/participant");
+    round_trip::<callring_apps::media_commands::MediaEvent>("3bb3eee", "signals/media");
+    round_trip::<callring_apps::media_commands::StreamSignal>("2c442610", "signals/stream");
+    round_trip::<callring_apps::conference::ParticipantSignal>("2c442610", "signals/participant");
 }
 
 /// A successor delivers the CDRs and the TwiML callbacks that a call's previous owner has queued.
 #[test]
 fn queued_deliveries_round_trip() {
-    round_trip::<callring::proto::base::cdr::RevisedCdr>("2c442610", "members/cdrs");
+    round_trip::<callring_proto::base::cdr::RevisedCdr>("2c442610", "members/cdrs");
     round_trip::<callring_twiml::Queued>("2c442610", "members/twiml-effects");
 }
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use callring::pki::{self, rotation::Rotation, tokens};
+use callring_runtime::pki::{self, rotation::Rotation, tokens};
 use data_encoding::HEXLOWER;
 use serde_json::json;
 

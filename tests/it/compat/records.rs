@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 
 use callring::App;
-use callring::apps::b2bua::media_relay::Relay;
-use callring::apps::remote::{self, Remote};
-use callring::apps::{Answer, B2bua};
-use callring::proto::base::ids::USER;
-use callring::proto::shard::plain_state;
-use callring::proto::sip::leg::LegSnapshot;
-use callring::proto::sip::registrar::Bindings;
-use callring::proto::wire::Record;
+use callring_apps::b2bua::media_relay::Relay;
+use callring_apps::remote::{self, Remote};
+use callring_apps::{Answer, B2bua};
+use callring_proto::base::ids::USER;
+use callring_proto::shard::plain_state;
+use callring_proto::sip::leg::LegSnapshot;
+use callring_proto::sip::registrar::Bindings;
+use callring_proto::wire::Record;
 use callring_twiml::{Interpreter, Settings};
 use serde_json::{Value, json};
 

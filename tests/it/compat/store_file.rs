@@ -8,10 +8,11 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use callring_proto::wire::Record;
+use siphasher::sip::SipHasher13;
+
 use super::lz4;
 use super::ports::Ports;
-use callring::proto::wire::Record;
-use siphasher::sip::SipHasher13;
 
 const FORMAT_LINE: &[u8] = b"callring records 1\n";
 const HEAD_KEY: [u8; 16] = [0; 16];

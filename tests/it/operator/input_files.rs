@@ -96,7 +96,7 @@ fn users_and_passwords_are_read_as_they_were_typed() {
     let text = paths.replace("'users'", &format!("{users:?}"));
     let text = text.replace("'password'", &format!("{password:?}"));
     let config = Config::load(Some(("c", &text)), &Env::default(), &Flags::default()).unwrap();
-    let expected = callring::proto::app::Login::new("u", "pä ss").unwrap();
+    let expected = callring_proto::app::Login::new("u", "pä ss").unwrap();
     for encode in [utf16, |text: &str| format!("\u{feff}{text}").into_bytes()] {
         site.write("users", encode(&format!("alice:example.com:{HA1}\n")));
         site.write("password", encode("pä ss \n\n"));

@@ -41,7 +41,7 @@ impl Scenario {
         let mut specs = spec.times(count);
         specs[0].role = role;
         let cluster = TestCluster::start_on(Network::direct(), specs);
-        let identity = callring::pki::load(cluster.pki(), "n1", SystemTime::now());
+        let identity = callring_runtime::pki::load(cluster.pki(), "n1", SystemTime::now());
         let sealer = Sealer::new(identity.expect("valid cluster keys").keys);
         Self {
             targets: Arc::new(Mutex::new(cluster.sip_addrs(&[0]))),

@@ -15,8 +15,8 @@ use callring::admin::api::{
 use callring::demo::cluster::{Cluster, Plan};
 use callring::demo::phone::{AckRule, Phone};
 use callring::demo::rtpengine::Engine;
-use callring::proto::sip::digest::{Hash, Login};
 use callring::trace::EntryKind;
+use callring_proto::sip::digest::{Hash, Login};
 use serde::de::DeserializeOwned;
 
 use super::trunk;

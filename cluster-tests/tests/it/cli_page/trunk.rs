@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use bytes::Bytes;
-use callring::proto::sip::{HeaderName, Message, ResponseBuilder};
+use callring_proto::sip::{HeaderName, Message, ResponseBuilder};
 
 /// Starts the mock on a free UDP port of `host`. It runs until the process exits.
 pub(super) fn start(host: IpAddr) -> SocketAddr {

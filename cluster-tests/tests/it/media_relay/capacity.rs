@@ -8,7 +8,7 @@ use callring::demo::phone::{AckRule, CallNo, End};
 use callring::demo::rtp_ua::Caller;
 use callring::demo::rtpengine::Engine;
 use callring::demo::tones::NOTES;
-use callring::proto::sip::Method;
+use callring_proto::sip::Method;
 use cluster_tests::binary;
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, eventually};

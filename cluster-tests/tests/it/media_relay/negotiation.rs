@@ -4,7 +4,7 @@
 use std::net::{SocketAddr, UdpSocket};
 
 use callring::demo::rtpengine::Engine;
-use callring::proto::sip::Message;
+use callring_proto::sip::Message;
 use cluster_tests::domain::registrar_table;
 use cluster_tests::manual_ua::{ManualUa, sdp, summary, with_sdp};
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, TestCluster};
