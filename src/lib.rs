@@ -74,8 +74,8 @@ pub mod trace;
 #[doc(inline)]
 pub use callring_proto::app::{
     App, AppSelection, Apps, BoxError, Call, Dial, EndCause, Event, LegId, Message, Method,
-    OriginateError, PlacementHint, Reply, RequestId, SharedName, SharedRecord, SharedVersion,
-    SignalError, SignalRejection, Source, Task, TaskError, TaskOutcome, TaskRun,
+    OriginateError, Outcome, PlacementHint, Reply, RequestId, SharedName, SharedRecord,
+    SharedVersion, SignalError, SignalRejection, Source, Task, TaskError, TaskOutcome, TaskRun,
 };
 #[doc(inline)]
 pub use callring_proto::base::ids::CallId;

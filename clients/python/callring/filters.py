@@ -135,6 +135,7 @@ FIELDS: dict[str, dict[str, _Values]] = {
         **_AFTER_PROMPT,
         "cause": _one_of("bye", "hangup", "cancelled", "rejected", "lost"),
         "digits": _optional(_DIGITS),
+        "ago_ms": _optional(_NUMBER),
     },
     "over": {"cdr": _OBJECT},
 }

@@ -11,6 +11,7 @@ mod node;
 mod pki;
 mod ports;
 mod records;
+mod rust_api;
 mod store;
 mod store_file;
 mod twiml_storage;
