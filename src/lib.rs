@@ -111,14 +111,14 @@ pub use service::{run, run_with};
 /// The built-in applications.
 pub mod apps {
     #[doc(inline)]
-    pub use callring_apps::b2bua::Router;
+    pub use callring_apps::routing::Router;
     #[doc(inline)]
     pub use callring_apps::{Answer, AnswerOptions, B2bua};
 
     /// What a [`Router`] returns to the [`B2bua`].
     pub mod b2bua {
         #[doc(inline)]
-        pub use callring_apps::b2bua::{Plan, Router};
+        pub use callring_apps::routing::{Plan, Router};
     }
 }
 

@@ -16,7 +16,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use callring_apps::b2bua::routes::{DryRun, TestCall};
+use callring_apps::routing::{DryRun, TestCall};
 use callring_media::media;
 use callring_proto::base::escape::Escaped;
 use callring_proto::base::ids::NodeId;

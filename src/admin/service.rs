@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use callring_apps::b2bua::routes::{DryRun, TestCall};
+use callring_apps::routing::{DryRun, TestCall};
 use callring_media::media::stream::Streams;
 use callring_media::media::{self, Engines};
 use callring_media::remote::AppStats;

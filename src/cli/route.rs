@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use callring::admin::Client;
 use callring::config::Env;
-use callring_apps::b2bua::routes::{DryRun, DryRunTarget, RouteLabel, TestCall};
+use callring_apps::routing::{DryRun, DryRunTarget, RouteLabel, TestCall};
 
 use super::table::escape_controls;
 use super::{Failure, Outcome, Query, config_file, examples, output};

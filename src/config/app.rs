@@ -12,10 +12,9 @@ use std::time::Duration;
 
 use callring_apps::b2bua::auto_relay::AutoRelay;
 use callring_apps::b2bua::media_relay::Relay;
-use callring_apps::b2bua::routes::{DialPlan, Routes};
-use callring_apps::b2bua::{FarmOptions, RouteOptions, Router as _};
 use callring_apps::media_commands::MediaProfile;
 use callring_apps::remote::Remote;
+use callring_apps::routing::{DialPlan, FarmOptions, RouteOptions, Router as _, Routes};
 use callring_apps::{Answer, AnswerOptions, B2bua};
 use callring_media::media::EngineConfig;
 use callring_media::remote::config::RemoteConfig;
@@ -62,7 +61,7 @@ pub struct AppConfig {
     pub(super) transferring_peers: BTreeSet<String>,
     /// The peers and routes with `transfers = "pass"`. They are not hashed, because 0.1.2 does not
     /// distinguish that value from the default.
-    pub(super) passed_transfers: callring_apps::b2bua::PassedTransfers,
+    pub(super) passed_transfers: callring_apps::routing::PassedTransfers,
     /// The peers with `media_profile`.
     pub(super) media_profiles: BTreeMap<String, MediaProfile>,
     /// The routes with `media = "direct"`, each by its name or else its number.

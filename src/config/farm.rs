@@ -5,9 +5,8 @@
 
 use std::path::Path;
 
-use callring_apps::b2bua::routes::Routes;
-use callring_apps::b2bua::template::with_sample_values;
-use callring_apps::b2bua::{Balance, FarmOptions, accounts};
+use callring_apps::routing::template::with_sample_values;
+use callring_apps::routing::{Balance, FarmOptions, Routes, peers};
 use callring_proto::sip::dialog::next_hop_of;
 use callring_runtime::config_reader::{Sourced, Validator};
 
@@ -94,7 +93,7 @@ fn check_target(
 
     // Calls are counted, and OPTIONS are sent, per address of a peer. The target's peer must
     // therefore list this very address, or have a host name that may resolve to it.
-    let peer = accounts::peer_for_target(&routes.peers, &sample)
+    let peer = peers::peer_for_target(&routes.peers, &sample)
         .map(|peer| &peer.rules)
         .filter(|rules| {
             !rules.names.is_empty()

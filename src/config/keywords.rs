@@ -1,6 +1,6 @@
 //! Converts between the configuration's keywords and the enum values that they stand for.
 
-use callring_apps::b2bua::Redirects;
+use callring_apps::routing::Redirects;
 use callring_proto::app::MinorityPolicy;
 use callring_proto::cluster::policy::{AckPolicy, AlonePolicy, MergedPolicy, ReplicateFrom};
 use callring_proto::cluster::view::Role;

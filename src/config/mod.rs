@@ -42,7 +42,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_apps::b2bua::routes::{DryRun, TestCall};
+use callring_apps::routing::{DryRun, TestCall};
 use callring_media::http_client_config::HttpConfig;
 pub use callring_media::remote::config::RemoteConfig;
 use callring_proto::app::Apps;

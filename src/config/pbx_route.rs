@@ -6,9 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use callring_apps::b2bua::routes::{REGISTERED, Route, Routes};
-use callring_apps::b2bua::template::with_sample_values;
-use callring_apps::b2bua::{RouteOptions, accounts};
+use callring_apps::routing::template::with_sample_values;
+use callring_apps::routing::{REGISTERED, Route, RouteOptions, Routes, peers};
 use callring_proto::app::Method;
 use callring_runtime::config_reader::Validator;
 
@@ -106,7 +105,7 @@ fn check_servers(check: &mut Validator, raw: &RawRoute, routes: &Routes) {
         }
 
         let sample = with_sample_values(&target.value);
-        let Some(peer) = accounts::peer_for_target(&routes.peers, &sample) else {
+        let Some(peer) = peers::peer_for_target(&routes.peers, &sample) else {
             let text = "callring must know this server to accept its requests to the phones; add \
                         it to `address` of a [[peer]]";
             check.error(target, format!("{}: {text}", target.value));

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use callring_apps::b2bua::routes::Peer;
+use callring_apps::routing::Peer;
 use callring_proto::app::pbx_rules::{PbxRules, Permit, TlsServer, UserPattern};
 use callring_proto::base::flow::Transport;
 use callring_runtime::config_reader::address::is_host;

@@ -11,9 +11,9 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use callring_apps::b2bua::routes::{Peer, Route};
-use callring_apps::b2bua::template::with_sample_values;
 use callring_apps::media_commands::MediaProfile;
+use callring_apps::routing::template::with_sample_values;
+use callring_apps::routing::{Peer, Route};
 use callring_proto::app::{PeerName, PeerRules};
 use callring_proto::base::flow::Transport;
 use callring_proto::sip::Uri;

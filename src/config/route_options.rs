@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use callring_apps::b2bua::routes::{Route, Routes};
-use callring_apps::b2bua::{PassedTransfers, RouteOptions};
+use callring_apps::routing::{PassedTransfers, Route, RouteOptions, Routes};
 use callring_runtime::config_reader::{Sourced, Validator, in_range};
 
 use super::app::AppKind;

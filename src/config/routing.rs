@@ -16,10 +16,11 @@ mod trunks;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use callring_apps::b2bua::placement::PlacementRule;
-use callring_apps::b2bua::routes::{Hook, Matches, Peer, REGISTERED, Route, Routes};
-use callring_apps::b2bua::template::with_sample_values;
-use callring_apps::b2bua::{AddressField, HeaderPolicy, Plan, accounts, is_reserved};
+use callring_apps::routing::template::with_sample_values;
+use callring_apps::routing::{
+    AddressField, HeaderPolicy, Hook, Matches, Peer, PlacementRule, Plan, REGISTERED, Route,
+    Routes, is_reserved, peers,
+};
 use callring_proto::app::Method;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::sip::{HeaderName, Uri};
@@ -89,12 +90,12 @@ fn check_named_peers(raw_routes: &[RawRoute], peers: &[Peer], problems: &mut Vec
 
     for target in raw_routes.iter().flat_map(|raw| &raw.to) {
         let sample = with_sample_values(&target.value);
-        let (_, Some(name)) = accounts::split(&sample) else {
+        let (_, Some(name)) = peers::split(&sample) else {
             continue;
         };
 
         let belongs_to_peer = by_name.get(name).is_some_and(|peer| {
-            accounts::peer_for_target(std::slice::from_ref(*peer), &sample).is_some()
+            peers::peer_for_target(std::slice::from_ref(*peer), &sample).is_some()
         });
         if !belongs_to_peer {
             let text = format!(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use callring_apps::b2bua::routes::REGISTERED;
+use callring_apps::routing::REGISTERED;
 use callring_proto::base::flow::Transport;
 use callring_proto::sip::dialog::next_hop_uri;
 use callring_proto::sip::resolve::SupportedTransports;

@@ -1,6 +1,6 @@
 //! The applications that several scenarios run.
 
-use callring_apps::b2bua::Plan as Route;
+use callring_apps::routing::Plan as Route;
 use callring_apps::{Answer, AnswerOptions, B2bua};
 use callring_proto::app::{Apps, Reply, Source, Users};
 use callring_proto::base::time::Duration;

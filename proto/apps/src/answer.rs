@@ -17,9 +17,8 @@ use callring_app::{
 use callring_sip::sdp::{Direction, Media};
 use serde::{Deserialize, Serialize};
 
-use crate::b2bua::Router as _;
-use crate::b2bua::routes::Routes;
 use crate::common::{check_limits, header_uri};
+use crate::routing::{Router as _, Routes};
 
 /// The settings of an `[app]` of kind `answer`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,27 +11,22 @@
 //!
 //! The modules form layers, and each imports only from its own layer and those below it:
 //!
-//! 1. Types and pure functions, such as `identity` and `offer_answer`.
+//! 1. Types and pure functions, such as `offer_answer`.
 //! 2. `state`, the queries in `legs`, and the translation of messages in `bridge`.
-//! 3. `plan`, which applies a route with the help of `balance`, `challenges` and `redial`.
+//! 3. `plan`, which applies a route with the help of `challenges` and `redial`.
 //! 4. The features, such as `transfer`, `replaces`, `forking` and `in_dialog`. If the next target
 //!    is due, they return that to their caller.
 //! 5. `attempt`, which dials the targets and responds to the caller, and `replacement`.
 //! 6. This module, which dispatches the events, and `media_relay` and `auto_relay`, which wrap it.
-//! 7. `routes`, the built-in `Router`, which the others know only by that trait.
 
 mod attempt;
 mod auto_answer;
 pub mod auto_relay;
-mod balance;
 mod bridge;
 mod challenges;
 mod delayed_offer;
-pub(crate) mod dialog_id;
-pub(crate) mod dialog_lookup;
 mod forking;
 mod forwarding;
-pub(crate) mod identity;
 mod in_dialog;
 mod legacy;
 mod legs;
@@ -39,10 +34,7 @@ mod mark;
 pub mod media_relay;
 mod offer_answer;
 mod outcome;
-pub(crate) mod peer_profiles;
-#[doc(hidden)]
-pub mod peers;
-pub mod placement;
+mod peer_profiles;
 mod plan;
 mod redial;
 mod redirect;
@@ -53,13 +45,9 @@ mod relay_queue;
 mod replacement;
 mod replaces;
 mod ringing;
-pub mod route_webhook;
-pub mod routes;
 mod silent_pbx;
 mod state;
 mod state_migration;
-#[doc(hidden)]
-pub mod template;
 mod transfer;
 
 use std::fmt;
@@ -76,13 +64,8 @@ use self::mark::NO_MARK;
 use self::outcome::{Dispatch, NextTarget};
 use self::replaces::{LookupResult, LookupStart};
 pub use self::state::State;
-pub use crate::dialler::FailoverPolicy;
-use crate::dialler::forking::{UserBindings, log_push_failure};
-#[doc(hidden)]
-pub use crate::dialler::header_policy::is_reserved;
-pub use crate::dialler::header_policy::{AddressField, HeaderPolicy};
-pub use crate::dialler::router::{Balance, FarmOptions, Plan, Redirects, RouteOptions, Router};
-pub use crate::dialler::transfer_rules::{PassedTransfers, TransferRules};
+use crate::routing::dialler::forking::{UserBindings, log_push_failure};
+use crate::routing::{B2BUA_APP, Router};
 
 /// The timer IDs that the submodules use.
 const TIMERS: std::ops::RangeInclusive<TimerId> = reinvite::RETRY_TIMER..=silent_pbx::LIMIT_TIMER;
@@ -311,7 +294,7 @@ impl App for B2bua {
     }
 
     fn name(&self) -> &'static str {
-        "b2bua"
+        B2BUA_APP
     }
 
     fn on_event(&self, call: &mut Call<'_, State>, event: Event) {
@@ -319,10 +302,3 @@ impl App for B2bua {
         self.take_due_steps(call);
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    HeaderPolicy as Rules, media_relay as relay, peers as accounts, placement as placing,
-    route_webhook as ask,
-};

@@ -9,10 +9,10 @@
 pub mod answer;
 pub mod b2bua;
 mod common;
-mod dialler;
 mod media;
 mod redial;
 pub mod remote;
+pub mod routing;
 
 pub use answer::{Answer, AnswerOptions};
 pub use b2bua::B2bua;

@@ -80,8 +80,8 @@ use task_payloads::{
     CALLBACK_TASK, EXIT_TASK, RECORDING_TASK, SIGNAL_TASK, STORAGE_TASK, TRANSCRIPTION_TASK,
 };
 
-use crate::b2bua::Router;
 use crate::common::ms;
+use crate::routing::Router;
 
 /// An application whose calls are controlled by an external program.
 #[derive(Clone)]

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_apps::b2bua::{B2bua, HeaderPolicy, Plan, Router, route_webhook};
+use callring_apps::b2bua::B2bua;
+use callring_apps::routing::{HeaderPolicy, Plan, Router, route_webhook};
 use callring_proto::app::{Apps, Message, Method, Reply, Source, TaskOutcome, TaskRun};
 use callring_proto::base::cdr::{AgedCdr, Cdr, CdrSink};
 use callring_proto::base::peer::PeerReportMap;

@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use callring_apps::b2bua::accounts::peer_for_target;
-use callring_apps::b2bua::routes::{Peer, Route};
-use callring_apps::b2bua::template::with_sample_values;
+use callring_apps::routing::peers::peer_for_target;
+use callring_apps::routing::template::with_sample_values;
+use callring_apps::routing::{Peer, Route};
 use callring_proto::app::Method;
 
 use crate::config::peer::ADDRESSES_MAX;

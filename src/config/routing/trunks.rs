@@ -5,9 +5,9 @@
 
 use std::collections::HashSet;
 
-use callring_apps::b2bua::accounts::peer_for_target;
-use callring_apps::b2bua::routes::{Peer, Route};
-use callring_apps::b2bua::template::with_sample_values;
+use callring_apps::routing::peers::peer_for_target;
+use callring_apps::routing::template::with_sample_values;
+use callring_apps::routing::{Peer, Route};
 use callring_proto::app::Method;
 
 use super::{is_b2bua, is_registered};

@@ -1,7 +1,7 @@
 //! Tests that a route's `from` and `to_header` reach every target, and respect privacy.
 
 use callring::config::{Config, Env, Flags};
-use callring_apps::b2bua::routes::{DryRunTarget, TestCall};
+use callring_apps::routing::{DryRunTarget, TestCall};
 use callring_proto::app::{Message, Method};
 use callring_testkit::{CALLEE, CALLER, OFFER, OTHER, request};
 

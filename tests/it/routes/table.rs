@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use callring_apps::b2bua::Plan;
+use callring_apps::routing::Plan;
 use callring_proto::app::{Message, Reply};
 
 fn table(text: &str, source: &str, extra: &str) -> String {
@@ -25,7 +25,7 @@ fn planned(text: &str, source: &str, extra: &str) -> Result<Plan, Reply> {
 
 fn planned_for(uri: &str, text: &str, source: &str, extra: &str) -> Result<Plan, Reply> {
     use callring::config::{Config, Env, Flags};
-    use callring_apps::b2bua::Router as _;
+    use callring_apps::routing::Router as _;
 
     let text = format!("[app]\nkind = \"b2bua\"\n{text}");
     let config = Config::load(Some(("c.toml", &text)), &Env::default(), &Flags::default());

@@ -4,7 +4,7 @@
 
 use std::net::SocketAddr;
 
-use callring_apps::b2bua::Plan as Route;
+use callring_apps::routing::Plan as Route;
 use callring_apps::{Answer, AnswerOptions, B2bua};
 use callring_observer::{Settings, by_to_user};
 use callring_proto::app::{Apps, RegistrarRules, Reply, Source};

@@ -12,9 +12,11 @@ mod server;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use callring_apps::b2bua::placement::PlacementRule;
-use callring_apps::b2bua::routes::{DialPlan, Matches, Peer, REGISTERED, Route, Routes};
-use callring_apps::b2bua::{B2bua, HeaderPolicy, Redirects, RouteOptions};
+use callring_apps::b2bua::B2bua;
+use callring_apps::routing::{
+    DialPlan, HeaderPolicy, Matches, Peer, PlacementRule, REGISTERED, Redirects, Route,
+    RouteOptions, Routes,
+};
 use callring_observer::Exemption;
 use callring_proto::app::{Apps, PeerRules, TaskRun};
 use callring_proto::base::ids::MemberId;

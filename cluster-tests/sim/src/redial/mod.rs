@@ -7,10 +7,11 @@ mod servers;
 
 use std::net::SocketAddr;
 
+use callring_apps::b2bua::B2bua;
 use callring_apps::b2bua::media_relay::Relay;
-use callring_apps::b2bua::placement::PlacementRule;
-use callring_apps::b2bua::routes::{DialPlan, Matches, Peer, Route, Routes};
-use callring_apps::b2bua::{B2bua, FarmOptions, HeaderPolicy, Redirects};
+use callring_apps::routing::{
+    DialPlan, FarmOptions, HeaderPolicy, Matches, Peer, PlacementRule, Redirects, Route, Routes,
+};
 use callring_observer::{Settings, Tap, by_to_user};
 use callring_proto::app::{Apps, PeerRules, TaskRun};
 use callring_proto::base::ids::{CallId, MemberId};

@@ -6,11 +6,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use callring_apps::b2bua::Plan as Route;
 use callring_apps::remote::task_payloads::{
     DeliveryOutcome, DeliveryResult, EventDelivery, REFRESH_EVENT, SEND_CALLBACK,
 };
 use callring_apps::remote::{Remote, Settings};
+use callring_apps::routing::Plan as Route;
 use callring_proto::app::{Apps, Reply, Source, TaskError, TaskRun};
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::{Duration, Instant};

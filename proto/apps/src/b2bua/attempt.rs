@@ -24,25 +24,26 @@ use callring_sip::dialog::has_sdp;
 use callring_sip::digest::relay::server_id;
 
 use super::bridge::{body_of, complete_invite, forwarded_headers, forwarded_reply};
-use super::dialog_id::USER_TO_USER;
-use super::dialog_lookup::FoundDialog;
 use super::forwarding::Forwarding;
-use super::identity::{Party, Trust};
 use super::legs::{caller_invite, invite_being_dialled};
 use super::outcome::NextTarget;
 use super::plan::{self, ROUTE_TASK};
 use super::replaces::{LookupStart, RouteUse};
-use super::route_webhook::RouteResponse;
 use super::state::{Call, TargetKind, TransferStage, set_failure_reason};
 use super::{
-    challenges, delayed_offer, forking, forwarding, peers, redial, replaces, ringing,
-    route_webhook, silent_pbx, transfer,
+    challenges, delayed_offer, forking, forwarding, redial, replaces, ringing, silent_pbx, transfer,
 };
 use crate::common::{Headers, check_limits, is_among, uri_of};
-use crate::dialler::internal::{InternalTarget, NOT_REPLACEABLE, TransferPolicy, log_joined_call};
-use crate::dialler::rights::{ChosenBy, Priority, Target};
-use crate::dialler::router::Router;
-use crate::dialler::{FailoverPolicy, resolve_local};
+use crate::routing::dialler::internal::{
+    InternalTarget, NOT_REPLACEABLE, TransferPolicy, log_joined_call,
+};
+use crate::routing::dialler::resolve_local;
+use crate::routing::dialler::rights::{ChosenBy, Priority, Target};
+use crate::routing::dialog_id::USER_TO_USER;
+use crate::routing::dialog_lookup::FoundDialog;
+use crate::routing::identity::{Party, Trust};
+use crate::routing::route_webhook::RouteResponse;
+use crate::routing::{FailoverPolicy, Router, peers, route_webhook};
 
 /// How often a target is dialled again because the call's owner failed while it was ringing.
 const TAKEOVER_RETRIES_MAX: u8 = 3;

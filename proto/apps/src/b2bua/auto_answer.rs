@@ -7,7 +7,7 @@ use callring_sip::HeaderName;
 
 use super::state::Call;
 use crate::common::is_among;
-use crate::dialler::router::Router;
+use crate::routing::Router;
 
 /// The fields whose only purpose is to request an automatic answer (RFC 5373, OMA PoC).
 const ANSWER_MODE_FIELDS: [&str; 3] = ["Answer-Mode", "Priv-Answer-Mode", "P-Alerting-Mode"];

@@ -26,12 +26,12 @@ use super::relay_need::{self, Need};
 use super::relay_queue::{self, Relayed};
 use super::state::{State, set_failure_reason};
 use super::{B2bua, attempt, peer_profiles};
-use crate::dialler::internal::is_internal_leg;
-use crate::dialler::router::Router;
 use crate::media::commands::MediaProfile;
 use crate::media::profile::{Requirement, permits_plain_rtp, profile_of};
 use crate::media::relay_session::RelayContext;
 use crate::media::sdp::is_ipv6;
+use crate::routing::Router;
+use crate::routing::dialler::internal::is_internal_leg;
 
 /// How often a call that has fallen back to direct media tries the engines again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

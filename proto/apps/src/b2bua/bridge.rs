@@ -11,13 +11,14 @@ use callring_app::{Callee, Dial, Message, Reply};
 use callring_sip::HeaderName;
 use callring_sip::dialog::has_sdp;
 
-use super::identity::IdentityFilter;
 use super::legs::user_of;
 use super::state::Call;
 use crate::common::{Body, Fields};
-use crate::dialler::internal::REQUEST_FIELD;
-use crate::dialler::{header_policy, is_last_resort};
 use crate::media::relay_session::CallSide;
+use crate::routing::dialler::internal::REQUEST_FIELD;
+use crate::routing::dialler::is_last_resort;
+use crate::routing::header_policy;
+use crate::routing::identity::IdentityFilter;
 
 /// Completes an outgoing INVITE with the addresses, header fields and body of the caller's
 /// `invite`.

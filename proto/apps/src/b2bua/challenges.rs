@@ -15,10 +15,10 @@ use callring_sip::digest::relay::{
 };
 use callring_sip::header::HeaderName;
 
-use super::balance::is_load_balanced;
 use super::state::Call;
 use crate::common::peer_table;
-use crate::dialler::router::{FarmOptions, Plan, Router};
+use crate::routing::balance::is_load_balanced;
+use crate::routing::{FarmOptions, Plan, Router};
 
 /// Returns the source of the caller's leg, whichever leg is the current one.
 fn caller_source<'a>(call: &Call<'a>) -> Source<'a> {

@@ -16,13 +16,12 @@ use super::legs::invite_being_dialled;
 use super::outcome::NextTarget;
 use super::state::{Call, TargetKind, set_failure_reason};
 use super::{replaces, ringing};
-use crate::dialler::forking::{
+use crate::routing::dialler::forking::{
     ForkDialler, ForkDriver, ForkPath, ForkTimer, Forking, ForkingEnd, UserBindings,
 };
-use crate::dialler::header_policy::AddressField;
-use crate::dialler::rights::{ChosenBy, Target};
-use crate::dialler::ringing::RING_BEFORE_NEXT;
-use crate::dialler::router::Router;
+use crate::routing::dialler::rights::{ChosenBy, Target};
+use crate::routing::dialler::ringing::RING_BEFORE_NEXT;
+use crate::routing::{AddressField, Router};
 
 /// The first task ID for push notifications.
 pub(super) const PUSH_TASK: TaskId = 2;

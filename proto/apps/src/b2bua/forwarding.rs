@@ -15,8 +15,7 @@ use super::legs::dialled_user;
 use super::state::Call;
 use super::{forking, plan, transfer};
 use crate::common::{is_among, uri_of};
-use crate::dialler::header_policy::HeaderPolicy;
-use crate::dialler::router::Router;
+use crate::routing::{HeaderPolicy, Router};
 
 /// The maximum number of times that one call or transfer is forwarded.
 const FORWARDS_MAX: u8 = 5;

@@ -15,16 +15,16 @@ use callring_sip::dialog::{has_sdp, sdp_of};
 use callring_sip::leg::ALLOW;
 
 use super::bridge::{body_of, forwarded_headers, forwarded_reply, identity_filter};
-use super::dialog_id::{DialogLocation, rewrite_dialog_ids};
 use super::legs::{bridged_leg, was_sent};
 use super::outcome::Dispatch;
 use super::state::{Call, ForwardedRequest};
 use super::{refer, reinvite, transfer};
 use crate::common::{in_dialog_request, retry_later};
-use crate::dialler::header_policy;
-use crate::dialler::internal::is_internal_leg;
 use crate::media::codecs::Codecs;
 use crate::media::sdp::{SDP, answer_for};
+use crate::routing::dialler::internal::is_internal_leg;
+use crate::routing::dialog_id::{DialogLocation, rewrite_dialog_ids};
+use crate::routing::header_policy;
 
 /// The maximum number of in-dialog requests that may be pending on the other leg. More are rejected
 /// with 500.

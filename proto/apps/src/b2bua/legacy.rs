@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use callring_app::{Message, Reply, Source};
 
-use crate::dialler::router::{Plan, Router};
+use crate::routing::{Plan, Router};
 
 /// What `B2bua::new` accepts: any [`Router`], or a closure of release caf3a55, which takes the
 /// source as an `IpAddr`. `Kind` is inferred, and only keeps the two impls from overlapping.

@@ -8,7 +8,7 @@ use callring_app::{Callee, Leg, LegId, Message, RequestId, Source};
 
 use super::state::{Call, State};
 use crate::common::peer_table;
-use crate::dialler::internal::is_internal_leg;
+use crate::routing::dialler::internal::is_internal_leg;
 
 /// Returns the leg that is bridged to the current one, if it still exists.
 pub(super) fn bridged_leg<'a>(call: &Call<'a>) -> Option<(LegId, &'a Leg)> {

@@ -31,10 +31,8 @@ use super::relay_queue::{
     choose_session, other_session, with_b2bua,
 };
 use super::state::TransferStage;
-use super::{B2bua, State, attempt, peer_profiles, reinvite, replacement, route_webhook};
+use super::{B2bua, State, attempt, peer_profiles, reinvite, replacement};
 use crate::common::unavailable;
-use crate::dialler::internal::is_internal_leg;
-use crate::dialler::router::Router;
 use crate::media::commands::{MediaEvent, MediaResponse, STEPS_SKIPPED, StepResult};
 use crate::media::interworking::{self, Offerer, Recipient};
 use crate::media::profile::{Requirement, drops_encryption};
@@ -46,6 +44,8 @@ pub use crate::media::{
     profile::{KeyExchange, LegProfile},
     relay_session::RelayContext,
 };
+use crate::routing::dialler::internal::is_internal_leg;
+use crate::routing::{Router, route_webhook};
 
 /// The task and timer IDs are above those of the inner `B2bua`.
 pub(super) const ENGINE_TASK: TaskId = 100;
@@ -67,7 +67,7 @@ pub struct Relay(pub B2bua);
 
 impl Relay {
     /// The application's name in call records.
-    pub const NAME: &'static str = "relay";
+    pub const NAME: &'static str = crate::routing::RELAY_APP;
 
     fn b2bua(&self) -> &B2bua {
         &self.0

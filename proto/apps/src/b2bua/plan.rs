@@ -9,10 +9,10 @@ use bytes::Bytes;
 use callring_app::{Message, Reply, Source, Task, TaskId};
 
 use super::state::Call;
-use super::{auto_answer, balance, challenges, redial};
+use super::{auto_answer, challenges, redial};
 use crate::common::{Fields, ms};
-use crate::dialler::router::{Plan, Router};
 use crate::media::sdp::SDP;
+use crate::routing::{Plan, Router, balance};
 
 /// The task that queries the routing webhook.
 pub(super) const ROUTE_TASK: TaskId = 1;

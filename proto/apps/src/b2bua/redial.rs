@@ -15,16 +15,16 @@ use callring_app::{
 };
 
 use super::bridge::complete_invite;
-use super::identity::{Party, Trust};
+use super::challenges;
 use super::mark::NO_MARK;
 use super::offer_answer::SdpSync;
 use super::outcome::Dispatch;
 use super::state::{Call, RedialState};
-use super::{challenges, peers};
 use crate::common::{ms, retry_later};
-use crate::dialler::rights::{ChosenBy, Priority, Target};
-use crate::dialler::router::{FarmOptions, Router};
 use crate::redial::{CALL_HEADER, HEADERS, Redial, RedialStep, server_lost};
+use crate::routing::dialler::rights::{ChosenBy, Priority, Target};
+use crate::routing::identity::{Party, Trust};
+use crate::routing::{FarmOptions, Router, peers};
 
 /// Fires when the next attempt is due.
 const REDIAL_TIMER: TimerId = 7;

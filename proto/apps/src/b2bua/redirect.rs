@@ -7,8 +7,8 @@ use callring_base::sort::DynSort as _;
 use callring_sip::{HeaderName, NameAddr};
 use serde::{Deserialize, Serialize};
 
-use crate::dialler::rights::{ChosenBy, Target};
-use crate::dialler::router::{Redirects, Router};
+use crate::routing::dialler::rights::{ChosenBy, Target};
+use crate::routing::{Redirects, Router};
 
 /// The maximum number of targets, including those already tried, up to which a call follows
 /// redirects.

@@ -16,9 +16,9 @@ use callring_sip::sdp::description::Description;
 use super::peer_profiles;
 use super::relay_queue::{CalleeKind, Relayed};
 use super::state::State;
-use crate::dialler::router::Router;
 use crate::media::commands::MediaProfile;
 use crate::media::profile::{Requirement, is_webrtc, negotiating_sdp, profile_of, requires_srtp};
+use crate::routing::Router;
 
 /// Why a call needs the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -28,7 +28,6 @@ use super::legs::ack_with_previous_sdp;
 use super::state::{State, TransferStage};
 use super::{forking, in_dialog, peer_profiles, replacement};
 use crate::common::{Body, Fields, in_dialog_request, is_ipv6_target, retry_later};
-use crate::dialler::router::Router;
 use crate::media::commands::MediaProfile;
 use crate::media::interworking::{self, Offerer, Recipient};
 use crate::media::profile::{Requirement, is_webrtc, is_websocket, profile_of, requires_srtp};
@@ -36,6 +35,7 @@ use crate::media::relay_session::{
     CallSide, RelayContext, RelayOp, RelayRequest, RelaySession, RelayStep,
 };
 use crate::media::sdp::is_ipv6;
+use crate::routing::Router;
 
 /// The queue length at which provisional responses are dropped. Outstanding offers bound the rest.
 const PROVISIONALS_MAX: usize = 4;

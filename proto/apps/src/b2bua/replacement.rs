@@ -24,20 +24,20 @@ use callring_app::{
 use callring_sip::dialog::has_sdp;
 
 use super::bridge::forwarded_reply;
-use super::dialog_id::USER_TO_USER;
-use super::identity::{Party, Trust};
 use super::legs::{invite_being_dialled, is_leg_live, was_sent};
 use super::outcome::Dispatch;
 use super::state::{Call, Replacement, ReplacementStage, State};
 use super::{attempt, plan, transfer};
 use crate::common::{in_dialog_request, is_among};
-use crate::dialler::internal::{
-    NOT_REPLACEABLE, ReplacementRequest, is_internal_leg, log_joined_call,
-};
-use crate::dialler::router::Router;
 use crate::media::codecs::Codecs;
 use crate::media::relay_session::CallSide;
 use crate::media::sdp::{SDP, discard_media, placeholder_answer};
+use crate::routing::Router;
+use crate::routing::dialler::internal::{
+    NOT_REPLACEABLE, ReplacementRequest, is_internal_leg, log_joined_call,
+};
+use crate::routing::dialog_id::USER_TO_USER;
+use crate::routing::identity::{Party, Trust};
 
 /// Fires when the re-INVITE is to be repeated.
 pub(super) const RETRY_TIMER: TimerId = 12;

@@ -23,16 +23,16 @@ use callring_app::{Callee, Dial, LegId, Message, Method, RequestId, TimerId};
 use callring_sip::HeaderName;
 
 pub(super) use self::server::{RouteUse, direct_to_server};
-use super::dialog_id::{DialogRef, rewrite_dialog_ids};
-use super::dialog_lookup::{
-    self, DialogQuery, FoundDialog, LOOKUP_TIMEOUT, LookupSignal, Requester, is_participant,
-};
 use super::legs::{source_of, user_of};
 use super::state::{Call, PendingLookup};
 use super::transfer;
 use crate::common::peer_table;
-use crate::dialler::internal::InternalTarget;
-use crate::dialler::router::Router;
+use crate::routing::dialler::internal::InternalTarget;
+use crate::routing::dialog_id::{DialogRef, rewrite_dialog_ids};
+use crate::routing::dialog_lookup::{
+    DialogQuery, FoundDialog, LOOKUP_TIMEOUT, LookupSignal, Requester, is_participant,
+};
+use crate::routing::{Router, dialog_lookup};
 
 /// Fires when a lookup times out.
 pub(super) const LOOKUP_TIMER: TimerId = 2;

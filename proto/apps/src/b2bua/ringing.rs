@@ -6,8 +6,10 @@ use callring_app::Callee;
 
 use super::state::Call;
 use crate::common::peer_table;
-use crate::dialler::ringing::{RING_BEFORE_NEXT, RING_MAX, is_network_failure, is_same_callee};
-use crate::dialler::router::{Plan, Router};
+use crate::routing::dialler::ringing::{
+    RING_BEFORE_NEXT, RING_MAX, is_network_failure, is_same_callee,
+};
+use crate::routing::{Plan, Router};
 
 /// Returns whether neither the route nor its webhook has set a ring timeout.
 pub(super) fn has_default_timeout(call: &Call<'_>) -> bool {

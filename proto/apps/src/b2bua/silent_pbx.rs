@@ -14,8 +14,7 @@ use callring_sip::leg::Leg;
 use super::outcome::NextTarget;
 use super::state::Call;
 use crate::common::peer_table;
-use crate::dialler;
-use crate::dialler::router::Router;
+use crate::routing::{Router, dialler};
 
 /// Fires periodically, to check whether the OPTIONS pings have found the PBX lost.
 pub(super) const CHECK_TIMER: TimerId = 13;

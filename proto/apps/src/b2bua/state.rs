@@ -17,19 +17,18 @@ use callring_base::extension::{ExtensionError, Extensions};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use super::dialog_id::{DialogLocation, DialogRef};
-use super::identity::{Parties, Party};
 use super::offer_answer::SdpSync;
 use super::redirect::RedirectHistory;
-use crate::dialler::forking::Forking;
-use crate::dialler::header_policy::HeaderPolicy;
-use crate::dialler::internal::InternalTarget;
-use crate::dialler::rights::Priority;
-use crate::dialler::router::Redirects;
-use crate::dialler::{FailoverPolicy, is_better};
 use crate::media::codecs::Codecs;
 use crate::media::relay_session::CallSide;
 use crate::redial::Redial;
+use crate::routing::dialler::forking::Forking;
+use crate::routing::dialler::internal::InternalTarget;
+use crate::routing::dialler::is_better;
+use crate::routing::dialler::rights::Priority;
+use crate::routing::dialog_id::{DialogLocation, DialogRef};
+use crate::routing::identity::{Parties, Party};
+use crate::routing::{FailoverPolicy, HeaderPolicy, Redirects};
 
 /// The handle on a B2BUA call.
 pub(super) type Call<'a> = callring_app::Call<'a, State>;
@@ -256,7 +255,7 @@ impl From<StateTail> for EncodedTail {
 pub(super) struct RedialState {
     /// The caller's INVITE, whose header fields each attempt repeats.
     pub(super) invite: Message,
-    /// See [`crate::dialler::router::FarmOptions::hold`].
+    /// See [`crate::routing::FarmOptions::hold`].
     pub(super) hold: Option<String>,
     /// Whether the media engine has been asked to play `hold`.
     pub(super) is_holding: bool,

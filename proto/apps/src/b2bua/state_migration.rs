@@ -7,7 +7,7 @@ use callring_app::{LegId, Reply, RequestId};
 use serde::Deserialize;
 
 use super::state::{ForwardedRefer, ForwardedRequest, ReferProgress, Renegotiation, State};
-use crate::dialler::header_policy::HeaderPolicy;
+use crate::routing::HeaderPolicy;
 
 /// The most bytes that versions 2 to 4 lack: three lists, `parties` and `tail`.
 const MISSING_BYTES_MAX: usize = 3 + 6 + 1;

@@ -33,18 +33,18 @@ use callring_sip::uri::user_address;
 use callring_sip::{HeaderName, NameAddr, status};
 
 pub(super) use self::policy::{executes_redirect, executes_refer, executes_refer_to};
-use super::dialog_id::{DialogRef, USER_TO_USER, refer_to_fields};
-use super::dialog_lookup::{self, FoundDialog};
-use super::identity::Parties;
 use super::legs::{ack_with_previous_sdp, is_leg_live, user_of};
 use super::offer_answer::SdpSync;
 use super::plan;
 use super::state::{Call, Replacement, State, Transfer, TransferStage};
 use crate::common::{is_default, retry_later, uri_of};
-use crate::dialler::internal::is_internal_leg;
-use crate::dialler::router::Router;
 use crate::media::codecs::Codecs;
 use crate::media::relay_session::CallSide;
+use crate::routing::dialler::internal::is_internal_leg;
+use crate::routing::dialog_id::{DialogRef, USER_TO_USER, refer_to_fields};
+use crate::routing::dialog_lookup::FoundDialog;
+use crate::routing::identity::Parties;
+use crate::routing::{Router, dialog_lookup};
 
 /// The maximum number of REFERs of one call that are executed or rejected by the dial plan.
 const TRANSFERS_MAX: u8 = 16;

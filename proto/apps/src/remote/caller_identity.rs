@@ -12,9 +12,9 @@ use callring_sip::Uri;
 use serde::{Deserialize, Serialize};
 
 use super::events::truncate;
-use crate::b2bua::HeaderPolicy;
-use crate::b2bua::identity::{ANONYMOUS, IdentityFilter, Party, Trust, has_anonymous_from};
 use crate::common::{Fields, header_uri, is_among, uri_of};
+use crate::routing::HeaderPolicy;
+use crate::routing::identity::{ANONYMOUS, IdentityFilter, Party, Trust, has_anonymous_from};
 
 /// The header fields that are inherited, the most important first.
 const FIELDS: [&str; 7] = [

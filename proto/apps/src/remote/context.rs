@@ -42,14 +42,14 @@ use super::task_payloads::{
 };
 use super::uploads::Uploads;
 use super::{conference, prompt_loads, redial, replacement, streams, transcriptions};
-use crate::b2bua::Router;
-use crate::b2bua::dialog_lookup::LookupSignal;
 use crate::common::{Ms, clear_if_due, ms, unavailable};
-use crate::dialler::forking::{UserBindings, log_push_failure};
-use crate::dialler::internal::is_internal_leg;
 use crate::media::commands::{DELIVER_RECORDING, MediaEvent, StreamSignal};
 use crate::media::conference::{LEAVE_ROOM, ParticipantSignal};
 use crate::media::profile::drops_encryption;
+use crate::routing::Router;
+use crate::routing::dialler::forking::{UserBindings, log_push_failure};
+use crate::routing::dialler::internal::is_internal_leg;
+use crate::routing::dialog_lookup::LookupSignal;
 
 /// Fires at the earliest deadline in the state.
 const DEADLINE_TIMER: TimerId = 1;

@@ -17,16 +17,16 @@ use serde::{Deserialize, Serialize};
 
 use super::commands;
 use crate::common::{Ms, clear_if_due, ms};
-use crate::dialler::forking::{
-    ForkDialler, ForkDriver, ForkPath, ForkTimer, Forking, ForkingEnd, UserBindings,
-};
-use crate::dialler::ringing::{RING_MAX, is_network_failure, is_same_callee};
-use crate::dialler::router::Router;
-use crate::dialler::{is_better, is_last_resort, resolve_local, take_target};
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::line_session::LineSession;
 use crate::media::profile::is_websocket;
 use crate::redial::Redial;
+use crate::routing::Router;
+use crate::routing::dialler::forking::{
+    ForkDialler, ForkDriver, ForkPath, ForkTimer, Forking, ForkingEnd, UserBindings,
+};
+use crate::routing::dialler::ringing::{RING_MAX, is_network_failure, is_same_callee};
+use crate::routing::dialler::{is_better, is_last_resort, resolve_local, take_target};
 
 const RING_DEFAULT: Ms = 60_000;
 /// How often a server is dialled again because the call's owner failed while it was ringing.

@@ -37,14 +37,14 @@ use super::party::{
 use super::settings::Settings;
 use super::stream_end_cause::StreamEnd;
 use super::task_payloads::push_task;
-use crate::b2bua::Router;
 use crate::common::{Ms, clear_if_due, in_dialog_request, retry_later};
-use crate::dialler::internal::is_internal_leg;
 use crate::media::codecs::Codecs;
 use crate::media::commands::LineId;
 use crate::media::ivr::Recording;
 use crate::media::payload_types::renumbered_offer;
 use crate::media::sdp::{SDP, answer_for, discard_media, placeholder_answer, without_hold};
+use crate::routing::Router;
+use crate::routing::dialler::internal::is_internal_leg;
 
 /// The maximum number of outstanding application requests per leg.
 const PENDING_MAX: usize = 8;

@@ -22,15 +22,15 @@ use super::negotiation::Negotiation;
 use super::party_stream::{Membership, Slot, Stream};
 use super::settings::{Settings, TargetAuthor};
 use super::speech_input::{Progress, RepeatablePrompts, SpeechInput, SpeechListener};
-use crate::b2bua::dialog_id::DialogLocation;
 use crate::common::{Body, Fields, Ms};
-use crate::dialler::internal::InternalTarget;
-use crate::dialler::rights::{ChosenBy, Target};
 use crate::media::codecs::Codecs;
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::conference::Ringing;
 use crate::media::ivr::{DigitCollector, Playback};
 use crate::media::speech::SpeechOptions;
+use crate::routing::dialler::internal::InternalTarget;
+use crate::routing::dialler::rights::{ChosenBy, Target};
+use crate::routing::dialog_id::DialogLocation;
 
 /// How many leg names are remembered after the legs have ended.
 const NAMES_MAX: usize = 64;

@@ -5,10 +5,10 @@ use callring_app::{Event, LegId, Reply};
 
 use super::dialing::Fork;
 use super::legs::Legs;
-use crate::b2bua::peer_profiles::{is_plain_exchange, of_callee, of_peer};
-use crate::dialler::internal::is_internal_leg;
 use crate::media::commands::MediaProfile;
 use crate::media::profile::Requirement;
+use crate::routing::dialler::internal::is_internal_leg;
+use crate::routing::peer_profiles::{is_plain_exchange, of_callee, of_peer};
 
 /// Returns the profile to offer to an endpoint that would otherwise get `profile`.
 pub(super) fn at_least(profile: MediaProfile, requires_srtp: bool) -> MediaProfile {

@@ -27,14 +27,15 @@ use super::events::{AppEvent, truncate};
 use super::inbox::InboxEntry;
 use super::party::{Party, PendingReferral, ReferralUris, Referrer};
 use super::replacement;
-use crate::b2bua::dialog_id::{DialogLocation, DialogRef, USER_TO_USER, refer_to_fields};
-use crate::b2bua::dialog_lookup::{
-    self, DialogQuery, FoundDialog, LOOKUP_TIMEOUT, LookupSignal, Requester, is_participant,
-};
 use crate::common::{Fields, Headers, header_uri, ms, retry_later};
-use crate::dialler::internal::InternalTarget;
-use crate::dialler::rights::{ChosenBy, Target};
-use crate::dialler::ringing::is_public_number;
+use crate::routing::dialler::internal::InternalTarget;
+use crate::routing::dialler::rights::{ChosenBy, Target};
+use crate::routing::dialler::ringing::is_public_number;
+use crate::routing::dialog_id::{DialogLocation, DialogRef, USER_TO_USER, refer_to_fields};
+use crate::routing::dialog_lookup;
+use crate::routing::dialog_lookup::{
+    DialogQuery, FoundDialog, LOOKUP_TIMEOUT, LookupSignal, Requester, is_participant,
+};
 
 /// What is dialled for a REFER.
 struct Destination {

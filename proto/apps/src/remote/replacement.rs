@@ -12,8 +12,8 @@ use super::legs::Legs;
 use super::negotiation::Negotiation;
 use super::party::{Parties, PartyStage};
 use super::setup::LegSetup;
-use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, log_joined_call};
 use crate::media::commands::MediaProfile;
+use crate::routing::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, log_joined_call};
 
 /// Returns the leg that is bridged to `leg`, or one that is being dialled for it. If the partner is
 /// being dialled and has no INVITE outstanding, returns `leg` itself. Without a partner, `None`.

@@ -9,8 +9,8 @@ use callring_sip::Uri;
 use super::arguments::ROUTE_PREFIX;
 use super::commands::Dial;
 use super::display_name::display_name;
-use crate::b2bua::{AddressField, Router};
 use crate::common::uri_of;
+use crate::routing::{AddressField, Router};
 
 /// The placeholder host of a `from` for which a TwiML application has given only a number.
 const NO_HOST: &str = "@callring.invalid";

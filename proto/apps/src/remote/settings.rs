@@ -5,7 +5,7 @@ use std::time::Duration;
 use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
 
-use crate::dialler::rights::{ChosenBy, Target};
+use crate::routing::dialler::rights::{ChosenBy, Target};
 
 /// The part of `[app.NAME]` that affects calls. It must be the same on every member.
 #[derive(Clone, Debug)]

@@ -29,14 +29,14 @@ use super::legs::Legs;
 use super::party::{FAILED, Party, PartyStage};
 use super::redial::NextTarget;
 use super::{commands, redial, routed};
-use crate::b2bua::identity::{self, IdentityFilter, Trust};
-use crate::b2bua::{HeaderPolicy, peers};
 use crate::common::{Ms, check_limits, header_uri, uri_of};
-use crate::dialler::forking::UserBindings;
-use crate::dialler::internal::{NOT_REPLACEABLE, TransferPolicy, log_joined_call};
-use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::media::commands::LineId;
 use crate::media::line_session::LineSession;
+use crate::routing::dialler::forking::UserBindings;
+use crate::routing::dialler::internal::{NOT_REPLACEABLE, TransferPolicy, log_joined_call};
+use crate::routing::dialler::rights::{ChosenBy, Priority, Target};
+use crate::routing::identity::{IdentityFilter, Trust};
+use crate::routing::{HeaderPolicy, identity, peers};
 
 /// How long an answered callee may wait for its partner's prompt without a warning.
 const WAIT_WARNING_MS: Ms = 5_000;

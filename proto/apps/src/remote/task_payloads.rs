@@ -5,7 +5,7 @@ use callring_app::TaskId;
 use callring_base::ids::CallId;
 use serde::{Deserialize, Serialize};
 
-use crate::dialler::forking::FORKS_MAX;
+use crate::routing::dialler::forking::FORKS_MAX;
 
 /// The call's task IDs. One task of each kind runs at a time. Higher IDs send push notifications.
 pub(super) const EVENT_TASK: TaskId = 1;

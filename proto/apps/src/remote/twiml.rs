@@ -22,7 +22,7 @@ use super::passwords::hide_passwords;
 use super::settings::TargetAuthor;
 use super::state::State;
 use super::task_payloads::{SEND_CALLBACK, STREAM_SID_PARAMETER};
-use crate::dialler::internal::is_internal_leg;
+use crate::routing::dialler::internal::is_internal_leg;
 
 const CALLBACK_TIMEOUT: Duration = Duration::from_mins(1);
 

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use callring_apps::b2bua::placement::PlacementRule;
-use callring_apps::b2bua::routes::{Matches, Peer, Route, Routes};
-use callring_apps::b2bua::{B2bua, HeaderPolicy, Redirects};
+use callring_apps::b2bua::B2bua;
+use callring_apps::routing::{
+    HeaderPolicy, Matches, Peer, PlacementRule, Redirects, Route, Routes,
+};
 use callring_proto::app::{Apps, Login, PeerName, PeerRules};
 use callring_proto::base::peer::Registration;
 use callring_proto::cluster::policy::ReplicateFrom;

@@ -1,6 +1,7 @@
 //! A call's lookup of a user meets a partition (PROTOCOL.md rule 36).
 
-use callring_apps::b2bua::{B2bua, Plan};
+use callring_apps::b2bua::B2bua;
+use callring_apps::routing::Plan;
 use callring_proto::app::{Apps, Message, RegistrarRules, Source};
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_testkit::{MS, OFFER, SECOND, World, replication, request, users};

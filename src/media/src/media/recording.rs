@@ -19,9 +19,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_apps::b2bua::template::percent_encode;
 use callring_apps::conference::ROOM_SCHEME;
 use callring_apps::media_commands::{LineId, RecordingDelivery};
+use callring_apps::routing::template::percent_encode;
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::ids::CallId;
 use callring_twiml::{RecordingName, Track};

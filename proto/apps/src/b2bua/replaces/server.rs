@@ -11,11 +11,11 @@ use callring_app::Message;
 use callring_sip::HeaderName;
 use callring_sip::dialog::next_hop_of;
 
-use crate::b2bua::dialog_id::{DialogLocation, has_replaces};
-use crate::b2bua::dialog_lookup::FoundDialog;
 use crate::b2bua::state::Call;
 use crate::common::peer_table;
-use crate::dialler::router::Router;
+use crate::routing::Router;
+use crate::routing::dialog_id::{DialogLocation, has_replaces};
+use crate::routing::dialog_lookup::FoundDialog;
 
 /// Whether a route leads to the server that has the dialog.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,13 +9,12 @@
 use callring_app::{Callee, LegId, Source};
 use callring_sip::Uri;
 
-use crate::b2bua::dialog_lookup::FoundDialog;
 use crate::b2bua::legs::{source_of, user_of};
 use crate::b2bua::state::Call;
 use crate::common::{peer_table, uri_of};
-use crate::dialler::internal::is_internal_leg;
-use crate::dialler::router::Router;
-use crate::dialler::transfer_rules::TransferRules;
+use crate::routing::dialler::internal::is_internal_leg;
+use crate::routing::dialog_lookup::FoundDialog;
+use crate::routing::{Router, TransferRules};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {

@@ -11,10 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use callring_app::LegId;
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::b2bua::dialog_id::DialogLocation;
 use crate::common::{Ms, is_default};
-use crate::dialler::forking::Forking;
-use crate::dialler::internal::InternalTarget;
 use crate::media::codecs::Codecs;
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::ivr::{DigitCollector, Playback};
@@ -27,6 +24,9 @@ use crate::remote::party::{
 use crate::remote::party_stream::Stream;
 use crate::remote::settings::TargetAuthor;
 use crate::remote::speech_input::{RepeatablePrompts, SpeechInput, SpeechListener};
+use crate::routing::dialler::forking::Forking;
+use crate::routing::dialler::internal::InternalTarget;
+use crate::routing::dialog_id::DialogLocation;
 
 /// [`Parties`] in the original layout. The encoder uses a [`BorrowedList`] instead of the vector.
 #[derive(Serialize, Deserialize)]

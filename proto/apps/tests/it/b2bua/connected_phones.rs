@@ -1,7 +1,7 @@
 //! Calls between phones with connections, during failures and partitions (FLOWS.md F2.3, F4.4, F5).
 
 use callring_apps::B2bua;
-use callring_apps::b2bua::Plan;
+use callring_apps::routing::Plan;
 use callring_proto::app::{Apps, CdrSink, Message, MinorityPolicy, RegistrarRules, Source};
 use callring_proto::base::flow::Flow;
 use callring_proto::cluster::policy::ReplicateFrom;

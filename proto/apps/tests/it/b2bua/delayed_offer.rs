@@ -1,7 +1,7 @@
 //! An INVITE without SDP whose callee makes its offer in a reliable provisional response, and the
 //! conversion of an UPDATE without SDP.
 
-use callring_apps::b2bua::{Plan, Router};
+use callring_apps::routing::{Plan, Router};
 use callring_proto::app::{Message, Method, Reply, Source};
 use callring_proto::sip::HeaderName;
 use callring_testkit::{ANSWER, B2buaFixture, CALLEE, OFFER, SECOND, response};

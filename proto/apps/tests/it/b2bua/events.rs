@@ -1,6 +1,6 @@
 //! Subscriptions inside a bridged call: the outcome of a REFER, and other event packages.
 
-use callring_apps::b2bua::Plan;
+use callring_apps::routing::Plan;
 use callring_proto::app::{Message, Method, Reply, Source};
 use callring_testkit::{ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, SECOND, response, route};
 

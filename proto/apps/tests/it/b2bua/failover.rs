@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use callring_apps::b2bua::routes::{DialPlan, Routes};
-use callring_apps::b2bua::{FailoverPolicy, RouteOptions};
+use callring_apps::routing::{DialPlan, FailoverPolicy, RouteOptions, Routes};
 use callring_proto::app::Method;
 use callring_testkit::{ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, OTHER, SECOND, request};
 

@@ -1,8 +1,8 @@
 //! Asserted identity is accepted from and sent to trusted peers only, and privacy requests are
 //! honoured. Each pairing of trust levels is tested with every kind of forwarded message.
 
-use callring_apps::b2bua::routes::{Peer, Routes};
-use callring_apps::b2bua::{AddressField, B2bua, State};
+use callring_apps::b2bua::{B2bua, State};
+use callring_apps::routing::{AddressField, Peer, Routes};
 use callring_proto::app::{App as _, Choose as _, Message, Method, PeerRules, Source};
 use callring_proto::sip::stateless_proxy::forward_response;
 use callring_testkit::{

@@ -6,9 +6,11 @@ mod spare;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use callring_apps::b2bua::placement::PlacementRule;
-use callring_apps::b2bua::routes::{DialPlan, Matches, Peer, Route, Routes};
-use callring_apps::b2bua::{B2bua, Balance, FarmOptions, HeaderPolicy, Redirects, RouteOptions};
+use callring_apps::b2bua::B2bua;
+use callring_apps::routing::{
+    Balance, DialPlan, FarmOptions, HeaderPolicy, Matches, Peer, PlacementRule, Redirects, Route,
+    RouteOptions, Routes,
+};
 use callring_proto::app::{Apps, Message, Method, PeerRules};
 use callring_proto::base::quota::Quotas;
 use callring_proto::sip::HeaderName;

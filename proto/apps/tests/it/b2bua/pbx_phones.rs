@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use callring_apps::b2bua::placement::PlacementRule;
-use callring_apps::b2bua::routes::{DialPlan, Matches, Peer, Route, Routes};
-use callring_apps::b2bua::{B2bua, HeaderPolicy, Redirects, RouteOptions};
+use callring_apps::b2bua::B2bua;
+use callring_apps::routing::{
+    DialPlan, HeaderPolicy, Matches, Peer, PlacementRule, Redirects, Route, RouteOptions, Routes,
+};
 use callring_proto::app::pbx_rules::{PbxRules, Permit, TlsServer, UserPattern};
 use callring_proto::app::{Apps, Method, PeerRules, RegistrarUrls};
 use callring_proto::base::flow::{TlsIdentity, Transport};

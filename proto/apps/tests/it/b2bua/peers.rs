@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use callring_apps::b2bua::placement::PlacementRule;
-use callring_apps::b2bua::routes::{Matches, Peer, Route, Routes};
-use callring_apps::b2bua::{HeaderPolicy, Redirects};
+use callring_apps::routing::{
+    HeaderPolicy, Matches, Peer, PlacementRule, Redirects, Route, Routes,
+};
 use callring_proto::app::{Method, PeerName, PeerRules};
 use callring_proto::base::peer::{PeerReport, PeerReportMap};
 use callring_testkit::{B2buaFixture, CALLEE, OTHER, SECOND, invite_to};

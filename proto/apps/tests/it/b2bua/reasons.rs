@@ -1,8 +1,7 @@
 //! Each way in which a call can end gives its own reason code, the same in the CDR and the metrics.
 
 use callring_apps::B2bua;
-use callring_apps::b2bua::Plan;
-use callring_apps::b2bua::routes::{Peer, Routes};
+use callring_apps::routing::{Peer, Plan, Routes};
 use callring_proto::app::{Apps, CdrSink, Message, Method, PeerRules, Source, TaskError};
 use callring_testkit::{B2buaFixture, CALLEE, OFFER, OTHER, SECOND, route};
 

@@ -4,7 +4,7 @@ mod farm;
 mod faults;
 mod stalls;
 
-use callring_apps::b2bua::Balance;
+use callring_apps::routing::Balance;
 use callring_proto::app::Method;
 use callring_proto::base::peer::DrainMode;
 use callring_testkit::{CALLEE, CALLER, MS, Request, SECOND, request};

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use callring_apps::b2bua::{Plan, Redirects, Router};
+use callring_apps::routing::{Plan, Redirects, Router};
 use callring_proto::app::{Message, Method, Reply, Source};
 use callring_testkit::{ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, OTHER, response};
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use callring_apps::B2bua;
-use callring_apps::b2bua::{AddressField, HeaderPolicy, Plan};
+use callring_apps::routing::{AddressField, HeaderPolicy, Plan};
 use callring_proto::app::{Apps, Login, Message, Method, Source, TaskError};
 use callring_proto::base::flow::{Flow, TlsIdentity, Transport};
 use callring_proto::base::task::Post;

@@ -1,7 +1,7 @@
 //! The default ring timeouts, and the targets that are skipped after ringing, survive a takeover.
 
 use callring_apps::B2bua;
-use callring_apps::b2bua::Plan;
+use callring_apps::routing::Plan;
 use callring_proto::app::{Message, Method, Source};
 use callring_proto::base::flow::Transport;
 use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER, OTHER, SECOND, World, request, response};

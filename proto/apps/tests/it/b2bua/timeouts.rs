@@ -1,7 +1,7 @@
 //! A target that has not responded to an INVITE is tried last until it responds again, without
 //! pings and without a peer.
 
-use callring_apps::b2bua::Plan;
+use callring_apps::routing::Plan;
 use callring_proto::app::{Message, Method, Source};
 use callring_testkit::{B2buaFixture, CALLEE, OTHER, SECOND, Zone, invite_to};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use callring_apps::B2bua;
-use callring_apps::b2bua::routes::{DialPlan, Peer, Routes};
+use callring_apps::routing::{DialPlan, Peer, Routes};
 use callring_proto::app::{Apps, Method};
 use callring_proto::base::flow::{Flow, Transport};
 use callring_testkit::{

@@ -1,7 +1,7 @@
 //! Attended transfer through the B2BUA, where each UA knows a different ID for the dialog to
 //! replace (RFC 3891). The tests refer a third UA into an established call.
 
-use callring_apps::b2bua::{Plan, Router};
+use callring_apps::routing::{Plan, Router};
 use callring_proto::app::{Message, Method, Reply, Source};
 use callring_proto::sip::HeaderName;
 use callring_testkit::{ANSWER, B2buaFixture, CALLEE, OFFER, OTHER, SECOND, request};

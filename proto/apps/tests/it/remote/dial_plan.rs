@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use callring_apps::b2bua::RouteOptions;
-use callring_apps::b2bua::routes::{DialPlan, Peer, Routes};
 use callring_apps::remote::Remote;
+use callring_apps::routing::{DialPlan, Peer, RouteOptions, Routes};
 use callring_proto::app::{Method, PeerRules};
 use callring_testkit::{CALLEE, OFFER, OTHER};
 use serde_json::json;

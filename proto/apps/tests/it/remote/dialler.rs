@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use callring_apps::B2bua;
-use callring_apps::b2bua::{Plan, Router};
 use callring_apps::media_commands::{MEDIA_STEP, MediaRequest};
 use callring_apps::remote::{Remote, Settings};
+use callring_apps::routing::{Plan, Router};
 use callring_proto::app::Method::{Bye, Cancel, Invite, Notify, Refer};
 use callring_proto::app::{CdrSink, Message, Reply, Source};
 use callring_proto::base::flow::{Flow, Transport};

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use callring_apps::b2bua::routes::{DialPlan, Peer, Routes};
 use callring_apps::media_commands::MediaProfile;
 use callring_apps::remote::Remote;
+use callring_apps::routing::{DialPlan, Peer, Routes};
 use callring_proto::app::Method::Invite;
 use callring_proto::base::flow::Transport;
 use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER, OTHER};

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use callring_apps::b2bua::{Plan, Router};
 use callring_apps::remote::{Remote, Settings};
+use callring_apps::routing::{Plan, Router};
 use callring_proto::app::Method::{Ack, Invite};
 use callring_proto::app::{Message, Reply, Source};
 use callring_proto::base::flow::Transport;

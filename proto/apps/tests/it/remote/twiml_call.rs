@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use callring_apps::b2bua::Plan;
 use callring_apps::media_commands::CONNECT_BOT;
 use callring_apps::media_commands::DELIVER_RECORDING;
 use callring_apps::remote::task_payloads::{DeliveryOutcome, SEND_CALLBACK};
 use callring_apps::remote::{Remote, Settings};
+use callring_apps::routing::Plan;
 use callring_apps::speech::TRANSCRIBE;
 use callring_proto::app::{Apps, CdrSink, Message, Method, Source, TaskError, TaskRun};
 use callring_proto::base::cdr::CdrReceipt;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use callring_apps::b2bua::routes::DialPlan;
 use callring_apps::media_commands::{MEDIA_STEP, StreamReport};
 use callring_apps::remote::task_payloads::{
     DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EventDelivery,
 };
 use callring_apps::remote::{Remote, Settings};
+use callring_apps::routing::DialPlan;
 use callring_proto::app::{Apps, TaskRun};
 use callring_testkit::MediaEngines;
 use serde_json::{Value, json};

@@ -6,9 +6,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use callring_apps::b2bua::B2bua;
 use callring_apps::b2bua::media_relay::Relay;
-use callring_apps::b2bua::routes::{DialPlan, Peer, Routes};
-use callring_apps::b2bua::{B2bua, Balance, FarmOptions, PassedTransfers, Redirects};
+use callring_apps::routing::{
+    Balance, DialPlan, FarmOptions, PassedTransfers, Peer, Redirects, Routes,
+};
 use callring_proto::app::{Apps, CdrSink, Login, Message, Method, RegistrarRules, Users};
 use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::CallId;

@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use callring_apps::b2bua::routes::{DialPlan, Peer, Routes};
-use callring_apps::b2bua::{B2bua, Redirects};
+use callring_apps::b2bua::B2bua;
+use callring_apps::routing::{DialPlan, Peer, Redirects, Routes};
 use callring_proto::app::{Apps, Method};
 use callring_proto::base::flow::Transport;
 use callring_proto::base::ids::CallId;

@@ -1,7 +1,7 @@
 //! Unusual and flawed messages pass through the B2BUA, and what it writes is escaped (SIP.md S10).
 
 use callring_apps::B2bua;
-use callring_apps::b2bua::Plan;
+use callring_apps::routing::Plan;
 use callring_proto::app::{Apps, Message, Method, RegistrarRules, Source, Users};
 use callring_proto::base::quota::Quotas;
 use callring_proto::sip::digest::Hash;

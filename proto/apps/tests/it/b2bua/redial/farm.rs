@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_apps::b2bua::B2bua;
 use callring_apps::b2bua::media_relay::Relay;
-use callring_apps::b2bua::routes::{DialPlan, Peer, Routes};
-use callring_apps::b2bua::{B2bua, Balance, FarmOptions};
+use callring_apps::routing::{Balance, DialPlan, FarmOptions, Peer, Routes};
 use callring_proto::app::{Apps, Method, PeerRules};
 use callring_proto::base::peer::{
     DrainMode, DrainSetting, PORT_CHECK_TASK, PeerReportMap, merge_reports,

@@ -3,10 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use callring_apps::b2bua::FarmOptions;
 use callring_apps::b2bua::auto_relay::AutoRelay;
-use callring_apps::b2bua::routes::DialPlan;
 use callring_apps::media_commands::MediaProfile::{self, Rtp, Srtp};
+use callring_apps::routing::{DialPlan, FarmOptions};
 use callring_proto::app::{Apps, Method};
 use callring_testkit::SECOND;
 

@@ -1,8 +1,8 @@
 //! Each peer is offered the media profile that it requires.
 
 use callring_apps::b2bua::media_relay::RelayContext;
-use callring_apps::b2bua::routes::{DialPlan, Peer, Routes};
 use callring_apps::media_commands::MediaProfile::{self, Rtp, Srtp};
+use callring_apps::routing::{DialPlan, Peer, Routes};
 use callring_proto::app::Method;
 
 use super::{

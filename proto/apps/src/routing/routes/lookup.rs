@@ -18,11 +18,11 @@ use super::matching::{Groups, MatchInput, Origin};
 use super::route_entry::{RouteEntry, TableSettings};
 use super::variables::Variables;
 use super::{REGISTERED, Routes};
-use crate::b2bua::identity::{IdentityFilter, Party, Trust};
-use crate::b2bua::template::{self, AddressTemplate, Value};
-use crate::b2bua::{balance, peers, route_webhook};
-use crate::dialler::header_policy::{AddressField, HeaderPolicy};
-use crate::dialler::router::{Plan, Router as _};
+use crate::routing::header_policy::{AddressField, HeaderPolicy};
+use crate::routing::identity::{IdentityFilter, Party, Trust};
+use crate::routing::router::{Plan, Router as _};
+use crate::routing::template::{AddressTemplate, Value};
+use crate::routing::{balance, peers, route_webhook, template};
 
 /// Why the routing table rejects a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

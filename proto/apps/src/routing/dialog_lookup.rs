@@ -20,10 +20,10 @@ use serde::{Deserialize, Serialize};
 
 use super::dialog_id::{DialogLocation, DialogRef, has_replaces};
 use crate::common::{peer_table, uri_of};
-use crate::dialler::internal::InternalTarget;
-use crate::dialler::resolve_local;
-use crate::dialler::rights::{ChosenBy, Target};
-use crate::dialler::router::Router;
+use crate::routing::dialler::internal::InternalTarget;
+use crate::routing::dialler::resolve_local;
+use crate::routing::dialler::rights::{ChosenBy, Target};
+use crate::routing::router::Router;
 
 /// The timeout of a lookup. It is longer than a takeover of the queried call.
 pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -119,7 +119,7 @@ fn dialog_in_refer_to(refer_to: &str) -> Option<(String, DialogRef)> {
 }
 
 /// Rewrites the dialog IDs in forwarded header fields to the ID that the recipient knows.
-pub(super) fn rewrite_dialog_ids(mut fields: Fields, dialog: &DialogLocation) -> Fields {
+pub(crate) fn rewrite_dialog_ids(mut fields: Fields, dialog: &DialogLocation) -> Fields {
     for (key, value) in &mut fields {
         if is_among(key, &FIELDS) {
             *value = dialog.name.text();

@@ -13,7 +13,7 @@ use callring_sip::digest::relay::server_id;
 use siphasher::sip::SipHasher13;
 
 use crate::common::peer_table;
-use crate::dialler::router::{Balance, FarmOptions, Plan, splitmix64};
+use crate::routing::router::{Balance, FarmOptions, Plan, splitmix64};
 
 /// The fixed-point precision of a target's load, which is its calls divided by its weight.
 const LOAD_FRACTION_BITS: u32 = 20;
@@ -42,12 +42,12 @@ pub(super) fn order_by_hash(plan: &mut Plan, key: &str) {
 }
 
 /// Returns whether two calls with the same addresses may try different targets first.
-pub(super) fn is_load_balanced(farm: &FarmOptions, plan: &Plan) -> bool {
+pub(crate) fn is_load_balanced(farm: &FarmOptions, plan: &Plan) -> bool {
     plan.targets.len() > 1 && (farm.balance != Balance::Order || !plan.weights.is_empty())
 }
 
 /// Returns the targets of a new call in the order in which to try them.
-pub(super) fn ordered_targets<S>(
+pub(crate) fn ordered_targets<S>(
     farm: &FarmOptions,
     call: &mut Call<'_, S>,
     plan: &mut Plan,

@@ -10,10 +10,10 @@ use callring_sip::registrar::aor_in;
 
 use super::DialPlan;
 use super::lookup::RoutedPlan;
-use crate::b2bua::balance::{is_load_balanced, order_by_hash};
-use crate::b2bua::identity::Party;
 use crate::common::header_uri;
-use crate::dialler::router::Router as _;
+use crate::routing::balance::{is_load_balanced, order_by_hash};
+use crate::routing::identity::Party;
+use crate::routing::router::Router as _;
 
 /// The fields that a B2BUA writes for each leg, but that a proxy forwards.
 const END_TO_END: [HeaderName; 5] = [

@@ -35,11 +35,10 @@ pub use self::matching::Matches;
 use self::route_entry::TableSettings;
 pub use self::test_call::TestCall;
 use super::peers;
-#[doc(inline)]
-pub use super::peers::Peer;
+use super::peers::Peer;
 use super::placement::PlacementRule;
-use crate::dialler::header_policy::HeaderPolicy;
-use crate::dialler::router::{Plan, Redirects, Router};
+use crate::routing::header_policy::HeaderPolicy;
+use crate::routing::router::{Plan, Redirects, Router};
 
 /// One entry of the routing table.
 #[derive(Clone, Debug)]

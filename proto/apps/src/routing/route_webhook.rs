@@ -53,19 +53,19 @@ struct RouteQuery<'a> {
 /// apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct RouteResponse {
+pub(crate) struct RouteResponse {
     /// The targets, tried in order.
     #[serde(default)]
-    pub(super) to: Vec<String>,
+    pub(crate) to: Vec<String>,
     /// The ring timeout per target.
-    pub(super) ring_timeout_s: Option<u64>,
+    pub(crate) ring_timeout_s: Option<u64>,
     /// The status code with which to reject the call.
-    pub(super) refuse: Option<u16>,
+    pub(crate) refuse: Option<u16>,
     /// The reason phrase of that rejection.
-    pub(super) reason: Option<String>,
+    pub(crate) reason: Option<String>,
     /// Header fields for the INVITE to every target. They replace those of the same name.
     #[serde(default)]
-    pub(super) headers: Headers,
+    pub(crate) headers: Headers,
 }
 
 fn posted_headers(invite: &Message) -> Vec<(&str, &str)> {
@@ -103,7 +103,7 @@ pub fn task(
 }
 
 /// Returns the targets in a webhook's response, if it is valid.
-pub(super) fn targets_in(response: &Bytes) -> Vec<String> {
+pub(crate) fn targets_in(response: &Bytes) -> Vec<String> {
     parse_response(Ok(response.clone())).unwrap_or_default().to
 }
 
@@ -111,7 +111,7 @@ pub(super) fn targets_in(response: &Bytes) -> Vec<String> {
 ///
 /// # Errors
 /// A message for the log if the request failed or the response is invalid.
-pub(super) fn parse_response(outcome: TaskOutcome) -> Result<RouteResponse, String> {
+pub(crate) fn parse_response(outcome: TaskOutcome) -> Result<RouteResponse, String> {
     let bytes = outcome.map_err(|error| error.to_string())?;
     let response: RouteResponse =
         serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use callring_sip::Uri;
 
-use super::router::Router;
+use crate::routing::Router;
 
 /// The default ring timeout of a target that another callee can follow.
 pub(crate) const RING_BEFORE_NEXT: Duration = Duration::from_mins(1);

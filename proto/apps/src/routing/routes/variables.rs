@@ -6,7 +6,8 @@ use callring_app::Source;
 use callring_sip::{Scheme, Uri};
 
 use super::matching::{Groups, MatchInput, Matches, PATTERN_NAMES};
-use crate::b2bua::template::{self, AddressTemplate, Value};
+use crate::routing::template;
+use crate::routing::template::{AddressTemplate, Value};
 
 /// What a placeholder refers to.
 #[derive(Clone, Copy, Debug)]

@@ -15,9 +15,9 @@ use callring_sip::{HeaderName, NameAddr, Uri};
 use serde::{Deserialize, Serialize};
 
 use crate::common::{Fields, is_among};
-use crate::dialler::header_policy::{AddressField, HeaderPolicy};
-use crate::dialler::router::Router;
 use crate::media::relay_session::CallSide;
+use crate::routing::header_policy::{AddressField, HeaderPolicy};
+use crate::routing::router::Router;
 
 const ASSERTED: &str = "P-Asserted-Identity";
 const PRIVACY: &str = "Privacy";
@@ -111,7 +111,7 @@ impl Party {
     }
 
     /// Returns whether the party is a local user or a PBX's phone that is not a trusted peer.
-    pub(super) fn is_user(self) -> bool {
+    pub(crate) fn is_user(self) -> bool {
         self.trust == Trust::User
     }
 
@@ -146,15 +146,15 @@ impl Party {
 
 /// Both ends of a call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Parties {
-    pub(super) caller: Party,
+pub(crate) struct Parties {
+    pub(crate) caller: Party,
     /// The target that is being tried or has answered.
-    pub(super) callee: Party,
+    pub(crate) callee: Party,
 }
 
 impl Parties {
     /// Records the sender's privacy requests in `message` and returns the filter for forwarding it.
-    pub(super) fn filter_for(&mut self, sender: CallSide, message: &Message) -> IdentityFilter {
+    pub(crate) fn filter_for(&mut self, sender: CallSide, message: &Message) -> IdentityFilter {
         let (from, to) = match sender {
             CallSide::Caller => (&mut self.caller, self.callee),
             CallSide::Callee => (&mut self.callee, self.caller),
@@ -186,7 +186,7 @@ impl IdentityFilter {
 
     /// Returns whether forwarding this message would give the recipient the sender's asserted
     /// identity.
-    pub(super) fn reveals_identity(self, message: &Message) -> bool {
+    pub(crate) fn reveals_identity(self, message: &Message) -> bool {
         IDENTITY_FIELDS.into_iter().any(|name| {
             let identity = message.header_named(name);
             identity.is_some_and(|identity| self.passes(name, identity))
@@ -317,7 +317,7 @@ impl IdentityFilter {
 
     /// Like `addresses`, with the route's replacements, which are sent as configured. `callee` is
     /// set if the INVITE goes to a registered user.
-    pub(super) fn routed_addresses(
+    pub(crate) fn routed_addresses(
         self,
         policy: &HeaderPolicy,
         request: &Message,

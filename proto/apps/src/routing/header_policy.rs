@@ -3,7 +3,7 @@
 //!
 //! A route narrows that with `pass` and `drop`, and can add fields of its own. A few fields are
 //! forwarded regardless, because a message with a certain method or status is useless without them.
-//! Fields that depend on trust are filtered afterwards, in `b2bua::identity`.
+//! Fields that depend on trust are filtered afterwards, in `identity`.
 
 use callring_app::{Message, Method};
 use callring_sip::screening::unsupported;

@@ -35,7 +35,3 @@ impl PlacementRule {
         }
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::PlacementRule as Wish;

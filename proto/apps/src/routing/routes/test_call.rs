@@ -11,7 +11,7 @@ use callring_sip::uri::{USER_UNRESERVED, user_address};
 use callring_sip::{NameAddr, Uri};
 
 use super::{Peer, Routes};
-use crate::b2bua::template::percent_encode;
+use crate::routing::template::percent_encode;
 
 /// A call to test a dial plan with. Only `uri` is required.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

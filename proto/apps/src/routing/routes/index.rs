@@ -204,8 +204,8 @@ mod tests {
     use super::super::route_entry::TableSettings;
     use super::super::{Matches, Route};
     use super::*;
-    use crate::b2bua::placement::PlacementRule;
-    use crate::b2bua::{HeaderPolicy, Redirects};
+    use crate::routing::PlacementRule;
+    use crate::routing::{HeaderPolicy, Redirects};
 
     /// Builds an open table from patterns for the Request-URI and From, separated by a space.
     fn table(patterns: impl Iterator<Item = String>) -> Routes {

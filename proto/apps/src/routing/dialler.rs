@@ -6,13 +6,10 @@
 //! failure the caller finally receives (RFC 3261 16.7).
 
 pub(crate) mod forking;
-pub(crate) mod header_policy;
 pub(crate) mod internal;
 pub(crate) mod rights;
 pub(crate) mod ringing;
-pub(crate) mod router;
 mod tls;
-pub(crate) mod transfer_rules;
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

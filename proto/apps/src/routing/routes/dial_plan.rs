@@ -20,11 +20,11 @@ use super::matching::{MatchInput, Origin};
 use super::proxy::{self, ProxyDecision};
 use super::route_entry::TableSettings;
 use super::{Routes, TestCall};
-use crate::b2bua::peers;
-use crate::b2bua::template::with_sample_values;
-use crate::dialler::router::{Balance, FarmOptions, Plan, RouteOptions, Router};
-use crate::dialler::transfer_rules::{PassedTransfers, TransferRules};
 use crate::media::commands::MediaProfile;
+use crate::routing::peers;
+use crate::routing::router::{Balance, FarmOptions, Plan, RouteOptions, Router};
+use crate::routing::template::with_sample_values;
+use crate::routing::transfer_rules::{PassedTransfers, TransferRules};
 
 /// An immutable [`Routes`] with an index, so that the cost of a call does not grow with the number
 /// of routes. It makes the same decisions as the table itself. Clones share the table.

@@ -10,8 +10,8 @@ use callring_sip::uri::escaped_byte;
 use callring_sip::{Field, Uri};
 use regex_lite::{Captures, Regex};
 
-use crate::b2bua::template::USER_UNRESERVED;
 use crate::common::header_uri;
+use crate::routing::template::USER_UNRESERVED;
 
 /// The names of a route's patterns, in the order of `Matches::patterns`.
 pub(super) const PATTERN_NAMES: [&str; 4] = ["uri", "to", "from", "header"];

@@ -12,9 +12,9 @@ use callring_base::peer::is_sips;
 use callring_sip::dialog::{next_hop_of, next_hop_uri};
 use regex_lite::Regex;
 
-use super::router::Router;
 use super::tls;
 use crate::common::{peer_table, uri_of};
+use crate::routing::Router;
 
 /// The party that has chosen a target, with the source of its rights.
 #[derive(Clone, Copy)]

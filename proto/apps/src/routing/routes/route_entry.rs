@@ -22,9 +22,9 @@ use std::time::Duration;
 use callring_app::{AppSelection, Method};
 
 use super::{Hook, Matches, Route};
-use crate::b2bua::placement::PlacementRule;
-use crate::dialler::header_policy::HeaderPolicy;
-use crate::dialler::router::{FarmOptions, Redirects, RouteOptions};
+use crate::routing::PlacementRule;
+use crate::routing::header_policy::HeaderPolicy;
+use crate::routing::router::{FarmOptions, Redirects, RouteOptions};
 
 /// The parts of a route for which [`Route`] has no field.
 #[derive(Clone, Debug, Default)]

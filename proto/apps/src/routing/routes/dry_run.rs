@@ -10,10 +10,9 @@ use super::dial_plan::DialPlan;
 use super::lookup::RouteRejection;
 use super::matching::{MatchInput, Matches, Mismatch, PATTERN_NAMES};
 use super::route_entry::RouteEntry;
-use crate::b2bua::identity::{IdentityFilter, Party, Trust};
-use crate::b2bua::media_relay::Relay;
-use crate::b2bua::peers;
-use crate::dialler::router::{Plan, Router as _};
+use crate::routing::identity::{IdentityFilter, Party, Trust};
+use crate::routing::router::{Plan, Router as _};
+use crate::routing::{B2BUA_APP, RELAY_APP, peers};
 
 /// The largest number of skipped routes that a report explains.
 const SKIPPED_MAX: usize = 20;
@@ -119,7 +118,7 @@ pub(super) fn run(
     let app = selection.app.unwrap_or(default_app);
     report.app = Some(app.to_owned());
     // Only the B2BUA dials a route's targets.
-    if !["b2bua", Relay::NAME].contains(&app) {
+    if ![B2BUA_APP, RELAY_APP].contains(&app) {
         return report;
     }
 
