@@ -13,21 +13,19 @@
 //! a *hint*, which names the member that wrote it.
 
 mod cut_off;
-mod forwarded_response;
 mod out_of_dialog;
-mod proxy;
 
 use bytes::Bytes;
 
-pub(crate) use self::proxy::ProxyState;
-use self::proxy::{Arrival, Proxy};
 use super::auth::ConnectionLogins;
 use super::calls::CallTable;
 use super::common::{is_position_key, label};
 use super::context::ShardContext;
+use super::forwarded_response;
 use super::incoming_call::InitialInvite;
 use super::orphan_dialogs::OrphanDialogs;
 use super::partition::DiscardedRecords;
+use super::proxy::{self, Arrival, Proxy, ProxyState};
 use super::registrar::RegisterQueue;
 use super::startup_hold::StartupHold;
 use super::transport::{InboundRequest, NO_FIELDS};

@@ -14,7 +14,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 
-use super::{IngressHandler, IngressRoute, forwarded_response};
+use super::{IngressHandler, IngressRoute};
+use crate::shard::forwarded_response;
 use crate::shard::incoming_call::{InitialInvite, select_app};
 use crate::shard::transport::InboundRequest;
 use callring_app::{PlacementHint, Source};

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 
 use super::transactions::{Exchange, Purpose, Transaction};
 use super::{MEMBER_PARAM, Proxy, subscription};
-use crate::shard::ingress::forwarded_response;
+use crate::shard::forwarded_response;
 use crate::shard::registrar::status_label;
 use callring_base::flow::Flow;
 use callring_base::reason::Reason;
