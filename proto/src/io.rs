@@ -318,7 +318,3 @@ pub struct CallEnd {
     /// Changes of owner so far.
     pub takeovers: u32,
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{ControlRequest as Ask, ControlResponse as Answer, has_stalled as stood_still};

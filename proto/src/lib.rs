@@ -14,10 +14,13 @@
 //! | [`app`] | `callring-app` | base, sip |
 
 pub mod io;
-mod legacy;
 pub mod shard;
 
-pub use legacy::*;
+pub use callring_app as app;
+pub use callring_base as base;
+pub use callring_cluster as cluster;
+pub use callring_cluster::wire;
+pub use callring_sip as sip;
 /// The version of the rsip crate that `sip::rsip_bridge` converts to and from.
 #[cfg(feature = "rsip")]
 pub use rsip;

@@ -70,7 +70,3 @@ pub use originate::originate_once;
 #[doc(hidden)]
 pub use peers::register_now;
 pub use registrar::unregister;
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{commit_policy as policy, originate_once as order_once};
