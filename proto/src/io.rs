@@ -12,7 +12,8 @@
 //! For connections (FLOWS.md F1) it must also guarantee:
 //!
 //! - Each has an id that is never reused ([`Connection`]). All its messages go, in order, to the
-//!   shard that the id selects, between its [`Input::Opened`] and its [`Input::Ended`].
+//!   shard that the id selects, between its [`Input::ConnectionOpened`] and its
+//!   [`Input::ConnectionClosed`].
 //! - Messages are written whole and in order, or the connection is closed. No single message is
 //!   skipped.
 //! - After a stall, connections are closed instead of being read further.
@@ -55,9 +56,9 @@ pub use control::{
 };
 pub use duties::{DutyKind, DutyState, DutySummary};
 pub use registrations::{
-    MissingRegistration, PhoneSummary, SubscriptionSummary, UserFilter, UserSummary,
+    BindingSummary, MissingRegistration, SubscriptionSummary, UserFilter, UserSummary,
 };
-pub use sources::{CallCounts, SourceSummary, SourcesSummary};
+pub use sources::{CallCounts, NewCallCounts, SourceSummary, SourcesSummary};
 pub use trace::{RejectedRequest, Step, TraceRules};
 
 /// Returns whether a runtime that handles at `now` what was `due` earlier has stalled for longer
@@ -79,24 +80,24 @@ pub enum Input {
         bytes: Bytes,
     },
     /// A SIP connection was established.
-    Opened(Flow),
+    ConnectionOpened(Flow),
     /// A connection has closed. Anything written to it afterwards is lost.
-    Ended {
+    ConnectionClosed {
         /// The connection.
         flow: Flow,
         /// Why it closed.
-        why: FlowEnd,
+        cause: FlowEnd,
     },
     /// A connection's send queue has become congested, or has recovered. Recovery is reported
     /// before any other input.
-    Choked {
+    Congestion {
         /// [`Connection::number`](callring_base::flow::Connection::number).
         number: u64,
         /// Whether the queue is congested.
-        choked: bool,
+        is_congested: bool,
     },
     /// Another shard of this node has a message to send on a connection that this shard holds.
-    Leaving {
+    SendOnConnection {
         /// The connection.
         flow: Flow,
         /// The message.
@@ -134,7 +135,7 @@ pub enum Input {
     /// A member's host reports its port as unreachable, so the process has gone. A node that
     /// receives from no member can thereby distinguish their failure from the loss of its own
     /// network.
-    Refused(MemberId),
+    PortClosed(MemberId),
     /// The combined peer reports of this node's other shards and of the live members. It replaces
     /// the previous one.
     Peers(Arc<PeerReportMap>),
@@ -142,12 +143,12 @@ pub enum Input {
     Users(Arc<Users>),
     /// The nonce epoch: a cluster-wide counter that advances every 15 s. A digest nonce that is two
     /// epochs old is challenged again.
-    Era(u32),
+    NonceEpoch(u32),
     /// Whether the shard receives more than it can process. If so, it sheds the heaviest sources
     /// first.
     Overloaded(bool),
     /// The bytes of memory that the node has left for new calls.
-    Room(u64),
+    FreeMemory(u64),
     /// Another shard of this node has imposed or lifted a ban.
     Ban(Ban),
     /// Another shard of this node has checked a password, or received such a report from a member.
@@ -156,12 +157,12 @@ pub enum Input {
     Counts(Arc<CallCounts>),
     /// The virtual address of the listener at this index has moved to this host. Every shard
     /// receives this.
-    Arrived(u16),
+    VirtualIpAcquired(u16),
     /// Sets which calls are traced. For all other calls, only rare events such as a takeover are
     /// reported.
     Trace(Arc<TraceRules>),
     /// Membership falsely declared this node down. It continues under this new member ID.
-    Renamed(MemberId),
+    NewIncarnation(MemberId),
     /// A task has finished. The outcome is dropped if the call is not waiting for it.
     TaskDone {
         /// The task's call.
@@ -181,9 +182,9 @@ pub enum Input {
         reply: Reply,
     },
     /// A control request.
-    Ask {
-        /// An id chosen by the requester, returned in [`Output::Answer`].
-        ask: u64,
+    Control {
+        /// An id chosen by the requester, returned in [`Output::Control`].
+        id: u64,
         /// The request.
         request: ControlRequest,
     },
@@ -197,11 +198,14 @@ pub enum FlowEnd {
     /// It failed with a network error, or the remote end stopped reading.
     Broken,
     /// The remote end sent malformed data, sent too much, or sent too slowly.
-    Misused,
+    #[serde(rename = "Misused")]
+    ProtocolViolation,
     /// This node closed it to free its slot, to shut down, or after a stall.
-    Ours,
+    #[serde(rename = "Ours")]
+    ClosedLocally,
     /// An outbound connection could not be established. None of its messages were written.
-    Unreached,
+    #[serde(rename = "Unreached")]
+    ConnectFailed,
     /// Its local address moved to another host. The remote end is not notified.
     Moved,
 }
@@ -213,9 +217,9 @@ impl FlowEnd {
         match self {
             Self::Closed => "closed",
             Self::Broken => "broken",
-            Self::Misused => "misused",
-            Self::Ours => "ours",
-            Self::Unreached => "unreached",
+            Self::ProtocolViolation => "misused",
+            Self::ClosedLocally => "ours",
+            Self::ConnectFailed => "unreached",
             Self::Moved => "moved",
         }
     }
@@ -237,14 +241,14 @@ pub enum Output {
         /// The connection.
         flow: Flow,
         /// If true, incoming messages are still accepted for a while. Otherwise it closes at once.
-        quietly: bool,
+        graceful: bool,
     },
     /// Resets a UA's connection to a failed host, if that connection's local address has moved
     /// here. The UA may not have noticed the failure (FLOWS.md F4.1).
-    Wake(Flow),
+    ResetConnection(Flow),
     /// Marks a connection as having carried a call or a successful REGISTER. Connections of unknown
     /// sources are evicted before it.
-    Known(Flow),
+    ConnectionProven(Flow),
     /// Sends a frame to a member. Its header names the shard and whether it uses the replication
     /// stream.
     Frame {
@@ -261,7 +265,7 @@ pub enum Output {
         input: Input,
         /// Whether the input may start a call. Such inputs are dropped first when the queue is
         /// full.
-        fresh: bool,
+        may_start_call: bool,
     },
     /// Starts a run of a durable task. The runtime reports its end with at most one
     /// [`Input::TaskDone`]; the core also enforces the timeout.
@@ -269,18 +273,18 @@ pub enum Output {
     /// Sends a DNS query. The core times out if no [`Input::Resolved`] arrives.
     Resolve(Question),
     /// The end of a call that this shard owned. Only emitted after
-    /// [`crate::shard::Shard::tell_ends`].
-    Ended(Box<CallEnd>),
+    /// [`crate::shard::Shard::report_call_ends`].
+    CallEnded(Box<CallEnd>),
     /// A trace event of a call that this shard owns. Only emitted after an [`Input::Trace`].
     Step(CallId, Box<Step>),
     /// This shard's peer report for other shards and members. It replaces the previous one.
     Peers(PeerReportMap),
-    /// The response to an [`Input::Ask`]. Every request gets exactly one.
-    Answer {
+    /// The response to an [`Input::Control`]. Every request gets exactly one.
+    Control {
         /// The request's id.
-        ask: u64,
+        id: u64,
         /// The response.
-        answer: ControlResponse,
+        response: ControlResponse,
     },
 }
 

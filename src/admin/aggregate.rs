@@ -34,7 +34,7 @@ macro_rules! add_with {
 
 fn add_flows(sum: &mut FlowSummary, part: &FlowSummary) {
     sum.legs_unreachable += part.legs_unreachable;
-    sum.hung_up_unheard_total += part.hung_up_unheard_total;
+    sum.disconnected_hangups_total += part.disconnected_hangups_total;
     add_labelled(&mut sum.repaired, &part.repaired);
     add_histogram(&mut sum.repair, &part.repair);
 }
@@ -73,14 +73,14 @@ fn add(sum: &mut Summary, part: &Summary) {
         yielded_ms,
         in_minority,
         out_of_memory,
-        births,
+        invite_reservations,
         registrations,
         registrations_uncovered,
         shared_records,
         shared_uncovered,
         subscriptions,
         missing_registrations,
-        has_heirs,
+        has_successors,
         names_merged_total,
         registers,
         users_hash,
@@ -91,7 +91,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         takeovers_total,
         claimed_total,
         adopted_total,
-        invited_total,
+        handovers_offered_total,
         handed_over_total,
         repaired_total,
         gaps_total,
@@ -99,7 +99,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         relayed_total,
         submitted_total,
         resubmitted_total,
-        births_ended_total,
+        setups_lost_total,
         fenced_total,
         sip_in,
         sip_out,
@@ -121,19 +121,19 @@ fn add(sum: &mut Summary, part: &Summary) {
     } = part;
 
     add_numbers! { sum;
-        calls_owned calls_replica under_replicated in_setup uncovered in_minority births held
+        calls_owned calls_replica under_replicated in_setup uncovered in_minority
+        invite_reservations held
         transactions connections_left registrations registrations_uncovered names_merged_total
-        degraded_total takeovers_total claimed_total adopted_total invited_total
+        degraded_total takeovers_total claimed_total adopted_total handovers_offered_total
         handed_over_total repaired_total gaps_total claims_refused_total relayed_total
-        submitted_total resubmitted_total births_ended_total fenced_total frames_bad_total
+        submitted_total resubmitted_total setups_lost_total fenced_total frames_bad_total
         gate_released_total out_of_memory shared_records shared_uncovered subscriptions ownerless
     }
 
     // `yielded_ms` is the time since a call or other record last moved to another owner, so the
     // smallest value is that of the most recent move.
     sum.yielded_ms = sum.yielded_ms.into_iter().chain(*yielded_ms).min();
-    // `has_heirs` is true if another member could take over the owned records.
-    sum.has_heirs |= has_heirs;
+    sum.has_successors |= has_successors;
 
     add_with! { add_labelled, sum; sip_in sip_out sip_rejected auth registers duty_runs }
     add_flows(&mut sum.flows, flows);
@@ -184,9 +184,8 @@ fn add_peers(sum: &mut Vec<PeerSummary>, part: &[PeerSummary]) {
 /// Adds a peer's counts. The address status comes from the shard that sends the OPTIONS pings.
 fn add_peer(sum: &mut PeerSummary, part: &PeerSummary) {
     sum.calls += part.calls;
-    // `asks` is set for the shard that sends the pings.
-    if part.asks && !sum.asks {
-        sum.asks = true;
+    if part.sends_pings && !sum.sends_pings {
+        sum.sends_pings = true;
         sum.addresses.clone_from(&part.addresses);
     }
 
@@ -255,12 +254,12 @@ mod tests {
     /// pings it.
     #[test]
     fn peers_add_up() {
-        let part = |calls, asks, up, answered_ms| Summary {
+        let part = |calls, sends_pings, up, answered_ms| Summary {
             peers: vec![PeerSummary {
                 name: "trunk".into(),
                 calls,
                 addresses: vec![("192.0.2.1:5060".into(), up)],
-                asks,
+                sends_pings,
                 answered_ms,
                 ..PeerSummary::default()
             }],

@@ -132,7 +132,7 @@ impl MemberQuery {
     /// Returns how long to wait for another member's reply.
     fn time_limit(&self) -> Duration {
         match self {
-            Self::Calls(filter) if filter.reads_calls() => SEARCH_TIMEOUT,
+            Self::Calls(filter) if filter.needs_scan() => SEARCH_TIMEOUT,
             Self::Users(_) | Self::Reload => SEARCH_TIMEOUT,
             Self::Capture(_) => CAPTURE_TIMEOUT,
             _ => MEMBER_TIMEOUT,

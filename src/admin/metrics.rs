@@ -200,7 +200,11 @@ fn render_calls(text: &mut MetricsWriter, summary: &Summary) {
     text.single("adopted_total", help, summary.adopted_total);
 
     let help = "Handovers offered to a successor.";
-    text.single("handovers_offered_total", help, summary.invited_total);
+    text.single(
+        "handovers_offered_total",
+        help,
+        summary.handovers_offered_total,
+    );
     let help = "Handovers completed.";
     text.single("handed_over_total", help, summary.handed_over_total);
 
@@ -302,7 +306,7 @@ fn render_peers(text: &mut MetricsWriter, summary: &Summary) {
 /// The counters' fields call a reservation a "birth".
 fn render_setup(text: &mut MetricsWriter, summary: &Summary) {
     let help = "INVITE reservations held to detect duplicates during call setup.";
-    text.single("invite_reservations", help, summary.births);
+    text.single("invite_reservations", help, summary.invite_reservations);
 
     let help = "Initial requests forwarded to the member chosen to serve them.";
     text.single("submitted_total", help, summary.submitted_total);
@@ -310,7 +314,7 @@ fn render_setup(text: &mut MetricsWriter, summary: &Summary) {
     text.single("resubmitted_total", help, summary.resubmitted_total);
 
     let help = "Calls rejected because their owner failed before replicating them.";
-    text.single("setups_lost_total", help, summary.births_ended_total);
+    text.single("setups_lost_total", help, summary.setups_lost_total);
 }
 
 fn render_members(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
@@ -459,7 +463,7 @@ fn render_disconnected_legs(text: &mut MetricsWriter, flows: &FlowSummary) {
     text.single(
         "disconnected_hangups_total",
         help,
-        flows.hung_up_unheard_total,
+        flows.disconnected_hangups_total,
     );
 }
 

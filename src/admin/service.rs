@@ -328,7 +328,7 @@ impl AdminHandler {
                 takeovers: sum.takeovers_total,
                 claimed: sum.claimed_total,
                 adopted: sum.adopted_total,
-                invited: sum.invited_total,
+                invited: sum.handovers_offered_total,
                 handed_over: sum.handed_over_total,
                 repaired: sum.repaired_total,
                 relayed: sum.relayed_total,
@@ -412,7 +412,7 @@ impl AdminHandler {
             .by_node
             .into_values()
             .flatten()
-            .filter(|call| filter.takes(call));
+            .filter(|call| filter.matches(call));
         let mut calls = newest(matching, |call| (call.key, (call.epoch, call.version)));
 
         // A member that has filled its list may have more calls than it has sent.
@@ -616,7 +616,7 @@ impl AdminHandler {
         let view = self.fan_out.node_api.view();
         let own = self.fan_out.local_summary().await;
         // Whether another member could take over this node's records.
-        let has_successor = own.summary.has_heirs;
+        let has_successor = own.summary.has_successors;
 
         let Assessment {
             safe,

@@ -155,9 +155,12 @@ impl CaptureEventKind {
 
         Some(match input {
             Input::Sip { flow, bytes } => sip(false, flow, bytes),
-            Input::Ended { flow, why: reason } => Self::Closed { flow, why: reason },
+            Input::ConnectionClosed {
+                flow,
+                cause: reason,
+            } => Self::Closed { flow, why: reason },
             Input::View(view) => Self::Says(view.node(view.me.node)?.meta.clone().into()),
-            Input::Refused(member) => Self::Refused(member.node),
+            Input::PortClosed(member) => Self::Refused(member.node),
             Input::Resolved { question, reply } => Self::Dns { question, reply },
             Input::TaskDone {
                 key,
@@ -170,13 +173,13 @@ impl CaptureEventKind {
                 function,
                 outcome: outcome.map(|bytes| Text::of(&bytes)),
             },
-            Input::Ask { request, .. } => match request {
+            Input::Control { request, .. } => match request {
                 // Signals to records other than calls, such as registrations, are left out.
                 ControlRequest::Signal { key, body } if !key.is_name() => Self::Signal {
                     call: key.to_string(),
                     body: Text::of(&body),
                 },
-                ControlRequest::BeginOnce { key, app, order } => Self::Order {
+                ControlRequest::OriginateOnce { key, app, order } => Self::Order {
                     call: key.to_string(),
                     app,
                     body: Text::of(&order),

@@ -185,7 +185,7 @@ fn is_routine(entry: &Entry) -> bool {
             held_us, copies, ..
         } => *held_us < ROUTINE_WAIT_US && !copies.is_empty(),
         // The wait for the duplicate INVITE check.
-        Step::Stood { after_us } => *after_us < ROUTINE_WAIT_US,
+        Step::Reserved { after_us } => *after_us < ROUTINE_WAIT_US,
         _ => false,
     }
 }

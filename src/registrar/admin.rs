@@ -79,7 +79,7 @@ pub(crate) fn routes<C: RegistrarCluster>() -> Router<C> {
 }
 
 fn registration_row(view: &View, user: UserSummary) -> Registration {
-    let contacts = user.phones.into_iter().map(|binding| Contact {
+    let contacts = user.bindings.into_iter().map(|binding| Contact {
         uri: binding.uri,
         instance: binding.instance,
         reg_id: binding.reg_id,
@@ -88,7 +88,7 @@ fn registration_row(view: &View, user: UserSummary) -> Registration {
         member: view.name(binding.member).to_string(),
         transport: binding.transport,
         remote: binding.remote.to_string(),
-        reachable: binding.is_there,
+        reachable: binding.is_reachable,
         path: binding.routes,
         user_agent: binding.agent,
     });

@@ -47,9 +47,9 @@ pub fn span(micros: u64) -> String {
 
 fn describe_step(step: &Step) -> String {
     match step {
-        Step::Born { app } => format!("began the call (application {app})."),
+        Step::Started { app } => format!("began the call (application {app})."),
         // The call's INVITE reservation was granted, so the INVITE has no other call (SIP.md S3.1).
-        Step::Stood { after_us } => {
+        Step::Reserved { after_us } => {
             format!("waited {} for the duplicate INVITE check.", span(*after_us))
         }
         Step::Released {
@@ -100,14 +100,14 @@ fn describe_step(step: &Step) -> String {
         }
         Step::Reason { remote, text } => format!("received a Reason header from {remote}: {text}"),
         Step::Yielded => "passed the call to its new owner.".into(),
-        Step::ToldToHangUp => "received an external hangup command; see the audit log.".into(),
+        Step::HangupRequested => "received an external hangup command; see the audit log.".into(),
         Step::FlowLost => "detected the loss of an endpoint's connection.".into(),
         Step::Redial {
             number,
             stage,
             server,
         } => describe_redial(*number, *stage, *server),
-        Step::Stream { text } => format!("{text}."),
+        Step::Note { text } => format!("{text}."),
         Step::Rejected(request) => format!("rejected a request: {}.", request.text),
         Step::Dialled { call_ids: [_, new] } => format!("started a leg with Call-ID {new}."),
         Step::Warning { text } => format!("logged a warning: {text}."),

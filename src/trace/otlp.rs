@@ -53,7 +53,7 @@ pub(super) fn span(entry: &Entry) -> Option<Value> {
         }
         EntryKind::Step(step) => match **step {
             // These steps report a wait: for replication, or for the check for a duplicate INVITE.
-            Step::Released { held_us: us, .. } | Step::Stood { after_us: us } => {
+            Step::Released { held_us: us, .. } | Step::Reserved { after_us: us } => {
                 (json!("held"), us)
             }
             // Any other step takes no time, and is named after its tag in JSON.

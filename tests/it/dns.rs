@@ -19,7 +19,7 @@ fn lookup(dns: &Dns, name: &str, kind: RecordType) -> Reply {
 /// Returns the number of records, or `None` if the query failed.
 fn count(dns: &Dns, name: &str, kind: RecordType) -> Option<usize> {
     match lookup(dns, name, kind) {
-        Reply::Said { answer, .. } => Some(answer.len()),
+        Reply::Answer { answer, .. } => Some(answer.len()),
         Reply::Failed => None,
     }
 }

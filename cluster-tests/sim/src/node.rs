@@ -234,10 +234,10 @@ impl NodeInstance {
         let now = self.clock.local(at);
         let summary = |shard: &mut Shard| {
             let request = ControlRequest::Summary;
-            shard.handle(now, Input::Ask { ask: 0, request });
+            shard.handle(now, Input::Control { id: 0, request });
             match shard.poll_output(now)? {
-                Output::Answer {
-                    answer: ControlResponse::Summary(summary),
+                Output::Control {
+                    response: ControlResponse::Summary(summary),
                     ..
                 } => Some(*summary),
                 other => unreachable!("an idle shard has the output {other:?}"),

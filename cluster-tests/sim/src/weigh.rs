@@ -150,7 +150,7 @@ fn node(me: MemberId, view: &Arc<View>) -> Node {
         move_rate: 200,
     });
 
-    shard.tell_ends();
+    shard.report_call_ends();
     shard.handle(Instant::START, Input::Trace(Arc::default()));
     Node {
         deadline: shard.next_deadline(),

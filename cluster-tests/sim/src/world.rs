@@ -7,7 +7,7 @@ use std::hash::Hasher as _;
 use callring_observer::{Check, Exemption, RECOVERY_TIME, Report};
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::Sabotage;
-use callring_proto::shard::Residue;
+use callring_proto::shard::ShardTableSizes;
 
 use crate::bindings::Registrations;
 use crate::calls::Calls;
@@ -235,7 +235,7 @@ impl World {
             for (shard, gauges) in instance.shards.iter().zip(summaries) {
                 shards.push(ShardAudit {
                     member: instance.me,
-                    holdings: shard.holdings().collect(),
+                    holdings: shard.record_statuses().collect(),
                     gauges,
                 });
             }
@@ -298,15 +298,15 @@ impl World {
                 .flat_map(|instance| &instance.shards)
                 .enumerate()
             {
-                let mut residue = shard.residue();
+                let mut residue = shard.table_sizes();
                 if has_absent {
-                    let holdings = shard.holdings();
+                    let holdings = shard.record_statuses();
                     residue.cluster.records -=
                         holdings.filter(|(_, holding)| holding.ended).count();
                 }
 
-                if residue != Residue::default() {
-                    for (key, holding) in shard.holdings() {
+                if residue != ShardTableSizes::default() {
+                    for (key, holding) in shard.record_statuses() {
                         env.log(|| format!("{} keeps {key:?}: {holding:?}", name(node)));
                     }
                     let violation = format!("node {node} shard {index} keeps {residue:?}");

@@ -339,7 +339,7 @@ impl ExternalWorld {
                 let key = call.parse().ok()?;
                 let app = app.clone();
                 let order = body.bytes();
-                (key, ControlRequest::BeginOnce { key, app, order })
+                (key, ControlRequest::OriginateOnce { key, app, order })
             }
             _ => {
                 let captured = parse_message(line)?.sip;
@@ -356,8 +356,8 @@ impl ExternalWorld {
             }
         };
 
-        let input = Input::Ask {
-            ask: line.at_us + 1,
+        let input = Input::Control {
+            id: line.at_us + 1,
             request,
         };
         nodes.deliver(member, |shards| key.shard(shards), input);
@@ -454,7 +454,7 @@ impl ExternalWorld {
     fn connect(&mut self, nodes: &mut ReplayCluster, flow: &Flow) -> Flow {
         let flow = nodes.current_flow(flow.clone());
         if flow.id().is_some_and(|id| self.open.insert(id)) {
-            nodes.deliver_on_flow(&flow, Input::Opened(flow.clone()));
+            nodes.deliver_on_flow(&flow, Input::ConnectionOpened(flow.clone()));
         }
         flow
     }
@@ -462,7 +462,7 @@ impl ExternalWorld {
     fn close(&mut self, nodes: &mut ReplayCluster, flow: &Flow, cause: FlowEnd) {
         let flow = nodes.current_flow(flow.clone());
         if flow.id().is_some_and(|id| self.open.remove(&id)) {
-            nodes.deliver_on_flow(&flow.clone(), Input::Ended { flow, why: cause });
+            nodes.deliver_on_flow(&flow.clone(), Input::ConnectionClosed { flow, cause });
         }
     }
 
@@ -483,7 +483,7 @@ impl ExternalWorld {
                     self.on_sip_output(nodes, &member, sip);
                 }
             }
-            Output::Close { flow, .. } => self.close(nodes, &flow, FlowEnd::Ours),
+            Output::Close { flow, .. } => self.close(nodes, &flow, FlowEnd::ClosedLocally),
             Output::Task(run) => match self.call_at(run.key.position, Some(run.key), now) {
                 Some(call) => drop(call.runs.insert(run.number, (member, run))),
                 None => finish_task(nodes, &member, &run, Ok(Bytes::new())),

@@ -110,7 +110,7 @@ impl ReplayCluster {
 
             self.nonce_epoch += 1;
             for node in 0..self.names.len() {
-                self.broadcast(node, &Input::Era(self.nonce_epoch));
+                self.broadcast(node, &Input::NonceEpoch(self.nonce_epoch));
             }
         }
     }
@@ -127,7 +127,7 @@ impl ReplayCluster {
                 self.started_as[node] = Some(setup.id);
                 self.cluster
                     .start(node, node_setup(node, &member, *setup, now));
-                self.broadcast(node, &Input::Era(self.nonce_epoch));
+                self.broadcast(node, &Input::NonceEpoch(self.nonce_epoch));
             }
             MemberChange::Advertises(meta) => self.cluster.publish(node, supported(*meta)),
             MemberChange::StallsUntil(until) => {
@@ -153,7 +153,7 @@ impl ReplayCluster {
                 let gone = self.index_of(gone);
                 let gone = gone.filter(|gone| self.cluster.member(*gone).is_none());
                 if let Some(gone) = gone.and_then(|gone| self.started_as[gone]) {
-                    self.broadcast(node, &Input::Refused(gone));
+                    self.broadcast(node, &Input::PortClosed(gone));
                 }
             }
         }

@@ -214,7 +214,8 @@ pub struct Srv {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// A server responded. An empty answer section means that no such records exist.
-    Said {
+    #[serde(rename = "Said")]
+    Answer {
         /// The answer section, aliases included.
         answer: Vec<Record>,
         /// The additional section, with addresses of the hosts in the answer section.

@@ -1,9 +1,9 @@
 //! Control requests to a shard, and their responses. Members exchange them as JSON, so every added
 //! field needs a default.
 //!
-//! The runtime passes a [`ControlRequest`] to a shard as [`Input::Ask`](super::Input::Ask), and
-//! later receives a [`ControlResponse`] under the same ID, unless it has requested none. Statistics
-//! and listings cover only that shard.
+//! The runtime passes a [`ControlRequest`] to a shard as [`Input::Control`](super::Input::Control),
+//! and later receives a [`ControlResponse`] under the same ID, unless it has requested none.
+//! Statistics and listings cover only that shard.
 //!
 //! A call's *record* is its replicated state, and a *tombstone* is the record of an ended call. An
 //! *orphan* is a call whose owner has failed.
@@ -45,12 +45,14 @@ pub enum ControlRequest {
         body: Bytes,
     },
     /// Originates a call.
-    Begin {
+    #[serde(rename = "Begin")]
+    Originate {
         /// The request that is passed to [`callring_app::App::begin`].
         order: Bytes,
     },
     /// Originates a call idempotently: see [`crate::shard::originate_once`].
-    BeginOnce {
+    #[serde(rename = "BeginOnce")]
+    OriginateOnce {
         /// The call's key.
         key: CallId,
         /// The name of the call's application.
@@ -110,7 +112,7 @@ impl CallFilter {
     /// Returns whether the filter may need a full scan of the calls. A Call-ID is looked up
     /// directly.
     #[must_use]
-    pub const fn reads_calls(&self) -> bool {
+    pub const fn needs_scan(&self) -> bool {
         self.state.is_some()
             || self.from.is_some()
             || self.to.is_some()
@@ -122,7 +124,7 @@ impl CallFilter {
     /// Returns whether `call` matches. The member that collects the responses filters again,
     /// because older members may ignore some fields.
     #[must_use]
-    pub fn takes(&self, call: &CallSummary) -> bool {
+    pub fn matches(&self, call: &CallSummary) -> bool {
         let within = |text: &Option<String>, uri: &str| {
             text.as_ref().is_none_or(|text| uri.contains(text.as_str()))
         };
@@ -159,11 +161,13 @@ pub enum ControlResponse {
     Call(Option<Box<CallDetail>>),
     /// For [`ControlRequest::Signal`]: whether the signal was accepted.
     Signal(Result<(), SignalError>),
-    /// For [`ControlRequest::Begin`]: the new call, or why there is none. If no response arrives,
-    /// the call may still exist.
-    Begun(Result<CallId, OriginateError>),
-    /// For [`ControlRequest::BeginOnce`]: the call, and whether this request created it.
-    BegunOnce(Result<(CallId, bool), OriginateError>),
+    /// For [`ControlRequest::Originate`]: the new call, or why there is none. If no response
+    /// arrives, the call may still exist.
+    #[serde(rename = "Begun")]
+    Originated(Result<CallId, OriginateError>),
+    /// For [`ControlRequest::OriginateOnce`]: the call, and whether this request created it.
+    #[serde(rename = "BegunOnce")]
+    OriginatedOnce(Result<(CallId, bool), OriginateError>),
     /// For [`ControlRequest::Coverage`].
     #[doc(hidden)]
     Coverage(Coverage),
@@ -301,7 +305,8 @@ pub struct Summary {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_registrations: Vec<MissingRegistration>,
     /// Whether another member could take over the owned records.
-    pub has_heirs: bool,
+    #[serde(rename = "has_heirs")]
+    pub has_successors: bool,
     /// Merges that added another member's state to a record other than a call's, as when two
     /// members had accepted REGISTERs for one user.
     #[serde(default)]
@@ -311,8 +316,8 @@ pub struct Summary {
     pub registers: Vec<(String, u64)>,
     /// Gauge: INVITE reservations held. Each remembers an INVITE transaction, so that a
     /// retransmission to another member starts no second call.
-    #[serde(default)]
-    pub births: u64,
+    #[serde(default, rename = "births")]
+    pub invite_reservations: u64,
     /// Outputs released while no live member held a replica.
     pub degraded_total: u64,
     /// Calls taken over from a silent owner.
@@ -322,7 +327,8 @@ pub struct Summary {
     /// Orphans taken over, without a request for them, after their owner was declared down.
     pub adopted_total: u64,
     /// Calls offered to their successors for handover.
-    pub invited_total: u64,
+    #[serde(rename = "invited_total")]
+    pub handovers_offered_total: u64,
     /// Calls handed over to the successor that they were offered to.
     pub handed_over_total: u64,
     /// Completed changes of a replica set.
@@ -341,8 +347,8 @@ pub struct Summary {
     pub resubmitted_total: u64,
     /// Calls whose owner failed before they had a record, and whose caller was sent the fallback
     /// response.
-    #[serde(default)]
-    pub births_ended_total: u64,
+    #[serde(default, rename = "births_ended_total")]
+    pub setups_lost_total: u64,
     /// Times that this shard gave up a record because another member had claimed it or become its
     /// owner.
     pub fenced_total: u64,
@@ -424,7 +430,7 @@ impl Summary {
     /// calls they never end, so the result is 0 if no member can take them.
     #[must_use]
     pub fn registrations_left(&self) -> u64 {
-        if self.has_heirs {
+        if self.has_successors {
             let shared = self.shared_records.max(self.shared_uncovered);
             self.registrations.max(self.registrations_uncovered) + shared
         } else {
@@ -447,7 +453,8 @@ pub struct PeerSummary {
     /// The addresses that are pinged with OPTIONS, and whether each is up.
     pub addresses: Vec<(String, bool)>,
     /// Whether this shard sends the pings.
-    pub asks: bool,
+    #[serde(rename = "asks")]
+    pub sends_pings: bool,
     /// Milliseconds since any of the addresses last responded, if known here.
     pub answered_ms: Option<u64>,
 }
@@ -474,5 +481,6 @@ pub struct FlowSummary {
     /// Time from detecting the loss to the recovery, in microseconds.
     pub repair: Histogram,
     /// Legs whose UA turned out, when probed, to have hung up while it was disconnected.
-    pub hung_up_unheard_total: u64,
+    #[serde(rename = "hung_up_unheard_total")]
+    pub disconnected_hangups_total: u64,
 }

@@ -28,7 +28,7 @@ pub struct UserFilter {
 impl UserFilter {
     /// Returns whether `user` matches.
     #[must_use]
-    pub fn takes(&self, user: &str) -> bool {
+    pub fn matches(&self, user: &str) -> bool {
         let name = user.rsplit_once('@').map_or(user, |(name, _)| name);
         let wanted = self.user.as_ref();
         wanted.is_none_or(|wanted| [user, bare_user(user), name].contains(&wanted.as_str()))
@@ -51,7 +51,8 @@ pub struct UserSummary {
     /// The number of replicated changes.
     pub version: Version,
     /// The bindings, most preferred first.
-    pub phones: Vec<PhoneSummary>,
+    #[serde(rename = "phones")]
+    pub bindings: Vec<BindingSummary>,
     /// The user's subscription, if the filter asks for those.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subscription: Option<SubscriptionSummary>,
@@ -72,7 +73,7 @@ pub struct SubscriptionSummary {
 
 /// One binding of a registered user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PhoneSummary {
+pub struct BindingSummary {
     /// The Contact URI.
     pub uri: String,
     /// The `q` value in thousandths. Higher values are called first.
@@ -94,7 +95,8 @@ pub struct PhoneSummary {
     /// The User-Agent header field.
     pub agent: String,
     /// Whether the UA is currently reachable.
-    pub is_there: bool,
+    #[serde(rename = "is_there")]
+    pub is_reachable: bool,
 }
 
 /// A user with an endpoint that one server of its PBX knows, and another does not.

@@ -42,3 +42,12 @@ pub struct CallCounts {
     /// If true, this is a full report: sources that are not listed have no calls.
     pub(crate) is_full: bool,
 }
+
+/// The new calls that a shard has been offered since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NewCallCounts {
+    /// All of them.
+    pub offered: u64,
+    /// Those that got a 5xx which did not come from a callee.
+    pub failed: u64,
+}

@@ -38,13 +38,15 @@ impl TraceRules {
 #[serde(tag = "step", rename_all = "snake_case")]
 pub enum Step {
     /// The call started. Reported for traced calls only.
-    Born {
+    #[serde(rename = "born")]
+    Started {
         /// The call's application.
         app: String,
     },
     /// The INVITE reservation was granted: this call serves the INVITE and may send, even if
     /// another member has also started a call for it. Reported for traced calls only.
-    Stood {
+    #[serde(rename = "stood")]
+    Reserved {
         /// Microseconds since the call started.
         after_us: u64,
     },
@@ -94,11 +96,13 @@ pub enum Step {
         text: String,
     },
     /// An external signal requested a hang-up.
-    ToldToHangUp,
+    #[serde(rename = "told_to_hang_up")]
+    HangupRequested,
     /// The connection of one of the call's UAs was lost.
     FlowLost,
-    /// An audio stream was connected, resumed or ended.
-    Stream {
+    /// A change that the call describes in words, such as the start of an audio stream.
+    #[serde(rename = "stream")]
+    Note {
         /// What the call has done, and why.
         text: String,
     },

@@ -61,7 +61,7 @@ pub(crate) struct ShardContext {
     pub(crate) sent_reports: SentReports,
     pub(crate) stats: ShardStats,
     pub(crate) outbox: Outbox,
-    /// Whether to emit [`Output::Ended`].
+    /// Whether to emit [`Output::CallEnded`].
     pub(crate) reports_ends: bool,
     /// How long the SIP message that is being processed has waited for its call's owner.
     pub(crate) input_wait: Duration,
@@ -226,10 +226,9 @@ impl ShardContext {
         self.trace_note(key, text);
     }
 
-    /// Adds a text to the trace. It is encoded as `Step::Stream`, which earlier releases can
-    /// display.
+    /// Adds a text to the trace.
     pub(crate) fn trace_note(&mut self, key: CallId, text: String) {
-        self.trace_step(key, Step::Stream { text });
+        self.trace_step(key, Step::Note { text });
     }
 
     /// Sends a SIP message on behalf of a call's owner on another member. That owner has already
@@ -349,14 +348,14 @@ impl ShardContext {
 
     /// Forwards an out-of-dialog request, which may start a call, to another shard of this node.
     pub(crate) fn forward_out_of_dialog(&mut self, shard: u16, inbound: InboundRequest) {
-        let fresh = inbound.request.method().may_begin();
+        let may_start_call = inbound.request.method().may_begin();
         let InboundRequest { flow, bytes, .. } = inbound;
 
         self.stats.sip_in.uncount(label(&bytes));
         self.outbox.push(Output::Forward {
             shard,
             input: Input::Sip { flow, bytes },
-            fresh,
+            may_start_call,
         });
     }
 
@@ -393,8 +392,8 @@ impl ShardContext {
             return self.route_signal(NO_REPLY, key, body, now);
         };
 
-        let input = Input::Ask {
-            ask: NO_REPLY,
+        let input = Input::Control {
+            id: NO_REPLY,
             request: ControlRequest::Signal { key, body },
         };
         self.outbox.push(forward(shard, input));

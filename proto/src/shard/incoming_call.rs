@@ -105,7 +105,7 @@ pub(crate) fn create(
 
     if traced {
         let app = selected.app.name().to_owned();
-        cx.trace_step(key, Step::Born { app });
+        cx.trace_step(key, Step::Started { app });
     }
     cx.cluster.register_call(key, now);
     let reservation = Reservation {

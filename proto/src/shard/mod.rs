@@ -65,7 +65,7 @@ pub use call_state::plain_state;
 pub use calls::task_right::TaskRight;
 pub use config::{Listener, Scope, ShardConfig};
 pub use dispatch::Shard;
-pub use dispatch::test_probe::{Probe, Residue};
+pub use dispatch::test_probe::{RecordProbe, ShardTableSizes};
 pub use originate::originate_once;
 #[doc(hidden)]
 pub use peers::register_now;

@@ -80,7 +80,7 @@ impl PendingRequests {
         let op = self.0.get(&answer.ask).map(|request| request.op);
         if let Some(PendingOp::OriginateOnce(key)) = op {
             let begun = originate::outcome(answer.refusal).map(|is_new| (key, is_new));
-            return self.respond(cx, answer.ask, ControlResponse::BegunOnce(begun));
+            return self.respond(cx, answer.ask, ControlResponse::OriginatedOnce(begun));
         }
 
         let accepted = match answer.refusal {
@@ -102,9 +102,9 @@ impl PendingRequests {
             let response = match op {
                 PendingOp::Signal(_) => ControlResponse::Signal(Err(SignalError::NoOwner)),
                 PendingOp::OriginateOnce(_) => {
-                    ControlResponse::BegunOnce(Err(OriginateError::Unsure))
+                    ControlResponse::OriginatedOnce(Err(OriginateError::Unsure))
                 }
-                PendingOp::Originate => ControlResponse::Begun(Err(OriginateError::Unsure)),
+                PendingOp::Originate => ControlResponse::Originated(Err(OriginateError::Unsure)),
             };
             self.respond(cx, request_id, response);
         }

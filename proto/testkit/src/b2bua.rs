@@ -292,7 +292,7 @@ impl B2buaFixture {
     /// Runs all timers and asserts that no call state remains.
     pub fn is_empty(&mut self) {
         self.advance(SECOND * 80);
-        let residue = self.world.shards(0)[0].residue();
+        let residue = self.world.shards(0)[0].table_sizes();
         assert_eq!((residue.calls, residue.setups), (0, 0));
     }
 }

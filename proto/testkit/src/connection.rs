@@ -48,7 +48,7 @@ impl UaConnection {
         identity: TlsIdentity,
     ) -> Self {
         let flow = accepted_flow(world.flow(node, CALLER), seed.into(), transport, identity);
-        world.input(node, Input::Opened(flow.clone()));
+        world.input(node, Input::ConnectionOpened(flow.clone()));
 
         Self {
             node,
@@ -88,9 +88,9 @@ impl UaConnection {
         let flow = self.flow.clone();
         world.input(
             self.node,
-            Input::Ended {
+            Input::ConnectionClosed {
                 flow,
-                why: FlowEnd::Closed,
+                cause: FlowEnd::Closed,
             },
         );
     }

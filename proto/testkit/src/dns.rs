@@ -56,7 +56,7 @@ impl Zone {
             }
         }
 
-        Some(Reply::Said {
+        Some(Reply::Answer {
             answer,
             additional,
             ttl_of_none: 60,

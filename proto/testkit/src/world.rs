@@ -57,7 +57,7 @@ impl Node {
     /// A node with one shard that reports the ends of calls.
     fn member(info: &MemberInfo, config: ShardConfig) -> Self {
         let mut node = Self::new(info.clone(), vec![config]);
-        node.shards[0].tell_ends();
+        node.shards[0].report_call_ends();
         node
     }
 
@@ -322,19 +322,21 @@ impl World {
                 }
             }
             Output::Step(..) => {}
-            Output::Ended(end) => self.ended.push(*end),
+            Output::CallEnded(end) => self.ended.push(*end),
             Output::Task(run) => self.tasks.push((node, run)),
             Output::Peers(reports) => drop(self.peer_reports.insert(node, reports)),
-            Output::Wake(flow) => self.resets.push((node, flow)),
-            Output::Known(flow) => self.authenticated.push(flow),
+            Output::ResetConnection(flow) => self.resets.push((node, flow)),
+            Output::ConnectionProven(flow) => self.authenticated.push(flow),
             Output::Close { flow, .. } => {
                 self.closed.push(flow.clone());
                 if !self.standalone {
-                    let why = FlowEnd::Ours;
-                    self.later(node, Input::Ended { flow, why });
+                    let cause = FlowEnd::ClosedLocally;
+                    self.later(node, Input::ConnectionClosed { flow, cause });
                 }
             }
-            Output::Answer { answer, .. } => self.answers.push_back(answer),
+            Output::Control {
+                response: answer, ..
+            } => self.answers.push_back(answer),
             Output::Forward { shard, input, .. } => {
                 let shards = &mut self.nodes[node].shards;
                 assert!(shards.len() > 1, "there is one shard");
@@ -478,7 +480,7 @@ impl World {
 
     /// Sends a control request. Its response is added to `answers`.
     pub fn ask(&mut self, node: usize, request: ControlRequest) {
-        self.input(node, Input::Ask { ask: 1, request });
+        self.input(node, Input::Control { id: 1, request });
     }
 
     /// Sends a control request that the node handles alone, and returns the response.
@@ -504,7 +506,7 @@ impl World {
     pub fn signal_call(&mut self, node: usize, key: CallId, body: &str) {
         let body = Bytes::from(body.to_owned());
         let request = ControlRequest::Signal { key, body };
-        self.input(node, Input::Ask { ask: 7, request });
+        self.input(node, Input::Control { id: 7, request });
     }
 }
 
@@ -526,7 +528,7 @@ impl World {
         let member = self.shards(node)[0].me();
         self.kill(node);
         for other in self.live() {
-            self.input(other, Input::Refused(member));
+            self.input(other, Input::PortClosed(member));
         }
     }
 

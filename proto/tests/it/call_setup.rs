@@ -550,6 +550,6 @@ fn reservations_expire() {
     world.advance(200 * SECOND);
     for node in 0..3 {
         let summary = world.summary(node);
-        assert_eq!(summary.births, 0, "reservations at {node}");
+        assert_eq!(summary.invite_reservations, 0, "reservations at {node}");
     }
 }

@@ -179,7 +179,7 @@ fn unreachable_contact_falls_back_to_invite_flow() {
     callee_responds(&mut world, 200, "sip:b@192.0.2.20:5999;transport=tcp");
     let (_, _, flow) = last_request(&world, &Method::Ack);
     assert_eq!(flow.remote.port(), 5999);
-    let sent = end_flow(&mut world, &Method::Ack, FlowEnd::Unreached, 50);
+    let sent = end_flow(&mut world, &Method::Ack, FlowEnd::ConnectFailed, 50);
     let known = "to 192.0.2.20:5060 by tcp";
     assert_eq!(sent, [format!("ACK {known}")]);
     let sent = caller_hangs_up(&mut world);
@@ -197,7 +197,7 @@ fn unreachable_route_falls_back_to_invite_flow() {
     world.advance(50 * MS);
     let (_, _, flow) = last_request(&world, &Method::Ack);
     assert_eq!(flow.remote.to_string(), "192.0.2.21:5060");
-    let sent = end_flow(&mut world, &Method::Ack, FlowEnd::Unreached, 50);
+    let sent = end_flow(&mut world, &Method::Ack, FlowEnd::ConnectFailed, 50);
     assert_eq!(sent, ["ACK to 192.0.2.20:5060 by tcp"]);
 }
 

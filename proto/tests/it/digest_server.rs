@@ -57,7 +57,7 @@ fn credentials_work_at_any_member() {
 fn expired_nonce_is_challenged_again() {
     let mut world = World::early(1);
     let field = authenticate(&mut world, 0, USERS[0]);
-    world.input(0, Input::Era(2));
+    world.input(0, Input::NonceEpoch(2));
     world.send(0, "INVITE", "a", 2, "i2", &format!("{NEEDS_AUTH}{field}"));
     assert_eq!(world.advance(20 * MS), "401 INVITE");
 

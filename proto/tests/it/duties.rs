@@ -107,7 +107,8 @@ impl Carrier {
             && !self.connections.contains(&(sent.node, flow.clone()))
         {
             self.connections.push((sent.node, flow.clone()));
-            self.world.input(sent.node, Input::Opened(flow.clone()));
+            self.world
+                .input(sent.node, Input::ConnectionOpened(flow.clone()));
         }
         let (status, extra) = (
             if registers { status } else { 200 },

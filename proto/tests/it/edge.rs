@@ -62,7 +62,11 @@ fn a_call_is_carried_on_through_either_edge() {
     assert_eq!(world.advance(100 * MS), "200 BYE");
     for edge in 0..2 {
         let summary = world.summary(edge);
-        let has = (summary.calls_owned, summary.calls_replica, summary.births);
+        let has = (
+            summary.calls_owned,
+            summary.calls_replica,
+            summary.invite_reservations,
+        );
         assert_eq!(has, (0, 0, 0), "edge {edge}");
     }
 }

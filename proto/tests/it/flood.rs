@@ -56,7 +56,7 @@ fn source_exhausts_only_its_own_quota() {
     let other = from("192.0.2.77", "INVITE", 1, "");
     assert_eq!(uas.raw(other), "180 INVITE, 200 INVITE");
     let most = usize::try_from(SETUPS_PER_SOURCE_MAX).unwrap();
-    assert_eq!(uas.shard().residue().setups, most + 1);
+    assert_eq!(uas.shard().table_sizes().setups, most + 1);
     // All slots are eventually released.
     uas.advance(Duration::from_secs(4_000));
 }

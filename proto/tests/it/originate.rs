@@ -12,13 +12,13 @@ const CALLEE: &str = "sip:b@192.0.2.20:5080";
 /// Asks a node to originate a call.
 pub(super) fn originate(world: &mut World, node: usize, order: &str) {
     let order = order.to_owned().into();
-    world.ask(node, ControlRequest::Begin { order });
+    world.ask(node, ControlRequest::Originate { order });
 }
 
 /// Takes the response to an originate request.
 pub(super) fn originated(world: &mut World) -> Option<Result<CallId, String>> {
     world.answers.pop_front().map(|answer| match answer {
-        ControlResponse::Begun(begun) => begun.map_err(|why| why.to_string()),
+        ControlResponse::Originated(begun) => begun.map_err(|why| why.to_string()),
         other => panic!("{other:?}"),
     })
 }

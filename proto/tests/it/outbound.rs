@@ -82,10 +82,15 @@ pub(super) fn respond(world: &mut World, method: &Method, status: u16) -> Vec<St
 }
 
 /// Ends that request's connection, and returns what the nodes send within `span` ms.
-pub(super) fn end_flow(world: &mut World, method: &Method, why: FlowEnd, span: u32) -> Vec<String> {
+pub(super) fn end_flow(
+    world: &mut World,
+    method: &Method,
+    cause: FlowEnd,
+    span: u32,
+) -> Vec<String> {
     let (_, node, flow) = last_request(world, method);
     let before = world.sent.len();
-    world.input(node, Input::Ended { flow, why });
+    world.input(node, Input::ConnectionClosed { flow, cause });
     sent_since(world, before, span)
 }
 
@@ -132,7 +137,7 @@ fn server_is_avoided_after_an_attempt_to_connect_has_timed_out() {
     let mut world = world();
     call(&mut world, "sip:b@trunk.example;transport=tcp");
     world.advance(SECOND * 3);
-    end_flow(&mut world, &Method::Invite, FlowEnd::Unreached, 20);
+    end_flow(&mut world, &Method::Invite, FlowEnd::ConnectFailed, 20);
     respond(&mut world, &Method::Invite, 180);
 
     let before = world.sent.len();
@@ -151,9 +156,9 @@ fn connect_failure_fails_over_at_once() {
     let mut world = world();
     let sent = call(&mut world, "sip:b@trunk.example;transport=tcp");
     assert_eq!(sent, ["INVITE to 192.0.2.21:5081 by tcp"]);
-    let sent = end_flow(&mut world, &Method::Invite, FlowEnd::Unreached, 20);
+    let sent = end_flow(&mut world, &Method::Invite, FlowEnd::ConnectFailed, 20);
     assert_eq!(sent, ["INVITE to 192.0.2.22:5082 by tcp"]);
-    let sent = end_flow(&mut world, &Method::Invite, FlowEnd::Unreached, 20);
+    let sent = end_flow(&mut world, &Method::Invite, FlowEnd::ConnectFailed, 20);
     assert!(
         sent.len() == 1 && sent[0].ends_with(&format!(" INVITE {TO_CALLER}")),
         "{sent:?}"
@@ -168,7 +173,7 @@ fn connection_closed_before_response_is_reopened() {
     let mut world = world();
     call(&mut world, "sip:b@192.0.2.20;transport=tcp");
     let (_, node, flow) = last_request(&world, &Method::Invite);
-    world.input(node, Input::Opened(flow));
+    world.input(node, Input::ConnectionOpened(flow));
     let sent = end_flow(&mut world, &Method::Invite, FlowEnd::Closed, 2_000);
     let again = ["INVITE to 192.0.2.20:5060 by tcp"];
     assert_eq!(sent[1..], again, "once, beside the caller's 100");
@@ -205,7 +210,7 @@ fn target_that_dies_while_ringing_is_skipped() {
     let sent = end_flow(&mut world, &Method::Invite, FlowEnd::Broken, 2_000);
     assert!(sent.is_empty(), "not re-sent after a 180: {sent:?}");
     assert_eq!(world.opened, [last_request(&world, &Method::Invite).2]);
-    let sent = end_flow(&mut world, &Method::Invite, FlowEnd::Unreached, 50);
+    let sent = end_flow(&mut world, &Method::Invite, FlowEnd::ConnectFailed, 50);
     assert_eq!(sent, ["INVITE to 192.0.2.22:5082 by tcp"]);
 }
 
@@ -303,7 +308,7 @@ fn oversized_invite_uses_tcp() {
         let size = world.sent[before].message.bytes().len();
         assert_eq!(size > 1_300, transport == "tcp", "{size}");
         if transport == "tcp" {
-            let output = end_flow(&mut world, &Method::Invite, FlowEnd::Unreached, 20);
+            let output = end_flow(&mut world, &Method::Invite, FlowEnd::ConnectFailed, 20);
             assert_eq!(output, ["INVITE to 192.0.2.30:5080 by udp"]);
         }
     }

@@ -137,7 +137,7 @@ fn bye_that_a_cut_off_owner_has_held_causes_no_second_cdr() {
     site.hang_up(1, 2);
 
     // It learns that it was declared down before it learns of the new owner.
-    site.world.input(0, Input::Renamed(member(0)));
+    site.world.input(0, Input::NewIncarnation(member(0)));
     site.heal();
     assert_eq!(site.bills().len(), 1, "{:?}", site.bills());
 }
@@ -305,7 +305,7 @@ fn end_outlasts_the_members_that_served_it() {
     site.run(100 * SECOND);
     for node in site.world.live() {
         assert_eq!(
-            site.world.shards(node)[0].residue().cluster.records,
+            site.world.shards(node)[0].table_sizes().cluster.records,
             0,
             "{node}"
         );
@@ -450,7 +450,7 @@ fn bye_that_was_rejected_for_its_cseq_is_sent_again() {
 #[test]
 fn outnumbered_member_waits_for_its_links() {
     let mut site = Site::answered(5);
-    let replica = (1..5).find(|node| site.world.shards(*node)[0].residue().cluster.records > 0);
+    let replica = (1..5).find(|node| site.world.shards(*node)[0].table_sizes().cluster.records > 0);
     let replica = replica.unwrap();
     let side = [replica, replica % 4 + 1];
     site.world.cut_off(&side);
@@ -484,7 +484,7 @@ fn request_for_a_call_of_a_lone_member_gets_503() {
 #[test]
 fn owner_that_sends_but_receives_nothing_from_the_majority_is_taken_over() {
     let mut site = Site::answered(5);
-    let is_empty = |node: &usize| site.world.shards(*node)[0].residue().cluster.records == 0;
+    let is_empty = |node: &usize| site.world.shards(*node)[0].table_sizes().cluster.records == 0;
     let other = (1..5).find(is_empty).unwrap();
     let majority = Vec::from_iter((1..5).filter(|node| *node != other));
     for from in &majority {
@@ -505,7 +505,7 @@ fn owner_that_sends_but_receives_nothing_from_the_majority_is_taken_over() {
 fn minority_that_can_still_send_leaves_the_majority_a_replica() {
     let mut site = Site::answered(5);
     let (replicas, others): (Vec<_>, Vec<_>) =
-        (1..5).partition(|node| site.world.shards(*node)[0].residue().cluster.records > 0);
+        (1..5).partition(|node| site.world.shards(*node)[0].table_sizes().cluster.records > 0);
     let minority = [0, others[0]];
     // When the replicas fall silent, only the owner's side has a replacement.
     for (cseq, senders) in [(2, &others[1..]), (3, &replicas)] {
@@ -582,7 +582,7 @@ fn majority_repeats_a_bye_that_the_other_side_has_overtaken() {
 #[test]
 fn first_owner_repeats_a_bye_that_an_absent_replica_has_overtaken() {
     let mut site = Site::answered(3);
-    let replica = (1..3).find(|node| site.world.shards(*node)[0].residue().cluster.records > 0);
+    let replica = (1..3).find(|node| site.world.shards(*node)[0].table_sizes().cluster.records > 0);
     site.world.split(&[replica.unwrap()]);
     site.run(12 * SECOND);
     site.caller_sends(0, "BYE", 2, "");

@@ -220,11 +220,11 @@ fn calls_are_capped_by_source_and_in_all() {
 #[test]
 fn scarce_memory_is_reserved_for_light_sources() {
     let mut world = world(1, |_| {});
-    world.input(0, Input::Room(200_000));
+    world.input(0, Input::FreeMemory(200_000));
     let answered = (0..60).filter(|n| try_call(&mut world, (ATTACKER, 0), &format!("e{n}")));
     assert!((10..30).contains(&answered.count()));
     assert!(try_call(&mut world, (CALLER, 0), "good"));
-    world.input(0, Input::Room(0));
+    world.input(0, Input::FreeMemory(0));
     assert!(!try_call(&mut world, (CARRIER, 0), "late"));
     hang_up(&mut world, (CALLER, 0), "good");
 }
@@ -254,7 +254,7 @@ fn padded(request: &Request) -> String {
 fn large_requests_inside_a_call_count_against_memory() {
     let mut world = world(1, |_| {});
     assert!(try_call(&mut world, (ATTACKER, 0), "c"));
-    world.input(0, Input::Room(0));
+    world.input(0, Input::FreeMemory(0));
     let served = (2..100).filter(|cseq| {
         let info = padded(&in_dialog(&world, "INFO", "c", *cseq));
         exchange(&mut world, (ATTACKER, 0), &info) == "200 INFO"

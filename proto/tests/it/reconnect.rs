@@ -145,14 +145,14 @@ fn idle_flow_is_reset_when_address_moves() {
         meta.sip.insert(1, format!("tcp://{}", address(0)).into());
     });
     let conn = establish(&mut world, "Allow: UPDATE, BYE\n");
-    world.input(1, Input::Arrived(1));
+    world.input(1, Input::VirtualIpAcquired(1));
     world.advance(40 * SECOND);
     assert_eq!(world.owners(), [0], "a live owner keeps its calls");
     world.kill(0);
     // All of this happens before the silence alone would start the takeover.
     world.advance(250 * MS);
     assert!(world.resets.is_empty());
-    world.input(1, Input::Arrived(1));
+    world.input(1, Input::VirtualIpAcquired(1));
     world.advance(500 * MS);
     assert!(world.resets.contains(&(1, conn.flow)));
 }
@@ -174,7 +174,7 @@ fn flow_is_reset_when_address_moves_between_edges() {
         let conn = establish(&mut world, "Allow: UPDATE, BYE\n");
         world.advance(40 * SECOND + phase);
         world.kill(0);
-        world.input(1, Input::Arrived(1));
+        world.input(1, Input::VirtualIpAcquired(1));
         world.advance(70 * MS);
         assert!(world.resets.contains(&(1, conn.flow)), "{phase:?}");
     }
@@ -308,7 +308,7 @@ fn lost_bye_is_detected_by_refresh() {
         assert_eq!(world.advance(500 * MS), "200 REGISTER, UPDATE");
         conn.respond(&mut world, 481, CONTACT);
         assert_eq!(world.advance(100 * MS), "BYE");
-        assert_eq!(world.total(|it| it.flows.hung_up_unheard_total), 1);
+        assert_eq!(world.total(|it| it.flows.disconnected_hangups_total), 1);
         assert_eq!(world.total(|it| it.flows.legs_unreachable), 0);
         let away = world.total(|it| it.flows.repair.sum);
         assert!((3_000_000..6_000_000).contains(&away), "{away}");
@@ -344,7 +344,7 @@ fn flow_of_earlier_incarnation_is_not_reused() {
     let bytes = request("INFO", "c", 1, "x", "").bytes();
     for (flow, sent) in [(flow, ""), (conn.flow, "INFO")] {
         let bytes = bytes.clone();
-        world.input(0, Input::Leaving { flow, bytes });
+        world.input(0, Input::SendOnConnection { flow, bytes });
         assert_eq!(world.advance(MS), sent);
     }
 }
@@ -358,7 +358,7 @@ fn a_connection_outlives_a_false_alarm() {
     connection.life.number -= 1;
     register(&mut world, &mut conn, 1);
     assert_eq!(world.advance(100 * MS), "200 REGISTER");
-    assert!(super::registrar::users(&mut world, 0)[0].phones[0].is_there);
+    assert!(super::registrar::users(&mut world, 0)[0].bindings[0].is_reachable);
 }
 
 /// Linphone does not retransmit an ACK lost with its connection, and PJSIP abandons a ringing call.

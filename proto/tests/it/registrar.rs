@@ -91,7 +91,7 @@ pub(super) fn users(world: &mut World, node: usize) -> Vec<UserSummary> {
 fn contacts(world: &mut World) -> Vec<String> {
     let users = world.live().into_iter().flat_map(|node| users(world, node));
     let mut uris: Vec<_> = users
-        .flat_map(|user| user.phones)
+        .flat_map(|user| user.bindings)
         .map(|it| it.uri)
         .collect();
     uris.sort();

@@ -190,7 +190,7 @@ fn nothing_is_left_after_64_t1_and_t4() {
     assert!(uas.shard().next_deadline().is_some());
     uas.advance(SECOND * (32 + 5));
     assert_eq!(uas.shard().next_deadline(), None);
-    assert_eq!(uas.shard().holdings().count(), 0);
+    assert_eq!(uas.shard().record_statuses().count(), 0);
 }
 
 #[test]

@@ -79,7 +79,7 @@ fn any_reply(rng: &mut Rng, queried: &Name) -> Reply {
     if rng.random_range(0..8) == 0 {
         return Reply::Failed;
     }
-    Reply::Said {
+    Reply::Answer {
         answer: any_records(rng, queried),
         additional: any_records(rng, queried),
         ttl_of_none: rng.random(),
@@ -229,7 +229,7 @@ fn endless_referrals_are_bounded() {
             ttl: 1,
             data,
         };
-        let reply = Reply::Said {
+        let reply = Reply::Answer {
             answer: (0..50).filter_map(data).map(record).collect(),
             additional: Vec::new(),
             ttl_of_none: 1,
@@ -264,7 +264,7 @@ fn flood_of_names_does_not_evict_active_entry() {
                     ttl: 3_600,
                     data: RecordData::Address([192, 0, 2, 1].into()),
                 };
-                let reply = Reply::Said {
+                let reply = Reply::Answer {
                     answer: vec![record],
                     additional: Vec::new(),
                     ttl_of_none: 0,

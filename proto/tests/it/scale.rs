@@ -82,7 +82,7 @@ fn adoption_does_not_wait_for_dead_member() {
     assert_eq!(one.under_replicated + other.under_replicated, 0);
     assert_eq!(one.uncovered + other.uncovered, 0);
     world.advance(4 * SECOND);
-    let waits = [0, 1].map(|node| world.shards(node)[0].residue().cluster.waits);
+    let waits = [0, 1].map(|node| world.shards(node)[0].table_sizes().cluster.waits);
     assert!(waits[0] + waits[1] < 10, "{waits:?} wait");
 }
 

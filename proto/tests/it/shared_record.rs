@@ -281,7 +281,7 @@ fn rejected_write_reports_reason() {
         sent.starts_with("task or result exceeds 16384 bytes"),
         "{sent}"
     );
-    (0..3).for_each(|node| fixture.world.input(node, Input::Room(0)));
+    (0..3).for_each(|node| fixture.world.input(node, Input::FreeMemory(0)));
     let sent = fixture.run(0, "put desk alice 600");
     assert!(sent.contains("out of memory"), "{sent}");
     assert_eq!(fixture.run(0, "remove desk"), "wrote none");

@@ -37,10 +37,10 @@ fn written(wire: u8) -> (Record, String) {
                 _ => {}
             },
             Output::Sip { bytes, .. } => panic!("let out before it was acknowledged: {bytes:?}"),
-            Output::Forward { .. } | Output::Answer { .. } => {}
-            Output::Task(_) | Output::Peers(_) | Output::Ended(_) | Output::Step(..) => {}
-            Output::Known(_) | Output::Close { .. } | Output::Resolve(_) => {}
-            Output::Wake(_) => {}
+            Output::Forward { .. } | Output::Control { .. } => {}
+            Output::Task(_) | Output::Peers(_) | Output::CallEnded(_) | Output::Step(..) => {}
+            Output::ConnectionProven(_) | Output::Close { .. } | Output::Resolve(_) => {}
+            Output::ResetConnection(_) => {}
         }
     }
     assert_eq!(records.len(), 1, "one record for one change");

@@ -315,12 +315,12 @@ fn drain_triggers_target_refresh() {
         let successor = own_contact(world.last_sent());
         assert_eq!(world.owners(), [successor]);
         assert!(
-            world.shards(successor)[0].is_telling(),
+            world.shards(successor)[0].has_refreshes_for_drain(),
             "a leaving member waits for that"
         );
         respond(&mut world, 200);
         assert_eq!(world.advance(SECOND), "");
-        assert!(!world.shards(successor)[0].is_telling());
+        assert!(!world.shards(successor)[0].has_refreshes_for_drain());
         world.crash(0);
         assert_eq!(world.advance(SECOND * 60), "", "one refresh");
     }

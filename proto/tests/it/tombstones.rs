@@ -5,7 +5,7 @@ use callring_testkit::{ANSWER, B2buaFixture, CALLEE, OFFER, response};
 
 fn ended_call() -> B2buaFixture {
     let mut fixture = B2buaFixture::answered();
-    let calls = |fixture: &B2buaFixture| fixture.world.shards(0)[0].residue().calls;
+    let calls = |fixture: &B2buaFixture| fixture.world.shards(0)[0].table_sizes().calls;
     fixture.caller("BYE", 2, "", "");
     assert_eq!(calls(&fixture), 1, "our BYE may need a retransmission");
     fixture.reply(CALLEE, &Method::Bye, 200, "");

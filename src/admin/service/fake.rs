@@ -9,7 +9,7 @@ use callring_proto::app::{OriginateError, SignalError};
 use callring_proto::base::ids::{Incarnation, MemberId};
 use callring_proto::cluster::view::{MemberInfo, Metadata};
 use callring_proto::io::{
-    CallDetail, CallState, CallSummary, Coverage, PeerSummary, PhoneSummary, Summary, UserSummary,
+    BindingSummary, CallDetail, CallState, CallSummary, Coverage, PeerSummary, Summary, UserSummary,
 };
 use callring_runtime::runtime::{FabricStats, LinkStats};
 
@@ -88,7 +88,7 @@ fn detail(summary: CallSummary, owned: bool) -> Box<CallDetail> {
 }
 
 fn user(name: &str, owner: &str, epoch: u32) -> UserSummary {
-    let phone = PhoneSummary {
+    let phone = BindingSummary {
         uri: format!("sip:{name}@10.0.0.9"),
         weight: 500,
         expires_s: 60,
@@ -99,7 +99,7 @@ fn user(name: &str, owner: &str, epoch: u32) -> UserSummary {
         instance: None,
         reg_id: None,
         agent: "desk".into(),
-        is_there: true,
+        is_reachable: true,
     };
     UserSummary {
         key: key(name.len() as u64),
@@ -108,7 +108,7 @@ fn user(name: &str, owner: &str, epoch: u32) -> UserSummary {
         replicas: vec![id("a")],
         epoch,
         version: 1,
-        phones: vec![phone],
+        bindings: vec![phone],
         subscription: None,
     }
 }
@@ -128,7 +128,7 @@ fn shard(name: &str, request: &ControlRequest) -> ControlResponse {
                 max_calls: Some(30),
                 // b sends the OPTIONS pings.
                 addresses: vec![("192.0.2.1:5060".into(), name == "a")],
-                asks: name == "b",
+                sends_pings: name == "b",
                 ..PeerSummary::default()
             }],
             ..Summary::default()
@@ -153,10 +153,12 @@ fn shard(name: &str, request: &ControlRequest) -> ControlResponse {
         ControlRequest::Coverage(_) => ControlResponse::Coverage(Coverage::default()),
         ControlRequest::Sources(_) => ControlResponse::Sources(Default::default()),
         ControlRequest::Ban { seconds, .. } => ControlResponse::Banned(*seconds > 0),
-        ControlRequest::BeginOnce { .. } => {
-            ControlResponse::BegunOnce(Err(OriginateError::NoCalls))
+        ControlRequest::OriginateOnce { .. } => {
+            ControlResponse::OriginatedOnce(Err(OriginateError::NoCalls))
         }
-        ControlRequest::Begin { .. } => ControlResponse::Begun(Err(OriginateError::NoCalls)),
+        ControlRequest::Originate { .. } => {
+            ControlResponse::Originated(Err(OriginateError::NoCalls))
+        }
         ControlRequest::Signal {
             key: requested,
             body,

@@ -290,7 +290,7 @@ impl Calls {
         {
             let shard = key.shard(env.plan.shards);
             let request = ControlRequest::Call(key);
-            instance.handle_on_shard(shard.into(), Input::Ask { ask, request }, env.now);
+            instance.handle_on_shard(shard.into(), Input::Control { id: ask, request }, env.now);
             Driver::new(env, self).drain(node);
         }
     }

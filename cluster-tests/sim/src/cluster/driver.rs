@@ -112,7 +112,7 @@ impl<'a> Driver<'a> {
         let slot = &mut env.nodes.all[node];
         if slot.store.is_some() {
             for shard in &mut instance.shards {
-                shard.tell_ends();
+                shard.report_call_ends();
                 shard.store_all();
             }
         }
@@ -172,7 +172,11 @@ impl<'a> Driver<'a> {
         }
 
         for shard in 0..env.plan.shards {
-            self.deliver(node, me, Inbound::Shard(shard, Input::Refused(dead_member)));
+            self.deliver(
+                node,
+                me,
+                Inbound::Shard(shard, Input::PortClosed(dead_member)),
+            );
         }
     }
 
@@ -237,7 +241,7 @@ impl<'a> Driver<'a> {
             let is_reported = env.plan.seed.is_multiple_of(2);
             if is_reported {
                 for shard in 0..env.plan.shards {
-                    self.deliver(node, me, Inbound::Shard(shard, Input::Arrived(0)));
+                    self.deliver(node, me, Inbound::Shard(shard, Input::VirtualIpAcquired(0)));
                 }
             }
         }
@@ -317,7 +321,11 @@ impl<'a> Driver<'a> {
     pub(crate) fn ask(&mut self, node: usize, key: CallId, ask: u64, request: ControlRequest) {
         if let Some(me) = self.env.nodes.member(node) {
             let shard = key.shard(self.env.plan.shards);
-            self.deliver(node, me, Inbound::Shard(shard, Input::Ask { ask, request }));
+            self.deliver(
+                node,
+                me,
+                Inbound::Shard(shard, Input::Control { id: ask, request }),
+            );
         }
     }
 
@@ -498,7 +506,7 @@ impl<'a> Driver<'a> {
         instance.me = me;
         instance.tick = None;
         instance.membership.set_metadata(me, ours);
-        instance.notify_shards(&Input::Renamed(me), now);
+        instance.notify_shards(&Input::NewIncarnation(me), now);
 
         for (member, session) in std::mem::take(&mut instance.links) {
             if let Some(other) = nodes.node_of(member) {
@@ -530,12 +538,15 @@ impl<'a> Driver<'a> {
                 let message = env.check_emission(node, &bytes);
                 workload.on_sip_output(env, node, flow.remote, &message);
             }
-            Output::Ended(_) => {}
-            Output::Answer {
-                ask: LIST_CALLS,
-                answer: ControlResponse::Calls(calls),
+            Output::CallEnded(_) => {}
+            Output::Control {
+                id: LIST_CALLS,
+                response: ControlResponse::Calls(calls),
             } => env.observation.on_listed(calls),
-            Output::Answer { ask, answer } => workload.on_control_response(env, ask, answer),
+            Output::Control {
+                id: ask,
+                response: answer,
+            } => workload.on_control_response(env, ask, answer),
             Output::Task(run) if run.task.name == CdrSink::Url.function() => {
                 self.deliver_cdrs(from, shard, &run);
             }
@@ -581,7 +592,11 @@ impl<'a> Driver<'a> {
         for (node, me) in Vec::from_iter(self.env.nodes.live()) {
             for shard in 0..self.env.plan.shards {
                 let request = request.clone();
-                self.deliver(node, me, Inbound::Shard(shard, Input::Ask { ask, request }));
+                self.deliver(
+                    node,
+                    me,
+                    Inbound::Shard(shard, Input::Control { id: ask, request }),
+                );
             }
         }
     }

@@ -129,7 +129,7 @@ impl Nodes {
     }
 
     pub(crate) fn holding(&self, node: usize, key: CallId) -> Option<RecordStatus> {
-        self.get(node)?.shard_of(key).holding(key)
+        self.get(node)?.shard_of(key).record_status(key)
     }
 
     /// Returns the live nodes that have a record of the call.
@@ -182,7 +182,7 @@ impl Nodes {
         let me = self.get(node).map(|own| own.me);
         let inherited = me.and_then(|me| self.received.get(&(me, key)));
         let is_inherited = |state: &LegState| {
-            let former = &state.probe.holding;
+            let former = &state.probe.status;
             former.owned && inherited == Some(&(former.ballot, former.version))
         };
         let crashed = self.crashed.iter();

@@ -241,10 +241,7 @@ impl Checker {
         leg: Option<&LegState>,
         at: Instant,
     ) -> bool {
-        let Some(probe) = leg
-            .map(|leg| &leg.probe)
-            .filter(|probe| probe.holding.owned)
-        else {
+        let Some(probe) = leg.map(|leg| &leg.probe).filter(|probe| probe.status.owned) else {
             return false;
         };
 
@@ -255,7 +252,7 @@ impl Checker {
             *increased_at = at;
         }
 
-        *increased_at == at || probe.holding.alone
+        *increased_at == at || probe.status.alone
     }
 
     pub(crate) fn on_promise(

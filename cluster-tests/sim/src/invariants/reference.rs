@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use callring_proto::base::ids::{Ballot, MemberId, NodeId, Version};
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::RecordStatus;
-use callring_proto::shard::Probe;
+use callring_proto::shard::RecordProbe;
 use callring_proto::sip::{Message, Method};
 
 /// The state of one leg in a node's record.
 #[derive(Clone, Debug)]
 pub(crate) struct LegState {
-    pub(crate) probe: Probe,
+    pub(crate) probe: RecordProbe,
     pub(crate) has_ended: bool,
 }
 

@@ -81,7 +81,7 @@ impl Process {
         let body = Bytes::from(body);
         env.log(|| format!("{} signals {key:?} {body:?}", crate::node::name(self.node)));
         let request = ControlRequest::Signal { key, body };
-        self.push(env, env.now, key, Input::Ask { ask, request });
+        self.push(env, env.now, key, Input::Control { id: ask, request });
         ask
     }
 }

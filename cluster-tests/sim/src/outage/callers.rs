@@ -345,7 +345,7 @@ impl Workload for Callers {
     }
 
     fn intercept(&mut self, env: &mut Env, _: usize, output: Output) -> Option<Output> {
-        if let Output::Ended(end) = &output {
+        if let Output::CallEnded(end) = &output {
             self.record_effect(env, end.key, 0);
         }
         Some(output)
@@ -353,7 +353,7 @@ impl Workload for Callers {
 
     fn on_control_response(&mut self, _: &mut Env, _: u64, response: ControlResponse) {
         if let ControlResponse::Users(users) = response {
-            let bound = users.into_iter().filter(|user| !user.phones.is_empty());
+            let bound = users.into_iter().filter(|user| !user.bindings.is_empty());
             let bound = bound.map(|user| (user.user, user.key));
             self.observed.registered.extend(bound);
         }

@@ -137,7 +137,7 @@ impl Customer {
     /// accepted.
     pub(super) fn on_control_response(&mut self, signals: u32, response: &ControlResponse) {
         match response {
-            ControlResponse::BegunOnce(Ok((key, new))) => {
+            ControlResponse::OriginatedOnce(Ok((key, new))) => {
                 self.key = Some(*key);
                 self.creations += u32::from(*new);
             }

@@ -168,7 +168,8 @@ impl Customers {
         signals: u32,
         request: ControlRequest,
     ) {
-        if let ControlRequest::Signal { key, .. } | ControlRequest::BeginOnce { key, .. } = request
+        if let ControlRequest::Signal { key, .. } | ControlRequest::OriginateOnce { key, .. } =
+            request
             && let Some(node) = random_live_node(env)
         {
             let ask = env.next_ask();

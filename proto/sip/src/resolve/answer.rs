@@ -65,7 +65,7 @@ impl DnsAnswer {
     /// bounded, because only the first `DNS_RECORDS_MAX` records of each section are read.
     pub(super) fn from_reply(question: &Question, reply: Reply) -> Option<Self> {
         // `Said` is a response from a DNS server, even one without records.
-        let Reply::Said {
+        let Reply::Answer {
             answer,
             additional,
             ttl_of_none: negative_ttl,

@@ -94,7 +94,7 @@ pub(crate) struct Admission {
     /// The time of the latest input or timeout, for the checks of credentials.
     pub(crate) now: Instant,
     reports: ReportBudget,
-    /// The memory that the node has left for new calls: see [`crate::io::Input::Room`].
+    /// The memory that the node has left for new calls: see [`crate::io::Input::FreeMemory`].
     pub(crate) free_bytes: u64,
     /// Whether inputs are queued for too long: see [`crate::shard::Shard::set_behind`].
     pub(crate) is_behind: bool,
@@ -358,7 +358,7 @@ impl AdmissionControl<'_> {
         if !in_dialog && flow.is_stream() && !flow.is_ours() {
             self.outbox.push(Output::Close {
                 flow: flow.clone(),
-                quietly: false,
+                graceful: false,
             });
         }
 

@@ -126,7 +126,7 @@ impl CallRunner<'_> {
         }))
     }
 
-    /// Counts a call that has ended, and emits [`Output::Ended`].
+    /// Counts a call that has ended, and emits [`Output::CallEnded`].
     pub(crate) fn report_end(&mut self, now: Instant) {
         let age_ms = self.age_ms(now);
         let outcome = self.call.accounting.close(&self.call.sip, age_ms).outcome;
@@ -172,6 +172,6 @@ impl CallRunner<'_> {
             owner: self.cx.node.view.name(self.cx.node.me().node),
             takeovers: self.takeovers(),
         };
-        self.cx.outbox.push(Output::Ended(Box::new(end)));
+        self.cx.outbox.push(Output::CallEnded(Box::new(end)));
     }
 }

@@ -332,7 +332,7 @@ impl CallsHandler<'_> {
         let mut refusal = None;
         match signal {
             Signal::HangUp => {
-                runner.cx.trace_step(key, Step::ToldToHangUp);
+                runner.cx.trace_step(key, Step::HangupRequested);
                 let outcome = Reason::Hangup.by(EndedBy::Operator);
                 runner.call.accounting.note_cause(None, outcome);
                 runner.call.sip.hang_up_all();

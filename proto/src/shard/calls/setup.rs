@@ -57,7 +57,7 @@ impl CallsHandler<'_> {
 
         if runner.cx.tracer.is_fully_traced(key) {
             let after_us = micros(now.since(runner.call.started));
-            runner.cx.trace_step(key, Step::Stood { after_us });
+            runner.cx.trace_step(key, Step::Reserved { after_us });
         }
         if runner.call.sip.ended().is_some() {
             runner.report_end(now);

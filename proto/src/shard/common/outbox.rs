@@ -21,8 +21,8 @@ impl Outbox {
     }
 
     /// Queues the response to the control request whose ID is `ask`.
-    pub(crate) fn answer(&mut self, ask: u64, answer: ControlResponse) {
-        self.push(Output::Answer { ask, answer });
+    pub(crate) fn answer(&mut self, id: u64, response: ControlResponse) {
+        self.push(Output::Control { id, response });
     }
 
     /// Queues an input for every other shard of this node.
@@ -55,6 +55,6 @@ pub(crate) fn forward(shard: u16, input: Input) -> Output {
     Output::Forward {
         shard,
         input,
-        fresh: false,
+        may_start_call: false,
     }
 }

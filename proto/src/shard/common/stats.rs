@@ -119,7 +119,7 @@ impl ShardStats {
             legs_unreachable,
             repaired: self.reconnects.list(),
             repair: histogram(&self.reconnect_time),
-            hung_up_unheard_total: self.missed_hangups,
+            disconnected_hangups_total: self.missed_hangups,
         }
     }
 

@@ -46,7 +46,7 @@ impl ConnectionTable {
             if assigned.is_some_and(|assigned| assigned.ingress != flow.ingress) && !is_busy() {
                 cx.outbox.push(Output::Close {
                     flow: flow.clone(),
-                    quietly: false,
+                    graceful: false,
                 });
             }
         }

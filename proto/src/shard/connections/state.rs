@@ -116,7 +116,7 @@ impl ConnectionState {
     pub(super) fn mark_proven(&mut self, cx: &mut ShardContext, flow: &Flow) {
         if !self.is_proven {
             self.is_proven = true;
-            cx.outbox.push(Output::Known(flow.clone()));
+            cx.outbox.push(Output::ConnectionProven(flow.clone()));
         }
     }
 }

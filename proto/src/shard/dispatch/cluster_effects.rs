@@ -232,7 +232,7 @@ impl Shard {
                 None => self.calls().begin_task(key, number, now),
             },
             GatedOutput::Originated(request_id) => {
-                let answer = ControlResponse::Begun(Ok(key));
+                let answer = ControlResponse::Originated(Ok(key));
                 self.control_requests
                     .respond(&mut self.cx, request_id, answer);
             }

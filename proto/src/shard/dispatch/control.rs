@@ -73,14 +73,14 @@ impl Shard {
                 let inspector = Inspector { cx, calls };
                 ControlResponse::Call(inspector.detail(key, now).map(Box::new))
             }
-            ControlRequest::BeginOnce { key, app, order } => {
+            ControlRequest::OriginateOnce { key, app, order } => {
                 match originate::encode_request(&mut self.cx, app, order) {
                     Ok(body) => {
                         self.control_requests
                             .wait_for(id, PendingOp::OriginateOnce(key), now);
                         return self.cx.route_signal(id, key, body, now);
                     }
-                    Err(error) => ControlResponse::BegunOnce(Err(error)),
+                    Err(error) => ControlResponse::OriginatedOnce(Err(error)),
                 }
             }
             ControlRequest::Signal { key, body } => {
@@ -93,7 +93,7 @@ impl Shard {
                     },
                 }
             }
-            ControlRequest::Begin { order } => {
+            ControlRequest::Originate { order } => {
                 match originate::create(&mut self.cx, &self.calls, &order, now) {
                     Ok((key, call)) => {
                         self.control_requests
@@ -104,7 +104,7 @@ impl Shard {
                         response.pass_or_hold(&mut self.cx.cluster, key, Trigger::Input, now);
                         return;
                     }
-                    Err(error) => ControlResponse::Begun(Err(error)),
+                    Err(error) => ControlResponse::Originated(Err(error)),
                 }
             }
         };

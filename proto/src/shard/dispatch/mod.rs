@@ -44,7 +44,7 @@ use super::shared_record::SharedOps;
 use super::startup_hold::StartupHold;
 use super::subscriptions::Subscriptions;
 use super::transport::{DnsRequester, DnsResult, UNSPECIFIED};
-use crate::io::{FlowEnd, Input, Output};
+use crate::io::{FlowEnd, Input, NewCallCounts, Output};
 use callring_app::internal_dialog::is_internal;
 use callring_app::{Apps, PeerRules, Source, shared_record};
 use callring_base::flow::Flow;
@@ -181,8 +181,8 @@ impl Shard {
         self.cx.cluster.sabotage(sabotage);
     }
 
-    /// Makes the owner of a call emit one [`Output::Ended`] when the call ends.
-    pub fn tell_ends(&mut self) {
+    /// Makes the owner of a call emit one [`Output::CallEnded`] when the call ends.
+    pub fn report_call_ends(&mut self) {
         self.cx.reports_ends = true;
     }
 
@@ -203,17 +203,19 @@ impl Shard {
         self.calls.live()
     }
 
-    /// Returns how many new calls this shard was offered, and how many of them failed with a 5xx of
-    /// its own.
+    /// Returns how many new calls this shard was offered, and how many of them failed.
     #[must_use]
-    pub fn outcomes(&self) -> (u64, u64) {
-        (self.cx.stats.calls_offered, self.cx.stats.calls_failed)
+    pub fn new_call_counts(&self) -> NewCallCounts {
+        NewCallCounts {
+            offered: self.cx.stats.calls_offered,
+            failed: self.cx.stats.calls_failed,
+        }
     }
 
     /// Returns whether this shard has yet to move UAs away from a draining member's address, which
     /// it does with target refreshes (re-INVITE or UPDATE).
     #[must_use]
-    pub fn is_telling(&self) -> bool {
+    pub fn has_refreshes_for_drain(&self) -> bool {
         self.refreshes.has_refreshes_for_drain()
     }
 
@@ -242,7 +244,7 @@ impl Shard {
     /// Replaces the applications. They must include every previous application name, and the same
     /// periodic tasks and registrar. Existing calls are unaffected, because they refer to their
     /// application and peers only by name.
-    pub fn renew(&mut self, apps: Apps, now: Instant) {
+    pub fn set_apps(&mut self, apps: Apps, now: Instant) {
         let before = TrunkAccount::all(&self.cx.apps);
         let after = TrunkAccount::all(&apps);
 
@@ -424,10 +426,15 @@ impl Shard {
         self.cx.admission_state.now = now;
         match input {
             Input::Sip { flow, bytes } => self.on_sip(flow, bytes, now),
-            Input::Opened(flow) => self.connections.on_opened(&self.cx, &flow, now),
-            Input::Ended { flow, why } => self.on_connection_ended(&flow, why, now),
-            Input::Choked { number, choked } => self.connections.set_congested(number, choked),
-            Input::Leaving { flow, bytes } => self.cx.outbox.push(Output::Sip { flow, bytes }),
+            Input::ConnectionOpened(flow) => self.connections.on_opened(&self.cx, &flow, now),
+            Input::ConnectionClosed { flow, cause } => self.on_connection_ended(&flow, cause, now),
+            Input::Congestion {
+                number,
+                is_congested,
+            } => self.connections.set_congested(number, is_congested),
+            Input::SendOnConnection { flow, bytes } => {
+                self.cx.outbox.push(Output::Sip { flow, bytes })
+            }
             Input::Frame {
                 from,
                 session,
@@ -455,23 +462,25 @@ impl Shard {
             Input::LinkDown { member, session } => {
                 self.cx.cluster.on_link_down(member, session, now);
             }
-            Input::Refused(member) => self.cx.cluster.on_connection_refused(member, now),
+            Input::PortClosed(member) => self.cx.cluster.on_connection_refused(member, now),
             Input::Peers(news) => {
                 self.cx.peers.on_news(&news);
                 self.on_peers_changed(now);
             }
             Input::Users(users) => self.cx.set_users(users),
-            Input::Era(era) => self.cx.auth.set_nonce_epoch(era),
+            Input::NonceEpoch(era) => self.cx.auth.set_nonce_epoch(era),
             Input::Overloaded(overloaded) => {
                 self.cx.admission_state.set_overloaded(overloaded, now);
             }
-            Input::Room(bytes) => self.cx.admission_state.free_bytes = bytes,
+            Input::FreeMemory(bytes) => self.cx.admission_state.free_bytes = bytes,
             Input::Ban(ban) => self.cx.admission().on_ban(ban, now),
             Input::Logins(report) => self.cx.admission().on_logins(&report, now),
             Input::Counts(counts) => self.calls.on_counts(&counts),
-            Input::Arrived(listener) => self.cx.sender().on_address_arrived(listener, now),
+            Input::VirtualIpAcquired(listener) => {
+                self.cx.sender().on_address_arrived(listener, now)
+            }
             Input::Trace(rules) => self.cx.tracer.rules = Some(rules),
-            Input::Renamed(me) => self.cx.cluster.on_renamed(me, now),
+            Input::NewIncarnation(me) => self.cx.cluster.on_renamed(me, now),
             Input::TaskDone {
                 key,
                 number,
@@ -481,7 +490,7 @@ impl Shard {
             Input::Resolved { question, reply } => {
                 self.cx.dns.on_reply(&question, reply, now);
             }
-            Input::Ask { ask, request } => self.on_control_request(ask, request, now),
+            Input::Control { id, request } => self.on_control_request(id, request, now),
         }
     }
 
@@ -686,15 +695,16 @@ impl Shard {
         }
 
         // A connection that we have opened (`is_ours`) may have carried a trunk's registration.
-        // That matters unless we have closed it ourselves (`FlowEnd::Ours`) while still serving.
-        if flow.is_ours() && (cause != FlowEnd::Ours || self.is_cut_off()) {
+        // That matters unless we have closed it ourselves (`FlowEnd::ClosedLocally`) while still
+        // serving.
+        if flow.is_ours() && (cause != FlowEnd::ClosedLocally || self.is_cut_off()) {
             self.duties.trunks.on_lost(flow, now);
             // Another shard may have registered over it. Only the shard that holds the connection
             // broadcasts its end, so the recipients do not pass it on.
             if self.cx.node.holds_connection(flow) {
-                let ended = || Input::Ended {
+                let ended = || Input::ConnectionClosed {
                     flow: flow.clone(),
-                    why: cause,
+                    cause,
                 };
                 self.cx.outbox.broadcast(&self.cx.node, ended);
             }
@@ -732,7 +742,7 @@ impl Shard {
     fn send_on_connection(&mut self, flow: Flow, bytes: Bytes, now: Instant) -> Option<Output> {
         let shard = self.cx.node.connection_shard(&flow)?;
         if shard != self.cx.node.shard {
-            return Some(forward(shard, Input::Leaving { flow, bytes }));
+            return Some(forward(shard, Input::SendOnConnection { flow, bytes }));
         }
 
         // An empty message reports that the UA has registered over another connection.
@@ -763,7 +773,7 @@ impl Shard {
         }
         self.cx.outbox.push(Output::Close {
             flow,
-            quietly: true,
+            graceful: true,
         });
     }
 

@@ -9,9 +9,9 @@ use callring_sip::dialog::{Dialog, DialogState};
 
 /// A local record with its state decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Probe {
+pub struct RecordProbe {
     /// The record's role and state in the replication protocol.
-    pub holding: RecordStatus,
+    pub status: RecordStatus,
     /// Whether the dialog has left the early state.
     pub confirmed: bool,
     /// The remote UA's last CSeq number.
@@ -24,7 +24,7 @@ pub struct Probe {
 
 /// The sizes of a shard's tables, used to detect leaks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Residue {
+pub struct ShardTableSizes {
     /// Calls that run here.
     pub calls: usize,
     /// Indexed INVITE transactions.
@@ -34,9 +34,9 @@ pub struct Residue {
     /// Calls in setup.
     pub setups: usize,
     /// Pending control requests.
-    pub asks: usize,
+    pub control_requests: usize,
     /// Pending BYEs in unwanted dialogs.
-    pub farewells: usize,
+    pub orphan_dialogs: usize,
     /// The sizes of the cluster layer's tables.
     pub cluster: TableSizes,
 }
@@ -44,7 +44,7 @@ pub struct Residue {
 impl Shard {
     /// Returns the local record of `key`, decoded.
     #[must_use]
-    pub fn probe(&self, key: CallId) -> Option<Probe> {
+    pub fn probe(&self, key: CallId) -> Option<RecordProbe> {
         let (probe, _) = self.probe_dialog(key, |_| true)?;
         Some(probe)
     }
@@ -58,7 +58,7 @@ impl Shard {
         key: CallId,
         call_id: &str,
         remote_tag: Option<&str>,
-    ) -> Option<(Probe, bool)> {
+    ) -> Option<(RecordProbe, bool)> {
         self.probe_dialog(key, |dialog| {
             dialog.call_id == call_id && remote_tag.is_none_or(|tag| tag == dialog.remote_tag)
         })
@@ -68,12 +68,12 @@ impl Shard {
         &self,
         key: CallId,
         is_wanted: impl Fn(&&Dialog) -> bool,
-    ) -> Option<(Probe, bool)> {
-        let holding = self.cx.cluster.record_status(key)?;
+    ) -> Option<(RecordProbe, bool)> {
+        let status = self.cx.cluster.record_status(key)?;
         let (record, _) = self.cx.cluster.record(key)?;
         let probe = |dialog: &Dialog| {
-            let probe = Probe {
-                holding,
+            let probe = RecordProbe {
+                status,
                 confirmed: dialog.stage != DialogState::Early,
                 remote_seq: dialog.remote_seq,
                 local_seq: dialog.local_seq,
@@ -102,27 +102,27 @@ impl Shard {
 
     /// Like [`Shard::probe`], but without decoding the state.
     #[must_use]
-    pub fn holding(&self, key: CallId) -> Option<RecordStatus> {
+    pub fn record_status(&self, key: CallId) -> Option<RecordStatus> {
         self.cx.cluster.record_status(key)
     }
 
     /// Returns every local record.
-    pub fn holdings(&self) -> impl Iterator<Item = (CallId, RecordStatus)> + '_ {
+    pub fn record_statuses(&self) -> impl Iterator<Item = (CallId, RecordStatus)> + '_ {
         let keys = self.cx.cluster.records().map(|(key, ..)| key);
         keys.filter_map(|key| Some((key, self.cx.cluster.record_status(key)?)))
     }
 
     /// Returns the current table sizes.
     #[must_use]
-    pub fn residue(&self) -> Residue {
+    pub fn table_sizes(&self) -> ShardTableSizes {
         let sizes = self.calls.sizes();
-        Residue {
+        ShardTableSizes {
             calls: sizes.calls,
             invites: sizes.invites,
             deadlines: sizes.deadlines,
             setups: sizes.setups,
-            asks: self.control_requests.len(),
-            farewells: self.orphans.len(),
+            control_requests: self.control_requests.len(),
+            orphan_dialogs: self.orphans.len(),
             cluster: self.cx.cluster.table_sizes(),
         }
     }

@@ -75,7 +75,7 @@ impl ScanFilter for CallFilter {
         }
         inspector
             .summary(key, now)
-            .filter(|summary| self.takes(summary))
+            .filter(|summary| self.matches(summary))
     }
 }
 
@@ -102,13 +102,13 @@ impl ScanFilter for UserFilter {
     fn read(&self, inspector: &Inspector<'_>, key: CallId, now: Instant) -> Option<UserSummary> {
         if self.subscriptions {
             return subscriptions::describe(inspector.cx, key, now)
-                .filter(|summary| self.takes(&summary.user));
+                .filter(|summary| self.matches(&summary.user));
         }
         let mut summary = registrar::describe(inspector.cx, key, now)?;
 
         let is_wanted = |node| self.member.is_none_or(|wanted| wanted == node);
-        summary.phones.retain(|phone| is_wanted(phone.member));
-        (self.takes(&summary.user) && !summary.phones.is_empty()).then_some(summary)
+        summary.bindings.retain(|binding| is_wanted(binding.member));
+        (self.matches(&summary.user) && !summary.bindings.is_empty()).then_some(summary)
     }
 }
 

@@ -110,7 +110,7 @@ pub fn originate_once(sealer: &Sealer, app: &str, id: &str, order: Bytes) -> Con
     let mut key = CallId::from_bytes(hash.to_be_bytes());
     key.nonce = key.nonce.max(KINDS);
     let app = app.to_owned();
-    ControlRequest::BeginOnce { key, app, order }
+    ControlRequest::OriginateOnce { key, app, order }
 }
 
 /// Converts a member's response into whether the call is new.

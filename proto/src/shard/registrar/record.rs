@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 
-use crate::io::{PhoneSummary, UserSummary};
+use crate::io::{BindingSummary, UserSummary};
 use crate::shard::common::{GatedOutput, Trigger};
 use crate::shard::context::ShardContext;
 use callring_base::ids::CallId;
@@ -150,8 +150,8 @@ pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<U
 
     // `phones` returns the current bindings. `flows` gets no key, so a binding's member need not
     // respond on the shard of any particular record.
-    let summaries = bindings.phones().into_iter().map(|binding| PhoneSummary {
-        is_there: binding.is_there && cx.flows(None).can_reach(&binding),
+    let summaries = bindings.phones().into_iter().map(|binding| BindingSummary {
+        is_reachable: binding.is_there && cx.flows(None).can_reach(&binding),
         uri: binding.uri,
         weight: binding.weight,
         expires_s: binding.expires_s,
@@ -170,7 +170,7 @@ pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<U
         replicas: record.members.to_vec(),
         epoch: record.ballot.epoch,
         version: record.version,
-        phones: summaries.collect(),
+        bindings: summaries.collect(),
         subscription: None,
     })
 }

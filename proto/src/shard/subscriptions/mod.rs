@@ -93,7 +93,7 @@ pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<U
         replicas: record.members.to_vec(),
         epoch: record.ballot.epoch,
         version: record.version,
-        phones: Vec::new(),
+        bindings: Vec::new(),
         subscription: Some(SubscriptionSummary {
             resource,
             event: dialog.event.clone(),

@@ -268,13 +268,13 @@ impl Sender<'_> {
 
     /// Handles the report of a half-open connection. If the connection is on this node, the UA's
     /// end has gone, and an empty message notifies the connection's shard. Otherwise our end has
-    /// gone, and the UA is sent a reset. `Output::Wake` makes the runtime send the TCP segments
-    /// that cause it (FLOWS.md F4.1).
+    /// gone, and the UA is sent a reset. `Output::ResetConnection` makes the runtime send the TCP
+    /// segments that cause it (FLOWS.md F4.1).
     pub(crate) fn on_dead_flow(&mut self, flow: Flow) {
         let bytes = Bytes::new();
         self.outbox.push(match self.node.connection_shard(&flow) {
             Some(_) => Output::Sip { flow, bytes },
-            None => Output::Wake(flow),
+            None => Output::ResetConnection(flow),
         });
     }
 

@@ -12,14 +12,14 @@ use super::*;
 
 fn originate(world: &mut World, node: usize, commands: &'static str) {
     let request = originate_once(&sealer(), "diary", "id", commands.into());
-    let ask = world.now.as_nanos();
-    world.input(node, Input::Ask { ask, request });
+    let id = world.now.as_nanos();
+    world.input(node, Input::Control { id, request });
 }
 
 /// For each response so far, whether it created a new call.
 fn results(world: &mut World) -> Vec<Result<bool, OriginateError>> {
     let new = |answer| match answer {
-        ControlResponse::BegunOnce(begun) => begun.map(|(_, new)| new),
+        ControlResponse::OriginatedOnce(begun) => begun.map(|(_, new)| new),
         other => panic!("{other:?}"),
     };
     let mut outcomes: Vec<_> = world.answers.drain(..).map(new).collect();

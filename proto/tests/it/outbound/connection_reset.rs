@@ -27,8 +27,8 @@ fn refuse_connections(world: &mut World, seconds: u32) {
     for _ in 0..seconds * 10 {
         if world.advance(100 * MS).contains("180 INVITE") {
             let flow = world.latest("180 INVITE").conn.unwrap();
-            let why = FlowEnd::Unreached;
-            world.input(0, Input::Ended { flow, why });
+            let cause = FlowEnd::ConnectFailed;
+            world.input(0, Input::ConnectionClosed { flow, cause });
         }
     }
 }
@@ -101,8 +101,8 @@ fn callee_may_answer_over_a_connection_of_its_own() {
     super::call(&mut world, "sip:b@192.0.2.9;transport=tcp");
     reply(&mut world, "INVITE", 180, "");
     let flow = world.latest("INVITE").conn.unwrap();
-    let why = FlowEnd::Broken;
-    world.input(0, Input::Ended { flow, why });
+    let cause = FlowEnd::Broken;
+    world.input(0, Input::ConnectionClosed { flow, cause });
     assert_eq!(world.advance(15 * SECOND), "");
     UaConnection::tcp(&mut world, 0, 1).respond(&mut world, 200, "To-tag: b");
     assert_eq!(world.advance(20 * MS), "ACK, 200 INVITE");

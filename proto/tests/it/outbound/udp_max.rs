@@ -27,7 +27,7 @@ fn enlarge(world: &mut World) {
 
 fn assert_falls_back(world: &mut World) {
     assert_eq!(
-        end_flow(world, &Method::Invite, FlowEnd::Unreached, 20),
+        end_flow(world, &Method::Invite, FlowEnd::ConnectFailed, 20),
         [TO_FIRST]
     );
     assert_has(&header(world, "INVITE", "Via"), &["/UDP "]);

@@ -21,7 +21,7 @@ fn cluster(nodes: usize, calls: usize) -> World {
 }
 
 fn report_closed_port(world: &mut World, to: usize) {
-    world.input(to, Input::Refused(world.shards(0)[0].me()));
+    world.input(to, Input::PortClosed(world.shards(0)[0].me()));
 }
 
 #[test]

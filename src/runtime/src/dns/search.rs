@@ -66,7 +66,7 @@ impl SearchList {
         let deadline = Instant::now() + SEARCH_TIMEOUT;
         let mut has_domain_failed = false;
         // A negative result may be cached only for the shortest negative caching TTL
-        // (`ttl_of_none`) of all names that were tried. `Reply::Said` is any reply that is not a
+        // (`ttl_of_none`) of all names that were tried. `Reply::Answer` is any reply that is not a
         // failure.
         let mut negative_ttl = u32::MAX;
         for name in self.completions(&question.name) {
@@ -76,7 +76,7 @@ impl SearchList {
                 Ok(DomainResult::HostExists(reply)) => {
                     return with_alias(reply, &question.name, completed.name);
                 }
-                Ok(DomainResult::NoHost(Reply::Said { ttl_of_none, .. })) => {
+                Ok(DomainResult::NoHost(Reply::Answer { ttl_of_none, .. })) => {
                     negative_ttl = negative_ttl.min(ttl_of_none);
                 }
                 Ok(DomainResult::NoHost(Reply::Failed)) => has_domain_failed = true,
@@ -93,7 +93,7 @@ impl SearchList {
             return Reply::Failed;
         }
 
-        if let Reply::Said { ttl_of_none, .. } = &mut reply {
+        if let Reply::Answer { ttl_of_none, .. } = &mut reply {
             *ttl_of_none = negative_ttl.min(*ttl_of_none);
         }
         reply
@@ -154,13 +154,13 @@ async fn try_domain<F: Future<Output = Reply>>(
 }
 
 fn has_records(reply: &Reply) -> bool {
-    matches!(reply, Reply::Said { answer, .. } if !answer.is_empty())
+    matches!(reply, Reply::Answer { answer, .. } if !answer.is_empty())
 }
 
 /// Adds a CNAME from the short name to the completed one, because the sans-IO resolver accepts only
 /// records that the queried name leads to.
 fn with_alias(mut reply: Reply, short: &Name, completed: Name) -> Reply {
-    if let Reply::Said { answer, .. } = &mut reply
+    if let Reply::Answer { answer, .. } = &mut reply
         && let Some(first) = answer.first()
     {
         let alias = Record {
@@ -201,7 +201,7 @@ mod tests {
             let exists = zone.contains(&format!("{owner} {}", question.kind.as_str()).as_str());
             let data = RecordData::Address([192, 0, 2, 1].into());
             let ttl = 30;
-            Reply::Said {
+            Reply::Answer {
                 answer: Vec::from_iter(exists.then_some(Record { owner, ttl, data })),
                 additional: Vec::new(),
                 ttl_of_none: ttl,
@@ -209,7 +209,7 @@ mod tests {
         };
         let (list, name) = (SearchList::parse(POD), name(text));
         match list.resolve(&Question { name, kind }, query).await {
-            Reply::Said { answer, .. } => {
+            Reply::Answer { answer, .. } => {
                 assert!(
                     answer
                         .first()

@@ -82,7 +82,7 @@ fn read_host(text: &str, query: &Question) -> Option<Reply> {
         ttl: 0,
         data: RecordData::Address(address),
     });
-    Some(Reply::Said {
+    Some(Reply::Answer {
         answer: records.collect(),
         additional: Vec::new(),
         ttl_of_none: 0,
@@ -121,7 +121,7 @@ mod tests {
                 kind,
             };
             let found = read_host(text, &query).map(|reply| match reply {
-                Reply::Said { answer, .. } => answer,
+                Reply::Answer { answer, .. } => answer,
                 Reply::Failed => panic!("a file does not fail"),
             });
             let expected = expected.map(|addresses| {

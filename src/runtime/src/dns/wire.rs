@@ -72,7 +72,7 @@ impl DnsResponse<'_> {
 
         let malformed = |_| io::Error::other("malformed response");
         let (_, answer, authority, additional) = self.0.sections().map_err(malformed)?;
-        Ok(Reply::Said {
+        Ok(Reply::Answer {
             answer: records(answer),
             additional: records(additional),
             ttl_of_none: negative_ttl(authority),

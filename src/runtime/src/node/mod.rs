@@ -357,9 +357,9 @@ impl Node {
     /// [`OriginateError`] if no call was created, or if it is unknown whether one was.
     pub async fn originate(&self, order: impl Into<Bytes>) -> Result<CallId, OriginateError> {
         let order = order.into();
-        let responses = self.query_shards(ControlRequest::Begin { order }).await;
+        let responses = self.query_shards(ControlRequest::Originate { order }).await;
         match responses.into_iter().next() {
-            Some(ControlResponse::Begun(result)) => result,
+            Some(ControlResponse::Originated(result)) => result,
             _ => Err(OriginateError::Mute),
         }
     }
@@ -382,7 +382,7 @@ impl Node {
     ) -> Result<(CallId, bool), OriginateError> {
         let request = originate_once(&self.runtime.sealer.borrow(), app, id, order.into());
         match self.query_shards(request).await.into_iter().next() {
-            Some(ControlResponse::BegunOnce(result)) => result,
+            Some(ControlResponse::OriginatedOnce(result)) => result,
             _ => Err(OriginateError::Mute),
         }
     }

@@ -486,7 +486,8 @@ impl ControlTask {
         }
     }
 
-    /// Adopts or increments the nonce epoch, and passes a change to the shards as [`Input::Era`].
+    /// Adopts or increments the nonce epoch, and passes a change to the shards as
+    /// [`Input::NonceEpoch`].
     async fn update_nonce_epoch(&mut self) {
         let now = self.clock.now();
         let Some(epoch) = &mut self.nonce_epoch else {
@@ -506,7 +507,7 @@ impl ControlTask {
             gossip.mark_changed(now);
         }
         let (EpochChange::Received(number) | EpochChange::Raised(number)) = change;
-        self.send_to_shards(&Input::Era(number)).await;
+        self.send_to_shards(&Input::NonceEpoch(number)).await;
     }
 
     /// Executes membership's pending effects.
@@ -562,7 +563,7 @@ impl ControlTask {
             ?me,
             "the other members declared this node down; rejoining with its calls"
         );
-        self.send_to_shards(&Input::Renamed(me)).await;
+        self.send_to_shards(&Input::NewIncarnation(me)).await;
 
         if let Some(cluster) = &self.cluster {
             cluster.fabric.set_incarnation(me.incarnation);

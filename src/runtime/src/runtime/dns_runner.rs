@@ -48,8 +48,8 @@ impl DnsRunner {
 
             let counters = &runner.counters;
             match &reply {
-                Reply::Said { answer, .. } if answer.is_empty() => counters.dns_none.increment(),
-                Reply::Said { .. } => counters.dns_answered.increment(),
+                Reply::Answer { answer, .. } if answer.is_empty() => counters.dns_none.increment(),
+                Reply::Answer { .. } => counters.dns_answered.increment(),
                 Reply::Failed => counters.dns_failed.increment(),
             }
 

@@ -153,12 +153,13 @@ impl ShardRecorder {
                 }
                 return;
             }
-            Input::Ask {
+            Input::Control {
                 request:
-                    ControlRequest::Signal { body, .. } | ControlRequest::BeginOnce { order: body, .. },
+                    ControlRequest::Signal { body, .. }
+                    | ControlRequest::OriginateOnce { order: body, .. },
                 ..
             } => body.len(),
-            Input::Ended { .. } | Input::Refused(_) | Input::View(_) => 0,
+            Input::ConnectionClosed { .. } | Input::PortClosed(_) | Input::View(_) => 0,
             _ => return,
         };
 

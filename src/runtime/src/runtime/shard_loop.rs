@@ -25,7 +25,9 @@ use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::{MemberId, NodeId};
 use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
 use callring_proto::base::time::{Duration, Instant};
-use callring_proto::io::{ControlRequest, ControlResponse, Input, Output, TraceRules};
+use callring_proto::io::{
+    ControlRequest, ControlResponse, Input, NewCallCounts, Output, TraceRules,
+};
 use callring_proto::shard::Shard;
 use callring_proto::sip::locator::Sealer;
 use tokio::sync::{mpsc, oneshot};
@@ -107,7 +109,7 @@ pub(crate) trait ShardMachine: Send {
     fn is_throttling_sources(&self) -> bool {
         false
     }
-    /// Enables `Output::Ended` for each call that ends.
+    /// Enables `Output::CallEnded` for each call that ends.
     fn report_call_ends(&mut self) {}
     /// Returns the real shard, for access to applications and records. Stubs return `None`.
     fn shard(&mut self) -> Option<&mut Shard> {
@@ -132,7 +134,7 @@ impl ShardMachine for Shard {
         self.load()
     }
     fn is_refreshing_targets(&self) -> bool {
-        self.is_telling()
+        self.has_refreshes_for_drain()
     }
     fn has_queued_registers(&self) -> bool {
         self.has_backlog()
@@ -144,7 +146,7 @@ impl ShardMachine for Shard {
         self.is_shedding()
     }
     fn report_call_ends(&mut self) {
-        self.tell_ends();
+        self.report_call_ends();
     }
     fn shard(&mut self) -> Option<&mut Shard> {
         Some(self)
@@ -497,7 +499,7 @@ impl<M: ShardMachine> ShardLoop<M> {
 
         if let Some(headroom) = self.memory.sample_headroom(now) {
             // `Room` is the memory that the node has left for new calls.
-            self.machine.handle(now, Input::Room(headroom));
+            self.machine.handle(now, Input::FreeMemory(headroom));
         }
 
         self.process_local_inputs(now);
@@ -525,8 +527,8 @@ impl<M: ShardMachine> ShardLoop<M> {
 
     /// Updates the node's counters from the shard's.
     fn update_counters(&mut self) {
-        let outcomes = self.machine.shard().map(|shard| shard.outcomes());
-        if let Some((offered, failed)) = outcomes
+        let counts = self.machine.shard().map(|shard| shard.new_call_counts());
+        if let Some(NewCallCounts { offered, failed }) = counts
             && (offered != self.calls_offered || failed != self.calls_failed)
         {
             self.counters

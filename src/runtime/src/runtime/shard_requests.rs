@@ -31,8 +31,8 @@ impl NodeRuntime {
         let shard = match &request {
             ControlRequest::Call(key)
             | ControlRequest::Signal { key, .. }
-            | ControlRequest::BeginOnce { key, .. } => Some(usize::from(key.shard(shards))),
-            ControlRequest::Begin { .. } => {
+            | ControlRequest::OriginateOnce { key, .. } => Some(usize::from(key.shard(shards))),
+            ControlRequest::Originate { .. } => {
                 let counter = self.next_shard.fetch_add(1, Ordering::Relaxed);
                 counter.checked_rem(self.inboxes.len())
             }
@@ -46,8 +46,8 @@ impl NodeRuntime {
 
         let time_limit = match &request {
             ControlRequest::Signal { .. }
-            | ControlRequest::Begin { .. }
-            | ControlRequest::BeginOnce { .. } => COMMAND_TIMEOUT,
+            | ControlRequest::Originate { .. }
+            | ControlRequest::OriginateOnce { .. } => COMMAND_TIMEOUT,
             ControlRequest::Call(_)
             | ControlRequest::Summary
             | ControlRequest::Sources(_)

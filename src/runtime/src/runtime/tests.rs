@@ -89,7 +89,7 @@ impl ShardMachine for Echo {
                 self.outputs.push(Output::Forward {
                     shard,
                     input,
-                    fresh: false,
+                    may_start_call: false,
                 });
             }
             Input::Sip { flow, bytes } if bytes.starts_with(b"BYE ") => {
@@ -97,9 +97,9 @@ impl ShardMachine for Echo {
                     flow: flow.clone(),
                     bytes,
                 };
-                let quietly = true;
+                let graceful = true;
                 self.outputs
-                    .extend([output, Output::Close { flow, quietly }]);
+                    .extend([output, Output::Close { flow, graceful }]);
             }
             Input::Sip { flow, bytes } if bytes.starts_with(b"OPTIONS sip:overdue ") => {
                 self.deadline = Some(now - Duration::from_mins(1));
@@ -122,28 +122,39 @@ impl ShardMachine for Echo {
             }
             Input::LinkDown { member, .. } => self.log.push(format!("down {:?}", member.node)),
             Input::Frame { from, .. } => self.log.push(format!("frame {:?}", from.node)),
-            Input::Users(_) | Input::Era(_) | Input::Trace(_) | Input::Choked { .. } => {}
+            Input::Users(_) | Input::NonceEpoch(_) | Input::Trace(_) | Input::Congestion { .. } => {
+            }
             Input::View(_) => self.deadline = Some(now + Duration::from_millis(30)),
-            Input::Renamed(_) => self.log.push("renamed".into()),
+            Input::NewIncarnation(_) => self.log.push("renamed".into()),
             Input::TaskDone { number, .. } => self.log.push(format!("task {number}")),
             Input::Resolved {
                 question: query, ..
             } => self.log.push(format!("dns {query}")),
-            Input::Room(_) | Input::Ban(_) | Input::Counts(_) | Input::Arrived(_) => {}
+            Input::FreeMemory(_)
+            | Input::Ban(_)
+            | Input::Counts(_)
+            | Input::VirtualIpAcquired(_) => {}
             Input::Logins(_) => {}
             Input::Overloaded(so) => self.log.push(format!("overloaded {so}")),
-            Input::Peers(_) | Input::Refused(_) => {} // the stub has no peers
-            Input::Opened(_) => self.log.push("opened".into()),
-            Input::Ended { why, .. } => self.log.push(format!("ended {}", why.as_str())),
-            Input::Leaving { flow, bytes } => self.outputs.push(Output::Sip { flow, bytes }),
-            Input::Ask { ask, .. } => {
+            Input::Peers(_) | Input::PortClosed(_) => {} // the stub has no peers
+            Input::ConnectionOpened(_) => self.log.push("opened".into()),
+            Input::ConnectionClosed { cause, .. } => {
+                self.log.push(format!("ended {}", cause.as_str()))
+            }
+            Input::SendOnConnection { flow, bytes } => {
+                self.outputs.push(Output::Sip { flow, bytes })
+            }
+            Input::Control { id: ask, .. } => {
                 let calls_owned = u64::from(self.config.shard);
                 let summary = Summary {
                     calls_owned,
                     ..Summary::default()
                 };
                 let answer = ControlResponse::Summary(Box::new(summary));
-                self.outputs.push(Output::Answer { ask, answer });
+                self.outputs.push(Output::Control {
+                    id: ask,
+                    response: answer,
+                });
             }
         }
     }

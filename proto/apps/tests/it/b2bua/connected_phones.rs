@@ -154,7 +154,8 @@ impl Site {
 const LOSSES: [fn(&mut Site); 3] = [
     |site| {
         let (flow, why) = (site.callee.clone(), callring_proto::io::FlowEnd::Closed);
-        site.world.input(0, Input::Ended { flow, why });
+        site.world
+            .input(0, Input::ConnectionClosed { flow, cause: why });
     },
     |site| site.world.kill(0),
     |site| site.world.crash(0),

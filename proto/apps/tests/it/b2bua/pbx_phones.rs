@@ -109,7 +109,7 @@ impl Office {
         });
         let now = world.now;
         for node in 0..3 {
-            world.shards_mut(node)[0].renew(apps(), now);
+            world.shards_mut(node)[0].set_apps(apps(), now);
             world.send_view(node);
         }
         Self { world, requests: 0 }

@@ -296,7 +296,7 @@ fn reloaded_ping_interval_applies_to_existing_calls() {
         ..Setup::default()
     });
     let now = farm.world.now;
-    farm.world.shards_mut(0)[0].renew(Setup::default().apps(), now);
+    farm.world.shards_mut(0)[0].set_apps(Setup::default().apps(), now);
     farm.servers[0].crash(Health::Up);
     farm.run(SECOND * 2);
     assert_eq!(farm.connected(), Some(1));

@@ -57,14 +57,14 @@ pub(crate) fn connect(
 ) -> Flow {
     let mut flow = accepted_flow(udp_flow(remote), number, transport, TlsIdentity::default());
     flow.advertise = format!("192.0.2.1:{port}").into();
-    shard.input(Input::Opened(flow.clone()));
+    shard.input(Input::ConnectionOpened(flow.clone()));
     flow
 }
 
 /// Closes the connection from the UA's side.
 pub(crate) fn close(shard: &mut B2buaFixture, flow: &Flow) {
     let (flow, why) = (flow.clone(), FlowEnd::Closed);
-    shard.input(Input::Ended { flow, why });
+    shard.input(Input::ConnectionClosed { flow, cause: why });
 }
 
 pub(crate) fn receive_on(

@@ -138,12 +138,12 @@ impl TwimlCall {
     /// Starts the call of an order from the REST API.
     pub(super) fn outbound(order: &Value) -> Self {
         let mut call = Self::idle(settings(true));
-        let request = ControlRequest::BeginOnce {
+        let request = ControlRequest::OriginateOnce {
             key: "1".repeat(32).parse().unwrap(),
             app: "menu".to_owned(),
             order: order.to_string().into(),
         };
-        call.app.shard.input(Input::Ask { ask: 7, request });
+        call.app.shard.input(Input::Control { id: 7, request });
         call.app.pass_ms(1);
         call
     }

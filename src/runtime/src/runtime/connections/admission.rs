@@ -87,7 +87,7 @@ impl Admission {
         if state.open >= limits.connections {
             let (_, oldest) = state.unknown.pop_first()?;
             // `Ours` means that this node has closed the connection.
-            oldest.request_close(FlowEnd::Ours);
+            oldest.request_close(FlowEnd::ClosedLocally);
         }
 
         state.open += 1;
@@ -222,7 +222,7 @@ mod tests {
         let [known, unknown] = [1, 2].map(|last| admission.admit(from(last)).unwrap());
         assert!(known.mark_known() && !known.mark_known());
         let third = admission.admit(from(3)).unwrap();
-        assert_eq!(unknown.close_signal.wait().await, FlowEnd::Ours);
+        assert_eq!(unknown.close_signal.wait().await, FlowEnd::ClosedLocally);
         drop(unknown);
         assert!(third.mark_known());
         assert!(

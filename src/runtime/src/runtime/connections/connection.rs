@@ -121,14 +121,14 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
         framing,
     } = stream;
     let Some(inbox) = context.shard_inbox(&flow) else {
-        return FlowEnd::Ours;
+        return FlowEnd::ClosedLocally;
     };
     let opened = StreamInput::Opened {
         flow: flow.clone(),
         writer: writer.clone(),
     };
     if Box::pin(inbox.streams.send(opened)).await.is_err() {
-        return FlowEnd::Ours;
+        return FlowEnd::ClosedLocally;
     }
 
     let is_websocket = matches!(framing, Framing::WebSocket(_));
@@ -158,12 +158,12 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
                 if keep_reading {
                     let _ = Box::pin(timeout(LINGER, &mut read_task)).await;
                 }
-                FlowEnd::Ours
+                FlowEnd::ClosedLocally
             }
         },
         reason = permit.close_signal.wait() => reason,
-        () = permit.preempted() => FlowEnd::Ours,
-        () = inbox.streams.closed() => FlowEnd::Ours,
+        () = permit.preempted() => FlowEnd::ClosedLocally,
+        () = inbox.streams.closed() => FlowEnd::ClosedLocally,
     };
 
     let flow = flow.clone();
@@ -221,7 +221,7 @@ async fn read(
                         "closing a SIP connection: invalid data received"
                     );
                     return ReadOutcome {
-                        reason: FlowEnd::Misused,
+                        reason: FlowEnd::ProtocolViolation,
                         final_bytes: response,
                     };
                 }
@@ -229,7 +229,7 @@ async fn read(
 
             // After a stall of the process, the buffered data is stale.
             if context.stall_detector.stalls() != stalls_at_start {
-                return ReadOutcome::without_response(FlowEnd::Ours);
+                return ReadOutcome::without_response(FlowEnd::ClosedLocally);
             }
             match item {
                 FramedItem::Closed(response) => {
@@ -247,7 +247,7 @@ async fn read(
                     first_message_deadline = None;
                     let delivered = Box::pin(deliver(context, flow, bytes, &queue_permits)).await;
                     if delivered.is_err() {
-                        return ReadOutcome::without_response(FlowEnd::Ours);
+                        return ReadOutcome::without_response(FlowEnd::ClosedLocally);
                     }
                 }
             }
@@ -261,7 +261,7 @@ async fn read(
                 %remote,
                 "closing a SIP connection: too much memory is held by incomplete messages"
             );
-            return ReadOutcome::without_response(FlowEnd::Ours);
+            return ReadOutcome::without_response(FlowEnd::ClosedLocally);
         }
 
         let deadline = framing
@@ -289,7 +289,7 @@ async fn read(
                     %remote,
                     "closing a SIP connection: timed out waiting for a complete message"
                 );
-                return ReadOutcome::without_response(FlowEnd::Misused);
+                return ReadOutcome::without_response(FlowEnd::ProtocolViolation);
             }
         }
     }

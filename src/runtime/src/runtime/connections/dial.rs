@@ -242,7 +242,7 @@ impl Dialer {
         self.context.counters.count_failed(outcome);
 
         if let Some(inbox) = self.context.shard_inbox(&flow) {
-            let reason = FlowEnd::Unreached;
+            let reason = FlowEnd::ConnectFailed;
             // An error means that the node is stopping.
             let _ = inbox
                 .streams

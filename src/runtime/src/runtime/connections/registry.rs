@@ -185,7 +185,7 @@ impl ConnectionRegistry {
 
             if cut_off.seconds >= disconnect_after_s {
                 // `Ours` means that this node has closed the connection.
-                entry.close_signal.request_close(FlowEnd::Ours);
+                entry.close_signal.request_close(FlowEnd::ClosedLocally);
             }
         }
     }
@@ -210,7 +210,7 @@ pub(super) async fn watch_arrival(context: Arc<ConnectionContext>, listener: u16
         let is_away = is_unassigned(address);
         if was_away && !is_away {
             for inbox in context.inboxes.iter() {
-                let arrived = LocalInput::Input(Input::Arrived(listener));
+                let arrived = LocalInput::Input(Input::VirtualIpAcquired(listener));
                 // This fails if the shard has stopped.
                 let _ = inbox.local.send(arrived).await;
             }

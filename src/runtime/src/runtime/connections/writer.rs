@@ -159,7 +159,7 @@ impl ConnectionWriter {
 
     /// Closes the connection immediately, without writing what is queued.
     pub(crate) fn abort(&self) {
-        self.close_signal.request_close(FlowEnd::Ours);
+        self.close_signal.request_close(FlowEnd::ClosedLocally);
     }
 }
 

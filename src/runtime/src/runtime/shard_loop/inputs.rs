@@ -127,7 +127,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     self.last_request_id += 1;
                     let id = self.last_request_id;
                     self.pending_requests.insert(id, reply);
-                    let input = Input::Ask { ask: id, request };
+                    let input = Input::Control { id, request };
                     self.recorder.record_input(&input);
                     self.machine.handle(now, input);
                 }
@@ -136,7 +136,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     self.memory =
                         MemoryMonitor::new(apps.granted().and_then(|quotas| quotas.memory_mb));
                     if let Some(shard) = self.machine.shard() {
-                        shard.renew(*apps, now);
+                        shard.set_apps(*apps, now);
                     }
                     let _ = done.send(()); // the requester may have gone
                 }
@@ -203,7 +203,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     }
                 }
                 // The shard's name for a closed cluster port is `Refused`.
-                FabricInput::PortClosed(member) => Input::Refused(member),
+                FabricInput::PortClosed(member) => Input::PortClosed(member),
                 FabricInput::Down { member, session } => {
                     if is_current_link(&self.links, member, session) {
                         self.links.remove(&member);
@@ -230,7 +230,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     if let Some(connection) = &flow.connection {
                         self.writers.insert(connection.number, writer);
                     }
-                    Input::Opened(flow)
+                    Input::ConnectionOpened(flow)
                 }
                 StreamInput::Message {
                     flow,
@@ -261,7 +261,10 @@ impl<M: ShardMachine> ShardLoop<M> {
                     if let Some(connection) = &flow.connection {
                         self.writers.remove(&connection.number);
                     }
-                    Input::Ended { flow, why: reason }
+                    Input::ConnectionClosed {
+                        flow,
+                        cause: reason,
+                    }
                 }
             };
 

@@ -56,18 +56,18 @@ impl<M: ShardMachine> ShardLoop<M> {
             }
             // A UA still holds a connection to a host that has failed. A TCP tickle leads to its
             // reset, so that the UA reconnects.
-            Output::Wake(flow) => self.dialer.tickle(&flow),
+            Output::ResetConnection(flow) => self.dialer.tickle(&flow),
             // A call or a REGISTER was accepted on the connection, which protects it from eviction.
-            Output::Known(flow) => self.with_writer(&flow, ConnectionWriter::mark_known),
-            Output::Close { flow, quietly } => {
-                self.with_writer(&flow, |writer| writer.close(quietly));
+            Output::ConnectionProven(flow) => self.with_writer(&flow, ConnectionWriter::mark_known),
+            Output::Close { flow, graceful } => {
+                self.with_writer(&flow, |writer| writer.close(graceful));
             }
             Output::Frame { to, bytes } => self.send_frame(to, bytes),
             Output::Forward {
                 shard,
                 input,
-                fresh,
-            } => self.forward(shard, input, fresh),
+                may_start_call,
+            } => self.forward(shard, input, may_start_call),
             Output::Task(run) => {
                 if let Some(inbox) = self.inboxes.get(usize::from(self.shard)) {
                     self.recorder.task_started(&run);
@@ -89,7 +89,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     tap.send(key, TraceEventKind::Step(step));
                 }
             }
-            Output::Ended(end) => {
+            Output::CallEnded(end) => {
                 if let Some(tap) = &self.tap {
                     tap.send(end.key, TraceEventKind::End(end.clone()));
                 }
@@ -98,7 +98,10 @@ impl<M: ShardMachine> ShardLoop<M> {
                 }
             }
             Output::Peers(reports) => self.peer_reports.set_shard_reports(self.shard, reports),
-            Output::Answer { ask, answer } => {
+            Output::Control {
+                id: ask,
+                response: answer,
+            } => {
                 if let Some(reply) = self.pending_requests.remove(&ask) {
                     // The requester may have timed out.
                     let _ = reply.send(answer);
@@ -167,7 +170,8 @@ impl<M: ShardMachine> ShardLoop<M> {
     }
 
     /// Queues a message on a connection. An outbound connection (`is_ours`) is opened if it does
-    /// not exist. The shard is notified, with [`Input::Choked`], when the queue becomes congested.
+    /// not exist. The shard is notified, with [`Input::Congestion`], when the queue becomes
+    /// congested.
     fn send_on_connection(&mut self, flow: &Flow, connection: &Connection, bytes: Bytes) {
         let number = connection.number;
         let mut writer = self.writers.get(&number);
@@ -189,9 +193,9 @@ impl<M: ShardMachine> ShardLoop<M> {
             let now = self.clock.now();
             self.machine.handle(
                 now,
-                Input::Choked {
+                Input::Congestion {
                     number,
-                    choked: true,
+                    is_congested: true,
                 },
             );
         }
@@ -200,14 +204,20 @@ impl<M: ShardMachine> ShardLoop<M> {
     /// Notifies the shard of connections whose congestion has cleared.
     pub(super) fn check_congested(&mut self, now: Instant) {
         self.congested.retain(|&number| {
-            let choked = self
+            let is_congested = self
                 .writers
                 .get(&number)
                 .is_some_and(ConnectionWriter::is_congested);
-            if !choked {
-                self.machine.handle(now, Input::Choked { number, choked });
+            if !is_congested {
+                self.machine.handle(
+                    now,
+                    Input::Congestion {
+                        number,
+                        is_congested,
+                    },
+                );
             }
-            choked
+            is_congested
         });
     }
 

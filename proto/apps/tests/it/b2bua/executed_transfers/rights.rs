@@ -113,7 +113,7 @@ fn originate(office: &mut Office, _: usize) {
     );
     office
         .world
-        .ask(0, ControlRequest::BeginOnce { key, app, order });
+        .ask(0, ControlRequest::OriginateOnce { key, app, order });
 }
 
 fn reaches_carrier(setup: Setup, way: Way, ua: usize) -> bool {
