@@ -83,10 +83,6 @@ pub struct PeerTable {
     /// The digest challenges from peers' servers that this shard has recently forwarded.
     #[doc(hidden)]
     pub challenges: RecentChallenges,
-    /// Whether every live member runs a release that supports internal dialogs, which connect two
-    /// calls inside the cluster (SIP.md S7.2).
-    #[doc(hidden)]
-    pub allows_internal_dialogs: bool,
     /// The registrar's domains, in lower case.
     local_domains: Vec<String>,
     /// See [`PeerTable::has_egress_rules`].
@@ -331,7 +327,6 @@ impl PeerTable {
             servers: Servers::default(),
             outages: Outages::default(),
             challenges: RecentChallenges::default(),
-            allows_internal_dialogs: true,
             local_domains: Vec::new(),
             peers: rules.into_iter().map(PeerEntry::new).collect(),
             unconfigured_calls: BTreeMap::new(),

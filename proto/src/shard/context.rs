@@ -258,10 +258,6 @@ impl ShardContext {
         self.dns.set_transports(transports);
         self.transport.on_view(&view);
 
-        self.peers.allows_internal_dialogs = !view
-            .live()
-            .any(|member| lacks_internal_dialogs(&member.meta.version));
-
         self.cluster.on_view(Arc::clone(&view), now);
         let before = self.node.set_view(view, now);
         self.on_wire_change();
@@ -398,11 +394,4 @@ impl ShardContext {
         };
         self.outbox.push(forward(shard, input));
     }
-}
-
-/// Returns whether a member's software version is older than *internal dialogs*, which join two
-/// calls within the cluster (SIP.md S7.2).
-fn lacks_internal_dialogs(version: &str) -> bool {
-    let number = version.split('+').next();
-    matches!(number, Some("0.1.0" | "0.1.1"))
 }

@@ -248,15 +248,12 @@ pub(crate) fn locate<S>(
 
     // Only an ID that is meant for callring has a `party`, and can be replaced by this call itself.
     let party = party.map(|address| uri_of(address).to_owned());
-    let internal = match &party {
-        Some(party) if peer_table(call).allows_internal_dialogs => Some(InternalTarget {
-            uri: internal_dialog::uri_for(call.id()),
-            party: party.clone(),
-            tag: name.to_tag.clone(),
-            is_early_only: name.is_early_only(),
-        }),
-        _ => None,
-    };
+    let internal = party.as_ref().map(|party| InternalTarget {
+        uri: internal_dialog::uri_for(call.id()),
+        party: party.clone(),
+        tag: name.to_tag.clone(),
+        is_early_only: name.is_early_only(),
+    });
 
     let found = FoundDialog {
         location: DialogLocation {
