@@ -10,11 +10,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::common::RunId;
+use super::common::{QueuedCdr, RunId};
 use super::context::ShardContext;
 use crate::io::{CdrSinkSummary, Output};
 use callring_app::Apps;
-use callring_base::cdr::{AgedCdr, Cdr, CdrReceipt, CdrSink, CdrTransfer, RevisedCdr};
+use callring_base::cdr::{CdrReceipt, CdrSink};
 use callring_base::ids::CallId;
 use callring_base::limits::CDRS_PENDING_MAX;
 use callring_base::task::{Task, TaskOutcome, TaskRun};
@@ -56,39 +56,6 @@ pub(crate) fn sink_bits(apps: &Apps) -> u8 {
     let bits = apps.expected_cdr_sinks().map(bit);
     bits.reduce(|all, bit| all | bit)
         .unwrap_or(bit(CdrSink::File))
-}
-
-/// A CDR that a sink has not confirmed.
-pub(crate) struct QueuedCdr {
-    pub(crate) cdr: Cdr,
-    pub(crate) transfers: Vec<CdrTransfer>,
-    /// When the call started.
-    pub(crate) started: Instant,
-    /// The sinks that have not confirmed it: see [`sink_bits`].
-    pub(crate) pending: u8,
-    /// See [`RevisedCdr::revision`].
-    pub(crate) revision: u32,
-}
-
-impl QueuedCdr {
-    /// Returns the CDR as a sink gets it, with the call's current age.
-    fn aged(&self, now: Instant) -> RevisedCdr {
-        let aged = AgedCdr {
-            age_ms: u64::try_from(now.since(self.started).as_millis()).unwrap_or(u64::MAX),
-            cdr: self.cdr.clone(),
-        };
-        RevisedCdr {
-            revision: self.revision,
-            transfers: self.transfers.clone(),
-            aged,
-        }
-    }
-
-    /// Writes the CDR to the log, which is then the only place that has it.
-    fn log(&self, reason: &str, now: Instant) {
-        let cdr = serde_json::to_string(&self.aged(now)).unwrap_or_default();
-        tracing::warn!(target: "callring::cdr", why = reason, %cdr, "a CDR was not delivered");
-    }
 }
 
 /// The backoff of a sink whose deliveries fail.

@@ -15,9 +15,10 @@ use bytes::Bytes;
 
 use super::admission::{Admission, AdmissionControl};
 use super::auth::{AuthState, Authenticator};
-use super::common::{GatedCluster, Identifiers, LocalNode, Outbox, ShardStats, forward, label};
+use super::common::{
+    GatedCluster, Identifiers, LocalNode, Outbox, SentReports, ShardStats, forward, label,
+};
 use super::config::ShardConfig;
-use super::subscriptions::SentReports;
 use super::trace::Tracer;
 use super::transport::{
     DnsLookups, FlowSelector, InboundRequest, Sender, TransportLayer, note_final_response,

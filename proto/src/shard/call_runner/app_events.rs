@@ -14,7 +14,8 @@ use super::CallRunner;
 use super::dial::Resolution;
 use super::requests::DEFER_TIMEOUT;
 use crate::io::Step;
-use crate::shard::call_state::{InstantCount, truncate_text};
+use crate::shard::call_state::InstantCount;
+use crate::shard::common::truncate_text;
 use crate::shard::registrar::{keep_best_binding_per_ua, request_bindings};
 use crate::shard::transport::DnsResult;
 use callring_app::{

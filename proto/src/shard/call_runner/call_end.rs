@@ -8,7 +8,8 @@
 use super::CallRunner;
 use crate::io::{CallEnd, Output};
 use crate::shard::call_state::{CallAges, Delivery, from_and_to, uri_of};
-use crate::shard::cdr_queue::{QueuedCdr, sink_bits};
+use crate::shard::cdr_queue::sink_bits;
+use crate::shard::common::QueuedCdr;
 use callring_base::cdr::Cdr;
 use callring_base::reason::{EndedBy, Reason};
 use callring_base::time::{Instant, millis};

@@ -12,6 +12,7 @@ use data_encoding::BASE64_NOPAD;
 use serde::{Deserialize, Serialize};
 
 use super::{from_and_to, uri_of};
+use crate::shard::common::truncate_text;
 use callring_app::{Dial, Event};
 use callring_base::cdr::{CdrLeg, CdrTransfer};
 use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
@@ -34,8 +35,6 @@ const CAUSES_MAX: usize = 8;
 /// The maximum number of transfers in a CDR, and the tag of their extension field.
 const TRANSFERS_MAX: usize = 32;
 const TRANSFERS_TAG: Tag = 1;
-/// The maximum length of a text in a CDR, in bytes.
-const TEXT_BYTES_MAX: usize = 512;
 
 /// If an answer waits this many milliseconds for replication, the call counts as answered only from
 /// the time at which the answer is sent.
@@ -148,11 +147,6 @@ struct OutgoingLeg {
     answered: bool,
     ended: bool,
     parties: CdrLeg,
-}
-
-/// Shortens a text to [`TEXT_BYTES_MAX`].
-pub(crate) fn truncate_text(text: &str) -> String {
-    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
 }
 
 /// Copies what the dialog knows about the parties.

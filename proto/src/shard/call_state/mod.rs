@@ -9,7 +9,7 @@ mod lingering;
 mod pending_setup;
 mod tasks;
 
-pub(crate) use self::accounting::{CallAges, Delivery, MainLegEnd, remote_party, truncate_text};
+pub(crate) use self::accounting::{CallAges, Delivery, MainLegEnd, remote_party};
 pub use self::active_call::plain_state;
 pub(crate) use self::active_call::{
     ActiveCall, DeferredRequest, InstantCount, ProbeResult, StateV2, from_and_to, read_state,

@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 
-use crate::shard::cdr_queue::QueuedCdr;
+use super::QueuedCdr;
 use crate::shard::commit_policy::{TASK, Wait, wait};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};

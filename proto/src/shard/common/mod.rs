@@ -5,7 +5,10 @@ mod gate;
 mod identifiers;
 mod node;
 mod outbox;
+mod queued_cdr;
+mod sent_reports;
 mod stats;
+mod text;
 
 pub(crate) use self::deadlines::{Deadlines, earliest};
 pub(crate) use self::gate::{GatedCluster, GatedOutput, Requester, Trigger};
@@ -15,4 +18,7 @@ pub(crate) use self::identifiers::{
 };
 pub(crate) use self::node::LocalNode;
 pub(crate) use self::outbox::{Outbox, forward};
+pub(crate) use self::queued_cdr::QueuedCdr;
+pub(crate) use self::sent_reports::{SentReport, SentReports};
 pub(crate) use self::stats::{ShardStats, histogram, label};
+pub(crate) use self::text::truncate_text;

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use self::record::Subscription;
 pub(crate) use self::record::{Alternatives, SubscriptionDialog, SubscriptionMerge};
 use self::reports::Report;
-pub(crate) use self::reports::{SentReports, report_accepted, report_end};
+pub(crate) use self::reports::{report_accepted, report_end};
 use super::common::{Deadlines, earliest};
 use super::context::ShardContext;
 use crate::io::{SubscriptionSummary, UserSummary};

@@ -4,21 +4,17 @@
 //! its reports of accepted subscriptions for a few seconds, and repeats them if a member has failed
 //! or the network may have been split meanwhile.
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::record::SubscriptionDialog;
+use crate::shard::common::SentReport;
 use crate::shard::context::ShardContext;
 use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::wire::RelayPayload;
 
-/// The time after which a shard knows whether a fault may have lost a report.
-const CHECK_AFTER: Duration = Duration::from_secs(3);
-/// How many reports a shard keeps, and the longest time for which it repeats one.
-const KEPT_MAX: usize = 50_000;
+/// The longest time for which a shard repeats a report.
 const REPEAT_MAX: Duration = Duration::from_mins(10);
 
 /// A change that the member which has proxied a response reports to the record's owner.
@@ -29,24 +25,6 @@ pub(super) enum Report {
     Ended,
 }
 
-struct SentReport {
-    key: CallId,
-    body: Bytes,
-    sent_at: Instant,
-    until: Instant,
-}
-
-/// A shard's recent reports of accepted subscriptions, oldest first. Each endpoint has already
-/// received its 2xx, so no retransmitted SUBSCRIBE would repeat a lost report.
-#[derive(Default)]
-pub(crate) struct SentReports(VecDeque<SentReport>);
-
-impl SentReports {
-    pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.0.front().map(|report| report.sent_at + CHECK_AFTER)
-    }
-}
-
 fn encode(prefix: &[u8], report: &Report) -> Bytes {
     let body = postcard::to_extend(report, prefix.to_vec());
     body.unwrap_or_default().into()
@@ -54,14 +32,12 @@ fn encode(prefix: &[u8], report: &Report) -> Bytes {
 
 fn send(cx: &mut ShardContext, key: CallId, body: Bytes, until: Instant, now: Instant) {
     cx.send_signal(key, body.clone(), now);
-    if cx.sent_reports.0.len() < KEPT_MAX {
-        cx.sent_reports.0.push_back(SentReport {
-            key,
-            body,
-            sent_at: now,
-            until,
-        });
-    }
+    cx.sent_reports.push(SentReport {
+        key,
+        body,
+        sent_at: now,
+        until,
+    });
 }
 
 /// Reports a SUBSCRIBE that a server has accepted for `seconds`.
@@ -88,8 +64,7 @@ pub(crate) fn report_end(cx: &mut ShardContext, key: CallId, now: Instant) {
 /// Repeats the reports that a fault may have lost. A repetition has no effect if the record has
 /// already received the report.
 pub(super) fn repeat_if_in_doubt(cx: &mut ShardContext, now: Instant) {
-    let is_due = |report: &mut SentReport| report.sent_at + CHECK_AFTER <= now;
-    while let Some(report) = cx.sent_reports.0.pop_front_if(is_due) {
+    while let Some(report) = cx.sent_reports.pop_due(now) {
         let is_in_doubt = cx.cluster.may_be_split()
             || cx.cluster.has_returned_since(report.sent_at)
             || cx.node.member_failed_at >= Some(report.sent_at);
