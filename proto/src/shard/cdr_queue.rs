@@ -217,7 +217,8 @@ impl CdrQueue {
             }
 
             let cdrs = queue.running.iter().map(|key| self.cdrs[key].aged(now));
-            let payload = serde_json::to_vec(&cdrs.collect::<Vec<_>>()).unwrap_or_default();
+            let payload =
+                serde_json::to_vec(&cdrs.collect::<Vec<_>>()).expect("a CDR is valid JSON");
             queue.number = queue.number.wrapping_add(1);
             queue.deadline = Some(now + TIMEOUT + GRACE);
             cx.outbox.push(Output::Task(TaskRun {

@@ -13,9 +13,7 @@ use callring_cluster::wire::Submit;
 use callring_sip::locator::owner_hint;
 use callring_sip::message::Message;
 
-/// Precedes a response in a `Submit` frame. A member of an earlier release handles every message in
-/// that frame as a request, and would respond to it. With this mark, it cannot parse the bytes and
-/// drops them.
+/// Precedes a response in a `Submit` frame, which distinguishes it from a request.
 const RESPONSE_MARK: &[u8] = b"\0";
 
 /// Sends `response` to the shard at `position` of each other live member with this owner hint.

@@ -17,6 +17,7 @@ use super::call_state::{ActiveCall, IndexEntry, PendingSetup, SendBudget, Source
 use super::calls::{CallTable, DeniedCall};
 use super::context::ShardContext;
 use crate::io::Step;
+use crate::shard::common::codec;
 use callring_app::{AnyApp, Source};
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
@@ -152,7 +153,8 @@ fn reservation_for(
 ) -> Reservation {
     let sealer = &cx.ids.sealer;
     let invite = &initial.invite;
-    let low_bits = |hash: u128| u64::try_from(hash & u128::from(u64::MAX)).unwrap_or_default();
+    let low_bits =
+        |hash: u128| u64::try_from(hash & u128::from(u64::MAX)).expect("64 bits are left");
     let attempt = sealer.fingerprint(&[
         b"attempt",
         invite.call_id().as_bytes(),
@@ -397,6 +399,5 @@ fn encode_fallback(invite: &Message, flow: &Flow, tag: &str) -> Bytes {
         return Bytes::new();
     };
     let flow = reply_flow(invite, flow);
-    postcard::to_stdvec(&FallbackResponse { flow, bytes })
-        .map_or_else(|_| Bytes::new(), Bytes::from)
+    codec::encode(&FallbackResponse { flow, bytes }).into()
 }

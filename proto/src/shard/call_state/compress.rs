@@ -32,7 +32,7 @@ pub(super) fn compress(head: u8, plain: &[u8]) -> Box<[u8]> {
 
     let start = out.len();
     out.resize(start + get_maximum_output_size(plain.len()), 0);
-    let compressed = out.get_mut(start..).unwrap_or_default();
+    let compressed = &mut out[start..];
     let used = compress_into_with_dict(plain, compressed, DICTIONARY);
     out.truncate(start + used.expect("the buffer fits the worst case"));
     out.into_boxed_slice()

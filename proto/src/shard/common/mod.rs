@@ -1,5 +1,6 @@
 //! The lowest layer of a shard: small types that all its components use.
 
+pub(crate) mod codec;
 mod deadlines;
 mod gate;
 mod identifiers;

@@ -31,7 +31,7 @@ impl QueuedCdr {
 
     /// Writes the CDR to the log, which is then the only place that has it.
     pub(crate) fn log(&self, reason: &str, now: Instant) {
-        let cdr = serde_json::to_string(&self.aged(now)).unwrap_or_default();
+        let cdr = serde_json::to_string(&self.aged(now)).expect("a CDR is valid JSON");
         tracing::warn!(target: "callring::cdr", why = reason, %cdr, "a CDR was not delivered");
     }
 }

@@ -265,7 +265,9 @@ impl Shard {
             self.cdrs.on_task_done(&mut self.cx, run, outcome, now);
         } else if key == PORT_CHECKS {
             // The outcome is the server's address if its port is closed.
-            if let Ok(address) = String::from_utf8_lossy(&outcome.unwrap_or_default()).parse() {
+            if let Ok(text) = outcome
+                && let Ok(address) = String::from_utf8_lossy(&text).parse()
+            {
                 self.calls.server_monitor.on_port_closed(address, now);
                 self.cx.peers.set_closed(address, now);
             }

@@ -8,16 +8,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::shard::common::codec;
 use crate::shard::context::ShardContext;
 use callring_base::ids::{Ballot, CallId, Version};
 use callring_base::time::{Duration, Instant, millis};
 use callring_cluster::wire::{Record, RelayPayload};
 
-/// The prefix of the signal. A member of an earlier release reads it as an empty `SupersededLegs`,
-/// which has no effect.
+/// The prefix of the signal. It extends that of `SupersededLegs`, so it must be tested first.
 const PREFIX: &[u8] = b"\0outbid\0\0\0\0\0\0\0record";
 /// The request IDs of the signals count down from here. Those of control requests count up.
 const FIRST_REQUEST: u64 = u64::MAX;
@@ -63,8 +62,7 @@ impl Unconfirmed {
         let mut discarded = self.discarded.clone();
         let record = &mut discarded.record;
         record.age_ms = record.age_ms.saturating_add(millis(now.since(self.since)));
-        let body = postcard::to_extend(&discarded, PREFIX.to_vec());
-        let body = Bytes::from(body.expect("writing to a Vec cannot fail"));
+        let body = codec::encode_signal(PREFIX, &discarded);
         cx.signal_message(request, body)
     }
 }

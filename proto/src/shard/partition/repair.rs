@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::fork::{Branch, is_confirmed_and_live};
 use crate::shard::call_state::dialog_hash;
 use crate::shard::calls::CallsHandler;
+use crate::shard::common::codec;
 use crate::shard::orphan_dialogs::OrphanDialogs;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
@@ -26,8 +27,7 @@ use callring_sip::effect::EndCause;
 use callring_sip::leg::{Leg, server_key};
 use callring_sip::message::Message;
 
-/// The prefix of the signal. A member of an earlier release reads it as an empty `SupersededLegs`,
-/// which has no effect.
+/// The prefix of the signal. It extends that of `SupersededLegs`, so it must be tested first.
 const PREFIX: &[u8] = b"\0outbid\0\0\0\0\0\0\0repair";
 
 /// What the endpoints must be sent because of the state that was discarded.
@@ -243,8 +243,7 @@ impl DialogRepair {
             return None;
         }
 
-        let body = postcard::to_extend(self, PREFIX.to_vec());
-        Some(body.expect("writing to a Vec cannot fail").into())
+        Some(codec::encode_signal(PREFIX, self))
     }
 
     /// Decodes the body of a signal. Returns `None` if it is not a repair.

@@ -158,7 +158,7 @@ impl Schedule {
     /// Records the next run, or the latest one again if its end was not recorded.
     fn begin(&mut self, cx: &mut ShardContext, mut progress: Progress, epoch: u32, now: Instant) {
         if progress.number == 0 {
-            progress.series = u32::try_from(cx.ids.random() >> 32).unwrap_or_default();
+            progress.series = u32::try_from(cx.ids.random() >> 32).expect("32 bits are left");
         }
         if progress.ended || progress.number == 0 {
             progress.number = progress.number.saturating_add(1);

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::shard::common::codec;
 use callring_base::task::Periodic;
 use callring_base::time::millis;
 use callring_cluster::named_record::{AgedState, NamedRecordMerge};
@@ -29,13 +30,13 @@ pub(super) struct Progress {
 
 impl Progress {
     pub(super) fn read(aged: AgedState<'_>) -> Self {
-        let mut progress: Self = postcard::from_bytes(aged.state).unwrap_or_default();
+        let mut progress: Self = codec::decode_state("periodic task", aged.state);
         progress.since_ms = progress.since_ms.saturating_add(aged.age_ms);
         progress
     }
 
     pub(super) fn write(&self) -> Bytes {
-        postcard::to_stdvec(self).unwrap_or_default().into()
+        codec::encode(self).into()
     }
 }
 

@@ -115,8 +115,11 @@ impl Registrar {
                 send_bindings(cx, key, &load(cx), call, user, now);
             }
             RegistrarRequest::Accepted(accepted) => {
-                // The outcome is optional, and follows the request in the signal's body.
-                let outcome: Option<ServerOutcome> = postcard::from_bytes(rest).unwrap_or_default();
+                // The outcome follows the request. The endpoint is registered even without it.
+                let outcome: Option<ServerOutcome> = postcard::from_bytes(rest).unwrap_or_else(|error| {
+tracing::warn!(%key, %error, "cannot decode a server's response to a REGISTER");
+None
+});
                 self.on_accepted(cx, key, accepted, outcome.as_ref(), now)?;
             }
             RegistrarRequest::Gone { flow } => {

@@ -28,7 +28,19 @@ pub(super) const DUE_MAX: usize = 128;
 /// Returns the bindings of a user whose record this shard owns, or `None` if there are none yet.
 pub(super) fn load_bindings(cx: &ShardContext, key: CallId, now: Instant) -> Option<Bindings> {
     let (state, age) = cx.cluster.state(key, now)?;
-    Bindings::read(&state, millis(age))
+    decode(&state, millis(age))
+}
+
+/// Decodes the state of a user's record. It is empty until the first REGISTER has been accepted.
+fn decode(state: &[u8], age_ms: u32) -> Option<Bindings> {
+    let bindings = Bindings::read(state, age_ms);
+    if bindings.is_none() && !state.is_empty() {
+        tracing::warn!(
+            kind = "bindings",
+            "cannot decode a record; treating it as empty"
+        );
+    }
+    bindings
 }
 
 /// Writes changed bindings to their record, and replicates it.
@@ -112,7 +124,7 @@ pub(crate) fn keep_best_binding_per_ua(bindings: &mut Vec<Binding>) {
 pub(crate) struct BindingsMerge;
 
 fn read(state: AgedState<'_>) -> Bindings {
-    Bindings::read(state.state, state.age_ms).unwrap_or_default()
+    decode(state.state, state.age_ms).unwrap_or_default()
 }
 
 impl NamedRecordMerge for BindingsMerge {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::message_fork::ForwardedMessage;
 use super::server_outcome::ServerOutcome;
 use crate::io::ControlRequest;
-use crate::shard::common::key_of_user;
+use crate::shard::common::{codec, key_of_user};
 use crate::shard::context::ShardContext;
 use callring_app::Phones;
 use callring_base::flow::{Flow, FlowId};
@@ -57,8 +57,8 @@ pub(crate) struct AcceptedRegister {
     pub(crate) requested_s: u32,
 }
 
-/// Routes the request to the owner of the user's bindings, which responds to it. The outcome is
-/// encoded after the request, so that a member of an earlier release ignores it.
+/// Routes the request to the owner of the user's bindings, which responds to it. The outcome
+/// follows the request in the signal.
 pub(crate) fn store_accepted(
     cx: &mut ShardContext,
     accepted: AcceptedRegister,
@@ -67,13 +67,13 @@ pub(crate) fn store_accepted(
 ) {
     let key = key_of_user(&cx.ids.sealer, &accepted.user);
     let request = RegistrarRequest::Accepted(accepted);
-    let body = postcard::to_extend(&(request, outcome), RelayPayload::CREATE.to_vec());
-    cx.send_signal(key, body.unwrap_or_default().into(), now);
+    let body = codec::encode_signal(RelayPayload::CREATE, &(request, outcome));
+    cx.send_signal(key, body, now);
 }
 
 impl RegistrarRequest {
     fn body(&self) -> Bytes {
-        postcard::to_stdvec(self).unwrap_or_default().into()
+        codec::encode(self).into()
     }
 }
 

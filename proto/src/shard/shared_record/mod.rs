@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use self::value::SharedValue;
 pub(crate) use self::value::SharedValueMerge;
-use super::common::{GatedOutput, Trigger};
+use super::common::{GatedOutput, Trigger, codec};
 use super::context::ShardContext;
 use callring_app::SharedRecord;
 use callring_app::shared_record::{Change, SharedRequest};
@@ -57,11 +57,12 @@ pub(crate) enum SharedMessage {
 
 impl SharedMessage {
     fn body(&self) -> Bytes {
-        let head = match self {
-            Self::Change(..) => RelayPayload::SHARED_CHANGE.to_vec(),
-            Self::Get(_) | Self::Answer(..) => [RelayPayload::SHARED, b"?"].concat(),
-        };
-        postcard::to_extend(self, head).unwrap_or_default().into()
+        match self {
+            Self::Change(..) => codec::encode_signal(RelayPayload::SHARED_CHANGE, self),
+            Self::Get(_) | Self::Answer(..) => {
+                codec::encode_signal(&[RelayPayload::SHARED, b"?"].concat(), self)
+            }
+        }
     }
 
     pub(crate) fn read(body: &[u8]) -> Option<Self> {
@@ -70,7 +71,7 @@ impl SharedMessage {
     }
 
     fn response(run: OperationId, outcome: Result<SharedRecord, TaskError>) -> Bytes {
-        let write = |shared| postcard::to_stdvec(&shared).unwrap_or_default().into();
+        let write = |shared| codec::encode(&shared).into();
         Self::Answer(run, outcome.map(write)).body()
     }
 }

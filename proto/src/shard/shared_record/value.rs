@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::shard::common::codec;
 use callring_app::shared_record::{Change, Precondition};
 use callring_app::{SharedRecord, SharedVersion};
 use callring_base::limits::T1_X64;
@@ -50,7 +51,7 @@ pub(super) struct SharedValue {
 
 impl SharedValue {
     pub(super) fn read(aged: AgedState<'_>) -> Self {
-        let mut shared: Self = postcard::from_bytes(aged.state).unwrap_or_default();
+        let mut shared: Self = codec::decode_state("shared record", aged.state);
         shared.lasts_ms = shared.lasts_ms.saturating_sub(aged.age_ms);
         shared.kept_ms = shared.kept_ms.saturating_sub(aged.age_ms);
         if shared.lasts_ms == 0 {
@@ -60,7 +61,7 @@ impl SharedValue {
     }
 
     pub(super) fn write(&self) -> Bytes {
-        postcard::to_stdvec(self).unwrap_or_default().into()
+        codec::encode(self).into()
     }
 
     fn version(&self) -> Option<SharedVersion> {

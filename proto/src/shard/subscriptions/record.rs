@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::shard::common::codec;
 use crate::shard::transport::DialogRoute;
 use callring_cluster::named_record::{AgedState, NamedRecordMerge};
 
@@ -57,14 +58,14 @@ pub(super) struct Precedence {
 impl Subscription {
     /// Decodes a state, and subtracts its age from the remaining times.
     pub(super) fn read(aged: AgedState<'_>) -> Self {
-        let mut subscription: Self = postcard::from_bytes(aged.state).unwrap_or_default();
+        let mut subscription: Self = codec::decode_state("subscription", aged.state);
         subscription.lasts_ms = subscription.lasts_ms.saturating_sub(aged.age_ms);
         subscription.kept_ms = subscription.kept_ms.saturating_sub(aged.age_ms);
         subscription
     }
 
     pub(super) fn write(&self) -> Bytes {
-        let bytes = postcard::to_stdvec(self).unwrap_or_default();
+        let bytes = codec::encode(self);
         bytes.into_boxed_slice().into()
     }
 
@@ -115,6 +116,6 @@ impl NamedRecordMerge for SubscriptionMerge {
 
     fn lasts_ms(&self, _kind: u8, state: &[u8]) -> u32 {
         // `kept_ms` is the first field of the state, so only that is decoded.
-        postcard::from_bytes(state).unwrap_or_default()
+        codec::decode_state("subscription", state)
     }
 }

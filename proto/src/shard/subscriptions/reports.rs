@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::record::SubscriptionDialog;
-use crate::shard::common::SentReport;
+use crate::shard::common::{SentReport, codec};
 use crate::shard::context::ShardContext;
 use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
@@ -23,11 +23,6 @@ pub(super) enum Report {
     /// The server has accepted the SUBSCRIBE with this CSeq for this many seconds.
     Accepted(Box<SubscriptionDialog>, u32, u32),
     Ended,
-}
-
-fn encode(prefix: &[u8], report: &Report) -> Bytes {
-    let body = postcard::to_extend(report, prefix.to_vec());
-    body.unwrap_or_default().into()
 }
 
 fn send(cx: &mut ShardContext, key: CallId, body: Bytes, until: Instant, now: Instant) {
@@ -49,7 +44,7 @@ pub(crate) fn report_accepted(
     seconds: u32,
     now: Instant,
 ) {
-    let body = encode(
+    let body = codec::encode_signal(
         RelayPayload::CREATE,
         &Report::Accepted(dialog.into(), cseq, seconds),
     );
@@ -58,7 +53,7 @@ pub(crate) fn report_accepted(
 }
 
 pub(crate) fn report_end(cx: &mut ShardContext, key: CallId, now: Instant) {
-    cx.send_signal(key, encode(b"", &Report::Ended), now);
+    cx.send_signal(key, codec::encode_signal(b"", &Report::Ended), now);
 }
 
 /// Repeats the reports that a fault may have lost. A repetition has no effect if the record has

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use data_encoding::BASE64URL_NOPAD;
 use serde::{Deserialize, Serialize};
 
+use crate::shard::common::codec;
 use callring_base::flow::{Flow, Transport};
 use callring_sip::dialog::{contact_value, next_hop_of};
 use callring_sip::header::{HeaderName, NameAddr};
@@ -31,7 +32,9 @@ pub(crate) struct DialogRoute {
 
 fn mac(sealer: &Sealer, call_id: &str, route: &[u8]) -> [u8; MAC_BYTES] {
     let hash = sealer.fingerprint(&[b"route", call_id.as_bytes(), route]);
-    u64::try_from(hash >> 64).unwrap_or_default().to_be_bytes()
+    u64::try_from(hash >> 64)
+        .expect("64 bits are left")
+        .to_be_bytes()
 }
 
 fn value_with(flow: &Flow, param: &str) -> String {
@@ -78,7 +81,7 @@ impl DialogRoute {
 
     /// Returns our Route value for the side that uses `flow`.
     pub(crate) fn route_value(&self, sealer: &Sealer, call_id: &str, flow: &Flow) -> String {
-        let mut bytes = postcard::to_stdvec(self).unwrap_or_default();
+        let mut bytes = codec::encode(self);
         bytes.extend(mac(sealer, call_id, &bytes));
         value_with(flow, &BASE64URL_NOPAD.encode(&bytes))
     }
