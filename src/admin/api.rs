@@ -470,18 +470,10 @@ pub struct Draining {
     #[serde(default)]
     pub streams_left: usize,
     /// Unresponsive shards (worker threads), whose calls are not counted.
-    #[serde(flatten, with = "unresponsive_shards")]
-    pub shards_mute: usize,
+    pub shards_unresponsive: usize,
     /// The longest time that the node spends on handover when it leaves, in seconds.
     pub stop_timeout_s: u64,
 }
-
-callring_runtime::util::former_key::with_former_key!(
-    unresponsive_shards,
-    usize,
-    shards_unresponsive,
-    shards_mute
-);
 
 /// One row of `callring flows`: a connection from a UA or to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -675,16 +667,3 @@ pub struct Source {
     /// `flood` or `operator`.
     pub banned_by: Option<String>,
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    CallResponse as CallAnswer, CallsResponse as CallsAnswer, DutiesResponse as DutiesAnswer,
-    ErrorResponse as Refusal, FlowsResponse as FlowsAnswer, MediaEnginesResponse as MediaAnswer,
-    MembersResponse as MembersAnswer, PeersResponse as PeersAnswer,
-    RegistrationsResponse as RegistrationsAnswer, RingResponse as RingAnswer,
-    SettingsResponse as SettingsAnswer, SourcesResponse as SourcesAnswer,
-    StatusResponse as StatusAnswer, TraceResponse as TraceAnswer, TracedCall as Traced,
-};
-#[doc(hidden)]
-pub type Copy = CallCopy;

@@ -64,24 +64,6 @@ pub(crate) struct MetricsSnapshot {
     pub(crate) cluster_certificates: Vec<(String, i64)>,
 }
 
-/// The metrics that are also exported under the name that they had in the last release of 0.1.0,
-/// each with that name.
-const FORMER_NAMES: [(&str, &str); 10] = [
-    ("shards_unresponsive", "shards_mute"),
-    ("invite_reservations", "births"),
-    ("setups_lost_total", "births_ended_total"),
-    ("disconnected_hangups_total", "hung_up_unheard_total"),
-    ("reconnects_prompted_total", "woken_total"),
-    ("registrations_merged_total", "names_merged_total"),
-    ("handovers_offered_total", "invited_total"),
-    (
-        "fabric_queue_overflows_total",
-        "fabric_lane_overflows_total",
-    ),
-    ("fabric_framing_errors_total", "fabric_garbage_total"),
-    ("app_requests_in_flight", "app_asked"),
-];
-
 /// Returns the exposition text.
 pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
     let mut text = MetricsWriter::default();
@@ -124,10 +106,6 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
         &metrics.service_errors,
     );
     remote::metrics::render(&mut text, &metrics.apps);
-
-    for (name, former) in FORMER_NAMES {
-        text.alias(name, former);
-    }
     text.text
 }
 

@@ -46,7 +46,3 @@ pub(crate) use self::starting::Starting;
 
 /// The default URL of the admin interface.
 pub const DEFAULT_URL: &str = "http://127.0.0.1:8060";
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{AdminHandler as Desk, NodeInfo as About, ReloadOutcome as Renewed};

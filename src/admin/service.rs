@@ -599,7 +599,7 @@ impl AdminHandler {
             },
             registrations_left: own.summary.registrations_left(),
             streams_left: self.fan_out.local_streams().len(),
-            shards_mute: own.unresponsive_shards,
+            shards_unresponsive: own.unresponsive_shards,
             stop_timeout_s: self.info.stop_timeout.as_secs(),
         }
     }

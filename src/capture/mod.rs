@@ -100,7 +100,3 @@ impl Capture {
         })
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{CaptureEvent as Line, CaptureEventKind as Happened};

@@ -139,9 +139,8 @@ fn poll(client: &Client) -> Result<Option<Draining>, ClientError> {
 /// Returns whether the node has no calls, registrations, audio streams or connections left.
 fn is_done(state: &Draining) -> bool {
     let owned = state.calls_owned + state.registrations_left;
-    // `shards_mute` is the number of worker threads that did not respond. They may own calls that
-    // are not counted.
-    let are_counts_complete = state.shards_mute == 0;
+    // A shard that did not respond may own calls that are not counted.
+    let are_counts_complete = state.shards_unresponsive == 0;
     owned == 0 && state.streams_left == 0 && state.connections_left == 0 && are_counts_complete
 }
 
@@ -167,8 +166,11 @@ fn describe_remaining(state: &Draining) -> String {
         let plural = if state.streams_left == 1 { "" } else { "s" };
         text.push_str(&format!(", {} audio stream{plural}", state.streams_left));
     }
-    if state.shards_mute > 0 {
-        text.push_str(&format!(", {} unresponsive shards", state.shards_mute));
+    if state.shards_unresponsive > 0 {
+        text.push_str(&format!(
+            ", {} unresponsive shards",
+            state.shards_unresponsive
+        ));
     }
     text
 }

@@ -52,7 +52,7 @@ fn render(engines: &[MediaEngine]) -> String {
             engine.engine.clone(),
             engine.state.clone(),
             engine.calls.to_string(),
-            engine.unheard_by.join(","),
+            engine.unreachable_from.join(","),
         ]);
     }
     table.render()

@@ -472,7 +472,3 @@ impl Drop for TempDir {
         }
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::EmergencyStop as Emergency;

@@ -262,7 +262,3 @@ fn watch_signals(stop: impl FnOnce() + Send + 'static) -> io::Result<()> {
         })?;
     Ok(())
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{percentiles as figures, rtp_ua as caller, rtpengine as engine, tones as sound};

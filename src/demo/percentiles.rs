@@ -60,10 +60,6 @@ pub fn ms(duration: Duration) -> String {
     format!("{ms:.digits$} ms")
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::Latencies as Figures;
-
 #[cfg(test)]
 mod tests {
     use super::*;

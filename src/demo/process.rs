@@ -360,10 +360,6 @@ fn tail(log: &Path) -> String {
     lines.into_iter().rev().collect::<Vec<_>>().join(" | ")
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{ProcessSet as Brood, ReadyLine as Ready};
-
 #[cfg(test)]
 mod tests {
     use super::*;

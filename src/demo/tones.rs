@@ -132,10 +132,6 @@ pub(super) fn concatenate(frames: &[AudioFrame]) -> Vec<i16> {
     samples
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::AudioClass as Heard;
-
 #[cfg(test)]
 mod tests {
     use super::*;

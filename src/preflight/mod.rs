@@ -132,7 +132,3 @@ fn check_callers(config: &Config) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests;
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::run_checks as look;

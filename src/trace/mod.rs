@@ -312,7 +312,3 @@ impl Tracer {
         }
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{EntryKind as What, EntryQuery as Wanted, TraceFilter as Sought, explain as story};

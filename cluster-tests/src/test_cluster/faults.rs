@@ -127,7 +127,7 @@ impl TestCluster {
         let _: Draining = admin.post("/v1/drain", "{}");
         let drained = wait_until(TIMEOUT, || {
             let state: Draining = admin.get("/v1/drain")?;
-            (state.calls_owned == 0 && state.shards_mute == 0).then(|| started.elapsed())
+            (state.calls_owned == 0 && state.shards_unresponsive == 0).then(|| started.elapsed())
         });
         self.leave(at);
         (drained.unwrap_or(TIMEOUT), started.elapsed())

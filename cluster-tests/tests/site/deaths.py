@@ -108,7 +108,7 @@ async def c3(scene):
     call = await scene.talks()
     scene.dies(scene.n1.away)
     await scene.back()
-    assert scene.site.metric("woken_total") >= 1
+    assert scene.site.metric("reconnects_prompted_total") >= 1
     await scene.kept(call)
 
 
@@ -131,7 +131,7 @@ async def c3_idle(scene):
     scene.dies(scene.n1.away)
     await (await scene.is_called()).does("BYE")
     scene.then("called")
-    assert scene.site.metric("woken_total") >= 1
+    assert scene.site.metric("reconnects_prompted_total") >= 1
 
 
 async def c4(scene, called=False):
@@ -154,7 +154,7 @@ async def c4_called(scene):
 async def c4_unwoken(scene):
     scene.site.under = ["setpriv", "--bounding-set", "-net_raw"]
     await c4(scene)
-    assert scene.site.metric("woken_total") == 0
+    assert scene.site.metric("reconnects_prompted_total") == 0
 
 
 async def c5(scene):
@@ -167,7 +167,7 @@ async def c5(scene):
     await scene.back()
     await call.hears("BYE")
     scene.then("BYE")
-    assert scene.site.metric("hung_up_unheard_total") == 1
+    assert scene.site.metric("disconnected_hangups_total") == 1
 
 
 async def c6(scene):

@@ -141,7 +141,7 @@ class Studio:
         await until(what, ask)
 
     async def whole(self):
-        await self.shows("all hear the engines", lambda rows: not any(row["unheard_by"] for row in rows))
+        await self.shows("all hear the engines", lambda rows: not any(row["unreachable_from"] for row in rows))
 
     async def empty(self):
         for one in self.engines:

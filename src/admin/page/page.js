@@ -93,7 +93,7 @@ function draw() {
     Role: one => one.role, Zone: one => one.zone, SIP: one => one.sip.join(' '), Version: one => one.version
   }))
   show('#engines', table(engines, 'No [[media]] engine is configured.', {
-    Engine: one => one.engine, State: one => badge(one.state), Calls: one => number(one.calls), 'Unreachable from': one => one.unheard_by.join(' ')
+    Engine: one => one.engine, State: one => badge(one.state), Calls: one => number(one.calls), 'Unreachable from': one => one.unreachable_from.join(' ')
   }))
 }
 

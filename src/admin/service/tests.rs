@@ -97,7 +97,7 @@ async fn a_node_drains_and_leaves() {
     let expected = json!({
         "name": "a", "draining": true, "calls_owned": 10, "in_setup": 2, "connections_left": 0,
         "registrations_left": 0, "streams_left": 0,
-        "shards_mute": 1, "shards_unresponsive": 1, "stop_timeout_s": 10
+        "shards_unresponsive": 1, "stop_timeout_s": 10
     });
     assert_eq!(state, expected);
     let members = handler.members().await.members;

@@ -319,10 +319,3 @@ impl Shared {
 
 #[cfg(test)]
 mod tests;
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    AdoptedDialog as Adopted, ClientTransaction as Exchange, FinalResponse as Final,
-    TRANSACTION_TIMEOUT as GIVE_UP, TransactionNo as ExchangeNo,
-};

@@ -48,16 +48,6 @@ fn admin_responses_round_trip() {
 }
 
 #[test]
-fn renamed_keys_are_written_under_both_names() {
-    let engine = r#"{"engine": "e", "state": "up", "draining": false, "calls": 0,
-                     "unheard_by": ["a"]}"#;
-    let engine: api::MediaEngine = serde_json::from_str(engine).unwrap();
-    let written = serde_json::to_value(engine).unwrap();
-    assert_eq!(written["unreachable_from"][0], "a");
-    assert_eq!(written["unheard_by"][0], "a");
-}
-
-#[test]
 fn trace_entries_round_trip() {
     round_trip::<callring::trace::Entry>("3bb3eee", "members/trace-entries");
 }

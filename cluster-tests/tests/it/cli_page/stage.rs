@@ -138,7 +138,7 @@ impl DocsCluster {
                 answer.duties.len() == 2 && answer.duties.iter().all(|duty| duty.state == "done")
             }),
             "media" => self.wait("/v1/media", |answer: &MediaEnginesResponse| {
-                answer.engines[0].unheard_by.is_empty()
+                answer.engines[0].unreachable_from.is_empty()
             }),
             // This call is made late, because `callring calls` lists an ended call for a while.
             "why" => {

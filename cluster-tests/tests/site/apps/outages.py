@@ -142,7 +142,7 @@ async def unanswered(site):
     doors, phone.doors = phone.doors, lambda: [first.ip]
     call = beside(phone.call(uri()))
     await app.hears(event="incoming")
-    assert await first.count("app_asked") == 1
+    assert await first.count("app_requests_in_flight") == 1
     first.kill()
     app.step, phone.doors = lambda _: ANSWER, doors
     await call

@@ -58,7 +58,7 @@ async def relay_cluster(site, count, routes):
 
     async def are_up():
         rows = await site.nodes[0].rows("media")
-        return rows and not any(row["unheard_by"] for row in rows)
+        return rows and not any(row["unreachable_from"] for row in rows)
 
     await until("all nodes reach the engines", are_up)
     return engines

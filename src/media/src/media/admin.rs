@@ -46,16 +46,8 @@ pub struct MediaEngine {
     /// This cluster's calls on the server.
     pub calls: u64,
     /// Members that get no response from it on `ng` or `ng_tcp`.
-    #[serde(flatten, with = "unreachable_from")]
-    pub unheard_by: Vec<String>,
+    pub unreachable_from: Vec<String>,
 }
-
-crate::util::former_key::with_former_key!(
-    unreachable_from,
-    Vec<String>,
-    unreachable_from,
-    unheard_by
-);
 
 /// The cluster operations that the routes and the gossip need.
 #[async_trait]
@@ -184,7 +176,7 @@ pub async fn list(cluster: &impl MediaCluster) -> MediaEnginesResponse {
             calls: all()
                 .map(|(_, report)| report.calls)
                 .fold(0, u64::saturating_add),
-            unheard_by: failing.map(|(name, _)| name.to_string()).collect(),
+            unreachable_from: failing.map(|(name, _)| name.to_string()).collect(),
         }
     };
 

@@ -48,27 +48,6 @@ impl MetricsWriter {
         }
     }
 
-    /// Repeats the samples of the counter or gauge `name`, if it was written, as `former`.
-    pub fn alias(&mut self, name: &str, former: &'static str) {
-        if !self.text.contains(&format!("# TYPE callring_{name} ")) {
-            return;
-        }
-
-        let name = format!("callring_{name}");
-        let mut samples = String::new();
-        let rests = self
-            .text
-            .lines()
-            .filter_map(|line| line.strip_prefix(&name))
-            .filter(|rest| rest.starts_with([' ', '{']));
-        for rest in rests {
-            samples.extend(["callring_", former, rest, "\n"]);
-        }
-
-        self.metric(former, &format!("The former name of {name}."));
-        self.text += &samples;
-    }
-
     fn head(&mut self, name: &'static str, help: &str, kind: &str) {
         self.name = name;
         self.text += &format!("# HELP callring_{name} {help}\n# TYPE callring_{name} {kind}\n");

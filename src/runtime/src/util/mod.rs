@@ -9,8 +9,6 @@ mod dscp;
 pub mod fd_limit;
 #[cfg(feature = "server")]
 mod finding;
-#[cfg(feature = "server")]
-pub mod former_key;
 mod lock;
 #[cfg(feature = "server")]
 pub mod log_queue;
