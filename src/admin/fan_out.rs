@@ -682,25 +682,21 @@ async fn query_member(
 
 #[cfg(test)]
 mod compat {
-    //! Admin requests and responses between members, compared with those of earlier releases.
+    //! Admin requests and responses between members, compared with those of the last release.
 
     use super::{MemberQuery, MemberReply};
-    use crate::golden_tests::files::{RELEASES, has_samples, read};
+    use crate::golden_tests::files::read_interface;
     use crate::golden_tests::json::assert_round_trip;
 
     #[test]
     fn admin_requests_round_trip() {
-        for release in RELEASES.into_iter().filter(|release| has_samples(release)) {
-            let name = format!("{release}/members/admin-requests.jsonl");
-            assert_round_trip::<MemberQuery>(&name, &read(&name));
-        }
+        let name = "members/admin-requests.jsonl";
+        assert_round_trip::<MemberQuery>(name, &read_interface(name));
     }
 
     #[test]
     fn admin_responses_round_trip() {
-        for release in RELEASES.into_iter().filter(|release| has_samples(release)) {
-            let name = format!("{release}/members/admin-responses.jsonl");
-            assert_round_trip::<MemberReply>(&name, &read(&name));
-        }
+        let name = "members/admin-responses.jsonl";
+        assert_round_trip::<MemberReply>(name, &read_interface(name));
     }
 }

@@ -6,7 +6,7 @@ use callring_proto::io::{
 use callring_runtime::runtime::ConnectionCounts;
 
 use super::*;
-use crate::golden_tests::files::{RELEASES, read};
+use crate::golden_tests::files::read_interface;
 
 fn peers() -> Vec<PeerSummary> {
     vec![
@@ -233,17 +233,15 @@ fn is_sample_of(golden: &str, sample: &str) -> bool {
     sample.split(['{', ' ']).next() == words.next() && words.all(has_label)
 }
 
-/// Metric names, types and labels are compared with those of earlier releases.
+/// Metric names, types and labels are compared with those of the last release.
 #[test]
 fn released_metrics_are_rendered() {
     let text = exposition();
-    for release in RELEASES {
-        for golden in read(&format!("{release}/metrics.txt")).lines() {
-            let matches = |line: &str| match line.strip_prefix("# ") {
-                Some(comment) => comment == golden,
-                None => is_sample_of(golden, line),
-            };
-            assert!(text.lines().any(matches), "{release}: missing: {golden}");
-        }
+    for golden in read_interface("metrics.txt").lines() {
+        let matches = |line: &str| match line.strip_prefix("# ") {
+            Some(comment) => comment == golden,
+            None => is_sample_of(golden, line),
+        };
+        assert!(text.lines().any(matches), "missing: {golden}");
     }
 }

@@ -16,9 +16,9 @@ use crate::pki::{self, Authority, CredentialBundle};
 
 #[test]
 fn join_messages_round_trip() {
-    let name = "3bb3eee/members/join-requests.jsonl";
+    let name = "237f7e7f/members/join-requests.jsonl";
     assert_round_trip::<JoinRequest>(name, &read(name));
-    let name = "3bb3eee/members/join-responses.jsonl";
+    let name = "237f7e7f/members/join-responses.jsonl";
     assert_round_trip::<CredentialBundle>(name, &read(name));
 }
 

@@ -1,17 +1,15 @@
 //! Commands, flags and their values.
 
-use super::files::{RELEASES, read};
+use super::files::read_interface;
 use crate::harness::{run, stderr, stdout};
 
 /// With `--help` at the end, everything before it is parsed and nothing is run.
 #[test]
 fn released_command_lines_are_accepted() {
-    for release in RELEASES {
-        for line in read(&format!("{release}/cli/commands.txt")).lines() {
-            let args: Vec<&str> = line.split(' ').chain(["--help"]).collect();
-            let output = run(&args);
-            assert!(output.status.success(), "{line}: {}", stderr(&output));
-        }
+    for line in read_interface("cli/commands.txt").lines() {
+        let args: Vec<&str> = line.split(' ').chain(["--help"]).collect();
+        let output = run(&args);
+        assert!(output.status.success(), "{line}: {}", stderr(&output));
     }
     for flag in ["--version", "-V"] {
         assert!(

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::files::{RELEASES, path, read};
+use super::files::{LAST_RELEASE, path, read_interface};
 use super::json::{difference, lines};
 use super::ports::Ports;
 use crate::harness::{Dir, LOOPBACK, callring, command_line, stderr};
@@ -31,18 +31,16 @@ fn assert_shown<'a>(mut show: Command, expected: impl IntoIterator<Item = &'a Va
 
 #[test]
 fn released_keys_are_accepted_and_shown() {
-    for release in RELEASES {
-        let file = path(&format!("{release}/config/all-keys.toml"));
-        let settings = lines(&read(&format!("{release}/config/all-keys.jsonl")));
-        assert_shown(show(file.to_str().unwrap()), &settings);
-    }
+    let file = path(&format!("{LAST_RELEASE}/config/all-keys.toml"));
+    let settings = lines(&read_interface("config/all-keys.jsonl"));
+    assert_shown(show(file.to_str().unwrap()), &settings);
 }
 
 #[test]
 fn released_values_are_accepted_and_shown() {
     let dir = Dir::new();
     let file = dir.path("node.toml");
-    let cases = read("3bb3eee/config/values.jsonl") + &read("2c442610/config/values.jsonl");
+    let cases = read_interface("config/values.jsonl");
     for case in lines(&cases) {
         fs::write(&file, case["file"].as_str().unwrap()).unwrap();
         assert_shown(show(&file), [&case["setting"]]);
@@ -54,7 +52,7 @@ fn released_variables_override_settings() {
     let dir = Dir::new();
     let file = dir.path("node.toml");
     fs::write(&file, "[[route]]\nto = [\"sip:a@192.0.2.1\"]\n").unwrap();
-    let cases = lines(&read("3bb3eee/config/environment.jsonl"));
+    let cases = lines(&read_interface("config/environment.jsonl"));
     let mut command = show(&file);
     for case in &cases {
         let text = |key: &str| case[key].as_str().unwrap();

@@ -8,16 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime};
 
-/// The releases whose configuration keys, commands and metrics are recorded.
-pub(crate) const RELEASES: [&str; 4] = ["caf3a55", "3bb3eee", "46a28dd8", "2c442610"];
+/// The release whose interfaces are recorded, and with which this build must interoperate.
+pub(crate) const LAST_RELEASE: &str = "237f7e7f";
 
 /// The releases that have written an issuer, a joined member, a revocation and a rotation.
 pub(crate) const PKI_RELEASES: [&str; 2] = ["3bb3eee", "237f7e7f"];
-
-/// Returns whether a release has samples that were generated from its type definitions.
-pub(crate) fn has_samples(release: &str) -> bool {
-    path(release).join("members").exists()
-}
 
 pub(crate) fn path(name: &str) -> PathBuf {
     let above = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
@@ -27,6 +22,11 @@ pub(crate) fn path(name: &str) -> PathBuf {
 
 pub(crate) fn read(name: &str) -> String {
     fs::read_to_string(path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+}
+
+/// Reads a file that records an interface of the last release.
+pub(crate) fn read_interface(name: &str) -> String {
+    read(&format!("{LAST_RELEASE}/{name}"))
 }
 
 /// A time at which all golden certificates and join tokens are valid.

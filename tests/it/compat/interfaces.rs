@@ -1,4 +1,4 @@
-//! Replays commands and HTTP requests that were recorded against releases, in order.
+//! Replays commands and HTTP requests that were recorded against a release, in order.
 //!
 //! Values depend on the run, so only field names and JSON types are compared. `formats` covers the
 //! values, and the fields and variants that one node does not produce.
@@ -9,20 +9,14 @@ use std::net::TcpStream;
 
 use serde_json::Value;
 
-use super::files::read;
+use super::files::read_interface;
 use super::json::lines;
 use super::node::{ADMIN, API, RestoredNode, SIP};
 use crate::harness::{stderr, wait_for};
 
-/// An engine is listed even if it is down.
-const MEDIA: &str = "\n[[media]]\nng = \"127.47.0.5:2223\"\nng_tcp = \"127.47.0.5:2224\"\n";
-
-/// Starts the node against which a release's output was recorded.
-fn start_node(release: &str) -> RestoredNode {
-    match release {
-        "3bb3eee" | "46a28dd8" => RestoredNode::start("3bb3eee", MEDIA),
-        _ => RestoredNode::start(release, ""),
-    }
+/// Starts the node against which the output was recorded.
+fn start_node() -> RestoredNode {
+    RestoredNode::start("2c442610")
 }
 
 /// Prints the actual output of a case, from which the golden file of a new release is made.
@@ -56,24 +50,10 @@ pub(super) fn check_shape(golden: &Value, actual: &Value) -> Result<(), String> 
 }
 
 #[test]
-fn commands_print_the_json_of_3bb3eee() {
-    replay_commands("3bb3eee");
-}
-
-#[test]
-fn commands_print_the_json_of_46a28dd8() {
-    replay_commands("46a28dd8");
-}
-
-#[test]
-fn commands_print_the_json_of_2c442610() {
-    replay_commands("2c442610");
-}
-
-fn replay_commands(release: &str) {
-    let node = start_node(release);
+fn commands_print_the_released_json() {
+    let node = start_node();
     let _flow = TcpStream::connect(node.ports.map(SIP)).unwrap();
-    for case in lines(&read(&format!("{release}/cli/output.jsonl"))) {
+    for case in lines(&read_interface("cli/output.jsonl")) {
         let line = case["command"].as_str().unwrap();
         wait_for(|| {
             let output = node.run(line);
@@ -89,26 +69,12 @@ fn replay_commands(release: &str) {
     assert!(node.dir.0.join("state/revoked").exists(), "CALLRING_STATE");
 }
 
-#[test]
-fn routes_return_the_json_of_3bb3eee() {
-    replay_requests("3bb3eee");
-}
-
-#[test]
-fn routes_return_the_json_of_46a28dd8() {
-    replay_requests("46a28dd8");
-}
-
-#[test]
-fn routes_return_the_json_of_2c442610() {
-    replay_requests("2c442610");
-}
-
 /// An unknown query parameter is rejected with 400, so the status covers parameter names.
-fn replay_requests(release: &str) {
-    let node = start_node(release);
+#[test]
+fn routes_return_the_released_json() {
+    let node = start_node();
     let _flow = TcpStream::connect(node.ports.map(SIP)).unwrap();
-    for case in lines(&read(&format!("{release}/admin/routes.jsonl"))) {
+    for case in lines(&read_interface("admin/routes.jsonl")) {
         let line = case["request"].as_str().unwrap();
         let address = if case["listener"] == "api" {
             API
@@ -135,17 +101,11 @@ fn replay_requests(release: &str) {
 /// Labels need samples of every metric; a unit test of the renderer covers them.
 #[test]
 fn node_exports_the_released_metrics() {
-    for (release, file) in [
-        ("3bb3eee", "metrics.txt"),
-        ("2c442610", "node/metric-types.txt"),
-    ] {
-        let node = start_node(release);
-        let (_, reader) = node.request(ADMIN, "GET /metrics");
-        let exported: Vec<String> = reader.lines().map(Result::unwrap).collect();
+    let node = start_node();
+    let (_, reader) = node.request(ADMIN, "GET /metrics");
+    let exported: Vec<String> = reader.lines().map(Result::unwrap).collect();
 
-        let golden = read(&format!("{release}/{file}"));
-        for line in golden.lines().filter(|line| line.starts_with("TYPE ")) {
-            assert!(exported.contains(&format!("# {line}")), "missing: {line}");
-        }
+    for line in read_interface("metric-types.txt").lines() {
+        assert!(exported.contains(&format!("# {line}")), "missing: {line}");
     }
 }

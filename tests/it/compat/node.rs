@@ -38,12 +38,12 @@ pub(super) struct RestoredNode {
 }
 
 impl RestoredNode {
-    /// Appends `more_config` to the golden configuration, and waits until the store is restored.
-    pub(super) fn start(release: &str, more_config: &str) -> Self {
+    /// Starts the node, and waits until the store is restored.
+    pub(super) fn start(release: &str) -> Self {
         let ports = Ports::reserve();
         let dir = TempCopy::of(&format!("{release}/node"));
         let file = |name: &str| dir.0.join(name);
-        let config = fs::read_to_string(file("node.toml")).unwrap() + more_config;
+        let config = fs::read_to_string(file("node.toml")).unwrap();
         fs::write(file("node.toml"), ports.map(&config)).unwrap();
 
         // Certificates expire, so they are new. Records and tags depend only on the cluster key.

@@ -91,7 +91,7 @@ fn hang_up_all(node: &RestoredNode) {
 
 #[test]
 fn stored_calls_and_registrations_load_whole() {
-    let node = RestoredNode::start("3bb3eee", "");
+    let node = RestoredNode::start("3bb3eee");
     assert_records_are_listed(&node);
     assert_state_has(&node, "menu", "greeted");
     assert_state_has(&node, "b2bua", "sip:200@127.47.0.3");
@@ -100,12 +100,12 @@ fn stored_calls_and_registrations_load_whole() {
 
 #[test]
 fn stored_dialogs_accept_a_bye() {
-    hang_up_all(&RestoredNode::start("3bb3eee", ""));
+    hang_up_all(&RestoredNode::start("3bb3eee"));
 }
 
 #[test]
 fn stored_twiml_conference_and_pbx_records_load_whole() {
-    let node = RestoredNode::start("2c442610", "");
+    let node = RestoredNode::start("2c442610");
     assert_records_are_listed(&node);
     assert_state_has(&node, "menu", "greeted");
     assert_state_has(&node, "b2bua", "sip:200@127.47.0.3");
@@ -115,7 +115,7 @@ fn stored_twiml_conference_and_pbx_records_load_whole() {
 
 #[test]
 fn store_of_46a28dd8_loads_whole() {
-    let node = RestoredNode::start("46a28dd8", "");
+    let node = RestoredNode::start("46a28dd8");
     assert_records_are_listed(&node);
     assert_state_has(&node, "menu", "greeted");
     assert_state_has(&node, "menu", "reminder");
@@ -127,7 +127,7 @@ fn store_of_46a28dd8_loads_whole() {
 
 #[test]
 fn store_of_237f7e7f_loads_whole() {
-    let node = RestoredNode::start("237f7e7f", "");
+    let node = RestoredNode::start("237f7e7f");
     assert_records_are_listed(&node);
     assert_state_has(&node, "menu", "greeted");
     assert_state_has(&node, "bot", "301");
@@ -167,7 +167,7 @@ fn calls_of_237f7e7f_append_their_cdrs() {
 }
 
 fn assert_cdrs_are_appended(release: &str) {
-    let node = RestoredNode::start(release, "");
+    let node = RestoredNode::start(release);
     hang_up_all(&node);
 
     let expected = lines(&golden(&node, "cdrs-after-bye.jsonl"));

@@ -30,7 +30,7 @@ fn assert_serves(node: &RestoredNode, resource: &str, expected: &Value) {
 
 #[test]
 fn stored_call_and_recording_are_served() {
-    let node = RestoredNode::start("2c442610", "");
+    let node = RestoredNode::start("2c442610");
     let call = lines(&read(&format!("{STORAGE}/calls/{CALL}.json")));
     assert_serves(&node, &format!("Calls/{CALL}.json"), &call[0]);
 
@@ -52,7 +52,7 @@ fn stored_call_and_recording_are_served() {
 
 #[test]
 fn lists_are_served_from_the_stored_index() {
-    let node = RestoredNode::start("237f7e7f", "");
+    let node = RestoredNode::start("237f7e7f");
     // Without the resources, no index could be built again.
     for kind in ["calls", "conferences", "recordings"] {
         fs::remove_dir_all(node.dir.0.join("storage").join(kind)).unwrap();
@@ -65,7 +65,7 @@ fn lists_are_served_from_the_stored_index() {
 
 #[test]
 fn every_kind_of_stored_resource_is_served() {
-    let node = RestoredNode::start("237f7e7f", "");
+    let node = RestoredNode::start("237f7e7f");
     let storage = path("237f7e7f/node/storage");
     for (directory, kind) in [
         ("calls", "Calls"),

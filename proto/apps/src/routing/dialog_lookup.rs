@@ -287,10 +287,7 @@ mod tests {
     /// an addition breaks older members.
     #[test]
     fn dialog_lookup_signals_round_trip() {
-        let golden = concat!(
-            include_str!("../../../../tests/golden/3bb3eee/signals/dialog-lookup.jsonl"),
-            include_str!("../../../../tests/golden/2c442610/signals/dialog-lookup.jsonl"),
-        );
+        let golden = include_str!("../../../../tests/golden/237f7e7f/signals/dialog-lookup.jsonl");
         for line in golden.lines() {
             let signal: super::LookupSignal = serde_json::from_str(line).unwrap();
             let expected: serde_json::Value = serde_json::from_str(line).unwrap();

@@ -561,14 +561,14 @@ mod compat {
     #[test]
     fn host_requests_round_trip() {
         let golden =
-            include_str!("../../../../../tests/golden/2c442610/members/stream-requests.jsonl");
+            include_str!("../../../../../tests/golden/237f7e7f/members/stream-requests.jsonl");
         assert_round_trip::<HostRequest>("stream-requests.jsonl", golden);
     }
 
     #[test]
     fn host_replies_round_trip() {
         let golden =
-            include_str!("../../../../../tests/golden/2c442610/members/stream-responses.jsonl");
+            include_str!("../../../../../tests/golden/237f7e7f/members/stream-responses.jsonl");
         assert_round_trip::<HostReply>("stream-responses.jsonl", golden);
     }
 }

@@ -1,4 +1,4 @@
-//! Gossip keys and values, compared with those of earlier releases.
+//! Gossip keys and values, compared with those of the last release.
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -8,34 +8,29 @@ use super::{
     Keys, NONCE_EPOCH_KEY, PEER_KEY_PREFIX, SIGNATURE_KEY, Signer, decode_metadata,
     encode_metadata, peer_gossip, proof,
 };
-use crate::golden_tests::files::{self, RELEASES};
+use crate::golden_tests::files;
 use crate::golden_tests::json::{assert_contains, lines};
 use crate::pki::is_signed;
 
 /// Every value is compared, because `read` replaces one that it cannot parse with the default.
 #[test]
 fn metadata_round_trips() {
-    for release in RELEASES
-        .into_iter()
-        .filter(|release| files::has_samples(release))
-    {
-        let name = format!("{release}/members/gossip.jsonl");
-        for mut golden in lines(&files::read(&name)) {
-            let metadata = decode_metadata(|key| golden.get(key)?.as_str()).expect(&name);
-            let mut written = json!(Keys::from_iter(encode_metadata(&metadata)));
-            // This value is JSON itself, and may gain fields.
-            for keys in [&mut golden, &mut written] {
-                if let Some(value) = keys.get_mut("night") {
-                    *value = serde_json::from_str(value.as_str().unwrap()).unwrap();
-                }
+    let name = "members/gossip.jsonl";
+    for mut golden in lines(&files::read_interface(name)) {
+        let metadata = decode_metadata(|key| golden.get(key)?.as_str()).expect(name);
+        let mut written = json!(Keys::from_iter(encode_metadata(&metadata)));
+        // This value is JSON itself, and may gain fields.
+        for keys in [&mut golden, &mut written] {
+            if let Some(value) = keys.get_mut("night") {
+                *value = serde_json::from_str(value.as_str().unwrap()).unwrap();
             }
-            assert_contains(&name, &golden, &written);
         }
+        assert_contains(name, &golden, &written);
     }
 }
 
 fn signed() -> Value {
-    lines(&files::read("3bb3eee/members/gossip-signed.jsonl")).remove(0)
+    lines(&files::read_interface("members/gossip-signed.jsonl")).remove(0)
 }
 
 #[test]
