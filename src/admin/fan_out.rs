@@ -335,7 +335,7 @@ impl FanOut {
             cluster_certificates: keyring
                 .map(|keyring| keyring.expiries())
                 .unwrap_or_default(),
-            sip_addresses: node.map(sip_addresses),
+            sip_addresses: node.map(sip_addresses).unwrap_or_default(),
         }
     }
 

@@ -156,7 +156,7 @@ pub(super) async fn register(
     let Some((node, _)) = replies.by_node.iter().find(|(_, has_begun)| **has_begun) else {
         let missing = match &replies.unreachable[..] {
             [] => String::new(),
-            names => format!(". Unreachable or not upgraded: {}", names.join(", ")),
+            names => format!(". Unreachable: {}", names.join(", ")),
         };
         return Err(not_found(format!(
             "no member registers with a peer named {name:?}; `callring duties` lists the \

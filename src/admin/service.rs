@@ -407,13 +407,8 @@ impl AdminHandler {
         let view = replies.view;
 
         let is_any_list_full = replies.by_node.values().any(|calls| calls.len() >= limit);
-        // Members of earlier releases may ignore some fields of the filter, so it is applied again.
-        let matching = replies
-            .by_node
-            .into_values()
-            .flatten()
-            .filter(|call| filter.matches(call));
-        let mut calls = newest(matching, |call| (call.key, (call.epoch, call.version)));
+        let listed = replies.by_node.into_values().flatten();
+        let mut calls = newest(listed, |call| (call.key, (call.epoch, call.version)));
 
         // A member that has filled its list may have more calls than it has sent.
         let may_lack_calls = is_any_list_full && calls.len() >= limit;

@@ -1,7 +1,7 @@
 //! Each member's counters and problems, and their totals for the cluster.
 //!
 //! A [`NodeSummary`] is a member's reply to the summary query. Members of different releases
-//! exchange it as JSON, so every field that was added later has a default. [`Summaries`] holds all
+//! exchange it as JSON, so a new field needs a default. [`Summaries`] holds all
 //! replies, and derives from them what the status, the diagnosis and the metrics need.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,9 +70,9 @@ pub(super) struct NodeSummary {
     /// What it has failed to reload.
     #[serde(default)]
     pub(super) failed_reload: Option<String>,
-    /// The address of each SIP listener, and whether its host has it. Earlier releases omit this.
+    /// The address of each SIP listener, and whether its host has it.
     #[serde(default)]
-    pub(super) sip_addresses: Option<Vec<(IpAddr, bool)>>,
+    pub(super) sip_addresses: Vec<(IpAddr, bool)>,
     /// The addresses of the SIP listeners with `scope = "cluster"`, which outlive the node.
     #[serde(default)]
     pub(super) virtual_ips: Vec<IpAddr>,
@@ -101,7 +101,6 @@ impl NodeSummary {
     pub(super) fn virtual_ips(&self) -> BTreeMap<IpAddr, bool> {
         self.sip_addresses
             .iter()
-            .flatten()
             .copied()
             .filter(|(ip, _)| self.virtual_ips.contains(ip))
             .collect()

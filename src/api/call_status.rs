@@ -28,7 +28,7 @@ pub(super) struct CallStatus {
     from: String,
     to: String,
     age_s: u64,
-    /// `None` in a list, and if the member that reported the call runs an earlier release.
+    /// `None` in a list, and if the application's state is not a snapshot.
     #[serde(flatten)]
     snapshot: Option<CallSnapshot>,
 }

@@ -37,8 +37,8 @@ pub(super) fn run(args: &MembersArgs, env: &Env) -> Outcome {
         let response: MembersResponse = args.watched.query.client(env)?.post(&path, "{}".into())?;
         if !response.unreachable.is_empty() {
             return Err(Failure(format!(
-                "{} did not confirm: unreachable, not upgraded, or still in contact with that \
-                 member; run the command again",
+                "{} did not confirm: unreachable, or still in contact with that member; \
+                 run the command again",
                 escape_controls(&response.unreachable.join(", "))
             )));
         }

@@ -44,9 +44,7 @@ pub(super) fn run(args: &ReloadArgs, env: &Env) -> Outcome {
         .iter()
         .map(|(name, reason)| format!("{name} keeps its configuration: {reason}"));
     let unconfirmed = response.unreachable.iter().map(|name| {
-        format!(
-            "{name} did not confirm: unreachable, slow or not upgraded; run `callring reload` there"
-        )
+        format!("{name} did not confirm: unreachable or slow; run `callring reload` there")
     });
     fail_with_all(&Vec::from_iter(failed.chain(unconfirmed)))
 }

@@ -53,13 +53,7 @@ pub(super) async fn list<C: RegistrarCluster>(
 
     let limit = filter.limit;
     let replies = cluster.users(filter).await;
-    let lists = replies.by_node.into_values().map(|mut list| {
-        // A member of an earlier release ignores `subscriptions` in the filter, and responds with
-        // its registered users instead.
-        list.retain(|user| user.subscription.is_some());
-        list
-    });
-    let MergedUsers { users, more } = merge(lists, limit);
+    let MergedUsers { users, more } = merge(replies.by_node.into_values(), limit);
 
     let row = |entry: UserSummary| {
         entry.subscription.map(|subscription| Subscription {

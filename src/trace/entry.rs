@@ -87,7 +87,7 @@ pub struct End {
     pub takeovers: u32,
     /// The first leg, and then the outgoing leg that was answered or tried last, if there is one.
     pub legs: Vec<LegEnd>,
-    /// The reason code. Members of earlier versions report none.
+    /// The reason code.
     #[serde(default)]
     pub reason: Option<Reason>,
     /// The party that ended the call.
@@ -134,8 +134,8 @@ impl Entry {
     pub(super) fn from_event(event: TraceEvent, id: EntryId) -> Self {
         let kind = match event.seen {
             TraceEventKind::Step(step) => match *step {
-                // A rejected request is stored as an `End`, because members of earlier releases
-                // cannot read `Step::Rejected`.
+                // A rejected request is stored as an `End`, so that it is listed and explained
+                // like a failed call.
                 Step::Rejected(request) => EntryKind::End(Box::new(End::from_rejection(*request))),
                 _ => EntryKind::Step(step),
             },

@@ -275,8 +275,7 @@ impl Tracer {
                 if let TraceEventKind::Step(step) = &event.seen
                     && let Step::Dialled { call_ids } = &**step
                 {
-                    // This step only links the legs for HEP. It is not stored, because members of
-                    // earlier versions cannot read it.
+                    // This step only links the legs for HEP. It is not stored.
                     hep.add_legs(event.key.position, call_ids);
                     continue;
                 }

@@ -49,10 +49,7 @@ pub(super) fn check_nodes(observed: &Observations<'_>, report: &mut Report) {
 fn check_addresses(nodes: &[(String, &NodeSummary)], report: &mut Report) {
     let mut assigned_by_address = BTreeMap::<IpAddr, bool>::new();
     for (_, node) in nodes {
-        let Some(addresses) = &node.sip_addresses else {
-            return; // An earlier release does not report them.
-        };
-        for (address, is_assigned) in addresses {
+        for (address, is_assigned) in &node.sip_addresses {
             *assigned_by_address.entry(*address).or_default() |= is_assigned;
         }
     }
@@ -169,7 +166,6 @@ mod tests {
     /// Returns the findings for the nodes `a` and `b`, of which `change` alters the second.
     fn check(change: impl FnOnce(&mut NodeSummary)) -> Vec<(Verdict, &'static str, String)> {
         let mut both = [(); 2].map(|()| NodeSummary {
-            sip_addresses: Some(Vec::new()),
             passwords: [("t".to_owned(), 1)].into(),
             ..NodeSummary::default()
         });
@@ -191,7 +187,7 @@ mod tests {
         for (other, verdict) in [("192.0.2.2", Degraded), ("127.0.0.1", Critical)] {
             let addresses = [("192.0.2.1", false), (other, true)];
             let addresses = addresses.map(|(ip, is_assigned)| (ip.parse().unwrap(), is_assigned));
-            let found = check(|node| node.sip_addresses = Some(addresses.into()));
+            let found = check(|node| node.sip_addresses = addresses.into());
             assert_eq!(found, [(verdict, "address_unassigned", "192.0.2.1".into())]);
         }
     }

@@ -22,7 +22,7 @@
  * @property {number} duration_ms
  * @property {number} takeovers
  * @property {Leg[]} legs
- * @property {string | null} reason Null from a member of an earlier version.
+ * @property {string | null} reason
  * @property {string | null} ended_by
  * @property {string} [method]
  * @property {string} [text]

@@ -133,11 +133,15 @@ fn shard(name: &str, request: &ControlRequest) -> ControlResponse {
             }],
             ..Summary::default()
         })),
-        ControlRequest::Calls(_) => ControlResponse::Calls(match name {
-            "a" => vec![call(1, "a", 1, 50), call(2, "a", 1, 10)],
-            // b took call 1 over, and a does not know yet.
-            _ => vec![call(1, "b", 2, 50), call(3, "b", 1, 30)],
-        }),
+        ControlRequest::Calls(filter) => {
+            let mut calls = match name {
+                "a" => vec![call(1, "a", 1, 50), call(2, "a", 1, 10)],
+                // b took call 1 over, and a does not know yet.
+                _ => vec![call(1, "b", 2, 50), call(3, "b", 1, 30)],
+            };
+            calls.retain(|call| filter.takes(call));
+            ControlResponse::Calls(calls)
+        }
         ControlRequest::Call(requested) if *requested == key(1) => {
             ControlResponse::Call(Some(match name {
                 "a" => detail(call(1, "a", 1, 50), true),

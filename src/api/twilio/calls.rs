@@ -230,8 +230,8 @@ impl AccountRequest<'_> {
             return Ok(None);
         };
 
-        // A member of release 0.1.1 reports a call's first leg only once the first TwiML document
-        // has arrived. Until then, a placeholder is returned for that leg.
+        // A call has no leg until the interpreter has handled its first event. Until then, a
+        // placeholder is returned for the first leg.
         let resources = state.calls();
         let needs_placeholder = resources.is_empty() && number == 0;
         let resource = match needs_placeholder {
