@@ -59,8 +59,7 @@ pub struct AppConfig {
     pub(super) route_options: BTreeMap<usize, RouteOptions>,
     /// The peers with `transfers = "execute"`.
     pub(super) transferring_peers: BTreeSet<String>,
-    /// The peers and routes with `transfers = "pass"`. They are not hashed, because 0.1.2 does not
-    /// distinguish that value from the default.
+    /// The peers and routes with `transfers = "pass"`.
     pub(super) passed_transfers: callring_apps::routing::PassedTransfers,
     /// The peers with `media_profile`.
     pub(super) media_profiles: BTreeMap<String, MediaProfile>,
@@ -126,94 +125,6 @@ impl AppConfig {
     pub(crate) fn has_b2bua_route(&self) -> bool {
         let mut routes = self.routes.routes.iter();
         routes.any(|route| AppKind::B2bua.is_named(route.app.unwrap_or(self.kind.name())))
-    }
-
-    /// Returns the settings that all members should share, as text for hashing.
-    ///
-    /// During an upgrade, nodes of the last release of 0.1.0 (commit 46a28dd8) compare this node's
-    /// hash with their own. The text for the settings which that release has must therefore not
-    /// change, and later settings are appended only if they are set.
-    pub(super) fn text_to_hash(&self) -> String {
-        let mut text = format!("{} {:?}", self.kind.name(), self.session_expires);
-        if self.serves(AppKind::Answer) {
-            let AnswerOptions {
-                ring_after,
-                ring,
-                hang_up_after,
-                hang_up_url,
-                media_address: _,
-            } = &self.answer;
-            text += &format!(" {ring_after:?} {ring:?} {hang_up_after:?} {hang_up_url:?}");
-        }
-
-        if !self.routes.routes.is_empty() {
-            text += &format!(" {:?}", self.routes);
-        }
-        if self.route_names.iter().any(Option::is_some) {
-            text += &format!(" {:?}", self.route_names);
-        }
-        if !self.farms.is_empty() {
-            text += &format!(" {:?}", self.farms);
-        }
-        if !self.media_profiles.is_empty() {
-            text += &format!(" {:?}", self.media_profiles);
-        }
-        if !self.route_options.is_empty() || !self.transferring_peers.is_empty() {
-            let options = format!(" {:?} {:?}", self.route_options, self.transferring_peers);
-            // An empty `permit` is left out, so that it does not affect the hash.
-            text += &options.replace(", permit: []", "");
-        }
-
-        if !self.pbx_rules.is_empty() {
-            text += &format!(" {:?}", self.pbx_rules);
-        }
-
-        if self.pbx_urls.push.is_some() {
-            text += " push";
-        }
-        if self.pbx_urls.events.is_some() {
-            text += " events";
-        }
-        if let Some(users) = &self.users {
-            text += &format!(" {:?} {:?}", users.domains, users.rules);
-            // The URLs may differ, because each member may have its own local server.
-            let urls = [&users.urls.users, &users.urls.push, &users.urls.events];
-            text += &format!(" {:?}", urls.map(Option::is_some));
-        }
-
-        for PeerLogin { peer, user, .. } in &self.logins {
-            // The path of the password file may differ between members.
-            text += &format!(" {peer:?} {user:?}");
-        }
-        for peer in &self.refer_hidden {
-            text += &format!(" {peer:?} without REFER");
-        }
-
-        for remote in &self.remotes {
-            // The URL may differ between members.
-            text += &format!(" {:?}", remote.settings);
-            if remote.cuts_prompts {
-                text += " cut_prompts";
-            }
-            if let Some(twiml) = &remote.twiml {
-                text += &twiml.settings.account_sid;
-            }
-            for peer in &remote.refer_from {
-                text += &format!(" REFER from {peer:?}");
-            }
-        }
-
-        for engine in &self.media {
-            text += &format!(" {}", engine.name());
-            if let Some(dscp) = engine.dscp {
-                text += &format!(" {dscp:?}");
-            }
-        }
-        for task in &self.tasks {
-            text += &format!(" {task:?}");
-        }
-
-        text
     }
 
     /// Returns the purpose of each URL that calls and registrations post to, by which its errors

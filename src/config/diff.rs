@@ -146,6 +146,7 @@ impl ConfigDiff {
             .filter(|setting| is_applied(setting));
         let mut settings: Vec<Setting> = kept.chain(applied).cloned().collect();
         settings.dyn_sort_by_key(super::show::sort_key);
+        config.shared_hash = super::shared_settings::hash(&settings);
 
         let (changed, restart): (Vec<_>, Vec<_>) = differing
             .into_iter()
@@ -162,6 +163,7 @@ impl ConfigDiff {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::tests::load_file;
     use crate::config::{Env, Flags};
 
     const RUNNING: &str = "[node]\nname = 'a'\n[[sip.listener]]\nlisten = 'udp://192.0.2.1:5060'\n\
@@ -195,6 +197,18 @@ mod tests {
         let zone = change.settings.iter().find(|setting| setting.key == "zone");
         assert_eq!(change.config.zone, "");
         assert_eq!(zone.unwrap().value, "");
+    }
+
+    #[test]
+    fn shared_hash_covers_only_the_applied_changes() {
+        let hash = |edits: &[(&str, &str)]| change(edits).config.shared_hash();
+        let copies = ("[app]", "[replication]\ncopies = 2\n[app]");
+        let (waiting, applied) = ([copies], [copies, ("old@", "new@")]);
+        assert_eq!(hash(&waiting), hash(&[]));
+
+        let restarted = load_file(&RUNNING.replace("old@", "new@")).unwrap();
+        assert_eq!(hash(&applied), restarted.shared_hash());
+        assert_ne!(hash(&applied), hash(&[]));
     }
 
     #[test]

@@ -36,7 +36,6 @@ mod shared_settings;
 mod show;
 mod validate;
 
-use std::hash::Hasher as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -46,10 +45,8 @@ use callring_apps::routing::{DryRun, TestCall};
 use callring_media::http_client_config::HttpConfig;
 pub use callring_media::remote::config::RemoteConfig;
 use callring_proto::app::Apps;
-use callring_proto::base::flow::host_of;
 use callring_proto::cluster::policy::Replication;
 use callring_proto::cluster::view::Role;
-use callring_proto::shard::Scope;
 pub use callring_runtime::config_reader::address::is_dns_label;
 #[doc(hidden)]
 pub use callring_runtime::config_reader::first_of;
@@ -62,7 +59,6 @@ use callring_runtime::node::{
 use callring_runtime::pki::Identity;
 pub use callring_runtime::store::config::StoreConfig;
 use callring_runtime::util::Dscp;
-use siphasher::sip::SipHasher24;
 
 pub use self::admin::Admin;
 pub use self::app::{AppConfig, AppKind};
@@ -141,6 +137,7 @@ pub struct Config {
     pub app: AppConfig,
     /// One line for each setting that is valid but probably unintended.
     pub warnings: Vec<String>,
+    shared_hash: u64,
 }
 
 /// `[cluster]`, validated.
@@ -178,7 +175,7 @@ impl Config {
     /// # Errors
     /// All problems found, each with its origin.
     pub fn load(file: Option<(&str, &str)>, env: &Env, flags: &Flags) -> Result<Self, Problems> {
-        Self::load_raw_and_validated(file, env, flags).map(|(_, config)| config)
+        Self::load_listed(file, env, flags).map(|listed| listed.config)
     }
 
     /// Like `load`, but returns each effective setting with its origin. Secrets are omitted.
@@ -199,21 +196,6 @@ impl Config {
         env: &Env,
         flags: &Flags,
     ) -> Result<ListedConfig, Problems> {
-        let (raw, config) = Self::load_raw_and_validated(file, env, flags)?;
-
-        let (name, text) = file.unwrap_or_default();
-        let written = toml_reader::written(name, text)?;
-        let settings = show::list(&raw, &config, name, written);
-
-        Ok(ListedConfig { config, settings })
-    }
-
-    /// Merges the three sources, and returns the settings both as written and validated.
-    fn load_raw_and_validated(
-        file: Option<(&str, &str)>,
-        env: &Env,
-        flags: &Flags,
-    ) -> Result<(RawConfig, Self), Problems> {
         let (mut raw, mut problems) = match file {
             Some((name, text)) => RawConfig::from_file(name, text)?,
             None => (RawConfig::default(), Vec::new()),
@@ -225,66 +207,20 @@ impl Config {
         let mut config = validate::validate(&raw, env, problems)?;
         config.warnings.extend(env.warnings());
 
-        Ok((raw, config))
+        let (name, text) = file.unwrap_or_default();
+        let written = toml_reader::written(name, text)?;
+        let settings = show::list(&raw, &config, name, written);
+        config.shared_hash = shared_settings::hash(&settings);
+
+        Ok(ListedConfig { config, settings })
     }
 
-    /// Hashes the settings that all members should share. The hash is only reported, as by
-    /// `callring members`. It excludes per-node settings such as name, addresses, zone and weight.
-    /// Releases can compute it differently.
+    /// Returns the hash of the settings that all members should share. The hash is only reported,
+    /// as by `callring members`. It excludes per-node settings such as name, addresses, zone and
+    /// weight, and can differ between releases.
     #[must_use]
-    pub fn shared_hash(&self) -> u64 {
-        let Replication {
-            copies,
-            ack,
-            silence,
-            alone,
-            when,
-            merged,
-            calls_per_position,
-        } = &self.replication;
-        let ack = keywords::ack(*ack);
-        let alone = keywords::alone(*alone);
-        let when = keywords::when(*when);
-        let merged = keywords::merged(*merged);
-        // A standalone node has no `membership`. No other member compares its hash, so the default
-        // is used.
-        let membership = self.cluster.as_ref().map(|cluster| cluster.membership);
-        let membership = keywords::membership(membership.unwrap_or_default());
-
-        let mut app = self.app.clone();
-        for peer in &mut app.routes.peers {
-            // A node's own IP address differs between members, so the index of its listener is
-            // hashed instead.
-            let identity = peer.rules.identity.as_deref();
-            if let Some(index) = identity.and_then(|host| self.own_listener_at(host)) {
-                peer.rules.identity = Some(index.to_string());
-            }
-        }
-        let app = app.text_to_hash();
-
-        let canonical = format!(
-            "copies {copies} ack {ack} silence {} alone {alone} when {when} merged {merged} \
-             calls_per_position {calls_per_position} membership {membership} app {app}",
-            silence.as_millis()
-        );
-
-        let mut hash = SipHasher24::new_with_keys(0, 0);
-        hash.write(canonical.as_bytes());
-        hash.finish()
-    }
-
-    /// Returns the index of the listener that advertises the IP address `host` as this node's own
-    /// (`scope = "node"`).
-    fn own_listener_at(&self, host: &str) -> Option<usize> {
-        let ip: IpAddr = host.trim_matches(['[', ']']).parse().ok()?;
-        self.sip.iter().position(|listener| {
-            let advertised = listener
-                .advertise
-                .as_deref()
-                .map(|text| host_of(text).parse().ok());
-            listener.scope == Scope::Node
-                && advertised.unwrap_or(Some(listener.listen.ip())) == Some(ip)
-        })
+    pub const fn shared_hash(&self) -> u64 {
+        self.shared_hash
     }
 
     /// Returns the address for our SDP: the first listener's advertised IP address, or else its

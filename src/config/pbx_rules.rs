@@ -224,9 +224,8 @@ mod tests {
     }
 
     #[test]
-    fn unused_permit_leaves_the_settings_hash_of_earlier_releases() {
-        let canonical = |route| load_file(&file("", route)).unwrap().app.text_to_hash();
-        assert!(!canonical("").contains("permit"));
-        assert!(canonical("permit = ['2*: fd00::/8']").contains("permit"));
+    fn permit_is_part_of_shared_hash() {
+        let hash = |route| load_file(&file("", route)).unwrap().shared_hash();
+        assert_ne!(hash(""), hash("permit = ['2*: fd00::/8']"));
     }
 }

@@ -140,6 +140,8 @@ pub(super) fn validate(
         admin,
         app,
         warnings: Vec::new(),
+        // The caller computes it from the list of settings.
+        shared_hash: 0,
     };
 
     let Validator { problems, warnings } = validator;
