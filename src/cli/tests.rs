@@ -11,11 +11,11 @@ const TEST_CALL: &str = "allow-silence codecs digits duration expect-hangup from
                          password-file play proxy record timeout user";
 const TRACE: &str = "admin ca call-id follow from full json limit pcap to token-file";
 const PREFLIGHT: &str = "admin-listen app cluster-advertise cluster-listen config json membership \
-                         name open pki role seed shards sip wire-max zone";
+                         name open pki role seed shards sip zone";
 
 /// The flags of `preflight`, plus those that select a running node.
 const CONFIG_SHOW: &str = "admin admin-listen app ca cluster-advertise cluster-listen config json \
-                           membership name open pki role seed shards sip token-file wire-max zone";
+                           membership name open pki role seed shards sip token-file zone";
 
 const ROUTE_TEST: &str = "admin ca config from header json peer source to token-file user";
 
@@ -24,7 +24,7 @@ const COMMANDS: &[(&str, &str)] = &[
     (
         "node",
         "admin-listen app cluster-advertise cluster-listen config log-format log-level \
-             membership name open pki role seed shards sip token wire-max zone",
+             membership name open pki role seed shards sip token zone",
     ),
     ("init", "cluster dir name"),
     ("token", "at dir minutes uses"),

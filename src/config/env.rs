@@ -9,7 +9,7 @@ use callring_media::http_client_config::is_proxy_variable;
 use callring_runtime::config_reader::nearest;
 
 /// The names of all variables that callring defines.
-pub(super) const VARIABLES: [&str; 23] = [
+pub(super) const VARIABLES: [&str; 22] = [
     "CALLRING_ADMIN",
     "CALLRING_ADMIN_CA",
     "CALLRING_ADMIN_LISTEN",
@@ -31,7 +31,6 @@ pub(super) const VARIABLES: [&str; 23] = [
     "CALLRING_SIP_PASSWORD",
     "CALLRING_STATE",
     "CALLRING_TOKEN",
-    "CALLRING_WIRE_MAX",
     "CALLRING_ZONE",
 ];
 

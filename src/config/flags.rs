@@ -33,6 +33,4 @@ pub struct Flags {
     pub membership: Option<String>,
     /// `--open`
     pub open: bool,
-    /// `--wire-max`
-    pub wire_max: Option<u8>,
 }

@@ -156,8 +156,6 @@ pub struct Cluster {
     pub(crate) state: PathBuf,
     /// The timing preset of the membership protocol.
     pub membership: MembershipPreset,
-    /// The highest version of the protocol between nodes that this node uses.
-    pub wire_max: u8,
 }
 
 /// A validated configuration, together with a list of its settings that includes their origins and
@@ -295,7 +293,6 @@ impl Config {
                 cluster.seeds = given.seeds.clone();
                 cluster.members_file = Some(given.state.join(format!("{}.members", self.name)));
                 cluster.membership = given.membership;
-                cluster.wire_max = given.wire_max;
                 Some(cluster)
             }
         };

@@ -59,7 +59,6 @@ pub(crate) struct RawConfig {
     pub(crate) seeds: Vec<Sourced<String>>,
     pub(crate) pki: Option<Sourced<String>>,
     pub(crate) membership: Option<Sourced<String>>,
-    pub(crate) wire_max: Option<Sourced<u64>>,
     pub(crate) copies: Option<Sourced<u64>>,
     pub(crate) ack: Option<Sourced<String>>,
     pub(crate) when: Option<Sourced<String>>,
@@ -244,7 +243,6 @@ impl RawConfig {
         self.seeds = cluster.strings("seeds");
         self.pki = cluster.string("pki");
         self.membership = cluster.string("membership");
-        self.wire_max = cluster.number("wire_max");
         cluster.finish();
     }
 
@@ -295,7 +293,6 @@ impl RawConfig {
         let boolean = "expected true or false";
         let problems = [
             overlay_parsed(&mut self.shards, variable("CALLRING_SHARDS"), number),
-            overlay_parsed(&mut self.wire_max, variable("CALLRING_WIRE_MAX"), number),
             overlay_parsed(&mut self.open, variable("CALLRING_OPEN"), boolean),
         ];
         problems.into_iter().filter_map(Result::err).collect()
@@ -343,9 +340,7 @@ impl RawConfig {
             self.seeds.push(issuer);
         }
 
-        let wire_max = flags.wire_max.map(u64::from);
         let shards = flags.shards.map(u64::from);
-        overlay(&mut self.wire_max, flag("--wire-max", &wire_max));
         overlay(&mut self.shards, flag("--shards", &shards));
         overlay(&mut self.open, flag("--open", &flags.open.then_some(true)));
     }

@@ -245,7 +245,6 @@ fn list_cluster(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     list.add("pki", &cluster.pki, &raw.pki);
     let membership = keywords::membership(cluster.membership);
     list.add("membership", membership, &raw.membership);
-    list.add("wire_max", cluster.wire_max, &raw.wire_max);
 }
 
 fn list_sip(list: &mut SettingList, raw: &RawConfig, config: &Config) {

@@ -312,7 +312,6 @@ fn flags_over_environment_over_file() {
         ("CALLRING_SEED", "env:1, env:2"),
         ("CALLRING_SHARDS", "7"),
         ("CALLRING_MEMBERSHIP", "wan"),
-        ("CALLRING_WIRE_MAX", "2"),
     ];
     let flags = Flags {
         name: Some("flag".into()),
@@ -325,7 +324,6 @@ fn flags_over_environment_over_file() {
     let cluster = config.cluster.as_ref().unwrap();
     assert_eq!(cluster.seeds, ["env:1", "env:2"]);
     assert_eq!(cluster.membership, MembershipPreset::Wan);
-    assert_eq!(cluster.wire_max, 2);
     assert_eq!(cluster.listen.to_string(), "[::1]:7060");
     assert_eq!(config.sip.len(), 1);
     assert_eq!(
@@ -361,7 +359,6 @@ fn key_without_effect_is_a_warning() {
     for (table, key, value) in [
         ("api", "tls", "{ cert = 'c', key = 'k' }"),
         ("cluster", "membership", "'wan'"),
-        ("cluster", "wire_max", "3"),
         ("trace", "hep_id", "7"),
         ("registrar", "domains", "['example.com']"),
         ("registrar", "expires_s.max", "900"),
@@ -436,38 +433,36 @@ fn host_port_accepts_only_valid_syntax() {
 }
 
 #[test]
-fn scope_membership_and_wire_reach_the_node() {
+fn scope_and_membership_reach_the_node() {
     use callring_runtime::node::{MembershipPreset, Scope};
     let text = "[node]\nname = \"a\"\n[[sip.listener]]\nlisten = \"udp://10.0.0.1:1\"\n\
                 scope = \"cluster\"\n[[sip.listener]]\nlisten = \"udp://10.0.0.2:1\"\n\
-                [cluster]\npki = \"p\"\nmembership = \"wan\"\nwire_max = 2";
+                [cluster]\npki = \"p\"\nmembership = \"wan\"";
     let config = load(text, &[], &Flags::default()).unwrap();
     let scopes: Vec<Scope> = config.sip.iter().map(|listener| listener.scope).collect();
     assert_eq!(scopes, [Scope::Cluster, Scope::Node]);
     let cluster = config.cluster.as_ref().unwrap();
-    assert_eq!(
-        (cluster.membership, cluster.wire_max),
-        (MembershipPreset::Wan, 2)
-    );
+    assert_eq!(cluster.membership, MembershipPreset::Wan);
     let flags = Flags {
         membership: Some("local".into()),
-        wire_max: Some(callring_proto::wire::VERSION),
         ..Flags::default()
     };
     let other = load(text, &[], &flags).unwrap();
     let cluster = other.cluster.as_ref().unwrap();
-    assert_eq!(
-        (cluster.membership, cluster.wire_max),
-        (MembershipPreset::Local, callring_proto::wire::VERSION)
-    );
-    // `membership` must match on all members, but `wire_max` differs during an upgrade.
+    assert_eq!(cluster.membership, MembershipPreset::Local);
     assert_ne!(config.shared_hash(), other.shared_hash());
-    let wire = text.replace("wire_max = 2", "");
-    let wire = load(&wire, &[], &Flags::default()).unwrap();
-    assert_eq!(config.shared_hash(), wire.shared_hash());
-    assert_eq!(
-        errors(&text.replace("wire_max = 2", "wire_max = 9")),
-        ["c.toml:11: cluster.wire_max: 9 is out of range: 2 to 4"]
+}
+
+#[test]
+fn removed_settings_are_unknown() {
+    let media = "[[media]]\nng = '10.0.0.5:2223'\nng_tcp = '10.0.0.5:2224'";
+    assert_starts_with(
+        &errors("[cluster]\nwire_max = 4")[0],
+        "c.toml:2: unknown setting `wire_max` in [cluster]; valid settings: ",
+    );
+    assert_starts_with(
+        &errors(&format!("{media}\nsounds_port = 0"))[0],
+        "c.toml:4: unknown setting `sounds_port` in [media]; valid settings: ",
     );
 }
 

@@ -17,7 +17,6 @@ use callring_proto::cluster::policy::{
     AckPolicy, AlonePolicy, MergedPolicy, ReplicateFrom, Replication,
 };
 use callring_proto::cluster::view::Role;
-use callring_proto::wire;
 use callring_runtime::config_reader::address::{advertised, host_port, is_dns_label, listener};
 use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Sourced, Validator};
 use callring_runtime::node::{MembershipPreset, Scope, SipLimits, SipListener};
@@ -57,9 +56,6 @@ const STOP_TIMEOUT_S_MAX: u64 = 3_600;
 const CLUSTER_PORT: u16 = 7060;
 /// The default SIP address, suitable only for a trial on one machine.
 const SIP_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 5060);
-/// The first version of the protocol between nodes (the *wire version*) that supports SIP over TCP,
-/// TLS and WebSocket.
-const STREAMS_WIRE_VERSION: u64 = 3;
 
 /// Validates `raw`. `problems` holds the errors already found during parsing.
 pub(super) fn validate(
@@ -74,7 +70,7 @@ pub(super) fn validate(
     let check = &mut validator;
 
     let sip = validate_listeners(check, &raw.listeners);
-    check_stream_listeners(check, raw, &sip);
+    check_tls_listeners(check, raw, &sip);
     let cluster = validate_cluster(check, raw, env, &sip);
 
     let http = Arc::new(HttpConfig::validate(
@@ -270,9 +266,8 @@ fn connection_limits(check: &mut Validator, raw: &RawConfig) -> SipLimits {
     }
 }
 
-/// Checks that TLS listeners have a certificate, and that the wire version supports
-/// connections.
-fn check_stream_listeners(check: &mut Validator, raw: &RawConfig, sip: &[SipListener]) {
+/// Checks that TLS listeners have a certificate.
+fn check_tls_listeners(check: &mut Validator, raw: &RawConfig, sip: &[SipListener]) {
     let secure = |listener: &SipListener| listener.transport.is_secure();
     if let Some(index) = sip.iter().position(secure)
         && raw.certificates.is_empty()
@@ -281,17 +276,6 @@ fn check_stream_listeners(check: &mut Validator, raw: &RawConfig, sip: &[SipList
         let text = "a TLS listener needs a server certificate; set certificates = [{ cert = \
                     \"FILE\", key = \"FILE\" }] in [sip]";
         check.error(&listener.listen, text);
-    }
-
-    let has_streams = sip.iter().any(|listener| listener.transport.is_stream());
-    if has_streams
-        && raw.pki.is_some()
-        && let Some(wire_max) = &raw.wire_max
-        && wire_max.value < STREAMS_WIRE_VERSION
-    {
-        let text = "wire version 2 does not support TCP, TLS or WebSocket; SIP is served \
-                    over UDP only until `wire_max` is removed";
-        check.warn(wire_max, text);
     }
 }
 
@@ -431,9 +415,6 @@ fn validate_cluster(
         if let Some(membership) = &raw.membership {
             check.warn(membership, text);
         }
-        if let Some(wire_max) = &raw.wire_max {
-            check.warn(wire_max, text);
-        }
         return None;
     };
 
@@ -497,12 +478,6 @@ fn validate_cluster(
         state: env.state_directory().unwrap_or(&pki).into(),
         pki,
         membership: check.choice(raw.membership.as_ref(), &PRESETS, MembershipPreset::Lan),
-        wire_max: check.number(
-            raw.wire_max.as_ref(),
-            u64::from(wire::VERSION_MIN),
-            u64::from(wire::VERSION),
-            u64::from(wire::VERSION),
-        ),
     })
 }
 

@@ -52,9 +52,6 @@ pub struct Settings {
     /// Timing of failure detection: local, lan or wan
     #[arg(long, value_name = "PRESET")]
     membership: Option<String>,
-    /// Highest cluster protocol version to use, while members run an earlier release
-    #[arg(long, value_name = "VERSION")]
-    wire_max: Option<u8>,
     /// The issuer's address, from the join token.
     #[arg(skip)]
     pub(super) issuer: Option<String>,
@@ -144,7 +141,6 @@ impl Settings {
             shards: self.shards,
             open: self.open,
             membership: self.membership.clone(),
-            wire_max: self.wire_max,
         }
     }
 }

@@ -16,7 +16,6 @@ pub struct RawMedia {
     ng_tcp: Option<Sourced<String>>,
     dead_ms: Option<Sourced<u64>>,
     sweep_s: Option<Sourced<u64>>,
-    sounds_port: Option<Sourced<u64>>,
     recording_dir: Option<Sourced<String>>,
     dscp: Option<Sourced<Dscp>>,
 }
@@ -28,7 +27,6 @@ pub fn read(mut media: Section<'_, '_>) -> RawMedia {
         ng_tcp: media.string("ng_tcp"),
         dead_ms: media.number("dead_ms"),
         sweep_s: media.number("sweep_s"),
-        sounds_port: media.number("sounds_port"),
         recording_dir: media.string("recording_dir"),
         dscp: media.parsed("dscp"),
     };
@@ -72,7 +70,6 @@ pub fn validate(check: &mut Validator, tables: &[RawMedia]) -> Vec<EngineConfig>
             // The numbers are the minimum, the maximum and the default.
             dead: Duration::from_millis(check.number(raw.dead_ms.as_ref(), 150, 60_000, 600)),
             sweep: Duration::from_secs(check.number(raw.sweep_s.as_ref(), 1, 3_600, 60)),
-            sounds_port: check.number(raw.sounds_port.as_ref(), 0, 65_535, 0),
             recording_dir: raw.recording_dir.as_ref().map(|dir| (&dir.value).into()),
             dscp: raw.dscp.as_ref().map(|dscp| dscp.value),
         });

@@ -58,8 +58,6 @@ pub struct EngineConfig {
     pub dead: Duration,
     /// The interval between scans for orphaned sessions.
     pub sweep: Duration,
-    /// Unused, because prompts are sent inside commands.
-    pub sounds_port: u16,
     /// The engine's recording directory, if this member mounts it at another path.
     pub recording_dir: Option<PathBuf>,
     /// The code point of the media packets that the engine sends; `None` uses its `--tos`.
