@@ -19,7 +19,6 @@ mod farm;
 mod flags;
 mod keywords;
 mod limits;
-mod log_target_aliases;
 mod logging;
 mod pbx_route;
 mod pbx_rules;
