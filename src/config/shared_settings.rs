@@ -9,10 +9,9 @@ use std::hash::Hasher as _;
 use std::net::IpAddr;
 
 use callring_proto::base::flow::host_of;
+use callring_runtime::config_reader::Setting;
 use serde_json::{Value, json};
 use siphasher::sip::SipHasher24;
-
-use crate::config_reader::Setting;
 
 /// For each value of a setting, as JSON, the names of the members that have it.
 type MembersByValue<'a> = BTreeMap<String, Vec<&'a str>>;
