@@ -55,6 +55,7 @@ class Call:
     conference_id: str
     participants: int
     cause: str
+    ago_ms: int | None = None
     error: str | None = None
     cdr: dict[str, Any]
 
