@@ -176,9 +176,10 @@ class Site:
         spawn("dns", "dnsmasq", *plain, *(f"--{record}" for record in records))
         await until("DNS", lambda: "started" in written("dns"))
 
-    async def cluster(self, users, roles=("member",) * 3, virtual=True):
+    async def cluster(self, users, roles=("member",) * 3, virtual=True, anycast=False):
         """Nodes that these users register with, and that join them to FAR. They are known by the
-        virtual address, which the first one has; or each by its own, in the order of SRV records."""
+        virtual address, which the first one has; or each by its own, in the order of SRV records.
+        With `anycast`, every host has the virtual address before its node starts."""
         lines = (f"{user}:example.com:{md5(user, 'example.com', PASSWORD)}\n" for user in users)
         secret("users", "".join(lines))
         certificate("sip", "example.com")
@@ -195,6 +196,8 @@ class Site:
             name = f"n{number}"
             run(f"{self.binary} pki issue --dir pki --name {name}")
             host(name, address)
+            if anycast:
+                run(f"ip -n {name} address add {VIRTUAL}/32 dev lo")
             if self.six is not None:
                 run(f"ip -n {name} address add fd00::{number}/64 dev eth0 nodad")
             Node(self, name, self.configuration(self, name, role, address, addresses, virtual), address)

@@ -119,10 +119,7 @@ async def default_restart(site: Site) -> None:
 
 async def shared_address(site: Site, is_anycast: bool) -> None:
     """The holder of an address loses the others. Only a virtual IP lets it serve again."""
-    node, *others = await site.cluster(["alice"])
-    if is_anycast:
-        for other in others:
-            run(f"ip -n {other.name} address add {VIRTUAL}/32 dev lo")
+    node, *others = await site.cluster(["alice"], anycast=is_anycast)
     members = Path(f"pki/{node.name}.members")
     held = 'is_held":true' if is_anycast else 'is_held":false'
     await until("it has both reports", lambda: members.read_text().count(held) == 2)
