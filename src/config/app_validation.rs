@@ -3,10 +3,6 @@
 //! The tables refer to each other: routes name applications and peers, peers name users, and the
 //! permitted callers depend on the listeners. Each table is therefore validated on its own first,
 //! and the references afterwards.
-//!
-//! `check` collects the errors and warnings. The arguments of `check.number` are the given value,
-//! its minimum, its maximum and its default. The last argument of `check.choice` is the default
-//! too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,26 +11,16 @@ use callring_apps::AnswerOptions;
 use callring_apps::b2bua::media_relay::Relay;
 use callring_media::remote::config::NodeFeatures;
 use callring_media::{media, remote};
-use callring_proto::app::Apps;
-use callring_proto::sip::dialog::session_timer::MIN_SE;
 use callring_runtime::config_reader::{Place, Problem, Validator, url};
 use callring_runtime::node::SipListener;
 
 use super::app::{AppConfig, AppKind};
+use super::keys::{self, replication, sip};
 use super::raw::RawConfig;
 use super::raw_route::RawRoute;
 use super::routing::{self, RouteDefaults};
 use super::{keywords, peer_credentials, periodic};
 use crate::registrar::config::PeerUser;
-
-/// The longest ringing time: one minute, well within a caller's Timer C.
-const RING_MS_MAX: u64 = 60_000;
-/// The longest call of the `answer` application: one day.
-const HANGUP_AFTER_S_MAX: u64 = 86_400;
-const SESSION_EXPIRES_S_MAX: u64 = 86_400;
-/// The largest `flow_wait_s`, the time that a call waits for a UA to reconnect. A call stops trying
-/// to reach its UA after three minutes in any case.
-const FLOW_WAIT_S_MAX: u64 = 150;
 
 pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListener]) -> AppConfig {
     let peers = raw.peers.iter().filter_map(|peer| peer.name.as_ref());
@@ -55,12 +41,12 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
     } else {
         AppKind::B2bua
     };
-    let kind = check.choice(raw.app.as_ref(), &apps, default_kind);
+    let kind = check.choice(keys::app::KIND.given(raw), &apps, default_kind);
 
     let defaults = RouteDefaults {
         app: kind,
         apps: &apps,
-        has_when: raw.when.is_some(),
+        has_when: replication::WHEN.given(raw).is_some(),
     };
     let routes = routing::validate(&raw.peers, &raw.routes, defaults, &mut check.problems);
 
@@ -87,8 +73,8 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         tasks: periodic::validate(&raw.tasks, &mut check.problems),
         media: media::config::validate(check, &raw.media),
         session_expires: session_expires(check, raw),
-        flow_wait: flow_wait(check, raw),
-        minority: keywords::validate_minority(check, raw.minority.as_ref()),
+        flow_wait: Duration::from_secs(sip::FLOW_WAIT_S.value(check, raw)),
+        minority: replication::MINORITY.value(check, raw),
         shares: super::limits::quotas(check, raw),
         logins: peer_credentials::validate_logins(&raw.peers, &mut check.problems),
         refer_hidden: super::peer::peers_without_refer(&raw.peers, &mut check.problems),
@@ -183,7 +169,7 @@ fn apply_open(check: &mut Validator, raw: &RawConfig, sip: &[SipListener], app: 
         .find(|listener| !listener.listen.ip().is_loopback())
         .map(|listener| listener.listen.to_string());
 
-    let is_chosen = raw.app.is_some() && app.kind == AppKind::B2bua;
+    let is_chosen = keys::app::KIND.given(raw).is_some() && app.kind == AppKind::B2bua;
     if is_chosen || app.has_b2bua_route() {
         apply_open_with_b2bua(check, raw, exposed.as_deref(), app);
     } else {
@@ -194,10 +180,12 @@ fn apply_open(check: &mut Validator, raw: &RawConfig, sip: &[SipListener], app: 
 /// Applies `open` on a node that routes no call to `b2bua`.
 fn apply_open_without_b2bua(check: &mut Validator, raw: &RawConfig, app: &mut AppConfig) {
     let lists_callers = app.users.is_some() || !raw.peers.is_empty();
-    app.routes.open = raw.open.as_ref().map_or(!lists_callers, |open| open.value);
+    app.routes.open = keys::app::OPEN
+        .given(raw)
+        .map_or(!lists_callers, |open| open.value);
 
     let admits_nobody = !app.routes.open && !lists_callers;
-    if admits_nobody && let Some(open) = &raw.open {
+    if admits_nobody && let Some(open) = keys::app::OPEN.given(raw) {
         let text = "every caller gets 403, because there is no [[peer]] and no user may call; \
                     add one, or remove `open = false`";
         check.warnings.push(open.problem(text).to_string());
@@ -215,14 +203,18 @@ fn apply_open_with_b2bua(
     let has_users = app.users.is_some();
     // With only loopback listeners, every caller is local.
     let is_local_only = exposed.is_none() && raw.peers.is_empty() && !has_users;
-    app.routes.open = raw.open.as_ref().is_some_and(|open| open.value) || is_local_only;
+    app.routes.open = keys::app::OPEN.value(raw) || is_local_only;
 
     check
         .problems
         .extend(routing::missing_targets(&raw.routes, app));
     if let Some(text) = routing::check_b2bua(app, exposed) {
         let route_apps = raw.routes.iter().filter_map(|route| route.app.as_ref());
-        let first_app = raw.app.iter().chain(route_apps).next();
+        let first_app = keys::app::KIND
+            .given(raw)
+            .into_iter()
+            .chain(route_apps)
+            .next();
         let first_route = raw.routes.first().map(|route| &route.place);
         let place = first_app.map(|given| &given.place).or(first_route);
         let place = place.cloned().unwrap_or(Place::Missing("app"));
@@ -268,35 +260,19 @@ fn assign_relay_routes(check: &mut Validator, raw_routes: &[RawRoute], app: &mut
 }
 
 fn session_expires(check: &mut Validator, raw: &RawConfig) -> Option<u32> {
-    let given = raw.session_expires_s.as_ref();
-    if given.is_some_and(|given| given.value == 0) {
-        return None;
-    }
-
-    let (min, default) = (u64::from(MIN_SE), u64::from(Apps::SESSION_EXPIRES_S));
-    Some(check.number(given, min, SESSION_EXPIRES_S_MAX, default))
-}
-
-fn flow_wait(check: &mut Validator, raw: &RawConfig) -> Duration {
-    let given = raw.flow_wait_s.as_ref();
-    let default = Apps::FLOW_WAIT.as_secs();
-    Duration::from_secs(check.number(given, 1, FLOW_WAIT_S_MAX, default))
+    let given = sip::SESSION_EXPIRES_S.given(raw);
+    let is_disabled = given.is_some_and(|given| given.value == 0);
+    (!is_disabled).then(|| sip::SESSION_EXPIRES_S.value(check, raw))
 }
 
 fn answer(check: &mut Validator, raw: &RawConfig) -> AnswerOptions {
-    let mut ring_time = |given| Duration::from_millis(check.number(given, 0, RING_MS_MAX, 0));
-    let ring_after = ring_time(raw.ring_after_ms.as_ref());
-    let ring = ring_time(raw.ring_ms.as_ref());
-    let hangup_after_s = raw
-        .hangup_after_s
-        .as_ref()
-        .map(|given| check.number(Some(given), 1, HANGUP_AFTER_S_MAX, 1));
-
     AnswerOptions {
-        ring_after,
-        ring,
-        hang_up_after: hangup_after_s.map(Duration::from_secs),
-        hang_up_url: url(raw.hangup_url.as_ref(), &mut check.problems),
+        ring_after: Duration::from_millis(keys::app::RING_AFTER_MS.value(check, raw)),
+        ring: Duration::from_millis(keys::app::RING_MS.value(check, raw)),
+        hang_up_after: keys::app::HANGUP_AFTER_S
+            .value_if_given(check, raw)
+            .map(Duration::from_secs),
+        hang_up_url: url(keys::app::HANGUP_URL.given(raw), &mut check.problems),
         ..AnswerOptions::default()
     }
 }

@@ -1,15 +1,13 @@
 //! Compares a reloaded configuration with the running one, to find which changes apply at once and
 //! which need a restart.
 //!
-//! A few settings, such as the log level, always apply. The *rules* are the settings that decide
-//! how calls are handled: `[app]`, peers, routes and quotas. They were validated together with the
-//! new file's listeners, users, media servers and remote applications, which a reload cannot
-//! change. If any of those differs, the rules wait for the restart too.
+//! Each setting declares its [`Reload`] rule.
 
 use std::collections::BTreeSet;
 
 use callring_proto::base::sort::DynSort as _;
 
+use super::keys::{self, Reload};
 use super::{Config, ListedConfig, Setting};
 
 /// The result of comparing the two configurations.
@@ -23,33 +21,6 @@ pub(crate) struct ConfigDiff {
     pub(crate) changed: Vec<String>,
     /// The changed settings that need a restart.
     pub(crate) restart: Vec<String>,
-}
-
-/// Whether the setting belongs to the call-handling rules, which are applied together or not at
-/// all.
-fn is_rule(setting: &Setting) -> bool {
-    match (&*setting.table, &*setting.key) {
-        ("limits", "calls_per_position" | "connections" | "connections_per_source") => false,
-        ("sip", "session_expires_s" | "flow_wait_s") | ("replication", "minority") => true,
-        (table, _) => matches!(table, "app" | "peer" | "route" | "limits"),
-    }
-}
-
-/// Whether the rules are validated against this setting: routes name applications, and who may call
-/// depends on the listeners and users.
-fn rules_depend_on(setting: &Setting) -> bool {
-    let table = &*setting.table;
-    table.starts_with("app.") || matches!(table, "sip.listener" | "registrar" | "media")
-}
-
-/// Whether a reload applies the setting, whatever else has changed.
-fn is_independently_reloadable(setting: &Setting) -> bool {
-    matches!(
-        (&*setting.table, &*setting.key),
-        ("node", "log_level")
-            | ("trace" | "http", _)
-            | ("limits", "connections" | "connections_per_source")
-    )
 }
 
 /// Returns the sorted names of the settings. All keys of an array of tables share one name.
@@ -101,17 +72,19 @@ impl ConfigDiff {
         } = reloaded;
         let differing = differences(&running.settings, &reloaded_settings);
 
-        let applies_rules =
-            has_configured_apps && !differing.iter().any(|setting| rules_depend_on(setting));
-        // If the listeners have changed, the running ones stay until the restart. They may need
-        // certificates that the new file no longer lists, so the certificates stay too.
-        let applies_certs = differing
+        let applies_rules = has_configured_apps
+            && differing
+                .iter()
+                .all(|setting| keys::reload(setting) != Reload::RestartWithRules);
+        let has_same_listeners = differing
             .iter()
             .all(|setting| setting.table != "sip.listener");
-        let is_applied = |setting: &Setting| match (&*setting.table, &*setting.key) {
-            ("sip", "certificates") => applies_certs,
-            ("cdr", _) => has_configured_apps,
-            _ => is_independently_reloadable(setting) || (applies_rules && is_rule(setting)),
+        let is_applied = |setting: &Setting| match keys::reload(setting) {
+            Reload::Restart | Reload::RestartWithRules => false,
+            Reload::Rule => applies_rules,
+            Reload::Always => true,
+            Reload::UnlessEmbedded => has_configured_apps,
+            Reload::UnlessListenersChange => has_same_listeners,
         };
 
         // The new configuration is the running one, with the settings that apply replaced.
@@ -124,7 +97,7 @@ impl ConfigDiff {
         if has_configured_apps {
             config.cdr = reloaded.cdr;
         }
-        if applies_certs {
+        if has_same_listeners {
             config.certificates = reloaded.certificates;
             config.certificate_keys = reloaded.certificate_keys;
         }

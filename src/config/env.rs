@@ -8,34 +8,37 @@ use std::path::Path;
 use callring_media::http_client_config::is_proxy_variable;
 use callring_runtime::config_reader::nearest;
 
-/// The names of all variables that callring defines.
-pub(super) const VARIABLES: [&str; 22] = [
+/// The variables that configure a node, besides those of the declared keys.
+const NODE_VARIABLES: [&str; 4] = [
+    "CALLRING_ADMIN_LISTEN",
+    "CALLRING_CONFIG",
+    "CALLRING_SIP",
+    "CALLRING_TOKEN",
+];
+/// The variables of client commands, the log and the state directory.
+const OTHER_VARIABLES: [&str; 7] = [
     "CALLRING_ADMIN",
     "CALLRING_ADMIN_CA",
-    "CALLRING_ADMIN_LISTEN",
     "CALLRING_ADMIN_TOKEN",
-    "CALLRING_APP",
-    "CALLRING_CLUSTER_ADVERTISE",
-    "CALLRING_CLUSTER_LISTEN",
-    "CALLRING_CONFIG",
     "CALLRING_LOG",
     "CALLRING_LOG_FORMAT",
-    "CALLRING_MEMBERSHIP",
-    "CALLRING_NAME",
-    "CALLRING_OPEN",
-    "CALLRING_PKI",
-    "CALLRING_ROLE",
-    "CALLRING_SEED",
-    "CALLRING_SHARDS",
-    "CALLRING_SIP",
     "CALLRING_SIP_PASSWORD",
     "CALLRING_STATE",
-    "CALLRING_TOKEN",
-    "CALLRING_ZONE",
 ];
 
 /// systemd sets this variable for a unit with `LogsDirectory=`, as a list separated by colons.
 const LOGS_DIRECTORY: &str = "LOGS_DIRECTORY";
+
+/// Returns the names of the variables that configure a node.
+fn node_variables() -> impl Iterator<Item = &'static str> {
+    let declared = super::keys::all().filter_map(|key| key.variable);
+    declared.chain(NODE_VARIABLES)
+}
+
+/// Returns the names of all variables that callring defines.
+pub(super) fn variables() -> Vec<&'static str> {
+    node_variables().chain(OTHER_VARIABLES).collect()
+}
 
 /// The variables that begin with `CALLRING_`, those that configure HTTP proxies, and
 /// `LOGS_DIRECTORY`.
@@ -81,7 +84,7 @@ impl Env {
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
         debug_assert!(
-            VARIABLES.contains(&name),
+            variables().contains(&name),
             "{name} is not in the list of variables"
         );
 
@@ -115,18 +118,7 @@ impl Env {
     /// directory.
     #[must_use]
     pub fn has_settings(&self) -> bool {
-        let client_vars = [
-            "CALLRING_ADMIN",
-            "CALLRING_ADMIN_CA",
-            "CALLRING_ADMIN_TOKEN",
-            "CALLRING_SIP_PASSWORD",
-            "CALLRING_STATE",
-        ];
-
-        VARIABLES
-            .into_iter()
-            .filter(|name| !client_vars.contains(name) && !name.starts_with("CALLRING_LOG"))
-            .any(|name| self.get(name).is_some())
+        node_variables().any(|name| self.get(name).is_some())
     }
 
     /// Returns a warning for each unknown `CALLRING_` variable.
@@ -135,15 +127,16 @@ impl Env {
     /// service named callring.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
+        let known = variables();
         let unknown = self.0.keys().filter(|name| {
             name.starts_with("CALLRING_")
-                && !VARIABLES.contains(&name.as_str())
+                && !known.contains(&name.as_str())
                 && !name.starts_with("CALLRING_SERVICE_")
                 && !name.starts_with("CALLRING_PORT")
         });
 
         unknown
-            .map(|name| match nearest(name, &VARIABLES) {
+            .map(|name| match nearest(name, &known) {
                 Some(near) => {
                     format!("{name} is set, but is not a callring variable; did you mean {near}?")
                 }

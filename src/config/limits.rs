@@ -5,39 +5,25 @@
 
 use std::time::Duration;
 
-use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
 use callring_proto::base::quota::{Quotas, SourcePinning};
 use callring_runtime::config_reader::{Sourced, Validator};
 
+use super::keys::limits;
 use super::raw::RawConfig;
 
-/// The largest quota of calls.
-const CALLS_MAX: u64 = 100_000_000;
-
 pub(super) fn quotas(check: &mut Validator, raw: &RawConfig) -> Quotas {
-    let limits = &raw.quotas;
-    // Each quota is validated against the minimum and the maximum that follow it below.
-    let mut number = |given: &Option<Sourced<u64>>, min, max| -> Option<u32> {
-        Some(check.number(Some(given.as_ref()?), min, max, min))
-    };
-    let calls = number(&limits.calls, 1, CALLS_MAX);
-    let calls_per_source = number(&limits.calls_per_source, 1, CALLS_MAX);
-    let legless_calls = number(&limits.legless_calls, 1, CALLS_MAX);
-    let sdp_bytes = number(&limits.sdp_bytes, 256, SIP_MESSAGE_BYTES_MAX as u64);
-    let memory_mb = number(&limits.memory_mb, 32, 16_000_000);
-    let ban_s = number(&limits.ban_s, 0, 86_400);
-    let unverified_per_s = number(&limits.unverified_per_s, 1, 1_000_000);
-
     let mut quotas = Quotas::default();
-    quotas.calls = calls;
-    quotas.calls_per_source = calls_per_source;
-    quotas.memory_mb = memory_mb;
-    quotas.sdp_bytes = sdp_bytes.map_or(quotas.sdp_bytes, |bytes| bytes as usize);
-    quotas.legless_calls = legless_calls.unwrap_or(quotas.legless_calls);
-    quotas.unverified_per_s = unverified_per_s.unwrap_or(quotas.unverified_per_s);
-    quotas.ban = ban_s.map(|seconds| Duration::from_secs(seconds.into()));
+    quotas.calls = limits::CALLS.value_if_given(check, raw);
+    quotas.calls_per_source = limits::CALLS_PER_SOURCE.value_if_given(check, raw);
+    quotas.legless_calls = limits::LEGLESS_CALLS.value(check, raw);
+    quotas.sdp_bytes = limits::SDP_BYTES.value(check, raw);
+    quotas.memory_mb = limits::MEMORY_MB.value_if_given(check, raw);
+    quotas.ban = limits::BAN_S
+        .value_if_given(check, raw)
+        .map(Duration::from_secs);
+    quotas.unverified_per_s = limits::UNVERIFIED_PER_S.value(check, raw);
 
-    for name in &raw.scanners {
+    for name in limits::SCANNERS.given(raw) {
         if name.value.len() < 3 {
             let text = "use at least 3 characters; a shorter string would also match \
                         legitimate endpoints";

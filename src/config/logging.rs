@@ -3,18 +3,18 @@
 
 use std::str::FromStr as _;
 
-use callring_runtime::config_reader::{Sourced, Validator};
+use callring_runtime::config_reader::Validator;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-pub(super) fn validate(check: &mut Validator, given: Option<&Sourced<String>>) -> String {
-    let Some(given) = given else {
-        return "info".to_owned();
-    };
-
-    if let Err(reason) = targets(&given.value) {
+use super::keys::node::LOG_LEVEL;
+use super::raw::RawConfig;
+pub(super) fn validate(check: &mut Validator, raw: &RawConfig) -> String {
+    if let Some(given) = LOG_LEVEL.given(raw)
+        && let Err(reason) = targets(&given.value)
+    {
         check.error(given, reason);
     }
-    given.value.clone()
+    LOG_LEVEL.value(raw)
 }
 
 pub(crate) fn targets(filter: &str) -> Result<Targets, String> {

@@ -6,6 +6,8 @@
 //! [`Config`]. An invalid value does not stop either stage: the problem is recorded with its origin
 //! and a default takes the value's place, so that one run reports all problems.
 //!
+//! The module `keys` declares the settings, and explains how to add one.
+//!
 //! The files that the settings name, such as certificates, are read only when they are needed.
 
 mod admin;
@@ -17,6 +19,7 @@ mod diff;
 mod env;
 mod farm;
 mod flags;
+mod keys;
 mod keywords;
 mod limits;
 mod logging;
@@ -198,8 +201,7 @@ impl Config {
             None => (RawConfig::default(), Vec::new()),
         };
 
-        problems.extend(raw.overlay_env(env));
-        raw.overlay_flags(flags);
+        problems.extend(raw.overlay(env, flags));
 
         let mut config = validate::validate(&raw, env, problems)?;
         config.warnings.extend(env.warnings());
@@ -308,7 +310,7 @@ impl Config {
         node.dscp = self.dscp;
         node.limits = self.limits;
         node.cluster = cluster;
-        node.shards = self.shards.unwrap_or_else(shards_per_core);
+        node.shards = self.shards.unwrap_or_else(keys::node::shards_per_core);
         node.replication = self.effective_replication();
         node.config_hash = self.shared_hash();
         node.stop_timeout = self.stop_timeout;
@@ -354,14 +356,6 @@ impl Config {
             .dial_plan()
             .dry_run(call, self.app.kind.name(), &own_address)
     }
-}
-
-/// Returns the default number of shards: one for each core, up to the limit.
-fn shards_per_core() -> u16 {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    u16::try_from(cores)
-        .unwrap_or(u16::MAX)
-        .min(validate::SHARDS_MAX)
 }
 
 #[cfg(test)]

@@ -10,13 +10,13 @@ use std::time::Duration;
 use callring_runtime::config_reader::{Sourced, Validator};
 use callring_runtime::node::Placement;
 
+use super::keys::{node, replication};
 use super::raw::RawConfig;
 
 /// The maximum number of labels that members read from each other's metadata.
 const LABELS_MAX: usize = 16;
 /// The longest zone, site or label.
 const NAME_BYTES_MAX: usize = 63;
-const RAMP_UP_S_MAX: u64 = 3_600;
 
 /// Validates a zone, a site or a label. `subject` names it in the error.
 pub(super) fn short_name(
@@ -38,19 +38,20 @@ pub(super) fn short_name(
     given.value.clone()
 }
 
-pub(super) fn validate(check: &mut Validator, config: &RawConfig) -> Placement {
-    let keys = &config.placement;
-    if let Some(label) = keys.labels.get(LABELS_MAX) {
+pub(super) fn validate(check: &mut Validator, raw: &RawConfig) -> Placement {
+    let labels = node::LABELS.given(raw);
+    if let Some(label) = labels.get(LABELS_MAX) {
         let text = format!("too many labels; the limit is {LABELS_MAX}");
         check.error(label, text);
     }
 
-    let site = short_name(check, "site", keys.site.as_ref());
-    let is_edge = config
-        .role
-        .as_ref()
+    let site = short_name(check, "site", node::SITE.given(raw));
+    let is_edge = node::ROLE
+        .given(raw)
         .is_some_and(|role| role.value == "edge");
-    if let Some(ack) = config.ack.as_ref().filter(|ack| ack.value == "site")
+    if let Some(ack) = replication::ACK
+        .given(raw)
+        .filter(|ack| ack.value == "site")
         && site.is_empty()
         && !is_edge
     {
@@ -59,19 +60,16 @@ pub(super) fn validate(check: &mut Validator, config: &RawConfig) -> Placement {
         check.error(ack, text);
     }
 
-    let flag = |given: &Option<Sourced<bool>>| given.as_ref().map(|given| given.value);
-    // The minimum and the default are both 0.
-    let ramp_up_s = check.number(keys.ramp_up_s.as_ref(), 0, RAMP_UP_S_MAX, 0);
+    let ramp_up_s = node::RAMP_UP_S.value(check, raw);
 
     let mut placement = Placement::default();
     placement.site = site;
-    placement.labels = keys
-        .labels
+    placement.labels = labels
         .iter()
         .map(|label| short_name(check, "label", Some(label)))
         .collect();
-    placement.standby = flag(&keys.standby).unwrap_or(placement.standby);
+    placement.standby = node::STANDBY.value(raw);
     placement.ramp_up = Duration::from_secs(ramp_up_s);
-    placement.back_off = flag(&keys.back_off).unwrap_or(placement.back_off);
+    placement.back_off = node::BACK_OFF.value(raw);
     placement
 }

@@ -13,6 +13,7 @@ use callring_runtime::config_reader::Setting;
 use serde_json::{Value, json};
 use siphasher::sip::SipHasher24;
 
+use super::keys::{self, Sharing};
 /// For each value of a setting, as JSON, the names of the members that have it.
 type MembersByValue<'a> = BTreeMap<String, Vec<&'a str>>;
 
@@ -22,53 +23,6 @@ struct Comparison<'a> {
     /// Whether any member's value is not a default.
     is_given: bool,
     values: MembersByValue<'a>,
-}
-
-/// What all members should have in common in a setting.
-#[derive(Clone, Copy)]
-enum Sharing {
-    /// Nothing, as with a path or the node's name.
-    Local,
-    /// The value.
-    Value,
-    /// Whether it is set, as with the URL of a server that each member may run itself.
-    Presence,
-    /// The value, in which a member's own IP address stands for its listener.
-    Address,
-    /// What this function returns for the value.
-    Derived(fn(&Value) -> Value),
-}
-
-fn sharing(setting: &Setting) -> Sharing {
-    let is_remote_app = setting.table.starts_with("app.");
-    match (&*setting.table, &*setting.key) {
-        ("peer", "password_file") => Sharing::Local,
-        ("peer", "identity") => Sharing::Address,
-        ("replication", "ack") => Sharing::Derived(|ack| {
-            if ack == "disk" {
-                json!("one")
-            } else {
-                ack.clone()
-            }
-        }),
-        ("app" | "route" | "task" | "peer", _)
-        | ("replication", "copies" | "when" | "silence_ms" | "alone")
-        | ("cluster", "membership")
-        | ("sip", "merged" | "session_expires_s")
-        | ("limits", "calls_per_position")
-        | ("registrar", "domains" | "expires_s" | "contacts" | "over")
-        | ("media", "ng" | "dscp") => Sharing::Value,
-        ("registrar", "users" | "url" | "push_url" | "events_url") => Sharing::Presence,
-        (
-            _,
-            "timeout_ms" | "patience_s" | "legless_s" | "fallback" | "hold" | "dial_to"
-            | "refer_from" | "cut_prompts" | "account_sid",
-        ) if is_remote_app => Sharing::Value,
-        (_, "recordings" | "storage" | "twiml_url" | "stream" | "conference") if is_remote_app => {
-            Sharing::Presence
-        }
-        _ => Sharing::Local,
-    }
 }
 
 /// The part of a setting that members compare.
@@ -88,7 +42,7 @@ fn shared(settings: &[Setting]) -> BTreeMap<String, SharedSetting> {
 
     let mut shared = BTreeMap::new();
     for setting in settings {
-        let value = match sharing(setting) {
+        let value = match keys::sharing(setting) {
             Sharing::Local => continue,
             Sharing::Value => without_brackets(&setting.value),
             Sharing::Presence if setting.value.is_null() => continue,

@@ -5,38 +5,15 @@
 //! never missing. The list serves `callring config show`, the comparison between members, and the
 //! detection of changes in a reload. Only the last of these sees the secrets.
 
-use callring_proto::base::quota::Quotas;
 use callring_proto::base::sort::DynSort as _;
-use callring_proto::base::time::millis;
 use callring_runtime::config_reader::toml_reader::WrittenKey;
-use callring_runtime::config_reader::{Place, Setting, Sourced};
-use callring_runtime::util::memory_limit;
-use serde::Serialize;
+use callring_runtime::config_reader::{Place, Setting};
 use serde_json::{Value, json};
 
-use super::raw::{RawConfig, RawQuotas};
-use super::{AppKind, Config, keywords};
+use super::keys::{self, TABLES};
+use super::raw::RawConfig;
+use super::{Config, keywords};
 
-/// Tables in the order of the example.
-const TABLES: &[&str] = &[
-    "node",
-    "sip",
-    "sip.listener",
-    "cluster",
-    "replication",
-    "limits",
-    "trace",
-    "cdr",
-    "http",
-    "admin",
-    "api",
-    "app",
-    "registrar",
-    "peer",
-    "route",
-    "task",
-    "media",
-];
 /// A key or header whose name contains one of these holds a secret, unless the name ends in
 /// `_file`. Case, `-` and `_` do not count.
 const SECRET_KEYWORDS: [&str; 7] = [
@@ -60,19 +37,16 @@ pub(super) fn list(
     written: Vec<WrittenKey>,
 ) -> Vec<Setting> {
     let mut list = SettingList::default();
-    list_node(&mut list, raw, config);
-    list_listeners(&mut list, raw, config);
-    list_cluster(&mut list, raw, config);
-    list_sip(&mut list, raw, config);
-    list_limits(&mut list, raw, config);
-    list_replication(&mut list, raw, config);
-    if let Some(file) = config.cdr.default_file() {
-        list.begin_table("cdr", None);
-        list.add_from("file", json!(file), None);
+    for table in TABLES {
+        list.begin_table(table.name, None);
+        for key in table.keys {
+            if let Some((value, place)) = raw.given.listed(key, config) {
+                list.add(key.name, value, place);
+            }
+        }
     }
-    list.begin_table("admin", None);
-    list.add("listen", config.admin.listen, &raw.admin.listen);
-    list_app(&mut list, raw, config);
+    list_listeners(&mut list, raw, config);
+    list_feature_defaults(&mut list, raw, config);
 
     for key in written {
         list.add_written(file, key);
@@ -80,7 +54,7 @@ pub(super) fn list(
     for remote in &raw.remotes {
         list.begin_table(&format!("app.{}", remote.name.value), None);
         for (key, value) in remote.defaults() {
-            list.add_from(key, value, None);
+            list.add(key, value, None);
         }
     }
 
@@ -101,13 +75,11 @@ pub(crate) fn without_secrets(mut settings: Vec<Setting>) -> Vec<Setting> {
     settings
 }
 
-/// Returns the sort key of a setting: the rank of its table, the name in `[app.NAME]`, and the
-/// index in an array of tables.
-pub(super) fn sort_key(setting: &Setting) -> (usize, Option<String>, Option<usize>) {
-    let name = setting.table.strip_prefix("app.").map(str::to_owned);
-    let table_name = name.as_ref().map_or(&*setting.table, |_| "app");
-    let index = TABLES.iter().position(|table| *table == table_name);
-    (index.unwrap_or(TABLES.len()), name, setting.item)
+/// Returns the sort key of a setting: the rank of its table, the table's name, which orders the
+/// `[app.NAME]`, and the index in an array of tables.
+pub(super) fn sort_key(setting: &Setting) -> (usize, String, Option<usize>) {
+    let rank = keys::table_index(setting).unwrap_or(TABLES.len());
+    (rank, setting.table.clone(), setting.item)
 }
 
 /// The settings so far, and the table and item to which `add` adds.
@@ -126,23 +98,8 @@ impl SettingList {
         self.item = item;
     }
 
-    /// Adds a setting with its effective `value`. `given` provides its origin, unless it is a
-    /// default.
-    fn add<T>(&mut self, key: &str, value: impl Serialize, given: &Option<Sourced<T>>) {
-        self.add_from(key, json!(value), given.as_ref().map(|given| &given.place));
-    }
-
-    /// Adds a number that has its default unless it is given.
-    fn add_or_default(&mut self, key: &str, default: u64, given: &Option<Sourced<u64>>) {
-        self.add(
-            key,
-            given.as_ref().map_or(default, |given| given.value),
-            given,
-        );
-    }
-
     /// Adds a setting whose origin is `place`, or the default if that is `None`.
-    fn add_from(&mut self, key: &str, value: Value, place: Option<&Place>) {
+    fn add(&mut self, key: &str, value: Value, place: Option<&Place>) {
         self.settings.push(Setting {
             table: self.table.clone(),
             item: self.item,
@@ -161,14 +118,13 @@ impl SettingList {
     fn add_written(&mut self, file: &str, written: WrittenKey) {
         let is_same_key =
             |setting: &Setting| setting.table == written.table && setting.key == written.key;
-        let is_table_array = matches!(
-            written.table.as_str(),
-            "peer" | "route" | "task" | "media" | "http"
-        );
 
-        // `list_listeners` has listed every key of the listeners.
-        let is_listed = || written.table == "sip.listener" || self.settings.iter().any(is_same_key);
-        if is_table_array || !is_listed() {
+        let is_listed = match written.item {
+            // `list_listeners` has listed every key of the listeners.
+            Some(_) => written.table == "sip.listener",
+            None => self.settings.iter().any(is_same_key),
+        };
+        if !is_listed {
             self.settings.push(Setting {
                 table: written.table,
                 item: written.item,
@@ -180,20 +136,6 @@ impl SettingList {
     }
 }
 
-fn list_node(list: &mut SettingList, raw: &RawConfig, config: &Config) {
-    let shards = config.shards.unwrap_or_else(super::shards_per_core);
-
-    list.begin_table("node", None);
-    list.add("name", &config.name, &raw.name);
-    list.add("zone", &config.zone, &raw.zone);
-    list.add("role", keywords::role(config.role), &raw.role);
-    list.add("weight", config.weight, &raw.weight);
-    list.add("shards", shards, &raw.shards);
-    let timeout = config.stop_timeout.as_secs();
-    list.add("stop_timeout_s", timeout, &raw.stop_timeout_s);
-    list.add("log_level", &config.log_level, &raw.log_level);
-}
-
 fn list_listeners(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     for (item, listener) in config.sip.iter().enumerate() {
         list.begin_table("sip.listener", Some(item));
@@ -202,19 +144,19 @@ fn list_listeners(list: &mut SettingList, raw: &RawConfig, config: &Config) {
         let transport = listener.transport.uri_name();
         let path = listener.path.as_deref().unwrap_or_default();
         let url = json!(format!("{transport}://{}{path}", listener.listen));
-        list.add_from("listen", url, listen_place);
+        list.add("listen", url, listen_place);
 
         // `advertise` may also be part of the listener's URL.
         let advertise_place = written
             .and_then(|written| written.advertise.as_ref())
             .map(|given| &given.place)
             .or(listener.advertise.as_ref().and(listen_place));
-        list.add_from("advertise", json!(listener.advertise), advertise_place);
+        list.add("advertise", json!(listener.advertise), advertise_place);
 
         let scope_place = written
             .and_then(|written| written.scope.as_ref())
             .map(|given| &given.place);
-        list.add_from("scope", json!(keywords::scope(listener.scope)), scope_place);
+        list.add("scope", json!(keywords::scope(listener.scope)), scope_place);
 
         let Some(written) = written else {
             continue;
@@ -222,126 +164,33 @@ fn list_listeners(list: &mut SettingList, raw: &RawConfig, config: &Config) {
         for (key, entries) in [("origins", &written.origins), ("proxies", &written.proxies)] {
             if let Some(first) = entries.first() {
                 let values: Vec<&str> = entries.iter().map(|entry| entry.value.as_str()).collect();
-                list.add_from(key, json!(values), Some(&first.place));
+                list.add(key, json!(values), Some(&first.place));
             }
         }
         for (key, given) in [("clients", &written.clients), ("pin", &written.pin)] {
             if let Some(given) = given {
-                list.add_from(key, json!(given.value), Some(&given.place));
+                list.add(key, json!(given.value), Some(&given.place));
             }
         }
     }
 }
 
-fn list_cluster(list: &mut SettingList, raw: &RawConfig, config: &Config) {
-    let Some(cluster) = &config.cluster else {
-        return;
-    };
-
-    list.begin_table("cluster", None);
-    list.add("listen", cluster.listen, &raw.cluster_listen);
-    list.add("advertise", cluster.advertise, &raw.cluster_advertise);
-    list.add("seeds", &cluster.seeds, &raw.seeds.first().cloned());
-    list.add("pki", &cluster.pki, &raw.pki);
-    let membership = keywords::membership(cluster.membership);
-    list.add("membership", membership, &raw.membership);
-}
-
-fn list_sip(list: &mut SettingList, raw: &RawConfig, config: &Config) {
-    list.begin_table("sip", None);
-    list.add(
-        "merged",
-        keywords::merged(config.replication.merged),
-        &raw.merged,
-    );
-    let expires = config.app.session_expires.unwrap_or(0);
-    list.add("session_expires_s", expires, &raw.session_expires_s);
-    let wait = config.app.flow_wait.as_secs();
-    list.add("flow_wait_s", wait, &raw.flow_wait_s);
-    list.add("move_rate", config.limits.move_rate, &raw.move_rate);
-}
-
-fn list_limits(list: &mut SettingList, raw: &RawConfig, config: &Config) {
-    list.begin_table("limits", None);
-    list.add("connections", config.limits.connections, &raw.connections);
-    list.add(
-        "connections_per_source",
-        config.limits.connections_per_source,
-        &raw.connections_per_source,
-    );
-    list_quotas(list, &raw.quotas);
-    list.add(
-        "calls_per_position",
-        config.replication.calls_per_position,
-        &raw.calls_per_position,
-    );
-}
-
-fn list_quotas(list: &mut SettingList, raw: &RawQuotas) {
-    let defaults = Quotas::default();
-    let default_memory_mb = memory_limit::default_budget() >> 20;
-
-    list.add(
-        "calls",
-        raw.calls.as_ref().map(|given| given.value),
-        &raw.calls,
-    );
-    list.add_or_default(
-        "calls_per_source",
-        Quotas::CALLS_PER_SOURCE.into(),
-        &raw.calls_per_source,
-    );
-    list.add_or_default(
-        "legless_calls",
-        defaults.legless_calls.into(),
-        &raw.legless_calls,
-    );
-    list.add_or_default("sdp_bytes", defaults.sdp_bytes as u64, &raw.sdp_bytes);
-    list.add_or_default("memory_mb", default_memory_mb, &raw.memory_mb);
-    list.add_or_default("ban_s", Quotas::BAN.as_secs(), &raw.ban_s);
-    list.add_or_default(
-        "unverified_per_s",
-        defaults.unverified_per_s.into(),
-        &raw.unverified_per_s,
-    );
-}
-
-fn list_replication(list: &mut SettingList, raw: &RawConfig, config: &Config) {
-    let policy = &config.replication;
-    let ack = match &config.store {
-        Some(store) if store.synchronous => "disk",
-        _ => keywords::ack(policy.ack),
-    };
-
-    list.begin_table("replication", None);
-    list.add("copies", policy.copies, &raw.copies);
-    list.add("ack", ack, &raw.ack);
-    list.add("when", keywords::when(policy.when), &raw.when);
-    list.add("silence_ms", millis(policy.silence), &raw.silence_ms);
-    list.add("alone", keywords::alone(policy.alone), &raw.alone);
-    let minority = keywords::minority(config.app.minority);
-    list.add("minority", minority, &raw.minority);
+/// Lists the paths and the address that the features use even if the file has none.
+fn list_feature_defaults(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     let store = config.store.as_ref().filter(|_| config.has_records());
     if let Some(directory) = store.and_then(super::StoreConfig::default_directory) {
-        list.add_from("disk", json!(directory), None);
+        list.begin_table("replication", None);
+        list.add("disk", json!(directory), None);
     }
-}
 
-fn list_app(list: &mut SettingList, raw: &RawConfig, config: &Config) {
-    let app = &config.app;
-    list.begin_table("app", None);
-    list.add("kind", app.kind.name(), &raw.app);
-
-    if app.serves(AppKind::Answer) {
-        let answer = &app.answer;
-        let ring_after = millis(answer.ring_after);
-        list.add("ring_after_ms", ring_after, &raw.ring_after_ms);
-        list.add("ring_ms", millis(answer.ring), &raw.ring_ms);
-        let after = answer.hang_up_after.map(|after| after.as_secs());
-        list.add("hangup_after_s", after, &raw.hangup_after_s);
-        list.add("hangup_url", &answer.hang_up_url, &raw.hangup_url);
+    if let Some(file) = config.cdr.default_file() {
+        list.begin_table("cdr", None);
+        list.add("file", json!(file), None);
     }
-    list.add("open", app.routes.open, &raw.open);
+
+    let place = raw.admin.listen.as_ref().map(|given| &given.place);
+    list.begin_table("admin", None);
+    list.add("listen", json!(config.admin.listen), place);
 }
 
 fn is_secret(name: &str) -> bool {

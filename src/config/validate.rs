@@ -3,8 +3,7 @@
 //! [`validate`] calls the validation of every table. This file has those of `[node]`, the SIP
 //! listeners, `[cluster]` and `[replication]`. Each records its errors and warnings in a shared
 //! [`Validator`], named `check`, and continues with a default, so that one run finds them all. A
-//! variable named `given` holds a value as the user wrote it, together with its origin. The
-//! arguments of `check.number` are the given value, its minimum, its maximum and its default.
+//! variable named `given` holds a value as the user wrote it, together with its origin.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
@@ -13,45 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use callring_media::http_client_config::HttpConfig;
-use callring_proto::cluster::policy::{
-    AckPolicy, AlonePolicy, MergedPolicy, ReplicateFrom, Replication,
-};
+use callring_proto::cluster::policy::{AckPolicy, AlonePolicy, ReplicateFrom, Replication};
 use callring_proto::cluster::view::Role;
 use callring_runtime::config_reader::address::{advertised, host_port, is_dns_label, listener};
 use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Sourced, Validator};
-use callring_runtime::node::{MembershipPreset, Scope, SipLimits, SipListener};
+use callring_runtime::node::{Scope, SipLimits, SipListener};
 
+use super::keys::{self, cluster, limits, node, replication};
 use super::raw::{RawConfig, RawListener};
-use super::{Cluster, Config, Env, keywords, placement};
+use super::{Cluster, Config, Env, placement};
 
-/// The maximum number of shards (worker threads) of a node. More threads than cores bring no
-/// benefit.
-pub(crate) const SHARDS_MAX: u16 = 128;
-/// The largest replication factor. Beyond a handful, replicas only add cost.
-const COPIES_MAX: u64 = 7;
-/// The largest weight, ten times the default. The size of the consistent hash ring grows with the
-/// members' weights.
-const WEIGHT_MAX: u64 = 1_000;
-/// The smallest `silence_ms`, which is the least time after which a member's reply is overdue.
-/// Below it, scheduling delays look like failures.
-const SILENCE_MS_MIN: u64 = 10;
-/// The largest `silence_ms`. Above it, callers give up before the takeover.
-const SILENCE_MS_MAX: u64 = 10_000;
-/// The values of `membership`.
-const PRESETS: [(&str, MembershipPreset); 3] = [
-    ("local", MembershipPreset::Local),
-    ("lan", MembershipPreset::Lan),
-    ("wan", MembershipPreset::Wan),
-];
-/// The largest `calls_per_position`, which limits the calls that share a Call-ID. A higher limit
-/// would protect nothing.
-const CALLS_PER_POSITION_MAX: u64 = 65_536;
-/// The largest connection limit, which is more than one machine has memory for.
-const CONNECTIONS_MAX: u64 = 1_000_000;
-/// The maximum number of connections that a draining node closes per second.
-const MOVE_RATE_MAX: u64 = 100_000;
-/// The largest `stop_timeout_s`.
-const STOP_TIMEOUT_S_MAX: u64 = 3_600;
 /// The default port of the links between nodes.
 const CLUSTER_PORT: u16 = 7060;
 /// The default SIP address, suitable only for a trial on one machine.
@@ -93,9 +63,7 @@ pub(super) fn validate(
         .filter_map(|peer| peer.name.as_ref())
         .map(|name| name.value.as_str())
         .collect();
-    let has_pki = raw.pki.is_some();
-    let shards = raw.shards.as_ref();
-    let stop_timeout_s = raw.stop_timeout_s.as_ref();
+    let has_pki = cluster::PKI.given(raw).is_some();
     let clients = |listener: &RawListener| {
         listener
             .clients
@@ -112,19 +80,22 @@ pub(super) fn validate(
         admin_loopback: raw.admin.loopback(&admin),
         api: raw.api.validate_api(&name, pki, check),
         name,
-        zone: placement::short_name(check, "zone", raw.zone.as_ref()),
+        zone: placement::short_name(check, "zone", node::ZONE.given(raw)),
         placement: placement::validate(check, raw),
         trace: raw.trace.validate(check, &peer_names),
         cdr: raw.cdr.validate(check, env.log_directory()),
         http,
-        store: raw
-            .store
-            .validate(check, raw.ack.as_ref(), has_pki, env.state_directory()),
-        log_level: super::logging::validate(check, raw.log_level.as_ref()),
-        weight: check.number(raw.weight.as_ref(), 0, WEIGHT_MAX, 100),
-        role: validate_role(check, raw.role.as_ref(), has_pki),
-        shards: shards.map(|_| check.number(shards, 1, SHARDS_MAX.into(), 1)),
-        stop_timeout: Duration::from_secs(check.number(stop_timeout_s, 1, STOP_TIMEOUT_S_MAX, 10)),
+        store: raw.store.validate(
+            check,
+            replication::ACK.given(raw),
+            has_pki,
+            env.state_directory(),
+        ),
+        log_level: super::logging::validate(check, raw),
+        weight: node::WEIGHT.value(check, raw),
+        role: validate_role(check, raw, has_pki),
+        shards: node::SHARDS.value_if_given(check, raw),
+        stop_timeout: Duration::from_secs(node::STOP_TIMEOUT_S.value(check, raw)),
         certificates,
         certificate_keys,
         dscp: raw.dscp.as_ref().map(|dscp| dscp.value),
@@ -175,8 +146,8 @@ fn without_follow_up_errors(mut problems: Vec<Problem>) -> Vec<Problem> {
 }
 
 fn validate_name(check: &mut Validator, raw: &RawConfig) -> String {
-    let Some(name) = &raw.name else {
-        if raw.pki.is_some() {
+    let Some(name) = node::NAME.given(raw) else {
+        if cluster::PKI.given(raw).is_some() {
             let text = "a cluster node needs the name that is in its certificate; set name = \
                         \"sip-1\" or pass --name sip-1";
             check.problems.push(Problem {
@@ -184,7 +155,7 @@ fn validate_name(check: &mut Validator, raw: &RawConfig) -> String {
                 text: text.into(),
             });
         }
-        return "standalone".into();
+        return node::NAME.value(raw);
     };
 
     if !is_dns_label(&name.value) {
@@ -202,16 +173,12 @@ fn validate_name(check: &mut Validator, raw: &RawConfig) -> String {
     name.value.clone()
 }
 
-fn validate_role(check: &mut Validator, role: Option<&Sourced<String>>, clustered: bool) -> Role {
-    let chosen = check.choice(
-        role,
-        &[("member", Role::Member), ("edge", Role::Edge)],
-        Role::Member,
-    );
+fn validate_role(check: &mut Validator, raw: &RawConfig, clustered: bool) -> Role {
+    let chosen = node::ROLE.value(check, raw);
 
     if chosen == Role::Edge
         && !clustered
-        && let Some(role) = role
+        && let Some(role) = node::ROLE.given(raw)
     {
         let text = "an edge node forwards calls to members, so it must be part of a cluster; \
                     set cluster.pki";
@@ -252,17 +219,10 @@ fn validate_listeners(check: &mut Validator, raw_listeners: &[RawListener]) -> V
 }
 
 fn connection_limits(check: &mut Validator, raw: &RawConfig) -> SipLimits {
-    let default = SipLimits::default();
-    let move_rate = u64::from(default.move_rate);
-    let move_rate = check.number(raw.move_rate.as_ref(), 1, MOVE_RATE_MAX, move_rate);
-
-    let mut limit = |given: &Option<Sourced<u64>>, default: usize| {
-        check.number(given.as_ref(), 1, CONNECTIONS_MAX, default as u64)
-    };
     SipLimits {
-        connections: limit(&raw.connections, default.connections),
-        connections_per_source: limit(&raw.connections_per_source, default.connections_per_source),
-        move_rate,
+        move_rate: keys::sip::MOVE_RATE.value(check, raw),
+        connections: limits::CONNECTIONS.value(check, raw),
+        connections_per_source: limits::CONNECTIONS_PER_SOURCE.value(check, raw),
     }
 }
 
@@ -399,12 +359,12 @@ fn validate_cluster(
     env: &Env,
     sip: &[SipListener],
 ) -> Option<Cluster> {
-    let Some(pki) = &raw.pki else {
-        let cluster_settings = [
-            raw.seeds.first(),
-            raw.cluster_listen.as_ref(),
-            raw.cluster_advertise.as_ref(),
-        ];
+    let given_listen = cluster::LISTEN.given(raw);
+    let given_advertise = cluster::ADVERTISE.given(raw);
+    let given_seeds = cluster::SEEDS.given(raw);
+
+    let Some(pki) = cluster::PKI.given(raw) else {
+        let cluster_settings = [given_seeds.first(), given_listen, given_advertise];
         if let Some(setting) = cluster_settings.into_iter().flatten().next() {
             let text = "a cluster needs certificates; set pki = \"DIR\" or pass --pki DIR \
                         (`callring pki init` creates them)";
@@ -412,7 +372,7 @@ fn validate_cluster(
         }
 
         let text = "has no effect on a standalone node; set cluster.pki";
-        if let Some(membership) = &raw.membership {
+        if let Some(membership) = cluster::MEMBERSHIP.given(raw) {
             check.warn(membership, text);
         }
         return None;
@@ -425,7 +385,7 @@ fn validate_cluster(
         );
     }
 
-    let listen = match &raw.cluster_listen {
+    let listen = match given_listen {
         Some(listen) => check.socket_addr(listen, CLUSTER_PORT),
         // By default, the links between nodes use the IP address of the first SIP listener.
         None => sip
@@ -433,7 +393,7 @@ fn validate_cluster(
             .map(|first| SocketAddr::new(first.listen.ip(), CLUSTER_PORT)),
     };
 
-    let advertise = raw.cluster_advertise.as_ref().and_then(|advertise| {
+    let advertise = given_advertise.and_then(|advertise| {
         let default_port = listen.map_or(CLUSTER_PORT, |listen| listen.port());
         let address = check.socket_addr(advertise, default_port)?;
         if address.ip().is_unspecified() || address.port() == 0 {
@@ -448,9 +408,9 @@ fn validate_cluster(
 
     if let Some(listen) = listen
         && listen.ip().is_unspecified()
-        && raw.cluster_advertise.is_none()
+        && given_advertise.is_none()
     {
-        let place = match &raw.cluster_listen {
+        let place = match given_listen {
             Some(listen) => listen.place.clone(),
             None => Place::Missing("cluster.listen"),
         };
@@ -464,8 +424,7 @@ fn validate_cluster(
         });
     }
 
-    let seeds = raw
-        .seeds
+    let seeds = given_seeds
         .iter()
         .filter_map(|given| seed(check, given))
         .collect();
@@ -477,7 +436,7 @@ fn validate_cluster(
         seeds,
         state: env.state_directory().unwrap_or(&pki).into(),
         pki,
-        membership: check.choice(raw.membership.as_ref(), &PRESETS, MembershipPreset::Lan),
+        membership: cluster::MEMBERSHIP.value(check, raw),
     })
 }
 
@@ -497,56 +456,20 @@ fn seed(check: &mut Validator, seed: &Sourced<String>) -> Option<String> {
 }
 
 fn validate_replication(check: &mut Validator, raw: &RawConfig, clustered: bool) -> Replication {
-    let ack = [
-        ("none", AckPolicy::None),
-        ("one", AckPolicy::One),
-        ("site", AckPolicy::Site),
-        ("all", AckPolicy::All),
-        // The store's settings implement the wait for the disk.
-        ("disk", AckPolicy::One),
-    ];
-    let alone = [
-        ("serve", AlonePolicy::Serve),
-        ("refuse", AlonePolicy::Refuse),
-    ];
-    let merged = [
-        ("reject", MergedPolicy::Reject),
-        ("accept", MergedPolicy::Accept),
-    ];
-
-    if let Some(app_data) = &raw.app_data
+    if let Some(app_data) = replication::APP_DATA.given(raw)
         && !app_data.value
     {
         check.error(app_data, format!("app_data = false is {NOT_YET}"));
     }
 
-    // Calls of `answer` are replicated once they are confirmed. Those of any other application are
-    // replicated earlier, because bridging two legs has more state to lose while one of them rings.
-    let bridges = raw.app.as_ref().is_some_and(|app| app.value != "answer");
-    let default_when = if bridges {
-        ReplicateFrom::Early
-    } else {
-        ReplicateFrom::Confirmed
-    };
-
     let replication = Replication {
-        copies: check.number(raw.copies.as_ref(), 1, COPIES_MAX, 3),
-        ack: check.choice(raw.ack.as_ref(), &ack, AckPolicy::One),
-        silence: Duration::from_millis(check.number(
-            raw.silence_ms.as_ref(),
-            SILENCE_MS_MIN,
-            SILENCE_MS_MAX,
-            50,
-        )),
-        alone: check.choice(raw.alone.as_ref(), &alone, AlonePolicy::Serve),
-        when: check.choice(raw.when.as_ref(), &keywords::WHEN, default_when),
-        merged: check.choice(raw.merged.as_ref(), &merged, MergedPolicy::Reject),
-        calls_per_position: check.number(
-            raw.calls_per_position.as_ref(),
-            1,
-            CALLS_PER_POSITION_MAX,
-            64,
-        ),
+        copies: replication::COPIES.value(check, raw),
+        ack: replication::ACK.value(check, raw),
+        silence: Duration::from_millis(replication::SILENCE_MS.value(check, raw)),
+        alone: replication::ALONE.value(check, raw),
+        when: replicate_from(check, raw),
+        merged: keys::sip::MERGED.value(check, raw),
+        calls_per_position: limits::CALLS_PER_POSITION.value(check, raw),
     };
 
     if clustered && replication.copies == 1 {
@@ -562,7 +485,7 @@ fn validate_replication(check: &mut Validator, raw: &RawConfig, clustered: bool)
         );
     }
 
-    if let Some(alone) = &raw.alone
+    if let Some(alone) = replication::ALONE.given(raw)
         && !clustered
         && replication.alone == AlonePolicy::Refuse
     {
@@ -572,4 +495,16 @@ fn validate_replication(check: &mut Validator, raw: &RawConfig, clustered: bool)
     }
 
     replication
+}
+
+/// Validates `when`. By default, calls of `answer` are replicated once they are confirmed. Those of
+/// any other application are replicated earlier, because bridging two legs has more state to lose
+/// while one of them rings.
+fn replicate_from(check: &mut Validator, raw: &RawConfig) -> ReplicateFrom {
+    let kind = keys::app::KIND.given(raw);
+    let bridges = kind.is_some_and(|kind| kind.value != "answer");
+    if bridges && replication::WHEN.given(raw).is_none() {
+        return ReplicateFrom::Early;
+    }
+    replication::WHEN.value(check, raw)
 }

@@ -107,7 +107,7 @@ fn every_variable_is_in_the_example() {
     let words: Vec<&str> = EXAMPLE
         .split(|c: char| !(c.is_ascii_uppercase() || c == '_'))
         .collect();
-    for name in env::VARIABLES {
+    for name in env::variables() {
         assert!(words.contains(&name), "{name}");
     }
 }

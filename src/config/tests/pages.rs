@@ -1,18 +1,22 @@
-//! Generates `docs/configuration.md` from the example, and validates the TOML in the manual.
+//! Generates the declared settings in the example, and `docs/configuration.md` from the example.
+//! Also validates the TOML in the manual.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use super::super::keys::{Key, TABLES};
 use super::super::raw::RawConfig;
 use super::super::{Config, EXAMPLE, Env, Flags, Place, Problem};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
-/// If this variable is set, the test rewrites the page instead of comparing it.
+/// If this variable is set, the test rewrites the files instead of comparing them.
 const WRITE: &str = "CALLRING_WRITE_PAGE";
 /// Separates the page's introduction from the generated part.
 const MARKER: &str = "<!-- Generated from deploy/callring.toml. Do not edit below this line. -->\n";
 const TABLE_HEAD: &str = "| Setting | Example | Description |\n|---|---|---|\n";
 const MAX_COLUMNS: usize = 100;
+/// The declared keys that the example enables, each with its table.
+const ENABLED: [(&str, &str); 3] = [("node", "name"), ("cluster", "seeds"), ("cluster", "pki")];
 
 /// Renders the example as Markdown: a section for each table and a row for each setting.
 ///
@@ -32,7 +36,7 @@ fn reference(example: &str) -> String {
         assert!(!words.is_empty(), "`{line}` has no description");
         let line = line.strip_prefix('#').unwrap_or(line);
         if line.starts_with('[') {
-            page += &format!("\n## `{line}`\n\n{}\n\n{TABLE_HEAD}", wrap(&words));
+            page += &format!("\n## `{line}`\n\n{}\n\n{TABLE_HEAD}", wrap(&words, ""));
             continue;
         }
         let (name, value) = line.split_once(" = ").expect(line);
@@ -56,7 +60,8 @@ fn link(word: &str) -> String {
     }
 }
 
-fn wrap(words: &[String]) -> String {
+/// Joins the words into lines, each of which begins with `prefix`.
+fn wrap(words: &[String], prefix: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in words {
         match lines.last_mut() {
@@ -64,27 +69,75 @@ fn wrap(words: &[String]) -> String {
                 line.push(' ');
                 line.push_str(word);
             }
-            _ => lines.push(word.clone()),
+            _ => lines.push(format!("{prefix}{word}")),
         }
     }
     lines.join("\n")
 }
 
-#[test]
+/// Rewrites the paragraphs of the declared keys, which directly follow their table's header.
+fn with_declared_keys(example: &str) -> String {
+    let mut paragraphs = Vec::new();
+    let mut declared: &[&Key] = &[];
+    for paragraph in example.split("\n\n") {
+        let last_line = paragraph.lines().last().unwrap();
+        let last_line = last_line.strip_prefix('#').unwrap_or(last_line);
+
+        if last_line.starts_with('[') {
+            let name = last_line.trim_matches(['[', ']']);
+            let table = TABLES.iter().find(|table| table.name == name);
+            declared = table.map_or(&[], |table| table.keys);
+            paragraphs.push(paragraph.to_owned());
+            paragraphs.extend(declared.iter().filter_map(|key| key_paragraph(name, key)));
+            continue;
+        }
+
+        let name = last_line.split(" = ").next();
+        if declared.iter().all(|key| Some(key.name) != name) {
+            paragraphs.push(paragraph.to_owned());
+        }
+    }
+    paragraphs.join("\n\n")
+}
+
+/// Renders a key's description and value as they appear in the example.
+fn key_paragraph(table: &str, key: &Key) -> Option<String> {
+    let words = Vec::from_iter(key.description()?.split_whitespace().map(str::to_owned));
+    let mark = if ENABLED.contains(&(table, key.name)) {
+        ""
+    } else {
+        "#"
+    };
+    let (name, value) = (key.name, key.example_value());
+    Some(format!("{}\n{mark}{name} = {value}", wrap(&words, "## ")))
+}
+
+/// Requires the file to have the text `current`, or writes it if [`WRITE`] is set.
 #[expect(clippy::disallowed_methods, reason = "the test reads its own switch")]
-fn configuration_page_is_current() {
-    let path = Path::new(ROOT).join("docs/configuration.md");
-    let page = fs::read_to_string(&path).unwrap();
-    let (introduction, _) = page.split_once(MARKER).expect("the page has the marker");
-    let current = format!("{introduction}{MARKER}{}", reference(EXAMPLE));
+fn assert_current(file: &str, current: &str) {
+    let path = Path::new(ROOT).join(file);
     if std::env::var_os(WRITE).is_some() {
-        fs::write(&path, current).unwrap();
+        fs::write(path, current).unwrap();
     } else {
         assert!(
-            page == current,
-            "docs/configuration.md is out of date; run this test with {WRITE}=1"
+            fs::read_to_string(path).unwrap() == current,
+            "{file} is out of date; run this test with {WRITE}=1"
         );
     }
+}
+
+#[test]
+fn example_describes_the_declared_keys() {
+    assert_current("deploy/callring.toml", &with_declared_keys(EXAMPLE));
+}
+
+#[test]
+fn configuration_page_is_current() {
+    let file = "docs/configuration.md";
+    let page = fs::read_to_string(Path::new(ROOT).join(file)).unwrap();
+    let (introduction, _) = page.split_once(MARKER).expect("the page has the marker");
+    let generated = reference(&with_declared_keys(EXAMPLE));
+    assert_current(file, &format!("{introduction}{MARKER}{generated}"));
 }
 
 /// The `toml` code blocks of a page. Each is padded with empty lines, so that errors have the

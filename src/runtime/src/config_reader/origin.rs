@@ -64,6 +64,18 @@ impl<T> Sourced<T> {
     }
 }
 
+impl Sourced<String> {
+    /// Splits a comma-separated list into its non-empty items.
+    #[must_use]
+    pub fn split_at_commas(&self) -> Vec<Self> {
+        let items = self.value.split(',').map(str::trim);
+        items
+            .filter(|item| !item.is_empty())
+            .map(|item| Self::new(item.to_owned(), self.place.clone()))
+            .collect()
+    }
+}
+
 /// One configuration error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {

@@ -1,0 +1,73 @@
+//! The keys of `[cluster]`.
+
+use callring_runtime::node::MembershipPreset;
+use serde_json::json;
+
+use super::key::{Key, declare_keys, texts};
+use super::kinds::{Choice, Text, Texts};
+use crate::config::Config;
+
+declare_keys! {
+    table "cluster";
+
+    /// The UDP address for traffic between nodes, as IP or IP:PORT. Set it if the first SIP
+    /// listener is on a virtual IP or a public address. Default: the IP address of the first SIP
+    /// listener, port 7060.
+    const LISTEN: Key<Text> = Key::text("listen", None)
+        .variable("CALLRING_CLUSTER_LISTEN")
+        .flag("--cluster-listen", |flags| texts(&flags.cluster_listen))
+        .listed_if(is_clustered)
+        .effective(|config| json!(config.cluster.as_ref().map(|cluster| cluster.listen)))
+        .example(r#""10.0.0.1:7060""#);
+
+    /// The IP:PORT at which other nodes reach this one. Required behind NAT, or if `listen` is
+    /// `0.0.0.0` or `[::]`. Default: the address in `listen`.
+    const ADVERTISE: Key<Text> = Key::text("advertise", None)
+        .variable("CALLRING_CLUSTER_ADVERTISE")
+        .flag("--cluster-advertise", |flags| {
+            texts(&flags.cluster_advertise)
+        })
+        .listed_if(is_clustered)
+        .effective(|config| json!(config.cluster.as_ref().map(|cluster| cluster.advertise)))
+        .example(r#""10.0.0.1:7060""#);
+
+    /// The cluster addresses of other nodes, as HOST:PORT, or as HOST for port 7060. One reachable
+    /// seed is enough to join. The list may include this node, so all nodes can use the same list.
+    /// Default: none.
+    const SEEDS: Key<Texts> = Key::texts("seeds")
+        .variable("CALLRING_SEED")
+        .flag("--seed", |flags| texts(&flags.seed))
+        .listed_if(is_clustered)
+        .effective(|config| json!(config.cluster.as_ref().map(|cluster| &cluster.seeds)))
+        .example(r#"["10.0.0.2:7060", "10.0.0.3:7060"]"#);
+
+    /// The directory with ca.pem, cluster.key, NAME.pem and NAME.key, where NAME is the node's
+    /// name. `callring pki` creates these files. Required in a cluster.
+    const PKI: Key<Text> = Key::text("pki", None)
+        .variable("CALLRING_PKI")
+        .flag("--pki", |flags| texts(&flags.pki))
+        .listed_if(is_clustered)
+        .example(r#""/etc/callring/pki""#);
+
+    /// The failure detection preset, which sets how soon a failed node is declared down: "local"
+    /// (one host, for tests; about 2 seconds), "lan" (5 to 8 seconds) or "wan" (several sites; 16
+    /// to 30 seconds). Calls usually fail over without waiting for this. Use the same value on
+    /// every node. Default: {default}.
+    const MEMBERSHIP: Key<Choice<MembershipPreset>> = Key::choice(
+        "membership",
+        &[
+            ("local", MembershipPreset::Local),
+            ("lan", MembershipPreset::Lan),
+            ("wan", MembershipPreset::Wan),
+        ],
+        "lan",
+    )
+    .variable("CALLRING_MEMBERSHIP")
+    .flag("--membership", |flags| texts(&flags.membership))
+    .listed_if(is_clustered)
+    .shared();
+}
+
+fn is_clustered(config: &Config) -> bool {
+    config.cluster.is_some()
+}

@@ -1,0 +1,311 @@
+//! The types of settings: how each is declared, read and validated.
+//!
+//! A key's `given` returns its value as the user gave it, with its origin. Its `value` returns the
+//! validated value or else the default. After an error it returns the default too, so that one run
+//! finds all errors.
+
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+
+use callring_runtime::config_reader::{Problem, Section, Sourced, Validator};
+use serde_json::{Value, json};
+
+use super::Key;
+use super::given::GivenValue;
+use crate::config::raw::RawConfig;
+
+type Parsed = Result<GivenValue, Problem>;
+
+/// The type of a setting, with its range and default. The provided methods suit a string.
+pub(in crate::config) trait Kind {
+    /// Reads the key `name` from its table in the file.
+    fn read(&self, table: &mut Section<'_, '_>, name: &'static str) -> Option<GivenValue> {
+        table.string(name).map(GivenValue::Text)
+    }
+
+    /// Parses the value of a variable.
+    fn parse(&self, text: Sourced<String>) -> Parsed {
+        Ok(GivenValue::Text(text))
+    }
+
+    /// Parses the values of a flag, if it has any.
+    fn parse_flag(&self, mut texts: Vec<Sourced<String>>) -> Option<Parsed> {
+        texts.pop().map(|text| self.parse(text))
+    }
+
+    /// Returns the default, which is null if there is none.
+    fn default(&self) -> Value {
+        Value::Null
+    }
+
+    #[cfg(test)]
+    fn range(&self) -> Option<&RangeInclusive<u64>> {
+        None
+    }
+}
+
+fn parse<T: FromStr>(text: Sourced<String>, expected: &str) -> Result<Sourced<T>, Problem> {
+    match text.value.parse() {
+        Ok(value) => Ok(Sourced::new(value, text.place)),
+        Err(_) => Err(text.problem(expected)),
+    }
+}
+
+fn given_text<'a>(key: &Key, raw: &'a RawConfig) -> Option<&'a Sourced<String>> {
+    match raw.given.get(key)? {
+        GivenValue::Text(given) => Some(given),
+        _ => None,
+    }
+}
+
+/// The default of a [`Number`]: a function that returns it, or [`NoDefault`].
+pub(in crate::config) trait NumberDefault: 'static {
+    fn get(&self) -> Option<u64>;
+}
+
+/// The default of a number that may stay unset.
+pub(in crate::config) struct NoDefault;
+
+impl NumberDefault for NoDefault {
+    fn get(&self) -> Option<u64> {
+        None
+    }
+}
+
+impl NumberDefault for fn() -> u64 {
+    fn get(&self) -> Option<u64> {
+        Some(self())
+    }
+}
+
+/// An integer in a range.
+pub(in crate::config) struct Number<D = fn() -> u64> {
+    range: RangeInclusive<u64>,
+    default: D,
+}
+
+impl<D: NumberDefault> Kind for Number<D> {
+    fn read(&self, table: &mut Section<'_, '_>, name: &'static str) -> Option<GivenValue> {
+        table.number(name).map(GivenValue::Number)
+    }
+
+    fn parse(&self, text: Sourced<String>) -> Parsed {
+        parse(text, "expected a non-negative integer").map(GivenValue::Number)
+    }
+
+    fn default(&self) -> Value {
+        json!(self.default.get())
+    }
+
+    #[cfg(test)]
+    fn range(&self) -> Option<&RangeInclusive<u64>> {
+        Some(&self.range)
+    }
+}
+
+impl<D: NumberDefault> Key<Number<D>> {
+    pub(in crate::config) fn given<'a>(&self, raw: &'a RawConfig) -> Option<&'a Sourced<u64>> {
+        match raw.given.get(self)? {
+            GivenValue::Number(given) => Some(given),
+            _ => None,
+        }
+    }
+
+    /// Returns the validated value, if one is given.
+    pub(in crate::config) fn value_if_given<T: TryFrom<u64> + Default>(
+        &self,
+        check: &mut Validator,
+        raw: &RawConfig,
+    ) -> Option<T> {
+        let (min, max) = self.kind.range.clone().into_inner();
+        Some(check.number(Some(self.given(raw)?), min, max, min))
+    }
+}
+
+impl Key<Number> {
+    /// Declares a number. Its default is a function, because many come from the `Default` of the
+    /// type that embedders use, or from the machine.
+    pub(super) const fn number(
+        name: &'static str,
+        range: RangeInclusive<u64>,
+        default: fn() -> u64,
+    ) -> Self {
+        Self::new(name, Number { range, default })
+    }
+
+    pub(in crate::config) fn value<T: TryFrom<u64> + Default>(
+        &self,
+        check: &mut Validator,
+        raw: &RawConfig,
+    ) -> T {
+        let (min, max) = self.kind.range.clone().into_inner();
+        check.number(self.given(raw), min, max, (self.kind.default)())
+    }
+}
+
+impl Key<Number<NoDefault>> {
+    pub(super) const fn optional_number(name: &'static str, range: RangeInclusive<u64>) -> Self {
+        let default = NoDefault;
+        Self::new(name, Number { range, default })
+    }
+}
+
+/// A string, which the code that uses it validates.
+pub(in crate::config) struct Text {
+    default: Option<&'static str>,
+}
+
+impl Kind for Text {
+    fn default(&self) -> Value {
+        json!(self.default)
+    }
+}
+
+impl Key<Text> {
+    pub(super) const fn text(name: &'static str, default: Option<&'static str>) -> Self {
+        Self::new(name, Text { default })
+    }
+
+    pub(in crate::config) fn given<'a>(&self, raw: &'a RawConfig) -> Option<&'a Sourced<String>> {
+        given_text(self, raw)
+    }
+
+    /// Returns the given string, or else the default, or else an empty one.
+    pub(in crate::config) fn value(&self, raw: &RawConfig) -> String {
+        let given = self.given(raw).map(|given| &*given.value);
+        given.or(self.kind.default).unwrap_or("").to_owned()
+    }
+
+    pub(in crate::config) fn set_if_absent(&self, raw: &mut RawConfig, text: Sourced<String>) {
+        if self.given(raw).is_none() {
+            raw.given.set(self, GivenValue::Text(text));
+        }
+    }
+}
+
+/// A list of strings, which the code that uses it validates. It is empty by default.
+pub(in crate::config) struct Texts;
+
+impl Kind for Texts {
+    fn read(&self, table: &mut Section<'_, '_>, name: &'static str) -> Option<GivenValue> {
+        Some(GivenValue::Texts(table.strings(name)))
+    }
+
+    fn parse(&self, text: Sourced<String>) -> Parsed {
+        Ok(GivenValue::Texts(text.split_at_commas()))
+    }
+
+    fn parse_flag(&self, texts: Vec<Sourced<String>>) -> Option<Parsed> {
+        (!texts.is_empty()).then_some(Ok(GivenValue::Texts(texts)))
+    }
+
+    fn default(&self) -> Value {
+        json!([])
+    }
+}
+
+impl Key<Texts> {
+    pub(super) const fn texts(name: &'static str) -> Self {
+        Self::new(name, Texts)
+    }
+
+    pub(in crate::config) fn given<'a>(&self, raw: &'a RawConfig) -> &'a [Sourced<String>] {
+        match raw.given.get(self) {
+            Some(GivenValue::Texts(given)) => given,
+            _ => &[],
+        }
+    }
+
+    pub(in crate::config) fn push(&self, raw: &mut RawConfig, text: Sourced<String>) {
+        let mut texts = self.given(raw).to_vec();
+        texts.push(text);
+        raw.given.set(self, GivenValue::Texts(texts));
+    }
+}
+
+/// `true` or `false`.
+pub(in crate::config) struct Boolean {
+    default: bool,
+}
+
+impl Kind for Boolean {
+    fn read(&self, table: &mut Section<'_, '_>, name: &'static str) -> Option<GivenValue> {
+        table.boolean(name).map(GivenValue::Boolean)
+    }
+
+    fn parse(&self, text: Sourced<String>) -> Parsed {
+        parse(text, "expected true or false").map(GivenValue::Boolean)
+    }
+
+    fn default(&self) -> Value {
+        json!(self.default)
+    }
+}
+
+impl Key<Boolean> {
+    pub(super) const fn boolean(name: &'static str, default: bool) -> Self {
+        Self::new(name, Boolean { default })
+    }
+
+    pub(in crate::config) fn given<'a>(&self, raw: &'a RawConfig) -> Option<&'a Sourced<bool>> {
+        match raw.given.get(self)? {
+            GivenValue::Boolean(given) => Some(given),
+            _ => None,
+        }
+    }
+
+    pub(in crate::config) fn value(&self, raw: &RawConfig) -> bool {
+        let given = self.given(raw);
+        given.map_or(self.kind.default, |given| given.value)
+    }
+}
+
+/// One of several keywords, each of which stands for a `T`.
+pub(in crate::config) struct Choice<T: 'static> {
+    choices: &'static [(&'static str, T)],
+    default: &'static str,
+}
+
+impl<T> Kind for Choice<T> {
+    fn default(&self) -> Value {
+        json!(self.default)
+    }
+}
+
+impl<T: Copy> Key<Choice<T>> {
+    pub(super) const fn choice(
+        name: &'static str,
+        choices: &'static [(&'static str, T)],
+        default: &'static str,
+    ) -> Self {
+        Self::new(name, Choice { choices, default })
+    }
+
+    pub(in crate::config) fn given<'a>(&self, raw: &'a RawConfig) -> Option<&'a Sourced<String>> {
+        given_text(self, raw)
+    }
+
+    pub(in crate::config) fn value(&self, check: &mut Validator, raw: &RawConfig) -> T {
+        let Choice { choices, default } = self.kind;
+        let (_, default) = choices
+            .iter()
+            .find(|(keyword, _)| *keyword == default)
+            .expect("the default is one of the keywords");
+        check.choice(self.given(raw), choices, *default)
+    }
+}
+
+/// A value with a syntax of its own, which `RawConfig` reads and holds.
+pub(in crate::config) struct Custom;
+
+impl Kind for Custom {
+    fn read(&self, _table: &mut Section<'_, '_>, _name: &'static str) -> Option<GivenValue> {
+        None
+    }
+}
+
+impl Key<Custom> {
+    pub(super) const fn custom(name: &'static str) -> Self {
+        Self::new(name, Custom).listed_as_written()
+    }
+}

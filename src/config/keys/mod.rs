@@ -1,0 +1,155 @@
+//! The declarations of the settings, from which their handling follows.
+//!
+//! A [`Key`] declares one setting: its type, range, default, variable, flag, description, and how a
+//! reload and the other members treat it. To add a setting to one of the tables in this folder:
+//!
+//! 1. Declare it in that table's file.
+//! 2. Use it, as in `COPIES.value(check, raw)`, which also validates it.
+//! 3. Run the tests of `config` with `CALLRING_WRITE_PAGE=1`, which writes its description into
+//!    `deploy/callring.toml` and `docs/configuration.md`.
+//!
+//! The other tables are read by their features. [`TABLES`] declares only how a reload and the other
+//! members treat those.
+
+mod given;
+mod key;
+mod kinds;
+
+pub(super) mod app;
+pub(super) mod cluster;
+pub(super) mod limits;
+pub(super) mod node;
+pub(super) mod replication;
+pub(super) mod sip;
+
+use callring_runtime::config_reader::Setting;
+
+pub(super) use self::given::GivenValues;
+pub(super) use self::key::{Key, Reload, Sharing};
+
+/// Stands for every `[app.NAME]`.
+const REMOTE_APP: &str = "app.NAME";
+
+/// All tables, in the order of `callring config show`.
+pub(super) const TABLES: &[Table] = &[
+    Table::new("node").keys(node::KEYS),
+    Table::new("sip").keys(sip::KEYS),
+    Table::new("sip.listener").reload(Reload::RestartWithRules),
+    Table::new("cluster").keys(cluster::KEYS),
+    Table::new("replication").keys(replication::KEYS),
+    Table::new("limits").keys(limits::KEYS),
+    Table::new("trace").reload(Reload::Always),
+    Table::new("cdr").reload(Reload::UnlessEmbedded),
+    Table::new("http").reload(Reload::Always),
+    Table::new("admin"),
+    Table::new("api"),
+    Table::new("app").keys(app::KEYS),
+    Table::new(REMOTE_APP)
+        .reload(Reload::RestartWithRules)
+        .sharing(|key| match key {
+            "timeout_ms" | "patience_s" | "legless_s" | "fallback" | "hold" | "dial_to"
+            | "refer_from" | "cut_prompts" | "account_sid" => Sharing::Value,
+            "recordings" | "storage" | "twiml_url" | "stream" | "conference" => Sharing::Presence,
+            _ => Sharing::Local,
+        }),
+    Table::new("registrar")
+        .reload(Reload::RestartWithRules)
+        .sharing(|key| match key {
+            "domains" | "expires_s" | "contacts" | "over" => Sharing::Value,
+            "users" | "url" | "push_url" | "events_url" => Sharing::Presence,
+            _ => Sharing::Local,
+        }),
+    Table::new("peer")
+        .reload(Reload::Rule)
+        .sharing(|key| match key {
+            "password_file" => Sharing::Local,
+            "identity" => Sharing::Address,
+            _ => Sharing::Value,
+        }),
+    Table::new("route")
+        .reload(Reload::Rule)
+        .sharing(|_| Sharing::Value),
+    Table::new("task").sharing(|_| Sharing::Value),
+    Table::new("media")
+        .reload(Reload::RestartWithRules)
+        .sharing(|key| match key {
+            "ng" | "dscp" => Sharing::Value,
+            _ => Sharing::Local,
+        }),
+];
+
+/// A table, or an array of tables, of the configuration file.
+pub(super) struct Table {
+    pub(super) name: &'static str,
+    pub(super) keys: &'static [&'static Key],
+    /// The reload rule of the settings that are not in `keys`.
+    reload: Reload,
+    /// The sharing of the settings that are not in `keys`, by their name.
+    sharing: fn(&str) -> Sharing,
+}
+
+impl Table {
+    /// Declares a table whose settings are local, and change at a restart.
+    const fn new(name: &'static str) -> Self {
+        Self {
+            name,
+            keys: &[],
+            reload: Reload::Restart,
+            sharing: |_| Sharing::Local,
+        }
+    }
+
+    const fn keys(self, keys: &'static [&'static Key]) -> Self {
+        Self { keys, ..self }
+    }
+
+    const fn reload(self, reload: Reload) -> Self {
+        Self { reload, ..self }
+    }
+
+    const fn sharing(self, sharing: fn(&str) -> Sharing) -> Self {
+        Self { sharing, ..self }
+    }
+
+    fn key(&self, name: &str) -> Option<&'static Key> {
+        self.keys.iter().copied().find(|key| key.name == name)
+    }
+}
+
+/// Returns all declared keys.
+pub(super) fn all() -> impl Iterator<Item = &'static Key> {
+    TABLES.iter().flat_map(|table| table.keys).copied()
+}
+
+/// Returns the index of a setting's table in [`TABLES`]. A member of a later release may list a
+/// table that is not there.
+pub(super) fn table_index(setting: &Setting) -> Option<usize> {
+    let name = if setting.table.starts_with("app.") {
+        REMOTE_APP
+    } else {
+        &setting.table
+    };
+    TABLES.iter().position(|table| table.name == name)
+}
+
+/// Returns when a change of the setting takes effect.
+pub(super) fn reload(setting: &Setting) -> Reload {
+    let Some(index) = table_index(setting) else {
+        return Reload::Restart;
+    };
+
+    let table = &TABLES[index];
+    let key = table.key(&setting.key);
+    key.map_or(table.reload, |key| key.reload)
+}
+
+/// Returns what all members should have in common in the setting.
+pub(super) fn sharing(setting: &Setting) -> Sharing {
+    let Some(index) = table_index(setting) else {
+        return Sharing::Local;
+    };
+
+    let table = &TABLES[index];
+    let key = table.key(&setting.key);
+    key.map_or_else(|| (table.sharing)(&setting.key), |key| key.sharing)
+}
