@@ -14,8 +14,7 @@ pub struct Flags {
     pub cluster_advertise: Option<String>,
     /// `--seed`, which replaces all other seeds
     pub seed: Vec<String>,
-    /// The address in `--token`, which is added to the seeds. It belongs to the *issuer*, the node
-    /// that admits new nodes.
+    /// The address in `--token`, which is added to the seeds. It belongs to the issuer.
     pub issuer: Option<String>,
     /// `--pki`
     pub pki: Option<String>,

@@ -1,7 +1,6 @@
 //! Validates the quotas of `[limits]`, and the `pin` key of listeners and peers.
 //!
-//! `pin` selects *source pinning*: which source addresses may send a call's in-dialog requests. It
-//! is unrelated to the PIN of a conference room.
+//! `pin` selects the [`SourcePinning`]. It is unrelated to the PIN of a conference room.
 
 use std::time::Duration;
 

@@ -112,7 +112,7 @@ impl<D: NumberDefault> Key<Number<D>> {
     }
 
     /// Returns the validated value, if one is given.
-    pub(in crate::config) fn value_if_given<T: TryFrom<u64> + Default>(
+    pub(in crate::config) fn value_if_given<T: TryFrom<u64>>(
         &self,
         check: &mut Validator,
         raw: &RawConfig,
@@ -133,7 +133,7 @@ impl Key<Number> {
         Self::new(name, Number { range, default })
     }
 
-    pub(in crate::config) fn value<T: TryFrom<u64> + Default>(
+    pub(in crate::config) fn value<T: TryFrom<u64>>(
         &self,
         check: &mut Validator,
         raw: &RawConfig,

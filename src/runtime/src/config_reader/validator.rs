@@ -40,14 +40,17 @@ impl Validator {
         }
     }
 
-    /// Returns the given number if it is between `min` and `max`, and otherwise `default`.
-    pub fn number<T: TryFrom<u64> + Default>(
+    /// Returns the given number if it is between `min` and `max`, and otherwise `default`. `T`
+    /// must be able to hold `max` and `default`.
+    pub fn number<T: TryFrom<u64>>(
         &mut self,
         given: Option<&Sourced<u64>>,
         min: u64,
         max: u64,
         default: u64,
     ) -> T {
+        debug_assert!(T::try_from(max).is_ok(), "{max} does not fit the type");
+
         let value = match given {
             None => default,
             Some(given) if (min..=max).contains(&given.value) => given.value,
@@ -57,7 +60,7 @@ impl Validator {
                 default
             }
         };
-        T::try_from(value).unwrap_or_default()
+        T::try_from(value).unwrap_or_else(|_| unreachable!("{value} is in the range of the type"))
     }
 
     /// Returns the value of the given keyword, or `default` if there is none or it is invalid.
