@@ -112,23 +112,25 @@ fn key_paragraph(table: &str, key: &Key) -> Option<String> {
     Some(format!("{}\n{mark}{name} = {value}", wrap(&words, "## ")))
 }
 
-/// Requires the file to have the text `current`, or writes it if [`WRITE`] is set.
+/// Requires the file to have the text `current`, or writes it if [`WRITE`] is set. `source`
+/// names what the text is generated from.
 #[expect(clippy::disallowed_methods, reason = "the test reads its own switch")]
-fn assert_current(file: &str, current: &str) {
+fn assert_current(file: &str, source: &str, current: &str) {
     let path = Path::new(ROOT).join(file);
     if std::env::var_os(WRITE).is_some() {
         fs::write(path, current).unwrap();
     } else {
         assert!(
             fs::read_to_string(path).unwrap() == current,
-            "{file} is out of date; run this test with {WRITE}=1"
+            "{file} does not match {source}; edit the text there, and run this test with {WRITE}=1"
         );
     }
 }
 
 #[test]
 fn example_describes_the_declared_keys() {
-    assert_current("deploy/callring.toml", &with_declared_keys(EXAMPLE));
+    let generated = with_declared_keys(EXAMPLE);
+    assert_current("deploy/callring.toml", "src/config/keys", &generated);
 }
 
 #[test]
@@ -137,7 +139,8 @@ fn configuration_page_is_current() {
     let page = fs::read_to_string(Path::new(ROOT).join(file)).unwrap();
     let (introduction, _) = page.split_once(MARKER).expect("the page has the marker");
     let generated = reference(&with_declared_keys(EXAMPLE));
-    assert_current(file, &format!("{introduction}{MARKER}{generated}"));
+    let current = format!("{introduction}{MARKER}{generated}");
+    assert_current(file, "deploy/callring.toml", &current);
 }
 
 /// The `toml` code blocks of a page. Each is padded with empty lines, so that errors have the
