@@ -15,4 +15,4 @@ pub mod http_client_config;
 pub mod media;
 pub mod remote;
 
-use callring_runtime::{config_reader, http, log, node, pki, runtime, service_errors, tasks, util};
+use callring_runtime::{config_reader, http, node, pki, runtime, service_errors, tasks, util};

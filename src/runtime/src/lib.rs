@@ -19,7 +19,6 @@ pub mod dns;
 mod golden_tests;
 #[allow(missing_docs, reason = "internal")]
 pub mod http;
-pub mod log;
 pub mod node;
 pub mod pki;
 pub mod runtime;

@@ -85,21 +85,3 @@ fn large_folders_have_no_import_cycle() {
     let roots = ["super::", "crate::b2bua::"];
     assert_no_cycle("proto/apps/src/b2bua/", &roots, "attempt", "transfer");
 }
-
-/// The default target of a `tracing` macro would begin with the name of the crate.
-#[test]
-fn inner_crates_log_with_the_targets_of_callring() {
-    let mut findings = Vec::new();
-    for source in sources_ending_with(".rs").filter(|source| is_in_inner_crate(source.path)) {
-        let has_default_target = |level: &&str| {
-            let call = format!("tracing::{level}!(");
-            let mut arguments = source.text.split(&call).skip(1);
-            arguments.any(|arguments| !arguments.trim_start().starts_with("target:"))
-        };
-        let levels = ["error", "warn", "info", "debug", "trace"];
-        if source.text.contains("use tracing::") || levels.iter().any(has_default_target) {
-            findings.push(format!("{}: use the macros of `crate::log`", source.path));
-        }
-    }
-    assert_none(&findings);
-}

@@ -10,7 +10,6 @@ use tokio::time::sleep;
 
 use super::sdp::build_sdp;
 use super::{DISCARD_ADDR, Engine, EngineSession, MediaError};
-use crate::log;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The engine's reason when it has reached `--max-sessions`.
@@ -44,7 +43,7 @@ pub(super) fn mark_full(engine: &Engine, reason: &str) {
         if was_available {
             *capacity = Capacity::Full;
             let address = engine.config.name();
-            log::warn!(%address, reason, "media engine is full; new calls go to other engines, if any");
+            tracing::warn!(%address, reason, "media engine is full; new calls go to other engines, if any");
         }
         was_available
     });
@@ -59,7 +58,7 @@ pub(super) async fn probe_loop(engine: Arc<Engine>) {
         let found = probe(&engine).await;
         engine.capacity.send_replace(found);
         if found == Capacity::Available {
-            log::info!(address = %engine.config.name(), "media engine is no longer full");
+            tracing::info!(address = %engine.config.name(), "media engine is no longer full");
         }
 
         sleep(PROBE_INTERVAL).await;

@@ -26,7 +26,6 @@ use tokio::time::{Instant, interval, sleep, timeout};
 use super::dtmf_receipt::Receipt;
 use super::health::{CallRole, is_call_gone, role_for};
 use super::{Engine, bencode, hash, locked};
-use crate::log;
 use crate::node::Node;
 use crate::util::spawn;
 
@@ -211,7 +210,7 @@ pub(super) async fn listen(engine: Arc<Engine>, node: Node) {
                 _ = current.wait_for(|latest| *latest != address) => Ok(()),
             };
             engine.connected.store(false, Relaxed);
-            log::debug!(
+            tracing::debug!(
                 ?ended,
                 %address,
                 "the TCP connection to the media engine was closed"

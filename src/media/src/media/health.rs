@@ -26,7 +26,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{Engine, Engines, bencode, locked, ng};
-use crate::log;
 use crate::node::Node;
 use crate::util::JoinSetExt as _;
 
@@ -126,10 +125,10 @@ pub(super) async fn ping_loop(engine: Arc<Engine>) {
             engine.up.send_replace(up);
             engine.connectivity_changed.notify_one();
             if up {
-                log::info!(%address, "media engine is up again");
+                tracing::info!(%address, "media engine is up again");
             } else {
                 engine.deaths.fetch_add(1, Relaxed);
-                log::warn!(%address, "media engine is down; its calls move to other engines, if any");
+                tracing::warn!(%address, "media engine is down; its calls move to other engines, if any");
             }
         }
 

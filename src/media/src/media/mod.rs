@@ -64,7 +64,3 @@ fn hash(parts: &[&[u8]]) -> u64 {
 
     hash.finish()
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{EngineSession as Session, MediaError as Fault, with_media_tasks as with_sound};

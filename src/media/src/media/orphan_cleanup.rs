@@ -16,7 +16,6 @@ use tokio::time::{sleep, timeout};
 
 use super::health::{is_call_gone, list_calls, signal_call};
 use super::{Engine, locked};
-use crate::log;
 use crate::node::Node;
 
 /// Deletes the sessions that two consecutive scans have found orphaned.
@@ -30,7 +29,7 @@ pub(super) async fn sweep(engine: Arc<Engine>, node: Node) {
             let delete = json!({"command": "delete", "delete-delay": 0});
             if engine.request_uncached(*key, delete).await.is_ok() {
                 engine.swept.fetch_add(1, Relaxed);
-                log::info!(
+                tracing::info!(
                     ?key,
                     "deleted the media session of a call that no longer exists"
                 );

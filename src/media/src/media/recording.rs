@@ -39,7 +39,6 @@ use crate::audio::mixdown::Mixdown;
 use crate::audio::pcap::Selection;
 use crate::audio::pcm::{self, WAV_HEADER};
 use crate::http::describe_response;
-use crate::log;
 use crate::remote::{RemoteApp, RemoteApps};
 use crate::util::spawn_blocking;
 
@@ -214,7 +213,7 @@ impl RecordingFile {
             let result = spawn_blocking(move || rename_once(&from, &to)).await;
             let result = result.map_err(io::Error::other).flatten();
             if let Err(error) = &result {
-                log::warn!(file = self.file, %error, "cannot rename a finished recording");
+                tracing::warn!(file = self.file, %error, "cannot rename a finished recording");
             }
             result.is_ok()
         } else {
@@ -363,7 +362,7 @@ impl RecordingUploader {
                 opened.map_err(|error| format!("cannot read {}: {error}", pcap.display()))?;
             let PcapLookup::Opened(file) = opened else {
                 let file = pcap.display();
-                log::warn!(key = %run.key, %file, "the recording was already delivered or deleted");
+                tracing::warn!(key = %run.key, %file, "the recording was already delivered or deleted");
                 return Ok(postcard::to_stdvec(&0_u32)?);
             };
 
@@ -405,7 +404,7 @@ impl RecordingUploader {
         pcaps.truncate(pcaps.len().saturating_sub(source.kept));
         let removed = spawn_blocking(move || pcaps.iter().try_for_each(|pcap| remove(pcap)));
         if let Err(error) = removed.await? {
-            log::warn!(key = %run.key, %error, "cannot delete a delivered recording");
+            tracing::warn!(key = %run.key, %error, "cannot delete a delivered recording");
         }
 
         Ok(postcard::to_stdvec(&duration_ms)?)
@@ -466,7 +465,7 @@ impl RecordingUploader {
                 .await?;
 
             if let Err(error) = spawn_blocking(move || files.remove()).await? {
-                log::warn!(key = %run.key, %error, "cannot delete a delivered recording");
+                tracing::warn!(key = %run.key, %error, "cannot delete a delivered recording");
             }
         }
         Ok(())

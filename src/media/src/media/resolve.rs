@@ -9,7 +9,6 @@ use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use super::{Engine, EngineConfig};
-use crate::log;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval between lookups while the engine is down.
@@ -55,12 +54,12 @@ pub(super) async fn refresh_loop(engine: Arc<Engine>) {
                 Ok(changed) => {
                     has_warned = false;
                     if let Some(address) = changed {
-                        log::info!(engine = name, %address, "media engine has a new address");
+                        tracing::info!(engine = name, %address, "media engine has a new address");
                     }
                 }
                 Err(error) if !has_warned => {
                     has_warned = true;
-                    log::warn!(engine = name, %error, "cannot find the address of a media engine");
+                    tracing::warn!(engine = name, %error, "cannot find the address of a media engine");
                 }
                 Err(_) => {}
             }

@@ -17,7 +17,6 @@ use callring_proto::base::ids::CallId;
 use super::Engines;
 use super::recording::{RecordingFile, saved_audio_path};
 use crate::audio::pcm::{RATE, from_ulaw};
-use crate::log;
 use crate::remote::speech::recogniser::Clip;
 use crate::remote::{RemoteApp, RemoteApps};
 use crate::util::{blocking, spawn_blocking};
@@ -130,7 +129,7 @@ pub(super) async fn run(
     } else if let Err(error) = spawn_blocking(move || fs::remove_file(path)).await?
         && error.kind() != ErrorKind::NotFound
     {
-        log::warn!(key = %run.key, %error, "cannot delete a transcribed recording");
+        tracing::warn!(key = %run.key, %error, "cannot delete a transcribed recording");
     }
 
     Ok(serde_json::to_vec(&part)?)

@@ -21,7 +21,6 @@ use super::health::AttemptOutcome;
 use super::member_paths::MemberPaths;
 use super::pool::{EventKey, WorkerCapacity, WorkerCriteria, WorkerJob};
 use super::{RemoteApp, RemoteApps, locked};
-use crate::log;
 use crate::node::Node;
 use crate::util::JoinSetExt as _;
 use crate::util::spawn;
@@ -128,7 +127,7 @@ async fn send_batches(
         }
 
         if let Err(error) = paths.query(&node, to, batch.into()).await {
-            log::debug!(%error, "cannot send worker updates to a member");
+            tracing::debug!(%error, "cannot send worker updates to a member");
             // The events queued meanwhile have been retried elsewhere.
             while messages.try_recv().is_ok() {}
         }

@@ -24,7 +24,6 @@ use super::concurrency_limit::NextTry;
 use super::health::{AttemptOutcome, FailureKind, RetryHistory, STRIKES};
 use super::pool::{WorkerCriteria, WorkerJob};
 use super::{Destination, RemoteApp, RemoteApps, locked};
-use crate::log;
 use crate::service_errors::{Service, ServiceKind};
 use crate::util::wall;
 
@@ -122,7 +121,7 @@ pub(super) async fn deliver_event(
 
     if outcome == DeliveryOutcome::Overloaded {
         let app = &delivery.app;
-        log::warn!(
+        tracing::warn!(
             app,
             "rejecting a new call: too many events are queued for the application"
         );
@@ -389,7 +388,7 @@ pub(super) async fn send_signal(apps: Arc<RemoteApps>, task: TaskRun) -> Result<
     match result {
         Ok(()) | Err(SignalError::NoCall | SignalError::Ended) => {}
         Err(SignalError::Refused(SignalRejection::Forbidden)) => {
-            log::warn!(
+            tracing::warn!(
                 key = ?task.key,
                 ?to,
                 "ignoring `tell` to a call of another application"

@@ -16,7 +16,6 @@ use super::deliver::DeliveryRun;
 use super::health::{AttemptOutcome, CircuitBreaker, FailureKind, RetryHistory};
 use super::{RESPONSE_BYTES_MAX, locked};
 use crate::http::{HttpError, Url, describe_response, retry_after};
-use crate::log;
 
 /// How often the first queued event checks for an available URL.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -162,12 +161,12 @@ impl Endpoints {
         let was_up = health.is_up();
         health.record(run.call, &mut run.history, &attempt, began, now);
         if !was_up && health.is_up() {
-            log::info!(app, %url, "the application's webhook is up again");
+            tracing::info!(app, %url, "the application's webhook is up again");
         } else if was_up
             && !health.is_up()
             && let AttemptOutcome::Failed(_, reason) = &attempt
         {
-            log::warn!(
+            tracing::warn!(
                 app, %url, why = %Escaped(reason),
                 "the application's webhook is failing for all calls; probing it until it responds"
             );

@@ -15,7 +15,6 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::log;
 use crate::node::Node;
 use crate::runtime::FabricError;
 use crate::util::{JoinSetExt as _, locked, spawn};
@@ -127,7 +126,7 @@ async fn search(node: Node, to: NodeId, path: watch::Sender<Path>) {
         let Ok(Ok(witness)) = ping else { continue };
         if witness != current {
             let through = witness.map(|id| view.name(id).to_string());
-            log::debug!(member = %view.name(to), through, "the path to a member has changed");
+            tracing::debug!(member = %view.name(to), through, "the path to a member has changed");
             path.send_modify(|path| path.witness = witness);
         }
         break;

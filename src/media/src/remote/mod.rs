@@ -332,7 +332,3 @@ impl RemoteApps {
         self.apps.get(name)
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{RemoteApp as Application, RemoteApps as Exchange, WebhookClient as Outlet};

@@ -9,7 +9,6 @@ use subtle::ConstantTimeEq as _;
 
 use super::config::RemoteConfig;
 use crate::http::server::tokens::TOKEN_CHARS_MIN;
-use crate::log;
 use crate::pki;
 
 /// Marks a secret in the form of Standard Webhooks. The rest is the key in Base64.
@@ -43,7 +42,7 @@ impl Secret {
         let decoded = decoded.filter(|key| !key.is_empty());
 
         if encoded.is_some() && decoded.is_none() {
-            log::warn!(
+            tracing::warn!(
                 "a secret in `secret_file` begins with whsec_, but the rest is not Base64; \
                  Standard Webhooks libraries will reject its signatures"
             );

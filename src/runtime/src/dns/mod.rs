@@ -170,8 +170,3 @@ async fn query_tcp(server: SocketAddr, query: &Query) -> io::Result<Reply> {
         .ok_or_else(|| io::Error::other("the response does not match the query"))?
         .reply()
 }
-
-// The names of earlier releases.
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use self::resolve_uri as find;

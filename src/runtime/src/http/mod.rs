@@ -33,7 +33,3 @@ pub use self::{
     proxy::ProxyRule,
     settings::{HttpSettings, UrlSettings},
 };
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::HttpError as Failed;

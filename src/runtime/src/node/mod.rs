@@ -12,7 +12,6 @@
 pub mod coverage;
 #[cfg(feature = "server")]
 mod key_user;
-mod legacy;
 #[cfg(feature = "server")]
 pub mod replies;
 
@@ -492,10 +491,3 @@ impl fmt::Debug for Node {
             .finish_non_exhaustive()
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::DrainTimeout as Undrained;
-#[doc(hidden)]
-#[deprecated(note = "use `callring::Node`")]
-pub type NodeHandle = Node;

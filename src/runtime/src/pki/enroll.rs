@@ -33,7 +33,6 @@ use crate::http::server::guard::ClientAddr;
 use crate::http::server::listen::{accept, has_member_at};
 use crate::http::server::tokens::Tokens;
 use crate::http::server::{ErrorResponse, JsonResult, forbidden, with_fallbacks};
-use crate::log;
 use crate::util::blocking;
 use crate::util::pem;
 use crate::util::text_file::{PEM_MAX, read_bytes};
@@ -81,13 +80,13 @@ pub(super) async fn serve(
     let listener = match listener {
         Ok(listener) => listener,
         Err(reason) => {
-            return log::warn!(
+            return tracing::warn!(
                 why = reason,
                 "joining by token is unavailable until this node restarts"
             );
         }
     };
-    log::info!(%address, "this node is the issuer and accepts joins by token over TCP");
+    tracing::info!(%address, "this node is the issuer and accepts joins by token over TCP");
 
     let state = JoinState {
         view: view.clone(),
@@ -98,7 +97,9 @@ pub(super) async fn serve(
         .with_state(state);
 
     let Some(first) = server_tls_config(dir, name) else {
-        return log::warn!("joining by token is unavailable: cannot read this node's certificate");
+        return tracing::warn!(
+            "joining by token is unavailable: cannot read this node's certificate"
+        );
     };
     // A rotation changes the files. Never return `None`, which would disable TLS.
     let current = || server_tls_config(dir, name).or_else(|| Some(first.clone()));
@@ -152,7 +153,9 @@ async fn admit(
         Ok(_) => {
             tracing::info!(target: "callring::audit", %remote, %node, "a node has joined by token");
         }
-        Err(reason) => log::warn!(%remote, %node, why = %Escaped(reason), "join request rejected"),
+        Err(reason) => {
+            tracing::warn!(%remote, %node, why = %Escaped(reason), "join request rejected")
+        }
     }
     admitted.map(Json).map_err(forbidden)
 }
@@ -177,7 +180,7 @@ pub async fn join(token: &Token, dir: &Path, name: &str) -> Result<(), String> {
                      that its TCP port is open"
                 ));
             }
-            Err(error) if tries == 1 => log::warn!(at, %error, "waiting for the issuer"),
+            Err(error) if tries == 1 => tracing::warn!(at, %error, "waiting for the issuer"),
             Err(_) => {}
         }
         sleep(CONNECT_INTERVAL).await;

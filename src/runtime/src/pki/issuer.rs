@@ -34,7 +34,6 @@ use super::generation::read_cluster_key;
 use super::rotation::{Rotation, Stage};
 use super::tokens::TOKENS;
 use super::{Authority, CA_KEY, CredentialBundle, Identity, OUTDATED, PkiError, enroll};
-use crate::log;
 use crate::util::validity::expiry;
 use crate::util::{JoinSetExt as _, blocking, locked, pem};
 
@@ -186,7 +185,7 @@ impl Keyring {
         if let Some(reason) = outdated
             && self.problem().is_none()
         {
-            log::warn!(why = reason, "rejected keys from the issuer");
+            tracing::warn!(why = reason, "rejected keys from the issuer");
         }
         *locked(&self.last_rejection) = outdated.map(|reason| (Instant::now(), reason.clone()));
 
@@ -266,7 +265,7 @@ fn read_files(dir: &Path) -> Result<IssuerFiles, PkiError> {
     let mut bundles = Vec::new();
     for name in authority.certified_node_names() {
         if authority.renew(&name, SystemTime::now())? {
-            log::info!(node = name, "a member's certificate was renewed");
+            tracing::info!(node = name, "a member's certificate was renewed");
         }
         let bundle = authority.bundle(&name)?;
         bundles.push((name, bundle));
@@ -287,7 +286,7 @@ impl Issuer {
             if fault != logged
                 && let Some(reason) = &fault
             {
-                log::warn!(why = reason, "certificate and key maintenance failed");
+                tracing::warn!(why = reason, "certificate and key maintenance failed");
             }
             logged = fault;
             sleep(ROUND_INTERVAL).await;
@@ -365,7 +364,7 @@ impl Issuer {
             return blocking(move || Rotation { waits, ..rotation }.write(&dir)).await;
         }
 
-        log::info!(stage = ?rotation.stage, "all members have the keys for this rotation stage");
+        tracing::info!(stage = ?rotation.stage, "all members have the keys for this rotation stage");
         self.new_key_used_since = None;
         self.was_last_scan_empty = false;
         blocking(move || rotation.advance(&dir, SystemTime::now())).await
@@ -387,7 +386,7 @@ impl Issuer {
             }
         };
 
-        log::warn!(
+        tracing::warn!(
             generation,
             member = name,
             "this node's cluster.key was outdated, and was replaced by a member's"

@@ -159,7 +159,3 @@ pub fn check_private(path: &Path) -> Result<(), PkiError> {
 
 #[cfg(all(test, feature = "server"))]
 mod tests;
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::DEFAULT_DIR as USUAL_DIR;

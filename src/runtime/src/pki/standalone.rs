@@ -7,7 +7,6 @@ use callring_proto::sip::locator::SealKeys;
 
 use super::generate::replace_file;
 use super::{ClusterSecrets, PkiError};
-use crate::log;
 
 /// The file has the format of `cluster.key`. Its name is not that of any file of a PKI directory.
 const FILE: &str = "standalone.secrets";
@@ -21,7 +20,7 @@ pub(crate) fn standalone_keys(dir: &Path) -> Result<SealKeys, PkiError> {
     match std::fs::read(&path) {
         Ok(bytes) => match ClusterSecrets::from_toml(&String::from_utf8_lossy(&bytes)) {
             Ok(secrets) => return secrets.seal_keys().map_err(failed),
-            Err(error) => log::warn!(
+            Err(error) => tracing::warn!(
                 file = %path.display(),
                 error,
                 "the node's keys are damaged, so it creates new ones and restores no records"

@@ -325,7 +325,3 @@ impl Authority {
         self.bundle(name).map_err(describe)
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::TokenRecord as Issued;

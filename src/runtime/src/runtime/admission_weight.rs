@@ -15,7 +15,6 @@ use tokio::sync::mpsc;
 use super::config::Placement;
 use super::control::Command;
 use super::stats::NodeCounters;
-use crate::log;
 use crate::util::{Clock, TimeGrid};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -123,7 +122,7 @@ impl AdmissionWeight {
             let offered = counters.calls_offered.get();
             let failed = counters.calls_failed.get();
             if self.observe(offered, failed, clock.now()) {
-                log::info!(
+                tracing::info!(
                     "most new calls fail with 5xx on this node; edge nodes will send it fewer \
                      calls for a while"
                 );

@@ -24,7 +24,6 @@ use super::quic::{Fabric, FabricConfig};
 use super::shard_loop::{ShardInbox, ShardMachine};
 use super::thread::ShardThread;
 use super::{join, shared_ips};
-use crate::log;
 use crate::store::Recovery;
 use crate::util::Clock;
 
@@ -91,7 +90,7 @@ pub(super) async fn join_cluster(
     let mut parts = start_fabric(&config.name, cluster, inboxes, clock, runtime)?;
     let responses = join::query_seeds(&parts.fabric, &cluster.seeds).await;
     if responses.count == 0 && !cluster.seeds.is_empty() {
-        log::warn!(seeds = ?cluster.seeds, "no seed responded; starting alone");
+        tracing::warn!(seeds = ?cluster.seeds, "no seed responded; starting alone");
     }
     if responses.count == 0 {
         parts.former_members.drop_stopped().await;

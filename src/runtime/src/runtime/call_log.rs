@@ -9,7 +9,6 @@ use callring_proto::cluster::view::{MemberState, View};
 use callring_proto::io::CallEnd;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::log;
 use crate::util::{BatchPacer, spawn};
 
 /// The capacity of the queue of ended calls. Entries that do not fit are dropped and counted.
@@ -54,7 +53,7 @@ impl CallLog {
                 } in batch.drain(..)
                 {
                     if dropped_before > 0 {
-                        log::warn!(
+                        tracing::warn!(
                             left_out = dropped_before,
                             "calls ended faster than they could be logged; some log lines are \
                              missing"

@@ -35,7 +35,6 @@ use super::quic::{Fabric, FabricEvent};
 use super::shard_loop::{LocalInput, ShardInbox};
 use super::stats::NodeCounters;
 use super::{call_log, join, shared_ips};
-use crate::log;
 use crate::util::{Clock, TimeGrid, max_plausible_number, spawn};
 
 /// The interval of link and metadata maintenance.
@@ -276,7 +275,7 @@ impl ControlTask {
                 self.membership.set_linked(remote.identity(), now);
             }
             FabricEvent::LinkDown(remote) => {
-                log::debug!(
+                tracing::debug!(
                     peer = %remote.name,
                     "link lost; leaving failure detection to the membership protocol"
                 );
@@ -550,7 +549,7 @@ impl ControlTask {
         if let Some(cluster) = &self.cluster {
             cluster.fabric.set_view(&view);
         }
-        log::debug!(epoch = view.epoch, live = view.live().count(), "view");
+        tracing::debug!(epoch = view.epoch, live = view.live().count(), "view");
         call_log::log_member_changes(&self.views.borrow(), &view);
         self.duplicates.note_view(&view, self.clock.now());
         self.views.send_replace(view.clone());
@@ -559,7 +558,7 @@ impl ControlTask {
 
     /// Switches the shards, the fabric and the gossip to this node's new incarnation `me`.
     async fn on_new_incarnation(&mut self, me: MemberId) {
-        log::warn!(
+        tracing::warn!(
             ?me,
             "the other members declared this node down; rejoining with its calls"
         );
@@ -574,7 +573,7 @@ impl ControlTask {
         self.report_tracker.reset();
 
         if let Err(error) = self.start_metadata_gossip().await {
-            log::error!(
+            tracing::error!(
                 %error,
                 "cannot restart metadata gossip; restart this node"
             );
@@ -605,7 +604,7 @@ impl ControlTask {
             return;
         };
 
-        log::warn!(
+        tracing::warn!(
             known = superseding.number,
             "a member knows a later incarnation of this node, so it is rejoining; if this \
              repeats, two nodes have the same name"

@@ -22,7 +22,6 @@ use callring_proto::io::{CallFilter, CallState, ControlRequest, ControlResponse,
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::NodeRuntime;
-use crate::log;
 
 /// How often drain progress is polled. Each poll visits every call.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -150,8 +149,10 @@ impl NodeRuntime {
     async fn log_stored_calls(&self) {
         let calls = self.remaining_calls().await.calls;
         match self.store.as_ref().and_then(|store| store.problem()) {
-            None => log::info!(calls, "the calls stay in the store for a restart"),
-            Some(problem) => log::warn!(calls, why = problem, "these calls may not be restored"),
+            None => tracing::info!(calls, "the calls stay in the store for a restart"),
+            Some(problem) => {
+                tracing::warn!(calls, why = problem, "these calls may not be restored")
+            }
         }
     }
 
@@ -175,7 +176,7 @@ impl NodeRuntime {
         }
 
         if !first.is_drained() || owned > 0 {
-            log::info!(calls = first.calls.max(owned), "drained");
+            tracing::info!(calls = first.calls.max(owned), "drained");
             // Messages that have just arrived for those calls may still be in transit to their new
             // owners.
             sleep_until_next_poll(deadline).await;
@@ -205,7 +206,7 @@ impl NodeRuntime {
             .wait_for_zero(Summary::registrations_left, deadline)
             .await;
         if users > 0 {
-            log::warn!(
+            tracing::warn!(
                 users,
                 "stopping before all registrations were handed over; their replicas take over"
             );
@@ -226,13 +227,13 @@ impl NodeRuntime {
             return;
         }
 
-        log::info!(
+        tracing::info!(
             connections = remaining,
             "closing client connections so that endpoints reconnect to other members"
         );
         let remaining = self.wait_for_zero(connections, deadline).await;
         if remaining > 0 {
-            log::warn!(
+            tracing::warn!(
                 connections = remaining,
                 "stopping before all client connections were moved; `stop_timeout_s` must be at \
                  least 5 + connections / `move_rate`"
@@ -252,13 +253,13 @@ impl NodeRuntime {
     ) {
         let must_wait = || streams() > 0 && self.has_successor();
         if must_wait() {
-            log::info!(streams = streams(), "waiting for the audio streams to end");
+            tracing::info!(streams = streams(), "waiting for the audio streams to end");
         }
 
         while must_wait() {
             if Instant::now() >= deadline {
                 let text = "stopping with open audio streams; other members resume them";
-                return log::warn!(streams = streams(), "{text}");
+                return tracing::warn!(streams = streams(), "{text}");
             }
             sleep_until_next_poll(deadline).await;
         }
@@ -341,7 +342,7 @@ impl NodeRuntime {
             // Each call is signalled only once.
             keys.retain(|key| signalled.insert(*key));
             if !keys.is_empty() {
-                log::warn!(
+                tracing::warn!(
                     calls = keys.len(),
                     "no other node can take over the remaining calls, so they are hung up"
                 );
@@ -365,7 +366,7 @@ impl NodeRuntime {
 
         let calls = self.live_calls().await.len();
         if calls > 0 || self.is_recovering().await {
-            log::warn!(calls, "stopping before every call has been hung up");
+            tracing::warn!(calls, "stopping before every call has been hung up");
         }
     }
 
@@ -418,7 +419,7 @@ impl NodeRuntime {
             .await
             .is_err()
         {
-            log::warn!(
+            tracing::warn!(
                 "stopping before all endpoints in calls were sent their new owner's address"
             );
         }

@@ -17,7 +17,6 @@ use callring_proto::base::sort::DynSort as _;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::view::{MemberInfo, View};
 
-use crate::log;
 use crate::util::locked;
 
 /// The detection window. It is longer than two such nodes take to supersede each other.
@@ -203,7 +202,7 @@ impl NameHistory {
     fn report(&mut self, now: Instant) {
         let is_reported = self.detected_at.is_some_and(|at| now.since(at) < WINDOW);
         if !is_reported {
-            log::error!(
+            tracing::error!(
                 name = self.name,
                 "two nodes are running with this name and disconnect each other; stop one, or \
                  give it its own name and certificate"

@@ -13,7 +13,6 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::quic::port_check::is_closed_at_host;
-use crate::log;
 use crate::util::{JoinSetExt as _, spawn, spawn_blocking};
 
 /// The members of this node's previous run, and the file for its next.
@@ -29,7 +28,7 @@ impl FormerMembers {
     /// Reads the file, and starts the task that writes it.
     pub(super) fn open(path: &Path) -> Self {
         let awaited = read(path).unwrap_or_else(|error| {
-            log::warn!(
+            tracing::warn!(
                 file = %path.display(),
                 %error,
                 "cannot read the list of members; this node starts as if it never had any"
@@ -133,7 +132,7 @@ async fn write_changes(path: PathBuf, mut changes: watch::Receiver<Vec<FormerMem
         if let Err(error) = &written
             && !is_failing
         {
-            log::warn!(
+            tracing::warn!(
                 file = %path.display(),
                 %error,
                 "cannot save the list of members, so this node would serve alone if it restarted \

@@ -17,7 +17,6 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::quic::{Fabric, SeedResponse};
-use crate::log;
 
 /// How long to wait for the first response from a seed.
 const SEEDS_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -96,7 +95,7 @@ async fn query_seed(fabric: Arc<Fabric>, seed: String) -> Option<SeedResponse> {
                 // persists.
                 Err(error) if !logged => {
                     logged = true;
-                    log::info!(seed, %address, error, "cannot reach a seed yet");
+                    tracing::info!(seed, %address, error, "cannot reach a seed yet");
                 }
                 Err(_) => {}
             }
@@ -121,7 +120,7 @@ async fn resolve(seed: &str) -> Vec<SocketAddr> {
     match timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(seed)).await {
         Ok(Ok(addresses)) => addresses.take(SEEDS_MAX).collect(),
         Ok(Err(error)) => {
-            log::debug!(seed, %error, "cannot resolve a seed");
+            tracing::debug!(seed, %error, "cannot resolve a seed");
             Vec::new()
         }
         Err(_) => Vec::new(),

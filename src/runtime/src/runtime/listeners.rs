@@ -17,7 +17,6 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::config::{NodeConfig, SipListener, StartError};
 use super::connections::{self, BoundStreamListener};
 use super::udp;
-use crate::log;
 use crate::util::Dscp;
 
 /// The TCP listen backlog.
@@ -162,7 +161,7 @@ fn bind_tcp(listen: SocketAddr) -> io::Result<(SocketAddr, TcpListener)> {
     // Try without `freebind` first, so that an address that this host lacks gets a warning.
     let bound = match open(listen, false) {
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
-            log::warn!(
+            tracing::warn!(
                 address = %listen,
                 "the address is not assigned to this host yet; SIP is served on it once it is"
             );

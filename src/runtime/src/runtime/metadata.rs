@@ -40,7 +40,6 @@ use self::transport::FabricTransport;
 use self::verified::{Keys, SIGNATURE_KEY, VerifiedMetadata, proof};
 use super::peer_gossip;
 use super::quic::{Fabric, RemoteMember};
-use crate::log;
 use crate::pki::{Revocations, Signer};
 use crate::util::max_plausible_number;
 
@@ -205,7 +204,7 @@ impl MetadataGossip {
         }
 
         if is_corrupted {
-            log::warn!("a member forged this node's metadata; a private key may be stolen");
+            tracing::warn!("a member forged this node's metadata; a private key may be stolen");
         }
         self.restart(now).await;
     }
@@ -227,7 +226,7 @@ impl MetadataGossip {
                 self.expected_versions = (0, 0);
             }
             Err(error) => {
-                return log::warn!(%error, "cannot publish this node's metadata for now");
+                return tracing::warn!(%error, "cannot publish this node's metadata for now");
             }
         }
 

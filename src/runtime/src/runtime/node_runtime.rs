@@ -44,7 +44,6 @@ use super::stats::NodeCounters;
 use super::store_host::NodeStoreHost;
 use super::task_runner::TaskRunner;
 use super::thread::ShardThread;
-use crate::log;
 use crate::store::{Health, Recovery};
 use crate::tasks::Tasks;
 use crate::util::memory_limit::MemoryMonitor;
@@ -301,7 +300,7 @@ impl NodeRuntime {
             self.wait_for_members().await;
         }
         let shards = self.inboxes.len();
-        log::info!(name = self.name, ?me, shards, "node started");
+        tracing::info!(name = self.name, ?me, shards, "node started");
         Ok(())
     }
 
@@ -323,7 +322,7 @@ impl NodeRuntime {
             .await
             .is_err()
         {
-            log::warn!(
+            tracing::warn!(
                 "a seed responded, but no member is known yet; starting alone, without replicas"
             );
         }

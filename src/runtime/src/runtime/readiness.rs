@@ -10,8 +10,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::watch;
 
-use crate::log;
-
 /// A node that is cut off closes its connections after this many seconds. The delay lets a load
 /// balancer notice that the node is not ready. Otherwise it would send the reconnecting endpoints
 /// here again.
@@ -51,7 +49,7 @@ impl Readiness {
     pub(super) fn on_shard_cut_off_change(&self, is_cut_off: bool) {
         if is_cut_off {
             if self.cut_off_shards.fetch_add(1, Ordering::Relaxed) == 0 {
-                log::warn!(
+                tracing::warn!(
                     "most members do not respond; this node is not ready and serves no SIP, so \
                      that endpoints move to the others. If it stays so although their machines \
                      are off, run `callring members forget NAME` for each of them"
@@ -59,7 +57,7 @@ impl Readiness {
             }
         } else if self.cut_off_shards.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.cut_off_s.send_replace(0);
-            log::info!("this node is ready and serves SIP again");
+            tracing::info!("this node is ready and serves SIP again");
         }
     }
 }

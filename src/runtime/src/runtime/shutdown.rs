@@ -12,7 +12,6 @@ use tokio::time::timeout;
 use super::NodeRuntime;
 use super::control::Command;
 use super::shard_loop::LocalInput;
-use crate::log;
 use crate::util::{locked, spawn_blocking};
 
 /// The timeout for the whole shutdown.
@@ -36,9 +35,9 @@ pub(crate) async fn shut_down(runtime: &NodeRuntime) {
         .await
         .is_err()
     {
-        log::warn!("shutdown timed out; aborting the remaining work");
+        tracing::warn!("shutdown timed out; aborting the remaining work");
     }
-    log::info!(name = runtime.name, "stopped");
+    tracing::info!(name = runtime.name, "stopped");
 }
 
 async fn stop_components(runtime: &NodeRuntime) {
@@ -62,7 +61,7 @@ async fn stop_components(runtime: &NodeRuntime) {
     // Each shard writes its last changes to the store first.
     for inbox in runtime.inboxes.iter() {
         if timeout(SHARD_TIMEOUT, inbox.local.closed()).await.is_err() {
-            log::error!("a shard did not stop in time; shutting down without it");
+            tracing::error!("a shard did not stop in time; shutting down without it");
         }
     }
 

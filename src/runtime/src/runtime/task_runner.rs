@@ -23,7 +23,6 @@ use super::shard_loop::{LocalInput, ShardInbox};
 use super::stats::NodeCounters;
 use super::task_lease::{Interruption, TaskLease};
 use super::thread::catch_panic;
-use crate::log;
 use crate::service_errors::{Service, ServiceErrors, ServiceKind, call_of};
 use crate::tasks::Tasks;
 use crate::util::HandleExt as _;
@@ -98,13 +97,13 @@ impl TaskRunner {
             let service = runner.tasks.service(&run);
             let began = Instant::now();
             let Some(outcome) = runner.execute(run, lease, permit).await else {
-                log::debug!(?key, name, "task stopped: another run has replaced it");
+                tracing::debug!(?key, name, "task stopped: another run has replaced it");
                 return;
             };
 
             if let Err(error) = &outcome {
                 runner.counters.tasks_failed.increment();
-                log::debug!(?key, name, %error, "task failed");
+                tracing::debug!(?key, name, %error, "task failed");
             }
             runner.report(key, &name, service, began, &outcome);
 

@@ -18,7 +18,6 @@ use tokio::sync::oneshot;
 use super::call_log::CallLog;
 use super::quic::Fabric;
 use super::shard_loop::{ShardLoop, ShardMachine, ShardParts, coalescing};
-use crate::log;
 
 /// Constructs the shard on its own thread.
 type Build<M> = Box<dyn FnOnce() -> M + Send>;
@@ -122,7 +121,7 @@ impl<M: ShardMachine> ShardJob<M> {
         .unwrap_or_else(|| Some("the shard panicked".into()));
 
         if let Some(reason) = &outcome {
-            log::error!(
+            tracing::error!(
                 shard,
                 reason,
                 "a shard failed; this node stops, and other members take over its calls"

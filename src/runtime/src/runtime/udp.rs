@@ -22,7 +22,6 @@ use tokio::net::UdpSocket;
 use super::local_addresses::LocalAddresses;
 use super::pktinfo::{self, DatagramInfo};
 use super::stats::NodeCounters;
-use crate::log;
 
 /// The requested socket buffer size, enough for a burst of 4,000 datagrams of 1 kB. Best effort.
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
@@ -45,7 +44,7 @@ pub(super) fn bind(
     // bind it exclusively.
     let (exclusive, is_assigned) = match open(listen, BindOptions::default()) {
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
-            log::warn!(
+            tracing::warn!(
                 address = %listen,
                 "the address is not assigned to this host yet; SIP is served on it once it is"
             );
@@ -78,7 +77,7 @@ pub(super) fn bind(
             .iter()
             .try_for_each(|socket| allow_nonlocal_source(socket, address));
         if allowed.is_err() && !is_assigned {
-            log::warn!(
+            tracing::warn!(
                 %address,
                 "calls that this node takes over cannot send requests while another host has the \
                  address; this process needs CAP_NET_RAW (AmbientCapabilities in the systemd unit)"
@@ -336,7 +335,7 @@ impl SipSocket {
                 // Treat it as packet loss: too large, no route, or port closed.
                 let remote = datagram.remote;
                 let bytes = datagram.bytes.len();
-                log::debug!(%remote, %error, bytes, "datagram not sent");
+                tracing::debug!(%remote, %error, bytes, "datagram not sent");
                 counters.datagrams_unsent.increment();
             }
         }

@@ -25,7 +25,6 @@ use tokio::time::Instant;
 
 use self::service::printable;
 pub use self::service::{Service, ServiceKind};
-use crate::log;
 use crate::util::{locked, wall};
 
 /// The maximum number of failing services. The one that failed longest ago makes room.
@@ -217,7 +216,7 @@ impl ServiceErrors {
             let key = call.map(tracing::field::display);
             let text = service.describe(&error);
             let service = service.kind.name();
-            log::warn!(service, key, errors, why = %text, "service error");
+            tracing::warn!(service, key, errors, why = %text, "service error");
         }
     }
 
@@ -243,7 +242,7 @@ impl ServiceErrors {
 
         let target = &*service.target;
         let service = service.kind.name();
-        log::info!(service, target, errors, "service works again");
+        tracing::info!(service, target, errors, "service works again");
     }
 
     /// Keeps the source and the start of a 2xx response to a task of `key`, in case the shard finds

@@ -19,7 +19,6 @@ use std::path::{Path, PathBuf};
 use siphasher::sip::SipHasher13;
 
 use super::{Archive, Key, Store};
-use crate::log;
 
 const FORMAT: &[u8] = b"callring records 1\n";
 const MARK: [u8; 4] = [0xc7, 0x11, 0x9e, 0x5a];
@@ -346,7 +345,7 @@ impl Disk {
         for number in 1..=ARCHIVES {
             let path = self.archive_path(Archive::Previous, number);
             if fs::remove_file(&path).is_ok() {
-                log::warn!(path = %path.display(), "the disk is full, so this archive was deleted");
+                tracing::warn!(path = %path.display(), "the disk is full, so this archive was deleted");
             }
         }
     }
@@ -370,7 +369,7 @@ impl Disk {
                 self.compact(None)?;
             } else {
                 self.compact(Some(Archive::Unreadable))?;
-                log::warn!(
+                tracing::warn!(
                     %archive,
                     "the store's file is damaged or has another format, and was archived"
                 );
@@ -389,10 +388,10 @@ impl Disk {
             let bytes = contents.damaged;
             match self.compact(Some(Archive::Unreadable)) {
                 Ok(()) => {
-                    log::warn!(%archive, bytes, "the store's file is damaged; a copy was archived");
+                    tracing::warn!(%archive, bytes, "the store's file is damaged; a copy was archived");
                 }
                 Err(error) => {
-                    log::warn!(%error, bytes, "the store's file is damaged; no copy was made");
+                    tracing::warn!(%error, bytes, "the store's file is damaged; no copy was made");
                 }
             }
         }
@@ -426,7 +425,7 @@ impl Store for Disk {
             // This applies only if the compaction fails. Otherwise the log is replaced.
             log.compact_at = log.index.end + SLACK_BYTES;
             if let Err(error) = self.compact(None) {
-                log::warn!(error = %self.with_path(&error), "the store's file cannot be compacted");
+                tracing::warn!(error = %self.with_path(&error), "the store's file cannot be compacted");
             }
         }
         Ok(())

@@ -161,7 +161,3 @@ pub(crate) trait StoreHost: Send + Sync {
     /// Requests a member's report. Returns `None` if it runs a release without reports.
     async fn request_report(&self, member: NodeId) -> Result<Option<ActivityReport>, String>;
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::StoreOptions as Keeping;

@@ -36,7 +36,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::shard_link::{StoreInput, StoreLink};
 use super::writer::{self, Batch, Job, Start};
 use super::{Archive, Health, StoreHost, StoreOptions, cluster_hash};
-use crate::log;
 use crate::util::{Clock, JoinSetExt as _, locked, spawn, spawn_blocking, wall};
 
 /// Records passed to the shards at a time.
@@ -99,14 +98,14 @@ async fn read(options: &StoreOptions, cluster: u64) -> io::Result<Loaded> {
 
     let head = contents.head.as_ref();
     if head.is_some_and(|head| head.cluster != cluster) {
-        log::warn!("the store was written by another cluster, so its records are not restored");
+        tracing::warn!("the store was written by another cluster, so its records are not restored");
         loaded.integrity = Integrity::Foreign;
         return Ok(loaded);
     }
 
     if contents.undecodable > 0 {
         let entries = contents.undecodable;
-        log::warn!(
+        tracing::warn!(
             entries,
             "some entries of the store are damaged or have another format"
         );
@@ -129,7 +128,7 @@ async fn read_and_report(
         on_failure();
         let problem = Some(format!("the store can't be read: {error}"));
         if options.health.set_problem(problem.clone()) != problem {
-            log::warn!(%error, "the store can't be read; the node keeps trying");
+            tracing::warn!(%error, "the store can't be read; the node keeps trying");
         }
     } else {
         options.health.set_problem(None);
@@ -234,7 +233,7 @@ impl Recovery {
         if let Some(loaded) = self.loaded {
             node.recover(loaded, ReadTime::AtStart).await;
         } else {
-            log::warn!(
+            tracing::warn!(
                 "the node serves without its store, and restores its records once it can be read"
             );
             node.host.publish(ColdStartState::store_unread()).await;
@@ -283,7 +282,7 @@ impl RecoveryContext {
             if let Some(loaded) =
                 read_and_report(&self.options, cluster, &|| self.host.count_failure()).await
             {
-                log::info!("the store can be read now");
+                tracing::info!("the store can be read now");
                 locked(&self.activity).extend(&loaded.head.served);
                 return self.recover(loaded, ReadTime::Later).await;
             }
@@ -363,7 +362,7 @@ impl RecoveryContext {
 
         let records = changes.len();
         let obsolete = loaded.records.len() - changes.len();
-        log::info!(
+        tracing::info!(
             records,
             outdated,
             obsolete,
@@ -389,7 +388,7 @@ impl RecoveryContext {
 
             if missing != logged_missing {
                 logged_missing = missing;
-                log::info!(
+                tracing::info!(
                     missing,
                     of,
                     limit_s,
@@ -402,7 +401,7 @@ impl RecoveryContext {
             }
 
             if !matches!(timeout_at(deadline, views.changed()).await, Ok(Ok(()))) {
-                log::warn!(
+                tracing::warn!(
                     missing,
                     of,
                     "some members have not come back; calls go on without them"
@@ -444,7 +443,7 @@ impl RecoveryContext {
                 match report {
                     Ok(Some(report)) => evidence.add(member.id.node, report, at),
                     Ok(None) => evidence.add_silent(&member, last_members, at),
-                    Err(error) => log::debug!(member = %member.name, %error, "no store report"),
+                    Err(error) => tracing::debug!(member = %member.name, %error, "no store report"),
                 }
             }
 
@@ -471,7 +470,7 @@ impl RecoveryContext {
     fn warn_of_clock(&self, node: NodeId, ahead_s: f64) {
         let member = self.view().name(node);
         let ahead_s = ahead_s.round();
-        log::warn!(%member, ahead_s, "a member's clock differs from this node's; check NTP on both");
+        tracing::warn!(%member, ahead_s, "a member's clock differs from this node's; check NTP on both");
     }
 
     /// Passes records to their shards, and waits until each shard has taken them.

@@ -16,7 +16,6 @@ use redis::{
 };
 
 use super::{Archive, EXPIRY, Key, Store, WRITE_TIMEOUT};
-use crate::log;
 use crate::pki::{self, PkiError};
 use crate::util::pem;
 use crate::util::text_file::{PEM_MAX, read_bytes};
@@ -369,7 +368,7 @@ impl Redis {
             |reply: &Value| matches!(reply, Value::ServerError(error) if error.code() == "NOPERM");
         let may_archive = !replies.iter().any(is_denied);
         if !may_archive {
-            log::warn!(
+            tracing::warn!(
                 "the Redis user may not run DUMP and RESTORE, so the store keeps no archive of \
                  its previous or unreadable contents; allow both commands to get one"
             );

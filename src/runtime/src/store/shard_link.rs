@@ -29,7 +29,6 @@ use tokio::time::{sleep, timeout};
 
 use super::writer::{Batch, Job, ResyncCompletion};
 use super::{Health, WRITE_TIMEOUT};
-use crate::log;
 use crate::util::wall;
 
 /// A change waits this long for others, so that one flush serves them all.
@@ -185,7 +184,7 @@ impl StoreLink {
         let was_holding_outputs = self.health.set_may_hold_outputs(false);
         if was_holding_outputs {
             let problem = format!("a write took more than {} s", WRITE_TIMEOUT.as_secs());
-            log::warn!("{problem}; outputs no longer wait for the store");
+            tracing::warn!("{problem}; outputs no longer wait for the store");
             self.health.set_problem(Some(problem));
         }
     }
@@ -246,7 +245,7 @@ impl StoreLink {
             true
         };
         if !is_stored {
-            log::warn!("the node stops, and its latest changes could not be stored");
+            tracing::warn!("the node stops, and its latest changes could not be stored");
         }
     }
 

@@ -29,7 +29,6 @@ use tokio::sync::oneshot;
 
 use super::shard_link::StoreInput;
 use super::{Archive, StoreHost, StoreOptions, WRITE_TIMEOUT};
-use crate::log;
 use crate::util::{locked, wall};
 
 /// The longest pause between two writes, and the shortest after a failure.
@@ -259,7 +258,7 @@ impl StoreWriter {
 
         let problem = format!("records can't be stored: {error}");
         if health.set_problem(Some(problem)).is_none() {
-            log::warn!(%error, "records can't be stored; calls go on, but would not survive a power cut");
+            tracing::warn!(%error, "records can't be stored; calls go on, but would not survive a power cut");
         }
     }
 
@@ -300,7 +299,7 @@ impl StoreWriter {
         if is_complete && (health.may_hold_outputs() || !self.options.waits) {
             self.condition = Condition::Working;
             if health.set_problem(None).is_some() {
-                log::info!("records are stored again");
+                tracing::info!("records are stored again");
             }
         }
         Ok(())
@@ -339,10 +338,12 @@ impl StoreWriter {
         if let Some(kind) = start.archive {
             match store.archive(kind) {
                 Ok(None) => {}
-                Ok(Some(archive)) => log::info!(archive, "the store's contents were archived"),
+                Ok(Some(archive)) => tracing::info!(archive, "the store's contents were archived"),
                 // Unreadable contents must not be overwritten without a copy.
                 Err(error) if kind == Archive::Unreadable => return Err(error),
-                Err(error) => log::warn!(%error, "the store's previous contents can't be archived"),
+                Err(error) => {
+                    tracing::warn!(%error, "the store's previous contents can't be archived")
+                }
             }
             start.archive = None;
         }

@@ -15,7 +15,6 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::segment::SegmentSize;
-use crate::log;
 use crate::media::ng::DATAGRAM_MAX;
 use crate::media::{Engine, MediaError, bencode};
 
@@ -125,7 +124,7 @@ pub(in crate::media) async fn probe_loop(engine: Arc<Engine>) {
         let drops = drops_fragments(&engine).await;
         let was_dropping = path.drops_fragments.swap(drops, Relaxed);
         if drops && !was_dropping {
-            log::warn!(%address, "{FRAGMENTS_DROPPED}");
+            tracing::warn!(%address, "{FRAGMENTS_DROPPED}");
         }
 
         sleep(PROBE_INTERVAL).await;

@@ -25,7 +25,6 @@ use tokio::time::{Instant, sleep};
 
 use super::Streams;
 use super::host::{HostReply, HostRequest, HostStatus, NewStream, REQUEST_PREFIX, StreamUpdate};
-use crate::log;
 use crate::node::Node;
 use crate::remote::RemoteApp;
 use crate::remote::member_paths::MemberPaths;
@@ -498,7 +497,7 @@ async fn signal_loss(node: Node, call: CallId, signal: StreamSignal) {
             | SignalError::Ended
             | SignalError::Refused(SignalRejection::Forbidden) => return,
             _ if attempt == FAST_SIGNAL_ATTEMPTS => {
-                log::warn!(
+                tracing::warn!(
                     key = %call,
                     %error,
                     "cannot notify a call that its stream is lost; retrying"

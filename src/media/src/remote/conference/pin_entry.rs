@@ -27,7 +27,6 @@ use subtle::ConstantTimeEq as _;
 
 use super::PIN_DIGITS_MAX;
 use super::pin_limits::{PinAdmission, PinBuckets, PinCaller, REFILL_MAX_S, Scopes, fingerprint};
-use crate::log;
 use crate::util::locked;
 
 /// The caller is hung up after this many wrong or missing PINs.
@@ -131,7 +130,7 @@ impl PinEntry<'_> {
     fn on_buckets(&self, mut state: EntryState) -> Value {
         if let Some(error) = self.event["error"].as_str() {
             let app = self.app;
-            log::warn!(
+            tracing::warn!(
                 app,
                 error,
                 "cannot count wrong PINs in the cluster; counting on this node"

@@ -4,7 +4,6 @@ use callring_apps::media_commands::Speech;
 use callring_twiml::{Announcement, Params, Request, Target};
 
 use super::send;
-use crate::log;
 use crate::remote::RemoteApp;
 
 /// The most documents and HTTP redirects of one announcement.
@@ -36,7 +35,7 @@ pub async fn prompts(
             .map_err(|reason| format!("{url}: {reason}"))?;
 
         for warning in announcement.warnings.iter().take(8) {
-            log::warn!(url, why = warning, "a TwiML application has a fault");
+            tracing::warn!(url, why = warning, "a TwiML application has a fault");
         }
         for mut prompt in announcement.prompts {
             if Speech::parse(&prompt.name).is_some() {

@@ -26,7 +26,6 @@ use tokio_rustls::TlsAcceptor;
 use super::connection_slots::{ConnectionPermit, ConnectionSlots};
 use super::guard::ClientAddr;
 use super::listeners::{Accepted, Listeners, Via, is_plain};
-use crate::log;
 use crate::util::{JoinSetExt as _, Stream};
 
 /// The time limit for the TLS handshake, and then for the headers of each request.
@@ -76,7 +75,7 @@ pub async fn accept(
                 let remote = accepted.remote;
                 let ip = remote.ip().to_canonical();
                 let Some(permit) = slots.acquire(ip, is_member(ip)) else {
-                    log::warn!(%remote, "{name} connection refused: too many are open");
+                    tracing::warn!(%remote, "{name} connection refused: too many are open");
                     continue;
                 };
 
@@ -98,7 +97,7 @@ pub async fn accept(
                 tokio::task::yield_now().await;
             }
             Err(error) => {
-                log::warn!(%error, "cannot accept an {name} connection; retrying");
+                tracing::warn!(%error, "cannot accept an {name} connection; retrying");
                 sleep(ACCEPT_BACKOFF).await;
             }
         }
@@ -144,7 +143,7 @@ async fn serve_connection(
         Ok(Err(error)) => error.to_string(),
         Err(_) => "timed out".to_owned(),
     };
-    log::info!(%remote, why = reason, "{name} connection closed: TLS handshake failed");
+    tracing::info!(%remote, why = reason, "{name} connection closed: TLS handshake failed");
 }
 
 /// Serves HTTP/1.1 until the client disconnects, is too slow, or exceeds the connection lifetime.

@@ -10,8 +10,6 @@ use std::time::{Duration, Instant};
 
 use callring_proto::base::quota::Net;
 
-use crate::log;
-
 /// A token of at least this length is not limited: 32 hexadecimal digits are 128 bits.
 const LONG_TOKEN_CHARS: usize = 32;
 /// The number of different wrong tokens that a source may send within `WINDOW`.
@@ -59,7 +57,7 @@ impl WrongTokens {
         let wrong = self.by_source.entry(source).or_default();
         wrong.retain(is_recent);
         if wrong.len() >= WRONG_MAX {
-            log::warn!(
+            tracing::warn!(
                 %client,
                 "token not checked, because this source has sent {WRONG_MAX} wrong ones within a \
                  minute; tokens of {LONG_TOKEN_CHARS} characters or more are not limited"

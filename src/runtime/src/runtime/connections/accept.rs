@@ -40,7 +40,6 @@ use super::{
     BoundStreamListener, ConnectionAddresses, ConnectionContext, all_support_connections,
     proxy_protocol,
 };
-use crate::log;
 use crate::runtime::config::StartError;
 use crate::runtime::listeners::BACKLOG;
 use crate::runtime::readiness::{DISCONNECT_AFTER_S, DISCONNECT_VIRTUAL_IP_AFTER_S};
@@ -139,7 +138,7 @@ pub(super) async fn serve(
     let advertise = &*listener.advertise;
 
     if !all_support_connections(&views.borrow()) {
-        log::warn!(
+        tracing::warn!(
             transport,
             advertise,
             "not accepting SIP connections until every member is known to support them; this lasts \
@@ -156,7 +155,7 @@ pub(super) async fn serve(
     }
 
     if let Err(error) = accept_while_ready(&context, &listener, socket).await {
-        log::error!(transport, advertise, %error, "cannot open a SIP listener");
+        tracing::error!(transport, advertise, %error, "cannot open a SIP listener");
     }
 }
 
@@ -185,7 +184,7 @@ async fn accept_while_ready(
         // socket's address and options.
         socket = listening.into_std()?;
         if let Err(error) = SockRef::from(&socket).shutdown(Shutdown::Read) {
-            log::warn!(%address, %error, "cannot refuse SIP connections, so they wait instead");
+            tracing::warn!(%address, %error, "cannot refuse SIP connections, so they wait instead");
         }
         // The context keeps the sender, so this cannot fail.
         let _ = cut_off_s.wait_for(|seconds| *seconds == 0).await;
@@ -217,7 +216,7 @@ async fn accept(
                 ));
             }
             Err(error) => {
-                log::warn!(
+                tracing::warn!(
                     transport,
                     advertise,
                     %error,
@@ -456,7 +455,7 @@ async fn run_connection<S: AsyncRead + AsyncWrite + Send>(
     context
         .counters
         .count_ended(transport, permit.is_known(), reason);
-    log::debug!(
+    tracing::debug!(
         %remote,
         transport = transport.uri_name(),
         why = reason.as_str(),
@@ -499,5 +498,5 @@ fn record_failure(
     reason: &str,
 ) {
     context.counters.count_failed(outcome);
-    log::info!(%remote, why = %Escaped(reason), "incoming SIP connection failed");
+    tracing::info!(%remote, why = %Escaped(reason), "incoming SIP connection failed");
 }

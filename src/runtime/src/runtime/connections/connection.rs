@@ -32,7 +32,6 @@ use super::framing::{FramedItem, Framing, FramingError, MESSAGE_TIMEOUT};
 use super::websocket;
 use super::writer::{ConnectionWriter, WriteCommand, WriteReceiver, write_queue};
 use super::{ConnectionContext, StreamInput};
-use crate::log;
 
 /// A connection that accepts no bytes for this long is considered broken.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -215,7 +214,7 @@ async fn read(
                 Ok(Some(item)) => item,
                 Ok(None) => break,
                 Err(FramingError { reason, response }) => {
-                    log::info!(
+                    tracing::info!(
                         %remote,
                         why = reason,
                         "closing a SIP connection: invalid data received"
@@ -257,7 +256,7 @@ async fn read(
         let total_incomplete_bytes = usage.set(incomplete_bytes);
         // Above the limit, only a connection that itself holds an incomplete message is closed.
         if total_incomplete_bytes > buffer_limit(permit) && incomplete_bytes > 0 {
-            log::warn!(
+            tracing::warn!(
                 %remote,
                 "closing a SIP connection: too much memory is held by incomplete messages"
             );
@@ -285,7 +284,7 @@ async fn read(
             }
             Ok(Err(_)) => return ReadOutcome::without_response(FlowEnd::Broken),
             Err(_) => {
-                log::debug!(
+                tracing::debug!(
                     %remote,
                     "closing a SIP connection: timed out waiting for a complete message"
                 );

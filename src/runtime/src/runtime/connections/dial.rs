@@ -34,7 +34,6 @@ use super::tcp_tickle::TcpTickler;
 use super::tls::{self, SipCertificates};
 use super::writer::{ConnectionWriter, WriteReceiver, write_queue};
 use super::{ConnectionContext, PendingListeners, StreamInput};
-use crate::log;
 use crate::runtime::readiness::Readiness;
 use crate::util::{Dscp, HandleExt as _, Stream, locked};
 
@@ -153,7 +152,7 @@ impl Dialer {
 
         // `true`: the connection was counted as known above.
         context.counters.count_ended(transport, true, reason);
-        log::debug!(
+        tracing::debug!(
             %remote,
             transport = transport.uri_name(),
             why = reason.as_str(),
@@ -238,7 +237,7 @@ impl Dialer {
     async fn fail(&self, flow: Flow, outcome: &'static str, reason: &str) {
         let remote = flow.remote;
         let transport = flow.transport().uri_name();
-        log::warn!(%remote, transport, why = %Escaped(reason), "outgoing SIP connection failed");
+        tracing::warn!(%remote, transport, why = %Escaped(reason), "outgoing SIP connection failed");
         self.context.counters.count_failed(outcome);
 
         if let Some(inbox) = self.context.shard_inbox(&flow) {

@@ -10,8 +10,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::log;
-
 /// The kernel announces an address before it has installed its routes.
 const ROUTE_DELAY: Duration = Duration::from_millis(2);
 
@@ -35,7 +33,7 @@ impl AddressWatcher {
     /// Watches for changes for as long as it is polled.
     pub async fn listen(&self) {
         if let Err(error) = listen(&self.0).await {
-            log::info!(
+            tracing::info!(
                 %error,
                 "cannot monitor address changes, so a moved virtual IP is noticed up to seconds \
                  later; allow AF_NETLINK (RestrictAddressFamilies in the systemd unit)"

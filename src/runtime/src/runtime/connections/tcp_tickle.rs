@@ -20,7 +20,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::ConnectionCounters;
 use super::host_addresses::{AddressChanges, AddressWatcher, is_unassigned};
-use crate::log;
 use crate::util::{self, HandleExt as _, locked, octets};
 
 /// The polling intervals, in seconds, while waiting for the address to arrive.
@@ -110,20 +109,20 @@ impl TcpTickler {
         sleep_until(self.reserve_send_time()).await;
         match send_tickle(local, remote) {
             Ok(()) => {
-                log::debug!(%remote, "sent a TCP tickle to reset a dead connection");
+                tracing::debug!(%remote, "sent a TCP tickle to reset a dead connection");
                 self.counters.count_tickle();
                 sleep(REPEAT_AFTER).await;
                 let _ = send_tickle(local, remote); // fails if the address has moved again
             }
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 if !self.warned.swap(true, Ordering::Relaxed) {
-                    log::warn!(
+                    tracing::warn!(
                         "cannot reset the TCP connections that endpoints had to a failed member; \
                          this process needs CAP_NET_RAW (AmbientCapabilities in the systemd unit)"
                     );
                 }
             }
-            Err(error) => log::trace!(
+            Err(error) => tracing::trace!(
                 %local,
                 %error,
                 "cannot send a TCP tickle; the address may have moved"

@@ -19,7 +19,6 @@ use rustls::{ClientConfig, ServerConfig, SignatureScheme};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::tickets::SessionTickets;
-use crate::log;
 use crate::runtime::config::{SipCertificate, StartError};
 use crate::util::validity::{expiry, out_of_date};
 use crate::util::{pem, read_locked, write_locked};
@@ -47,7 +46,7 @@ impl SipCertificates {
         for certificate in loaded.iter() {
             if let Some(reason) = out_of_date(&certificate.key.cert) {
                 let name = &certificate.name;
-                log::warn!(
+                tracing::warn!(
                     name,
                     why = reason,
                     "the SIP certificate is outside its validity period; endpoints that verify it \

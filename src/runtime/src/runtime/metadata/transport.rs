@@ -20,7 +20,6 @@ use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio::time::timeout;
 
 use super::Inbound;
-use crate::log;
 use crate::runtime::quic::Fabric;
 use crate::util::Clock;
 
@@ -134,7 +133,7 @@ impl Socket for FabricSocket {
         let length = received.context("private socket")?;
 
         if !self.budget.take(length, self.clock.now()) {
-            log::debug!(%to, length, "metadata not sent: rate limit exceeded");
+            tracing::debug!(%to, length, "metadata not sent: rate limit exceeded");
             return Ok(outcome);
         }
         let message = Bytes::copy_from_slice(self.scratch.get(..length).unwrap_or_default());
@@ -174,7 +173,7 @@ impl Socket for FabricSocket {
                 }
                 Ok(Err(error)) => return Err(error),
                 // Not a chitchat message.
-                Err(_) => log::debug!(%from, "cannot decode metadata"),
+                Err(_) => tracing::debug!(%from, "cannot decode metadata"),
             }
         }
     }

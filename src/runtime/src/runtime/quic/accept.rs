@@ -22,7 +22,6 @@ use super::handshake_slots::{HandshakeSlots, HandshakeSource};
 use super::hello::{self, HELLO_TIMEOUT, HelloError};
 use super::link::{self, CloseCode, RemoteMember};
 use super::tls;
-use crate::log;
 use crate::util::spawn;
 
 /// How long to wait for the remote end to close a finished connection.
@@ -86,7 +85,7 @@ async fn receive(fabric: &Fabric, incoming: quinn::Incoming) -> Option<PendingLi
         }
         Err(error) => {
             fabric.learn_revocation_from_close(&connection);
-            log::debug!(%remote, %error, "hello rejected");
+            tracing::debug!(%remote, %error, "hello rejected");
             fabric.counters.hellos_refused.increment();
             link::close(&connection, CloseCode::Refused, "refused");
         }
@@ -108,7 +107,7 @@ async fn handshake(fabric: &Fabric, incoming: quinn::Incoming) -> Option<quinn::
             match tls::auth_failure(&error) {
                 Some(reason) => log_rejection(fabric, remote, &reason),
                 // The remote end went away, or this node is stopping.
-                None => log::debug!(%remote, %error, "handshake not completed"),
+                None => tracing::debug!(%remote, %error, "handshake not completed"),
             }
             None
         }
@@ -119,7 +118,7 @@ fn log_rejection(fabric: &Fabric, remote: SocketAddr, reason: &str) {
     fabric.counters.handshakes_refused.increment();
     let now = fabric.clock.now();
     if let Some(suppressed) = fabric.table().permit_warning(now) {
-        log::warn!(
+        tracing::warn!(
             %remote,
             reason,
             passed_over = suppressed,
@@ -165,7 +164,7 @@ async fn respond_to_hello(
             let welcome = match accept_hello(fabric, &name, &remote_hello) {
                 Ok(welcome) => welcome,
                 Err(refusal) => {
-                    log::debug!(peer = name, ?refusal, "link rejected");
+                    tracing::debug!(peer = name, ?refusal, "link rejected");
                     refuse(&mut send, refusal).await?;
                     fabric.counters.hellos_refused.increment();
                     return Ok(None);

@@ -20,7 +20,6 @@ use super::fabric::{Fabric, FabricEvent, PendingLink, SeedResponse, jitter};
 use super::hello::{self, HELLO_TIMEOUT, HelloError};
 use super::link::{self, CloseCode};
 use super::tls::{self, ANY_NAME};
-use crate::log;
 use crate::util::locked;
 
 /// Dials `address` and runs the resulting link until it ends.
@@ -36,7 +35,7 @@ pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr) {
         Err(HelloError::AlreadyLinked) => {}
         Err(error) => {
             fabric.counters.dials_failed.increment();
-            log::debug!(%address, %error, "cannot connect to a member");
+            tracing::debug!(%address, %error, "cannot connect to a member");
             match error {
                 HelloError::Rejected(HelloRefusal::Superseded { by }) => {
                     let _ = fabric.events.send(FabricEvent::Superseded(by)).await;
@@ -51,7 +50,7 @@ pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr) {
 fn log_auth_failure(fabric: &Fabric, address: SocketAddr, reason: &str) {
     let now = fabric.clock.now();
     if let Some(suppressed) = fabric.table().permit_warning(now) {
-        log::warn!(
+        tracing::warn!(
             %address,
             reason,
             passed_over = suppressed,

@@ -27,7 +27,6 @@ use super::rpc::{self, AdminService, FabricError};
 use super::socket::FabricSocket;
 use super::tls::FabricTls;
 use super::{accept, dial, port_check};
-use crate::log;
 use crate::pki::{Pki, Revocations};
 use crate::runtime::config::StartError;
 use crate::runtime::shard_loop::ShardInbox;
@@ -362,7 +361,7 @@ impl Fabric {
         if let Some(connection) = link {
             let sent = link::write_metadata(&connection, message);
             if let Ok(Err(error)) = timeout(METADATA_TIMEOUT, sent).await {
-                log::debug!(%to, error, "metadata not sent");
+                tracing::debug!(%to, error, "metadata not sent");
             }
         }
     }

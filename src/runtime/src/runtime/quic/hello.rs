@@ -13,7 +13,6 @@ use callring_proto::wire::{Greeting, HELLO_HEAD_BYTES, Hello, HelloRefusal, VERS
 use tokio::time::timeout;
 
 use super::tls;
-use crate::log;
 use crate::util::max_plausible_number;
 
 /// The timeout for the handshake and for each step of the hello exchange.
@@ -90,7 +89,7 @@ pub(super) async fn read_plausible(
 
     let number = highest_number(&greeting);
     if number > max_plausible_number().into() {
-        log::warn!(
+        tracing::warn!(
             by = sender,
             number,
             "rejected a member's hello with an implausibly high number; its private key may be \

@@ -31,7 +31,6 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::fabric::{Fabric, FabricEvent};
 use super::{revoke, rpc};
-use crate::log;
 use crate::runtime::shard_loop::FabricInput;
 use crate::runtime::stats::FabricCounters;
 use crate::util::JoinSetExt as _;
@@ -182,7 +181,7 @@ impl Link {
         };
 
         counters.links_up.increment();
-        log::info!(peer = %remote.name, ?member, session, "link up");
+        tracing::info!(peer = %remote.name, ?member, session, "link up");
         announce_link_up(&fabric, &remote, session, sender).await;
 
         let dispatcher = FrameDispatcher {
@@ -214,7 +213,7 @@ impl Link {
         fabric.learn_revocation_from_close(&connection);
         if end.code == CloseCode::Malformed && connection.close_reason().is_none() {
             counters.garbage.increment();
-            log::warn!(
+            tracing::warn!(
                 peer = %remote.name,
                 why = end.reason,
                 "link closed: received malformed data"
@@ -224,7 +223,7 @@ impl Link {
         tasks.shutdown().await;
 
         let reason = connection.close_reason().map(|reason| reason.to_string());
-        log::info!(peer = %remote.name, ?member, session, reason, "link down");
+        tracing::info!(peer = %remote.name, ?member, session, reason, "link down");
         counters.links_down.increment();
         for inbox in fabric.inboxes.iter() {
             let _ = inbox
@@ -282,7 +281,7 @@ impl LinkEnd {
         match joined {
             Some(Ok(end)) => end,
             Some(Err(error)) if error.is_panic() => {
-                log::error!(
+                tracing::error!(
                     %error,
                     "internal error (panic); closing the link and reconnecting"
                 );

@@ -21,7 +21,6 @@ use tokio::time::{sleep, timeout};
 
 use super::fabric::{Fabric, FabricEvent};
 use super::icmp::{self, ERRORS_MAX};
-use crate::log;
 use crate::runtime::shard_loop::{FabricInput, ShardInbox};
 
 /// How long to wait for the ICMP error.
@@ -73,7 +72,7 @@ fn notify_control_task(fabric: &Fabric, member: MemberId) {
 }
 
 async fn notify_shards(inboxes: &[ShardInbox], member: MemberId) {
-    log::debug!(?member, "the member's cluster port is closed");
+    tracing::debug!(?member, "the member's cluster port is closed");
     for inbox in inboxes {
         // A shard never waits for the fabric, so this cannot deadlock.
         let _ = inbox.fabric.send(FabricInput::PortClosed(member)).await;

@@ -23,7 +23,6 @@ use tokio::time::sleep;
 use super::fabric::Fabric;
 use super::link::{self, CloseCode, LinkEnd};
 use super::{rpc, tls};
-use crate::log;
 use crate::pki::{AddOutcome, Revocations};
 use crate::util::locked;
 
@@ -159,10 +158,10 @@ impl Fabric {
                 outcome == AddOutcome::Added
             });
             match outcome {
-                AddOutcome::Added => log::warn!(node, "a node's certificates were revoked"),
+                AddOutcome::Added => tracing::warn!(node, "a node's certificates were revoked"),
                 AddOutcome::Redundant => {}
                 AddOutcome::Invalid => {
-                    return log::warn!("ignoring a revocation that is not signed by the CA");
+                    return tracing::warn!("ignoring a revocation that is not signed by the CA");
                 }
             }
         }
@@ -175,7 +174,7 @@ impl Fabric {
         let saved = self.background.spawn_blocking(move || revoked.save()).await;
 
         if let Ok(Err(error)) = &saved {
-            log::warn!(
+            tracing::warn!(
                 %error,
                 "cannot save revocations, so after a restart this node must learn them from other \
                  members; copy the file there, or set CALLRING_STATE"

@@ -18,7 +18,6 @@ use tokio::time::timeout;
 use super::fabric::Fabric;
 use super::link::LinkEnd;
 use super::{revoke, store_report};
-use crate::log;
 
 /// The timeout for a whole request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -132,7 +131,7 @@ pub(super) async fn accept(
             },
             Some(done) = responses.join_next() => {
                 if let Err(error) = done && error.is_panic() {
-                    log::error!(
+                    tracing::error!(
                         %error,
                         "internal error (panic) while serving another member's request; no \
                          response is sent"

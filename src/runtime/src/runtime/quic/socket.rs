@@ -23,7 +23,6 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 
 use super::icmp::{self, ERRORS_MAX};
-use crate::log;
 
 /// An ICMP error fails the next send to any address, so a datagram is tried this many times.
 const SEND_TRIES: usize = 4;
@@ -43,7 +42,7 @@ impl FabricSocket {
         socket: std::net::UdpSocket,
     ) -> io::Result<(Arc<Self>, mpsc::Receiver<SocketAddr>)> {
         if let Err(error) = icmp::enable(&socket, socket.local_addr()?) {
-            log::warn!(%error, "cannot receive ICMP errors, so a failover takes longer");
+            tracing::warn!(%error, "cannot receive ICMP errors, so a failover takes longer");
         }
 
         let (closed_ports, receiver) = mpsc::channel(ERRORS_MAX);

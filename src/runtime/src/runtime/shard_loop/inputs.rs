@@ -24,7 +24,6 @@ use super::{
     LocalInput, MemberLink, REQUESTS_MAX, STREAMS_PER_TURN, ShardLoop, ShardMachine, SipSocket,
     StreamInput,
 };
-use crate::log;
 use crate::runtime::quic::IDLE_TIMEOUT;
 use crate::runtime::trace_tap::Direction;
 use crate::runtime::udp::Received;
@@ -74,7 +73,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             writer.abort();
         }
 
-        log::warn!(
+        tracing::warn!(
             late = ?stall,
             forgotten = discarded,
             "the process stalled; dropping queued SIP datagrams (senders retransmit them) and \
@@ -92,7 +91,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             link.sender.close_after_stall();
         }
 
-        log::info!(
+        tracing::info!(
             ?stall,
             discarded,
             "the links timed out during a stall; dropping queued SIP datagrams and reconnecting"

@@ -13,7 +13,6 @@ use callring_proto::shard::{Shard, TaskRight};
 use callring_proto::wire;
 
 use super::{EXISTING_CALL_RESERVE, LocalInput, MemberLink, ShardLoop, ShardMachine};
-use crate::log;
 use crate::runtime::connections::ConnectionWriter;
 use crate::runtime::local_addresses::LocalAddresses;
 use crate::runtime::trace_tap::{Direction, TraceEventKind, TraceTap};
@@ -273,7 +272,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             Ok(header) if header.is_lane() => sender.send_replication(bytes),
             Ok(_) => sender.send_short(bytes),
             Err(error) => {
-                log::error!(%error, "dropping a malformed outgoing message to a member");
+                tracing::error!(%error, "dropping a malformed outgoing message to a member");
             }
         }
     }

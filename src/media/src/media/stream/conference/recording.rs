@@ -21,7 +21,6 @@ use tokio::time::sleep;
 
 use crate::audio::mixdown::{BLOCK, Blocks, Mixdown, SAMPLES_MAX};
 use crate::audio::pcm::{RATE, from_ulaw};
-use crate::log;
 use crate::remote::RemoteApp;
 use crate::util::{spawn, spawn_blocking, wall};
 
@@ -228,7 +227,7 @@ impl RoomRecorder {
         }
 
         if let Err(mpsc::error::TrySendError::Full(_)) = self.queue.try_send(chunk) {
-            log::warn!("the disk is too slow; the recording of a room has a gap");
+            tracing::warn!("the disk is too slow; the recording of a room has a gap");
         }
     }
 }

@@ -18,7 +18,6 @@ use tokio::time::{sleep, timeout};
 
 use super::super::storage::{KEYS_MAX, Result};
 use super::{Archive, CONCURRENT_REQUESTS, Kind};
-use crate::log;
 use crate::node::Node;
 
 /// The last release without the index. No earlier one has a storage.
@@ -99,7 +98,7 @@ impl Archive {
         }
 
         if count > 0 {
-            log::info!(count, "added stored calls and recordings to the index");
+            tracing::info!(count, "added stored calls and recordings to the index");
         }
         if is_final {
             self.mark_progress(COMPLETE).await

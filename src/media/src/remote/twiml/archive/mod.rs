@@ -37,7 +37,6 @@ pub(super) use self::mp3::check_encoder;
 pub(super) use self::recordings::Upload;
 pub use self::recordings::{Audio, Format};
 use super::storage::{Result, Storage, StorageError};
-use crate::log;
 use crate::service_errors::{Service, ServiceErrors};
 
 /// The length of the part of a recording's SID that names its call or conference.
@@ -97,7 +96,7 @@ impl Archive {
             return Ok(None);
         };
         let resource = serde_json::from_slice::<Value>(&bytes).inspect_err(
-            |error| log::warn!(file = key, %error, "ignoring a damaged file in `storage`"),
+            |error| tracing::warn!(file = key, %error, "ignoring a damaged file in `storage`"),
         );
 
         let is_in_account = |resource: &Value| resource["account_sid"] == self.account_sid;

@@ -1,7 +1,6 @@
 //! A link benchmark, run manually.
 
 use super::*;
-use crate::log;
 
 /// Measures the replication stream's throughput and latency: `cargo test --release -p callring
 /// --lib speed -- --ignored --nocapture`.
@@ -39,7 +38,7 @@ async fn speed_of_a_lane() {
         .now()
         .since(callring_proto::base::time::Instant::START);
     let rate = (rounds * burst) as f64 / took.as_secs_f64();
-    log::warn!(rate, "lane frames of 700 bytes per second");
+    tracing::warn!(rate, "lane frames of 700 bytes per second");
     let single = Clock::start();
     for _ in 0..2_000 {
         to_b.send_replication(frame.clone());
@@ -49,6 +48,6 @@ async fn speed_of_a_lane() {
         .now()
         .since(callring_proto::base::time::Instant::START)
         / 2_000;
-    log::warn!(?took, "one lane frame, one way");
+    tracing::warn!(?took, "one lane frame, one way");
     a.fabric.close().await;
 }
