@@ -89,6 +89,10 @@ pub use callring_proto::rsip;
 #[doc(inline)]
 pub use callring_proto::sip::sdp::{self, Media};
 #[doc(inline)]
+pub use callring_runtime::connections::{ConnectionCounts, ConnectionInfo, StreamStats};
+#[doc(inline)]
+pub use callring_runtime::membership::DuplicateNodeName;
+#[doc(inline)]
 pub use callring_runtime::node::{
     AdminService, ClusterConfig, DrainTimeout, MembershipPreset, Node, NodeConfig, NodeFailed,
     Placement, RevocationReport, RevokeError, Scope, SipCertificate, SipLimits, SipListener,
@@ -97,10 +101,11 @@ pub use callring_runtime::node::{
 #[doc(inline)]
 pub use callring_runtime::pki::Pki;
 #[doc(inline)]
-pub use callring_runtime::runtime::{
-    ConnectionCounts, ConnectionInfo, DuplicateNodeName, FabricError, FabricStats, FabricTotals,
-    LinkStats, NodeStats, StreamStats, TraceEvent, TraceEventKind,
-};
+pub use callring_runtime::quic::FabricError;
+#[doc(inline)]
+pub use callring_runtime::shard::{TraceEvent, TraceEventKind};
+#[doc(inline)]
+pub use callring_runtime::stats::{FabricStats, FabricTotals, LinkStats, NodeStats};
 #[doc(inline)]
 pub use callring_runtime::tasks::Tasks;
 #[doc(inline)]

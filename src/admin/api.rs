@@ -9,21 +9,21 @@
 
 use std::collections::BTreeMap;
 
-pub use callring_media::media::admin::{MediaEngine, MediaEnginesResponse};
-pub use callring_media::media::stream::StreamRow;
-pub use callring_media::media::stream::conference::control::{
-    Conference, ConferenceParticipant, ConferencesResponse,
-};
 use callring_proto::io::Histogram;
-pub use callring_proto::io::MissingRegistration;
 use callring_runtime::config_reader::Setting;
-pub use callring_runtime::http::server::ErrorResponse;
-pub use callring_runtime::service_errors::CallError;
 use serde::{Deserialize, Serialize};
 
 pub use crate::registrar::admin::{Contact, Registration, RegistrationsResponse};
 pub use crate::registrar::subscriptions::{Subscription, SubscriptionsResponse};
 pub use crate::trace::admin::{TraceResponse, TracedCall};
+pub use callring_media::admin::{MediaEngine, MediaEnginesResponse};
+pub use callring_media::conference::control::{
+    Conference, ConferenceParticipant, ConferencesResponse,
+};
+pub use callring_media::stream::StreamRow;
+pub use callring_proto::io::MissingRegistration;
+pub use callring_runtime::http::server::ErrorResponse;
+pub use callring_runtime::service_errors::CallError;
 
 /// The overall health of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

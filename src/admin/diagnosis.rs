@@ -14,18 +14,20 @@ mod report;
 mod services;
 mod trunks;
 
-use callring_media::media::{Capacity, EngineReport};
-use callring_media::remote::AppStats;
+use callring_media::engine::{Capacity, EngineReport};
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::FormerMember;
 use callring_proto::io::DutySummary;
-use callring_runtime::runtime::{BACK_OFF_PERCENT, DuplicateNodeName, LinkLoss};
+use callring_runtime::membership::{BACK_OFF_PERCENT, DuplicateNodeName};
+use callring_runtime::quic::LinkLoss;
 use callring_runtime::service_errors::FailingService;
+use callring_webhooks::AppStats;
 
-pub(crate) use self::report::Finding;
 use self::report::Report;
 use super::api::{Member, Peer, State, Verdict};
 use super::summaries::NodeSummary;
+
+pub(crate) use self::report::Finding;
 
 /// The observations on which the diagnosis is based.
 #[derive(Clone, Debug, Default)]

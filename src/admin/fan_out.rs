@@ -18,8 +18,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_media::media::stream::{StreamRow, Streams};
-use callring_media::media::{EngineReport, Engines};
+use callring_media::engine::{EngineReport, Engines};
+use callring_media::stream::{StreamRow, Streams};
 use callring_proto::base::escape::Escaped;
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::base::sort::DynSort as _;
@@ -29,11 +29,11 @@ use callring_proto::io::{
     TraceRules, UserFilter, UserSummary,
 };
 use callring_runtime::config_reader::Setting;
+use callring_runtime::connections::is_unassigned;
 use callring_runtime::node::replies::Replies;
 use callring_runtime::node::{Node, coverage};
 use callring_runtime::pki::CredentialBundle;
 use callring_runtime::pki::issuer::{Keyring, SecretFile};
-use callring_runtime::runtime::is_unassigned;
 use callring_runtime::service_errors::{CallError, ServiceErrors};
 use callring_runtime::store::Health;
 use callring_runtime::util::locked;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use callring_media::media::EngineReport;
-use callring_media::media::admin::MediaCluster;
-use callring_media::media::stream::Streams;
+use callring_media::admin::MediaCluster;
+use callring_media::engine::EngineReport;
+use callring_media::stream::Streams;
 use callring_proto::app::SignalError;
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::cluster::view::View;

@@ -2,7 +2,7 @@
 //! connections, both inbound and outbound.
 
 use callring_proto::base::sort::DynSort as _;
-use callring_runtime::runtime::ConnectionInfo;
+use callring_runtime::connections::ConnectionInfo;
 use serde::{Deserialize, Serialize};
 
 use super::api::Flow;

@@ -9,9 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use callring_media::remote;
 use callring_proto::io::{DutyKind, FlowSummary, Summary};
-use callring_runtime::runtime::{FabricTotals, LinkLoss, NodeStats, StreamStats};
+use callring_runtime::connections::StreamStats;
+use callring_runtime::quic::LinkLoss;
+use callring_runtime::stats::{FabricTotals, NodeStats};
 use callring_runtime::util::metrics::{MetricsWriter, micros};
 
 use super::api::{State, Verdict};
@@ -53,7 +54,7 @@ pub(crate) struct MetricsSnapshot {
     /// The counters of TCP, TLS and WebSocket connections.
     pub(crate) connections: StreamStats,
     /// The statistics of remote applications.
-    pub(crate) apps: Vec<remote::AppStats>,
+    pub(crate) apps: Vec<callring_webhooks::AppStats>,
     /// The number of errors of each kind of service.
     pub(crate) service_errors: Vec<(&'static str, u64)>,
     /// The cluster's problems as `callring status` on this node lists them, worst first.
@@ -105,7 +106,7 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
         "service",
         &metrics.service_errors,
     );
-    remote::metrics::render(&mut text, &metrics.apps);
+    callring_webhooks::metrics::render(&mut text, &metrics.apps);
     text.text
 }
 

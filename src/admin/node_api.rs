@@ -9,7 +9,7 @@ use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::view::View;
 use callring_proto::io::{ControlRequest, ControlResponse};
 use callring_runtime::node::Node;
-use callring_runtime::runtime::FabricStats;
+use callring_runtime::stats::FabricStats;
 
 /// The admin handler's interface to a node.
 #[async_trait]

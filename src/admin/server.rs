@@ -17,7 +17,6 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use callring_apps::routing::{DryRun, TestCall};
-use callring_media::media;
 use callring_proto::base::escape::Escaped;
 use callring_proto::base::ids::NodeId;
 use callring_proto::base::sort::DynSort as _;
@@ -114,7 +113,7 @@ pub(crate) async fn serve_on(
 pub(super) fn router(handler: AdminHandler, access: Arc<Access>) -> Router {
     let router = super::web_ui::routes()
         .merge(capture::admin::routes())
-        .merge(media::admin::routes())
+        .merge(callring_media::admin::routes())
         .merge(registrar::admin::routes())
         .merge(trace::admin::routes())
         .route("/healthz", get(healthz))
@@ -181,7 +180,7 @@ async fn readyz(handler: Handler) -> Response {
 
 async fn metrics_text(handler: Handler) -> Response {
     let mut text = metrics::render(&handler.metrics().await);
-    text += &media::metrics::render(&handler.fan_out.merge_media_reports(&[]));
+    text += &callring_media::engine::metrics::render(&handler.fan_out.merge_media_reports(&[]));
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()
 }
 

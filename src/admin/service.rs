@@ -18,9 +18,8 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use callring_apps::routing::{DryRun, TestCall};
-use callring_media::media::stream::Streams;
-use callring_media::media::{self, Engines};
-use callring_media::remote::AppStats;
+use callring_media::engine::Engines;
+use callring_media::stream::Streams;
 use callring_proto::app::SignalError;
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::base::sort::DynSort as _;
@@ -32,6 +31,7 @@ use callring_runtime::node::replies::newest;
 use callring_runtime::node::{Node, coverage};
 use callring_runtime::pki::issuer::{self, Keyring};
 use callring_runtime::util::{JoinSetExt as _, locked};
+use callring_webhooks::AppStats;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time;
@@ -227,7 +227,7 @@ impl AdminHandler {
     #[must_use]
     pub fn watch_media(&self, engines: Engines, node: &Node) -> JoinSet<()> {
         let mut tasks = self.fan_out.media.get_or_init(|| engines).watch(node);
-        tasks.spawn_boxed(media::admin::gossip(self.clone()));
+        tasks.spawn_boxed(callring_media::admin::gossip(self.clone()));
         tasks
     }
 

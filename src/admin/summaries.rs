@@ -13,7 +13,7 @@ use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::Role;
 use callring_proto::io::Summary;
 use callring_runtime::node::replies::Replies;
-use callring_runtime::runtime::LinkLoss;
+use callring_runtime::quic::LinkLoss;
 use callring_runtime::service_errors::FailingService;
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_media::media;
 use callring_proto::cluster::view::{MemberState, View};
 use callring_runtime::util::wall;
 use serde::Serialize;
@@ -101,7 +100,10 @@ pub(super) async fn run(handler: &AdminHandler) {
 /// Queries the members, and returns one server-sent event with everything that the web UI shows.
 async fn snapshot(handler: &AdminHandler, timeline: &Timeline) -> Bytes {
     let at_ms = unix_ms();
-    let (replies, media) = tokio::join!(handler.fan_out.summaries(), media::admin::list(handler));
+    let (replies, media) = tokio::join!(
+        handler.fan_out.summaries(),
+        callring_media::admin::list(handler)
+    );
 
     let mut counts = BTreeMap::new();
     for (node, report) in &replies.by_node {

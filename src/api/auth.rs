@@ -14,7 +14,6 @@ use axum::extract::{Query, Request, State};
 use axum::http::header::{CONNECTION, WWW_AUTHENTICATE};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use callring_media::remote::{RemoteApp, RemoteApps};
 use callring_runtime::http::server::access::Access;
 use callring_runtime::http::server::connection_slots::ConnectionPermit;
 use callring_runtime::http::server::guard::{
@@ -23,6 +22,7 @@ use callring_runtime::http::server::guard::{
 use callring_runtime::http::server::listeners::LocalUser;
 use callring_runtime::http::server::tokens::{Right, Token, Tokens};
 use callring_runtime::http::server::{HttpError, bad_request, forbidden, not_found};
+use callring_webhooks::{RemoteApp, RemoteApps};
 use serde::Deserialize;
 
 /// An authenticated API client, as a request extension.

@@ -12,7 +12,6 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use callring_apps::remote::task_payloads::RemoteSignal;
-use callring_media::remote::RemoteApp;
 use callring_proto::app::{OriginateError, SignalError, SignalRejection};
 use callring_proto::base::ids::CallId;
 use callring_runtime::http::server::tokens::Right;
@@ -20,6 +19,7 @@ use callring_runtime::http::server::{
     HttpError, PathParam, bad_request, forbidden, not_found, parse_path_key,
 };
 use callring_twiml::Update;
+use callring_webhooks::RemoteApp;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
-use callring_media::media::stream::conference::control::{self, Control, RoomQuery};
+use callring_media::conference::control::{self, Control, RoomQuery};
 use callring_runtime::http::server::tokens::Right;
 use callring_runtime::http::server::{HttpError, PathParam, bad_request};
 use serde_json::json;

@@ -18,12 +18,12 @@ use axum::extract::DefaultBodyLimit;
 use axum::http::Method;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{MethodRouter, get, post};
-use callring_media::media::stream::Streams;
-use callring_media::remote::RemoteApps;
+use callring_media::stream::Streams;
 use callring_runtime::http::server::access::Access;
 use callring_runtime::http::server::listen::{accept, has_member_at};
 use callring_runtime::http::server::with_fallbacks;
 use callring_runtime::node::Node;
+use callring_webhooks::RemoteApps;
 use tokio::net::TcpListener;
 
 use crate::admin::AdminHandler;

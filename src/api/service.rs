@@ -7,13 +7,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use callring_media::media::stream::Streams;
-use callring_media::remote::RemoteApps;
-use callring_media::remote::config::RemoteConfig;
+use callring_media::stream::Streams;
 use callring_runtime::http::server::access::Access;
 use callring_runtime::node::Node;
 use callring_runtime::tasks::Tasks;
 use callring_runtime::util::spawn;
+use callring_webhooks::RemoteApps;
+use callring_webhooks::config::RemoteConfig;
 use tokio::net::TcpListener;
 
 /// The event delivery and API listener of a node's remote applications.

@@ -13,7 +13,7 @@ use callring_proto::cluster::view::Metadata;
 use callring_proto::io::{ControlRequest, FlowEnd, Input};
 use callring_proto::sip::locator::Sealer;
 use callring_runtime::config_reader::Setting;
-use callring_runtime::runtime::RecordedEvent;
+use callring_runtime::shard::RecordedEvent;
 use serde::{Deserialize, Serialize};
 
 /// Arbitrary bytes as a JSON string, with one character per byte (Latin-1).

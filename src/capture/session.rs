@@ -16,7 +16,7 @@ use callring_proto::base::time::micros;
 use callring_proto::cluster::view::Metadata;
 use callring_runtime::config_reader::Setting;
 use callring_runtime::node::Node;
-use callring_runtime::runtime::Recording;
+use callring_runtime::shard::Recording;
 use callring_runtime::util::spawn;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;

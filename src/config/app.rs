@@ -16,13 +16,13 @@ use callring_apps::media_commands::MediaProfile;
 use callring_apps::remote::Remote;
 use callring_apps::routing::{DialPlan, FarmOptions, RouteOptions, Router as _, Routes};
 use callring_apps::{Answer, AnswerOptions, B2bua};
-use callring_media::media::EngineConfig;
-use callring_media::remote::config::RemoteConfig;
+use callring_media::engine::EngineConfig;
 use callring_proto::app::pbx_rules::PbxRules;
 use callring_proto::app::{App, Apps, MinorityPolicy, RegistrarUrls};
 use callring_proto::base::quota::Quotas;
 use callring_runtime::pki::PkiError;
 use callring_runtime::service_errors::ServiceKind;
+use callring_webhooks::config::RemoteConfig;
 
 use super::peer_credentials::PeerLogin;
 use super::periodic::TaskConfig;

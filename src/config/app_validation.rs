@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use callring_apps::AnswerOptions;
 use callring_apps::b2bua::media_relay::Relay;
-use callring_media::remote::config::NodeFeatures;
-use callring_media::{media, remote};
 use callring_runtime::config_reader::{Place, Problem, Validator, url};
 use callring_runtime::node::SipListener;
+use callring_webhooks::config::NodeFeatures;
 
 use super::app::{AppConfig, AppKind};
 use super::keys::{self, replication, sip};
@@ -29,7 +28,7 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         has_media: !raw.media.is_empty(),
         peers: &Vec::from_iter(peers.map(|name| &*name.value)),
     };
-    let remotes = remote::config::validate(check, &raw.remotes, node);
+    let remotes = callring_webhooks::config::validate(check, &raw.remotes, node);
 
     let remote_kinds = remotes
         .iter()
@@ -71,7 +70,7 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         routes,
         route_names: raw.routes.iter().map(RawRoute::name).collect(),
         tasks: periodic::validate(&raw.tasks, &mut check.problems),
-        media: media::config::validate(check, &raw.media),
+        media: callring_media::engine::config::validate(check, &raw.media),
         session_expires: session_expires(check, raw),
         flow_wait: Duration::from_secs(sip::FLOW_WAIT_S.value(check, raw)),
         minority: replication::MINORITY.value(check, raw),

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use callring_media::http_client_config::is_proxy_variable;
 use callring_runtime::config_reader::nearest;
+use callring_webhooks::http_client_config::is_proxy_variable;
 
 /// The variables that configure a node, besides those of the declared keys.
 const NODE_VARIABLES: [&str; 4] = [

@@ -40,7 +40,7 @@ pub(super) const fn scope(scope: Scope) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use callring_media::remote::config::BUILT_IN;
+    use callring_webhooks::config::BUILT_IN;
 
     #[test]
     fn remote_applications_cannot_take_a_built_in_name() {

@@ -4,14 +4,13 @@
 //! error can name its origin. A `Section` notes each key that is read from it, and its `finish`
 //! reports the remaining ones as unknown.
 
-use callring_media::http_client_config::RawHttp;
-use callring_media::media;
-use callring_media::media::config::RawMedia;
-use callring_media::remote::config::RawRemote;
+use callring_media::engine::config::RawMedia;
 use callring_runtime::config_reader::toml_reader::Document;
 use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Section, Sourced};
 use callring_runtime::store::config::RawStore;
 use callring_runtime::util::Dscp;
+use callring_webhooks::config::RawRemote;
+use callring_webhooks::http_client_config::RawHttp;
 
 use super::admin::RawAdmin;
 use super::certificates::RawCertificate;
@@ -120,7 +119,7 @@ impl RawConfig {
         raw.media = top
             .tables("media")
             .into_iter()
-            .map(media::config::read)
+            .map(callring_media::engine::config::read)
             .collect();
         raw.tasks = top.tables("task").into_iter().map(read_task).collect();
 

@@ -11,12 +11,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_media::http_client_config::HttpConfig;
 use callring_proto::cluster::policy::{AckPolicy, AlonePolicy, ReplicateFrom, Replication};
 use callring_proto::cluster::view::Role;
 use callring_runtime::config_reader::address::{advertised, host_port, is_dns_label, listener};
 use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Sourced, Validator};
 use callring_runtime::node::{Scope, SipLimits, SipListener};
+use callring_webhooks::http_client_config::HttpConfig;
 
 use super::keys::{self, cluster, limits, node, replication};
 use super::raw::{RawConfig, RawListener};

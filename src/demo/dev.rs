@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use callring_media::remote::default_account_sid;
+use callring_webhooks::default_account_sid;
 use serde_json::json;
 
 use self::journal::Journal;

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use axum::Json;
-use callring_media::audio::pcm::{self, RATE};
+use callring_webhooks::audio::pcm::{self, RATE};
 use serde_json::{Value, json};
 
 use super::tones::{self, NOTES};

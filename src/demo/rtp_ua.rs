@@ -11,9 +11,9 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use callring_media::audio::pcm;
 use callring_runtime::util::locked;
 use callring_stream::{RtpPacket, g711};
+use callring_webhooks::audio::pcm;
 
 use super::phone::{Call, Phone};
 use super::tones::{self, AudioClass, AudioFrame};

@@ -4,8 +4,9 @@ use std::f64::consts::TAU;
 use std::fmt;
 use std::time::Duration;
 
-use callring_media::audio::pcm::RATE;
-pub(super) use callring_media::audio::pcm::tone;
+use callring_webhooks::audio::pcm::RATE;
+
+pub(super) use callring_webhooks::audio::pcm::tone;
 
 /// The detectable tones in Hz. They form a major chord and can be distinguished within 20 ms.
 pub const NOTES: [u32; 5] = [400, 500, 600, 800, 1_000];

@@ -1,10 +1,10 @@
 //! Checks the remote applications' files, prompts and storage, and that their URLs accept
 //! connections. Sends no event.
 
-use callring_media::media::{prompt, stream};
-use callring_media::remote::config::RemoteConfig;
-use callring_media::remote::{WebhookClient, speech, twiml};
+use callring_media::{prompt, stream};
 use callring_runtime::util::Finding;
+use callring_webhooks::config::RemoteConfig;
+use callring_webhooks::{WebhookClient, speech, twiml};
 use tokio::time::timeout;
 
 /// Checks each application. `is_open` is true if any host on the network can call them.

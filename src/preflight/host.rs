@@ -2,8 +2,9 @@
 
 use std::fs;
 
+use callring_runtime::connections::can_tickle;
 use callring_runtime::node::{Scope, SipListener};
-use callring_runtime::runtime::{SOCKET_BUFFER_BYTES, can_tickle};
+use callring_runtime::udp::SOCKET_BUFFER_BYTES;
 use callring_runtime::util::fd_limit;
 
 use super::Finding;

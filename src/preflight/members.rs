@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use callring_proto::base::sort::DynSort as _;
 use callring_runtime::node::Pki;
-use callring_runtime::runtime::{MTU_BYTES, ProbeError, probe};
+use callring_runtime::quic::{MTU_BYTES, ProbeError, probe};
 use nix::sys::socket::{getsockopt, sockopt};
 use tokio::net::lookup_host;
 use tokio::task::JoinSet;

@@ -12,7 +12,6 @@ mod resolve;
 
 use std::time::SystemTime;
 
-use callring_media::media;
 use callring_proto::sip::locator::Sealer;
 pub use callring_runtime::util::{Finding, Level};
 use callring_runtime::{pki, store};
@@ -41,7 +40,7 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
 
     let app = &config.app;
     let records = app.remotes.iter().any(|remote| remote.settings.recordings);
-    findings.extend(media::preflight::check(&app.media, records).await);
+    findings.extend(callring_media::preflight::check(&app.media, records).await);
     findings.extend(recordings::check(config));
 
     if let Err(reason) = config.api_access() {

@@ -9,8 +9,10 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::{Duration, SystemTime};
 
 use callring_runtime::http::server::listeners::Loopback;
+use callring_runtime::listeners::open_tcp;
 use callring_runtime::pki;
-use callring_runtime::runtime::{BindOptions, open, open_tcp, probe};
+use callring_runtime::quic::probe;
+use callring_runtime::udp::{BindOptions, open};
 use tokio::time::timeout;
 
 use super::Finding;

@@ -11,8 +11,8 @@ use std::io::IsTerminal as _;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
-use callring_media::media::stream::Streams;
-use callring_media::media::{self, Engines};
+use callring_media::engine::Engines;
+use callring_media::stream::Streams;
 use callring_proto::app::MinorityPolicy;
 use callring_runtime::http::server::listeners::Listeners;
 use callring_runtime::node::{Node, NodeConfig};
@@ -196,7 +196,8 @@ async fn run_node(
     let mut remotes = prepare_remotes(config, &node_config.tasks).await?;
     let apps = remotes.apps.clone();
     let streams = Streams::new(&apps, &engines);
-    node_config.tasks = media::add_media_tasks(apps.tasks(node_config.tasks), &engines, &streams);
+    node_config.tasks =
+        callring_media::task::add_media_tasks(apps.tasks(node_config.tasks), &engines, &streams);
 
     let info = NodeInfo {
         cluster: cluster.unwrap_or_default(),

@@ -232,7 +232,7 @@ impl Reloader {
             .app
             .remotes
             .iter()
-            .filter_map(callring_media::remote::auth_token_warning)
+            .filter_map(callring_webhooks::auth_token_warning)
         {
             warn!("{warning}");
         }

@@ -6,8 +6,8 @@
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
 
-use callring_media::remote::{WebhookClient, auth_token_warning};
 use callring_runtime::pki;
+use callring_webhooks::{WebhookClient, auth_token_warning};
 
 use super::credentials;
 use crate::config::{Config, Env, PeerLogin, UsersFile};

@@ -13,7 +13,7 @@ use callring_proto::app::{EndCause, EndedBy, Reason};
 use callring_proto::base::ids::CallId;
 use callring_proto::io::{CallEnd, RejectedRequest, Step};
 use callring_proto::sip::message::Message;
-use callring_runtime::runtime::{TraceEvent, TraceEventKind};
+use callring_runtime::shard::{TraceEvent, TraceEventKind};
 use data_encoding::BASE64;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -27,18 +27,19 @@ use std::time::Duration;
 
 use callring_proto::io::{Step, TraceRules};
 use callring_runtime::node::Node;
-use callring_runtime::runtime::{TraceEvent, TraceEventKind};
+use callring_runtime::shard::{TraceEvent, TraceEventKind};
 use callring_runtime::util::{BatchPacer, locked};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::buffer::TraceBuffer;
+use self::entry::EntryId;
+use self::hep::{HepExporter, HepPassword};
+
 pub use self::buffer::{EntryQuery, TraceFilter, latest};
 pub use self::config::TraceConfig;
-use self::entry::EntryId;
 pub use self::entry::{End, Entry, EntryKind, LegEnd, Packet, now_us};
 pub use self::failures::{Failure, FailuresResponse};
-use self::hep::{HepExporter, HepPassword};
 
 /// The maximum number of events queued by the shards. Further events are dropped, and counted in
 /// `callring_traces_dropped_total`.

@@ -197,7 +197,7 @@ mod rtpengine {
     fn prompts_of_an_application_are_marked() {
         let (site, processes) = (Site::new(), ProcessSet::default());
         let engine = Engine::start_in(&processes, site.dir()).unwrap();
-        let prompt = callring_media::audio::pcm::wav(&[4_000, -4_000].repeat(120_000));
+        let prompt = callring_webhooks::audio::pcm::wav(&[4_000, -4_000].repeat(120_000));
         std::fs::write(site.dir().join("prompt.wav"), prompt).unwrap();
         let webhook = TcpListener::bind("127.0.0.1:0").unwrap();
         let node = site.start(&format!(

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use callring_runtime::runtime::{AddressWatcher, is_unassigned};
+use callring_runtime::connections::{AddressWatcher, is_unassigned};
 use cluster_tests::namespace::isolated;
 use tokio::time::timeout;
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from hosts import HERE, VIRTUAL, run, spawn, until, written
 from studio import LEVELS, TOP, Puppet, Softphone, Studio, share
 
-MP3 = TOP / "src/media/src/media/prompt/testdata/600-hz-44100-stereo.mp3"
+MP3 = TOP / "src/media/src/prompt/testdata/600-hz-44100-stereo.mp3"
 KEYS = {(697, 1209): "1", (770, 1336): "5", (941, 1477): "#"}
 
 

@@ -3,7 +3,7 @@
 use callring_proto::io::{
     CdrSinkSummary, DutyKind, DutySummary, Histogram, OutcomeSummary, PeerSummary,
 };
-use callring_runtime::runtime::ConnectionCounts;
+use callring_runtime::connections::ConnectionCounts;
 
 use super::*;
 use crate::golden_tests::files::read_interface;
@@ -217,7 +217,7 @@ fn exposition() -> String {
     metrics.apps.push(Default::default());
     metrics.apps[0].counters.tries.insert("answered", 1);
     metrics.apps[0].counters.events.insert("answered", 1);
-    render(&metrics) + &callring_media::media::metrics::render(&[Default::default()])
+    render(&metrics) + &callring_media::engine::metrics::render(&[Default::default()])
 }
 
 /// Whether `sample` has the name and labels of `golden`: `NAME LABEL LABEL=VALUE ...`.

@@ -11,7 +11,7 @@ use callring_proto::cluster::view::{MemberInfo, Metadata};
 use callring_proto::io::{
     BindingSummary, CallDetail, CallState, CallSummary, Coverage, PeerSummary, Summary, UserSummary,
 };
-use callring_runtime::runtime::{FabricStats, LinkStats};
+use callring_runtime::stats::{FabricStats, LinkStats};
 
 use super::*;
 

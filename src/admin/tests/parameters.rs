@@ -20,7 +20,7 @@ fn post_paths() -> Vec<&'static str> {
     let sources = [
         include_str!("../server.rs"),
         include_str!("../../capture/admin.rs"),
-        include_str!("../../media/src/media/admin.rs"),
+        include_str!("../../media/src/admin.rs"),
         include_str!("../../registrar/admin.rs"),
         include_str!("../../trace/admin.rs"),
     ];

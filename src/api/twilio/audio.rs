@@ -10,10 +10,10 @@ use axum::http::header::{
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::IntoResponse as _;
-use callring_media::remote::twiml::Twiml;
-use callring_media::remote::twiml::archive::Format;
 use callring_runtime::http::server::connection_slots::ConnectionPermit;
 use callring_twiml::is_sid;
+use callring_webhooks::twiml::Twiml;
+use callring_webhooks::twiml::archive::Format;
 use futures_util::TryStreamExt as _;
 
 use super::{RestResult, not_found};

@@ -15,13 +15,13 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use callring_apps::remote::task_payloads::RemoteSignal;
-use callring_media::remote::twiml::archive::{Kind, Listing};
 use callring_proto::app::{OriginateError, SignalError, SignalRejection};
 use callring_runtime::util::{locked, wall};
 use callring_twiml::{
     CallState, EARLY_LEGS_MAX, Update, call_sid, check_update, complete_resource, date, is_sid,
     late_leg_number, leg_name, new_call, parse_date,
 };
+use callring_webhooks::twiml::archive::{Kind, Listing};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};

@@ -8,13 +8,13 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use callring_media::media::stream::conference::control::{self, Conference, RoomQuery};
-use callring_media::remote::twiml::announcements;
-use callring_media::remote::twiml::archive::{Kind, Listing};
+use callring_media::conference::control::{self, Conference, RoomQuery};
 use callring_proto::base::sort::DynSort as _;
 use callring_runtime::http::server::HttpError;
 use callring_runtime::util::spawn;
 use callring_twiml::{Target, complete_resource, conference_sid, is_shortened, is_sid, room_name};
+use callring_webhooks::twiml::announcements;
+use callring_webhooks::twiml::archive::{Kind, Listing};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 

@@ -8,8 +8,8 @@
 
 use axum::Json;
 use axum::response::IntoResponse as _;
-use callring_media::remote::twiml::archive::{Kind, Listing, Position, Query};
 use callring_proto::base::sort::DynSort as _;
+use callring_webhooks::twiml::archive::{Kind, Listing, Position, Query};
 use serde_json::{Value, json};
 
 use super::{AccountRequest, INVALID_PARAMETER, RestResult, TwilioError};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use callring_apps::conference::ID_RANDOM_BITS;
-use callring_media::media::stream::conference::control::{Conference, Control};
+use callring_media::conference::control::{Conference, Control};
 use callring_twiml::{CallState, call_sid, is_sid, leg_name, leg_number, new_participant};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};

@@ -10,14 +10,14 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use callring_apps::conference::RecordingChange;
-use callring_media::media::stream::conference::control::{self, Conference};
-use callring_media::remote::twiml::archive::Kind;
-use callring_media::remote::twiml::room_recording_sid;
+use callring_media::conference::control::{self, Conference};
 use callring_runtime::http::server::HttpError;
 use callring_twiml::{
     RecordingUpdate, Update, call_sid, complete_resource, conference_sid, is_sid, leg_name,
     new_recording, parse_date, recorded_leg_numbers, recording_prefix, recording_sid,
 };
+use callring_webhooks::twiml::archive::Kind;
+use callring_webhooks::twiml::room_recording_sid;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 

@@ -2,8 +2,8 @@
 
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
-use callring_media::remote::twiml::archive::Kind;
 use callring_twiml::transcription_sid;
+use callring_webhooks::twiml::archive::Kind;
 use serde_json::Value;
 
 use super::pages::Selection;

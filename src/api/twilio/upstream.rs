@@ -10,11 +10,11 @@ use axum::http::header::VIA;
 use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode};
 use axum::response::Response;
-use callring_media::remote::RemoteApp;
-use callring_media::remote::twiml::Twiml;
 use callring_runtime::http::server::HttpError;
 use callring_runtime::http::{self, Content, Url};
 use callring_runtime::service_errors::{Service, ServiceKind};
+use callring_webhooks::RemoteApp;
+use callring_webhooks::twiml::Twiml;
 use tokio::time::{Instant, timeout};
 
 use super::{RestResult, not_found};

@@ -16,7 +16,7 @@ fn engines_are_named_by_their_host_names() {
             .app
             .media
             .iter()
-            .map(callring_media::media::EngineConfig::name),
+            .map(callring_media::engine::EngineConfig::name),
     );
     assert_eq!(
         names,

@@ -11,9 +11,9 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use callring_media::remote::EXCHANGE_TARGET;
 use callring_runtime::pki;
 use callring_runtime::util::locked;
+use callring_webhooks::EXCHANGE_TARGET;
 use serde_json::{Value, json};
 
 use crate::admin::api::CallsResponse;

@@ -13,12 +13,12 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::map_request;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use callring_media::audio::pcm::{self, RATE};
-use callring_media::remote::speech::is_twilio_voice;
 use callring_proto::sip::digest::Hash;
 use callring_runtime::http::server::HttpError;
 use callring_runtime::http::server::guard::check_origin;
 use callring_runtime::util::spawn_blocking;
+use callring_webhooks::audio::pcm::{self, RATE};
+use callring_webhooks::speech::is_twilio_voice;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

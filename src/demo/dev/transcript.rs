@@ -3,8 +3,8 @@
 //! The nodes log each *exchange*, which is an event that they send to the application together with
 //! its response. Any other line that they log is shown as a warning.
 
-use callring_media::remote::EXCHANGE_TARGET;
 use callring_proto::base::escape::Escaped;
+use callring_webhooks::EXCHANGE_TARGET;
 use serde_json::{Map, Value};
 
 use super::journal::Journal;

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use callring_media::audio::pcm::RATE;
-use callring_media::media::prompt::decode_audio;
+use callring_media::prompt::decode_audio;
 use callring_proto::base::sort::DynSort as _;
 use callring_runtime::util::text_file;
+use callring_webhooks::audio::pcm::RATE;
 
 use super::args::{DURATION_MAX, TestCallArgs, Timed};
 use crate::demo::DemoError;

@@ -1,6 +1,10 @@
-//! The IO of media and remote applications: rtpengine, prompts, recordings, audio streams,
-//! conference rooms, webhooks and WebSocket workers. A *remote application* is an external program
-//! that receives a call's events and responds with commands.
+//! The IO of a call's media. An `engine` (rtpengine) exchanges RTP with the endpoints, and this
+//! crate controls it.
+//!
+//! - `task` executes one media operation of a call, or relays its SDP through an engine.
+//! - `line` manages the audio connection to each UA of a call that plays or collects audio.
+//! - `prompt` loads prompts and plays them.
+//! - In `stream` and `conference`, a node itself exchanges RTP with an engine.
 //!
 //! This crate is an internal part of `callring`. Its items may change in any release, unless
 //! `callring` re-exports them.
@@ -10,9 +14,11 @@
     reason = "no item of this crate is in the documented API"
 )]
 
-pub mod audio;
-pub mod http_client_config;
-pub mod media;
-pub mod remote;
-
-use callring_runtime::{config_reader, http, node, pki, runtime, service_errors, tasks, util};
+pub mod admin;
+pub mod conference;
+pub mod engine;
+mod line;
+pub mod preflight;
+pub mod prompt;
+pub mod stream;
+pub mod task;

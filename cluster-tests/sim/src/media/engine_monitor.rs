@@ -1,4 +1,4 @@
-//! One node's monitor of the media engines, which models `src/media/src/media/health.rs`. It
+//! One node's monitor of the media engines, which models `src/media/src/engine/health.rs`. It
 //! signals the calls whose sessions may be lost.
 
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
 //! The conference rooms of all nodes, and the checks of them (SIP.md S15). The product's [`Rooms`]
-//! has each host's state, and this module models `src/media/src/media/stream/conference/client.rs`.
+//! has each host's state, and this module models `src/media/src/conference/client.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

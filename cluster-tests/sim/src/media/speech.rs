@@ -1,5 +1,6 @@
 //! Callers who speak, their listeners and the transcription of their recordings (SIP.md S12.1).
-//! It models `recognition.rs` and `transcription.rs` in `src/media/src/media/`. Times are in ticks.
+//! It models `stream/recognition.rs` and `task/transcription.rs` in `src/media/src/`. Times are in
+//! ticks.
 
 use std::collections::{BTreeMap, BTreeSet};
 

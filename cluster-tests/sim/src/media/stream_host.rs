@@ -1,4 +1,4 @@
-//! One audio stream at its host, which models `src/media/src/media/stream/task.rs`. The product's
+//! One audio stream at its host, which models `src/media/src/stream/task.rs`. The product's
 //! [`StreamReporter`] decides when it signals its call and when it is dropped.
 
 use callring_apps::media_commands::{LineId, Release, StreamPhase, StreamReporter, StreamStatus};

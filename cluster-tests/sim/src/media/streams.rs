@@ -1,5 +1,5 @@
 //! The audio streams of all nodes, and the owners' requests to their hosts. It models
-//! `src/media/src/media/stream/client.rs`. A stream to a bot is always opened at the owner.
+//! `src/media/src/stream/client.rs`. A stream to a bot is always opened at the owner.
 
 use std::collections::BTreeMap;
 

@@ -45,7 +45,9 @@ fn find_cycle<'a>(graph: &Graph<'a>, path: &[&'a str]) -> Option<Vec<&'a str>> {
 }
 
 fn is_in_inner_crate(path: &str) -> bool {
-    path.starts_with("src/runtime/") || path.starts_with("src/media/")
+    ["src/media/", "src/runtime/", "src/webhooks/"]
+        .iter()
+        .any(|folder| path.starts_with(folder))
 }
 
 /// Asserts that the modules of `folder`, which name each other after one of `roots`, import in no
@@ -72,8 +74,8 @@ fn assert_no_cycle(folder: &str, roots: &[&str], from: &str, to: &str) {
 #[test]
 fn modules_of_the_shell_have_no_import_cycle() {
     assert_no_cycle("src/", &["crate::"], "admin", "trace");
-    assert_no_cycle("src/media/src/", &["crate::"], "media", "remote");
-    assert_no_cycle("src/runtime/src/", &["crate::"], "node", "runtime");
+    assert_no_cycle("src/media/src/", &["crate::"], "line", "engine");
+    assert_no_cycle("src/runtime/src/", &["crate::"], "node", "shard");
 }
 
 #[test]

@@ -8,12 +8,20 @@
 //! SIP tags and decrypts it again, and computes the keyed hashes by which members agree on the key
 //! of a user or call.
 
+pub(crate) mod assemble;
 #[cfg(feature = "server")]
 pub mod coverage;
+mod drain;
 #[cfg(feature = "server")]
 mod key_user;
+mod node_runtime;
 #[cfg(feature = "server")]
 pub mod replies;
+mod shard_requests;
+mod shutdown;
+mod store_host;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -26,22 +34,29 @@ use callring_proto::app::{Apps, OriginateError, SignalError, Users};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::cluster::view::View;
 use callring_proto::io::{ControlRequest, ControlResponse, TraceRules};
-pub use callring_proto::shard::Scope;
 use callring_proto::shard::{Shard, originate_once, unregister};
 use tokio::sync::{mpsc, watch};
 
+use self::shutdown::shut_down;
+use crate::connections::{ConnectionInfo, StreamStats};
+use crate::membership::DuplicateNodeName;
 use crate::pki::Identity;
-pub use crate::pki::Pki;
-pub use crate::runtime::{
-    AdminService, ClusterConfig, DrainTimeout, MembershipPreset, NodeConfig, Placement,
-    RevocationReport, RevokeError, SipCertificate, SipLimits, SipListener, StartError, Transport,
-};
-use crate::runtime::{
-    ConnectionInfo, DuplicateNodeName, FabricError, FabricStats, NodeRuntime, NodeStats, Recording,
-    StreamStats, TraceEvent, shut_down,
-};
+use crate::quic::FabricError;
+use crate::shard::{Recording, TraceEvent};
+use crate::stats::{FabricStats, NodeStats};
+
+pub use self::drain::DrainTimeout;
+pub(crate) use self::node_runtime::NodeRuntime;
 #[doc(hidden)] // for the replay of captures
-pub use crate::runtime::{LEAVE_FLUSH, NONCE_EPOCH};
+pub use self::shutdown::LEAVE_FLUSH;
+pub use crate::config::{
+    ClusterConfig, MembershipPreset, NodeConfig, Placement, SipCertificate, SipLimits, SipListener,
+    StartError, Transport,
+};
+pub use crate::membership::NONCE_EPOCH;
+pub use crate::pki::Pki;
+pub use crate::quic::{AdminService, RevocationReport, RevokeError};
+pub use callring_proto::shard::Scope;
 
 /// The reason why a node has failed permanently. Other members take over its calls.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -297,7 +312,7 @@ impl Node {
     /// The recent packet loss of each link.
     #[cfg(feature = "server")]
     #[doc(hidden)]
-    pub fn link_losses(&self) -> Vec<crate::runtime::LinkLoss> {
+    pub fn link_losses(&self) -> Vec<crate::quic::LinkLoss> {
         let fabric = self.runtime.fabric.as_ref();
         fabric.map_or_else(Vec::new, |fabric| fabric.link_losses())
     }

@@ -1,0 +1,45 @@
+//! The media engines (rtpengine), and their control over the ng protocol.
+//!
+//! `engines`, `ng`, `health` and `capacity` connect to the engines and monitor them. `session`
+//! sends the commands of one call, and `dtmf` receives its digits.
+
+pub(crate) mod bencode;
+mod capacity;
+pub mod config;
+pub(crate) mod dtmf;
+mod dtmf_receipt;
+mod engines;
+mod feeds;
+pub(crate) mod health;
+mod inactivity;
+pub mod metrics;
+pub(crate) mod ng;
+mod orphan_cleanup;
+pub(crate) mod resolve;
+pub(crate) mod rollover;
+pub(crate) mod sdp;
+pub(crate) mod segment_path;
+mod session;
+
+use std::hash::Hasher as _;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use siphasher::sip::SipHasher24;
+
+pub use self::capacity::Capacity;
+pub use self::engines::{Drain, Engine, EngineConfig, EngineId, EngineReport, Engines};
+pub use self::session::{EngineSession, MediaError};
+
+/// The discard port, for SDP that needs an address. 0.0.0.0 would mean hold.
+pub(crate) const DISCARD_ADDR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9);
+
+/// Returns a hash that is the same on every member and in every release.
+pub(crate) fn hash(parts: &[&[u8]]) -> u64 {
+    let mut hash = SipHasher24::new_with_keys(0, 0);
+    for part in parts {
+        hash.write(part);
+        hash.write_u8(0);
+    }
+
+    hash.finish()
+}

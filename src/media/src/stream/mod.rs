@@ -1,0 +1,109 @@
+//! Audio streams between calls and bots (SIP.md S12), or conference rooms (S15).
+//!
+//! A *bot* is an external WebSocket server that receives a call's audio and may send audio back. A
+//! stream's *host* is the cluster member that has its RTP socket and its WebSocket. The module
+//! `host` holds the streams of this member, and runs one `task` for each on the `threads`. The
+//! call's *owner*, which is the member that runs the call, uses `client` to reach the host and to
+//! detect its failure. The host may be another member.
+
+mod attachment;
+pub(crate) mod client;
+mod connect;
+mod connection;
+pub(crate) mod host;
+mod recognition;
+pub(crate) mod reporter;
+pub(crate) mod steps;
+mod task;
+pub(crate) mod threads;
+pub(crate) mod ticks;
+
+use std::future::ready;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use callring_proto::base::ids::{CallId, NodeId};
+use callring_webhooks::member_paths::{Indirect, forward};
+use callring_webhooks::{RemoteApp, RemoteApps, StreamCapacity};
+
+use self::client::HostMonitor;
+use self::connect::Bots;
+use self::host::Host;
+use crate::conference::host::RoomHost;
+use crate::engine::Engines;
+use crate::prompt::PromptCache;
+
+pub(crate) use self::connect::connect_early;
+pub use self::connection::check;
+pub use self::host::StreamRow;
+pub(crate) use crate::conference::client::leave;
+
+/// A node's state for audio streams, both as their host and as the owner of their calls.
+pub struct Streams {
+    pub apps: Arc<RemoteApps>,
+    pub(crate) prompts: Arc<PromptCache>,
+    pub host: Host,
+    monitor: HostMonitor,
+    bots: Arc<Bots>,
+    pub(crate) rooms: RoomHost,
+    engines: Engines,
+    /// Lets a method that has only `&self` start a task.
+    pub(crate) weak_self: Weak<Self>,
+}
+
+impl Streams {
+    pub fn new(apps: &Arc<RemoteApps>, engines: &Engines) -> Arc<Self> {
+        let streams = Arc::new_cyclic(|weak_self| Self {
+            apps: apps.clone(),
+            prompts: Arc::default(),
+            host: Host::default(),
+            monitor: HostMonitor::default(),
+            bots: Arc::default(),
+            rooms: RoomHost::new(engines.recording_dir()),
+            engines: engines.clone(),
+            weak_self: weak_self.clone(),
+        });
+        apps.set_stream_capacity(Arc::<Self>::downgrade(&streams));
+        streams
+    }
+
+    /// Serves another member's request about streams, rooms or workers. Returns `None` if it is for
+    /// another subsystem.
+    ///
+    /// If the link between two members has failed, a third member forwards their requests.
+    /// Forwarded requests are served only here, so they cannot reach another subsystem.
+    pub fn serve(
+        &self,
+        sender: NodeId,
+        request: &Bytes,
+    ) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
+        let respond = |origin, request: &[u8]| {
+            if self.apps.on_batch(origin, request) {
+                Some(Vec::new())
+            } else {
+                self.host.on_request(self, request)
+            }
+        };
+
+        let response = match Indirect::decode(request) {
+            Some(Indirect::To(to, request)) => {
+                let node = self.apps.node()?.clone();
+                return Some(Box::pin(forward(node, sender, to, request)));
+            }
+            Some(Indirect::From(origin, request)) => {
+                Indirect::response(&respond(origin, &request).unwrap_or_default())
+            }
+            None => respond(sender, request)?.into(),
+        };
+        Some(Box::pin(ready(response)))
+    }
+}
+
+#[async_trait]
+impl StreamCapacity for Streams {
+    async fn check(&self, app: &RemoteApp, call: CallId) -> Result<(), String> {
+        client::check_capacity(self, app, call).await
+    }
+}

@@ -1,0 +1,252 @@
+//! Opens outbound TCP and TLS connections on demand (FLOWS.md F6).
+//!
+//! With TLS, the server's certificate must match the name that was resolved (RFC 5922 7.2), and
+//! this node presents the certificate for its advertised name.
+//!
+//! A shard cannot wait for a connection, so [`Dialer::dial`] returns a write queue at once and
+//! connects in a background task.
+//!
+//! The shard describes the connection in a [`Flow`]. An outbound connection is always *known*. That
+//! is the status that an inbound one gets once a call or a REGISTER was accepted on it: it cannot
+//! be evicted, and does not count towards the limit per source.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use callring_proto::base::escape::Escaped;
+use callring_proto::base::flow::Flow;
+use callring_proto::io::FlowEnd;
+use callring_proto::sip::framing::StreamFramer;
+use rustls::pki_types::ServerName;
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use super::accept::configure_socket;
+use super::connection::{FramedStream, run_with_queue};
+use super::framing::Framing;
+use super::handshakes::HANDSHAKE_TIMEOUT;
+use super::tcp_tickle::TcpTickler;
+use super::tls::{self, SipCertificates};
+use super::writer::{ConnectionWriter, WriteReceiver, write_queue};
+use super::{ConnectionContext, PendingListeners, StreamInput};
+use crate::readiness::Readiness;
+use crate::util::{Dscp, HandleExt as _, Stream, locked};
+
+/// The TCP connect timeout.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Why an outbound connection could not be opened.
+struct DialError {
+    /// The label under which the failure is counted.
+    outcome: &'static str,
+    reason: String,
+}
+
+impl DialError {
+    fn new(outcome: &'static str, reason: impl ToString) -> Self {
+        Self {
+            outcome,
+            reason: reason.to_string(),
+        }
+    }
+}
+
+/// Opens outbound connections for a node's shards.
+#[derive(Clone)]
+pub(crate) struct Dialer {
+    context: Arc<ConnectionContext>,
+    certificates: Arc<SipCertificates>,
+    dscp: Option<Dscp>,
+    /// The listeners' bound addresses, in order.
+    addresses: Arc<[SocketAddr]>,
+    /// TLS connectors, by advertised name.
+    connectors: Arc<Mutex<BTreeMap<Arc<str>, TlsConnector>>>,
+    runtime: Handle,
+    tickler: TcpTickler,
+}
+
+impl Dialer {
+    /// Returns the node's readiness, which decides whether its connections stay open.
+    pub(crate) fn readiness(&self) -> &Readiness {
+        &self.context.readiness
+    }
+
+    /// Creates a dialer that uses the current tokio runtime.
+    pub(crate) fn new(
+        context: &Arc<ConnectionContext>,
+        listeners: &PendingListeners,
+        addresses: Arc<[SocketAddr]>,
+    ) -> Self {
+        Self {
+            tickler: TcpTickler::new(
+                context.counters.clone(),
+                context.addresses.clone(),
+                context.move_rate,
+            ),
+            context: context.clone(),
+            certificates: listeners.certificates.clone(),
+            dscp: listeners.dscp,
+            addresses,
+            connectors: Arc::default(),
+            runtime: Handle::current(),
+        }
+    }
+
+    /// Makes a UA reconnect after the member that had its connection has died. It sends a *TCP
+    /// tickle*: a stray segment that leads to a reset of that connection.
+    pub(crate) fn tickle(&self, flow: &Flow) {
+        self.tickler.tickle(flow);
+    }
+
+    /// Opens the connection for `flow`. Writes are queued until it is established. If that fails,
+    /// the shard receives `Ended`.
+    pub(crate) fn dial(&self, flow: Flow) -> ConnectionWriter {
+        let permit = self.context.admission.admit(flow.remote.ip());
+        let close_signal = permit.as_ref().map(|permit| permit.close_signal.clone());
+        let (writer, commands) = write_queue(close_signal.unwrap_or_default());
+
+        let dialer = self.clone();
+        let task_writer = writer.clone();
+        self.runtime.spawn_boxed(async move {
+            let Some(permit) = permit else {
+                return dialer
+                    .fail(flow, "full", "[limits] `connections` is reached")
+                    .await;
+            };
+            permit.mark_known(); // exempts it from eviction and from the limit per source
+            dialer.run(flow, &permit, task_writer, commands).await;
+        });
+        writer
+    }
+
+    /// Connects, and then runs the connection until it closes.
+    async fn run(
+        &self,
+        flow: Flow,
+        permit: &super::admission::ConnectionPermit,
+        writer: ConnectionWriter,
+        commands: WriteReceiver,
+    ) {
+        let context = &self.context;
+        let started = context.clock.now();
+        let stream = match self.connect(&flow).await {
+            Ok(stream) => stream,
+            Err(error) => return self.fail(flow, error.outcome, &error.reason).await,
+        };
+
+        let transport = flow.transport();
+        context
+            .counters
+            .count_opened(transport, context.clock.now().since(started));
+        context.counters.count_known(transport);
+
+        let framing = Framing::Plain(StreamFramer::new(context.clock.now()));
+        let remote = flow.remote;
+        let stream = FramedStream::new(stream, framing);
+        let reason = run_with_queue(context, stream, permit, flow, writer, commands).await;
+
+        // `true`: the connection was counted as known above.
+        context.counters.count_ended(transport, true, reason);
+        tracing::debug!(
+            %remote,
+            transport = transport.uri_name(),
+            why = reason.as_str(),
+            "outgoing SIP connection closed"
+        );
+    }
+
+    /// Opens the TCP connection, and performs the TLS handshake if the transport needs one.
+    async fn connect(&self, flow: &Flow) -> Result<Box<dyn Stream>, DialError> {
+        let refused = |error: io::Error| DialError::new("refused", error);
+        let stream = timeout(CONNECT_TIMEOUT, self.connect_tcp(flow))
+            .await
+            .map_err(|_| DialError::new("slow", "TCP connect timed out"))?
+            .map_err(refused)?;
+        configure_socket(&stream).map_err(refused)?;
+        if !flow.transport().is_secure() {
+            return Ok(Box::new(stream));
+        }
+
+        // For an outbound connection, the shard fills in `proven` in advance, with the name that
+        // the server's certificate must have. The handshake below is what verifies that name.
+        let name = flow
+            .connection
+            .as_ref()
+            .and_then(|connection| connection.proven.tls_names.first())
+            .cloned()
+            .unwrap_or_default();
+        let name = ServerName::try_from(name).map_err(|error| DialError::new("tls", error))?;
+        let connector = self
+            .connector(&flow.advertise)
+            .map_err(|reason| DialError::new("tls", reason))?;
+
+        let stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream))
+            .await
+            .map_err(|_| DialError::new("slow", "TLS handshake timed out"))?
+            .map_err(|error| DialError::new("tls", format!("TLS handshake failed: {error}")))?;
+        Ok(Box::new(stream))
+    }
+
+    /// Connects from the listener's address, which the remote end may allow-list. Uses any source
+    /// address if the listener's is not currently assigned to this host.
+    async fn connect_tcp(&self, flow: &Flow) -> io::Result<TcpStream> {
+        let listener_address = self
+            .addresses
+            .get(usize::from(flow.listener))
+            .copied()
+            .filter(|listener_address| {
+                !listener_address.ip().is_unspecified()
+                    && listener_address.is_ipv4() == flow.remote.is_ipv4()
+            });
+
+        let socket = match flow.remote {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        if let Some(dscp) = self.dscp {
+            dscp.mark(&socket)?;
+        }
+        if let Some(listener_address) = listener_address {
+            // This fails if the address is not assigned to this host.
+            let _ = socket.bind(SocketAddr::new(listener_address.ip(), 0));
+        }
+        socket.connect(flow.remote).await
+    }
+
+    /// Returns the TLS connector for `advertise`. Connectors are cached because they hold sessions.
+    fn connector(&self, advertise: &Arc<str>) -> Result<TlsConnector, String> {
+        let mut connectors = locked(&self.connectors);
+        if let Some(cached) = connectors.get(advertise) {
+            return Ok(cached.clone());
+        }
+
+        let host = advertise
+            .rsplit_once(':')
+            .map_or(&**advertise, |(host, _)| host);
+        let connector = tls::connector(&self.certificates, host)?;
+        connectors.insert(advertise.clone(), connector.clone());
+        Ok(connector)
+    }
+
+    /// Logs and counts a failed connection attempt, and notifies the shard.
+    async fn fail(&self, flow: Flow, outcome: &'static str, reason: &str) {
+        let remote = flow.remote;
+        let transport = flow.transport().uri_name();
+        tracing::warn!(%remote, transport, why = %Escaped(reason), "outgoing SIP connection failed");
+        self.context.counters.count_failed(outcome);
+
+        if let Some(inbox) = self.context.shard_inbox(&flow) {
+            let reason = FlowEnd::ConnectFailed;
+            // An error means that the node is stopping.
+            let _ = inbox
+                .streams
+                .send(StreamInput::Ended { flow, reason })
+                .await;
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Coalesces the wake-ups of a busy shard, as a network card coalesces interrupts.
+//!
+//! Waking a thread and sending a packet to a replica cost more than processing a SIP message. A
+//! busy shard therefore runs once per interval. All messages of that interval share the wake-up,
+//! and the call states that they change are replicated in one round trip (group commit).
+//!
+//! The shard's thread sleeps for the rest of the interval just before its runtime would wait for
+//! IO. A shard that is not busy never sleeps this way, so light traffic gets no extra delay.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+/// The time between the wake-ups of a busy shard, and thus the most that an input is delayed.
+const INTERVAL: Duration = Duration::from_millis(2);
+/// The time over which SIP messages are counted.
+const WINDOW: Duration = Duration::from_millis(100);
+/// A shard is busy if it has received this many SIP messages in the last window.
+const BUSY_MESSAGES: usize = 200;
+
+thread_local! {
+    /// The runtime's hook has no access to the shard, so the two share this.
+    static COALESCER: Cell<Coalescer> = Cell::new(Coalescer::new(Instant::now()));
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Coalescer {
+    window_start: Instant,
+    /// The SIP messages received since `window_start`.
+    messages: usize,
+    /// Whether the previous window had enough messages.
+    is_busy: bool,
+    /// When the latest pause ended, or will end.
+    woken_at: Instant,
+}
+
+impl Coalescer {
+    fn new(now: Instant) -> Self {
+        Self {
+            window_start: now,
+            messages: 0,
+            is_busy: false,
+            woken_at: now,
+        }
+    }
+
+    /// Returns how long a thread that has run out of work sleeps before it polls its sockets.
+    fn next_pause(&mut self, now: Instant) -> Duration {
+        let elapsed = now - self.window_start;
+        if elapsed >= WINDOW {
+            // A much longer window means that the thread has been idle in between.
+            self.is_busy = self.messages >= BUSY_MESSAGES && elapsed < WINDOW * 2;
+            self.window_start = now;
+            self.messages = 0;
+        }
+        if !self.is_busy {
+            return Duration::ZERO;
+        }
+
+        self.woken_at = (self.woken_at + INTERVAL).max(now);
+        self.woken_at - now
+    }
+}
+
+/// Counts SIP messages that this thread's shard has received.
+pub(super) fn count_messages(count: usize) {
+    let mut coalescer = COALESCER.get();
+    coalescer.messages = coalescer.messages.saturating_add(count);
+    COALESCER.set(coalescer);
+}
+
+/// Sleeps for the rest of the interval if the shard is busy. The thread's runtime calls this when
+/// no task can run. A tokio timer would not do, because each packet ends the runtime's own wait.
+pub(crate) fn before_park() {
+    let mut coalescer = COALESCER.get();
+    let pause = coalescer.next_pause(Instant::now());
+    COALESCER.set(coalescer);
+    if !pause.is_zero() {
+        std::thread::sleep(pause);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_busy_shard_with_spare_time_sleeps() {
+        let start = Instant::now();
+        let mut coalescer = Coalescer::new(start);
+        let mut pause = |messages, at| {
+            coalescer.messages += messages;
+            coalescer.next_pause(start + at)
+        };
+        let (zero, work) = (Duration::ZERO, INTERVAL / 4);
+        assert_eq!(pause(BUSY_MESSAGES - 1, WINDOW), zero);
+        assert_eq!(pause(0, WINDOW + work), zero);
+        assert_eq!(pause(BUSY_MESSAGES, WINDOW * 2), zero);
+        assert_eq!(pause(0, WINDOW * 2 + work), work * 3);
+        assert_eq!(pause(0, WINDOW * 2 + INTERVAL * 3), zero);
+        // A burst long ago does not count.
+        assert_eq!(pause(BUSY_MESSAGES, WINDOW * 9), zero);
+        assert_eq!(pause(0, WINDOW * 9 + work), zero);
+    }
+}

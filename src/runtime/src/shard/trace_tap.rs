@@ -1,0 +1,107 @@
+//! Sends a shard's trace events to the tracer without blocking, adding the wall-clock time and the
+//! local address. The shard decides which messages are traced.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use callring_proto::base::flow::{Flow, Transport};
+use callring_proto::base::ids::CallId;
+use callring_proto::io::{CallEnd, Step};
+use tokio::sync::mpsc;
+
+use crate::stats::NodeCounters;
+use crate::udp::local_addresses::LocalAddresses;
+
+/// A traced message or step of a call.
+#[derive(Clone, Debug)]
+pub struct TraceEvent {
+    /// The wall-clock time of the event.
+    pub at: SystemTime,
+    /// The call's key, which consists of a `position` (a hash of the first leg's Call-ID) and a
+    /// `nonce`. If the message does not carry the encrypted key in a tag or URI, the nonce is 0 and
+    /// only the position identifies the call.
+    pub key: CallId,
+    /// What happened.
+    pub seen: TraceEventKind,
+}
+
+/// The content of a [`TraceEvent`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum TraceEventKind {
+    /// A message was received or sent on one of this node's sockets.
+    Message {
+        /// True if it was sent, false if received.
+        sent: bool,
+        /// The transport protocol.
+        transport: Transport,
+        /// The listener's address.
+        local: SocketAddr,
+        /// The remote address.
+        remote: SocketAddr,
+        /// The message as on the wire, after TLS decryption.
+        bytes: Bytes,
+    },
+    /// A step of a call that this node owns.
+    Step(Box<Step>),
+    /// A call ended.
+    End(Box<CallEnd>),
+}
+
+/// Whether a traced message was received or sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Direction {
+    Received,
+    Sent,
+}
+
+/// A shard's sink for trace events. It drops and counts events if the channel is full.
+#[derive(Clone, Debug)]
+pub(crate) struct TraceTap {
+    pub(crate) to: mpsc::Sender<TraceEvent>,
+    /// Whether any trace rule is set, so that messages may match.
+    pub(crate) traces_messages: bool,
+    /// The listeners' bound addresses.
+    pub(crate) bound: Arc<[SocketAddr]>,
+    pub(crate) counters: Arc<NodeCounters>,
+}
+
+impl TraceTap {
+    pub(crate) fn send(&self, key: CallId, kind: TraceEventKind) {
+        let event = TraceEvent {
+            at: SystemTime::now(),
+            key,
+            seen: kind,
+        };
+        if self.to.try_send(event).is_err() {
+            self.counters.traces_dropped.increment();
+        }
+    }
+
+    pub(crate) fn send_message(
+        &self,
+        key: CallId,
+        direction: Direction,
+        flow: &Flow,
+        bytes: &Bytes,
+        local_addresses: &LocalAddresses,
+    ) {
+        let listener = usize::from(local_addresses.listener(flow.listener));
+        let Some(mut local) = self.bound.get(listener).copied() else {
+            return;
+        };
+        local.set_ip(local_addresses.address(flow.listener).unwrap_or(local.ip()));
+
+        let kind = TraceEventKind::Message {
+            sent: direction == Direction::Sent,
+            transport: flow.transport(),
+            local,
+            remote: flow.remote,
+            // A message from a connection may be a slice of a much larger buffer.
+            bytes: Bytes::copy_from_slice(bytes),
+        };
+        self.send(key, kind);
+    }
+}

@@ -1,0 +1,10 @@
+//! The clients of an application's speech servers (docs/speech.md).
+
+pub mod config;
+pub mod recogniser;
+mod server;
+pub mod synthesis;
+
+pub use self::config::SpeechConfig;
+pub use self::recogniser::preflight;
+pub use self::synthesis::is_twilio_voice;

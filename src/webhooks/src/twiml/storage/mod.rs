@@ -1,0 +1,126 @@
+//! A TwiML application's object storage, which all cluster members share. It is a directory or an
+//! S3 bucket. Keys are relative paths.
+
+pub(super) mod config;
+mod directory;
+mod s3;
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use callring_runtime::http::Client;
+use callring_runtime::http::chunks::Chunks;
+
+use self::config::StorageConfig;
+use self::directory::Directory;
+use self::s3::S3;
+
+/// The most keys of one listing, as in a bucket.
+pub(super) const KEYS_MAX: usize = 1_000;
+
+/// Why an operation has failed. It names the bucket or the directory, so it must not be passed on
+/// to an API client.
+#[derive(Debug, thiserror::Error)]
+#[error("storage: {0}")]
+pub struct StorageError(pub(super) String);
+
+pub(super) type Result<T> = std::result::Result<T, StorageError>;
+
+/// A part of the keys below a directory, in order.
+#[derive(Debug, Default)]
+pub(super) struct Keys {
+    pub(super) keys: Vec<String>,
+    /// Whether later keys may exist.
+    pub(super) has_more: bool,
+}
+
+pub(super) struct Storage(Backend);
+
+enum Backend {
+    Directory(Directory),
+    S3(Box<S3>),
+}
+
+impl Storage {
+    pub(super) fn new(config: &StorageConfig, client: Client) -> Result<Self> {
+        Ok(Self(match config {
+            StorageConfig::Directory(path) => Backend::Directory(Directory::new(path)?),
+            StorageConfig::S3(bucket) => Backend::S3(Box::new(S3::new(bucket, client)?)),
+        }))
+    }
+
+    pub(super) async fn put(&self, key: &str, bytes: Bytes) -> Result<()> {
+        match &self.0 {
+            Backend::Directory(directory) => directory.put(key, bytes).await,
+            Backend::S3(bucket) => bucket.put(key, bytes).await,
+        }
+    }
+
+    /// Stores chunks of this total length. If they fail, the object does not change.
+    pub(super) async fn upload(&self, key: &str, length: u64, chunks: Chunks) -> Result<()> {
+        match &self.0 {
+            Backend::Directory(directory) => directory.upload(key, chunks).await,
+            Backend::S3(bucket) => bucket.upload(key, length, chunks).await,
+        }
+    }
+
+    /// Reads a small object.
+    pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>> {
+        match &self.0 {
+            Backend::Directory(directory) => directory.get(key).await,
+            Backend::S3(bucket) => bucket.get(key).await,
+        }
+    }
+
+    pub(super) async fn length(&self, key: &str) -> Result<Option<u64>> {
+        match &self.0 {
+            Backend::Directory(directory) => directory.length(key).await,
+            Backend::S3(bucket) => bucket.length(key).await,
+        }
+    }
+
+    /// Reads a range within an object that exists.
+    pub(super) async fn download(&self, key: &str, range: Range<u64>) -> Result<Chunks> {
+        match &self.0 {
+            _ if range.is_empty() => Ok(callring_runtime::http::chunks::of("")),
+            Backend::Directory(directory) => directory.download(key, range).await,
+            Backend::S3(bucket) => bucket.download(key, range).await,
+        }
+    }
+
+    pub(super) async fn delete(&self, key: &str) -> Result<()> {
+        match &self.0 {
+            Backend::Directory(directory) => directory.delete(key).await,
+            Backend::S3(bucket) => bucket.delete(key).await,
+        }
+    }
+
+    /// Returns up to `limit` keys below a directory that follow `after`.
+    pub(super) async fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Keys> {
+        let limit = limit.min(KEYS_MAX);
+        match &self.0 {
+            Backend::Directory(root) => root.list(directory, after, limit).await,
+            Backend::S3(bucket) => bucket.list(directory, after, limit).await,
+        }
+    }
+
+    /// Writes, lists, reads and deletes an object.
+    pub(super) async fn check(&self) -> Result<()> {
+        let directory = "preflight";
+        let key = format!("{directory}/{:016x}", getrandom::u64().unwrap_or_default());
+        self.put(&key, key.clone().into()).await?;
+
+        let listed = self.list(directory, "", KEYS_MAX).await;
+        let read = self.get(&key).await;
+        self.delete(&key).await?;
+
+        let is_intact = listed?.keys.contains(&key) && read?.is_some_and(|bytes| bytes == key);
+        if is_intact {
+            Ok(())
+        } else {
+            Err(StorageError(format!(
+                "{key} is missing after it has been written"
+            )))
+        }
+    }
+}
