@@ -10,9 +10,9 @@ use std::net::IpAddr;
 use callring_apps::routing::Peer;
 use callring_proto::app::pbx_rules::{PbxRules, Permit, TlsServer, UserPattern};
 use callring_proto::base::flow::Transport;
-use callring_runtime::config::SipListener;
 use callring_runtime::config_reader::address::is_host;
 use callring_runtime::config_reader::{Sourced, Validator, networks};
+use callring_runtime::node::SipListener;
 use ipnet::IpNet;
 
 use super::raw_peer::{RawPbx, RawPeer};

@@ -24,8 +24,8 @@ use callring_apps::routing::{
 use callring_proto::app::Method;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::sip::{HeaderName, Uri};
-use callring_runtime::config::SipListener;
 use callring_runtime::config_reader::{Problem, Sourced, in_range, pattern, url};
+use callring_runtime::node::SipListener;
 
 use super::app::{AppConfig, AppKind};
 use super::keywords;

@@ -45,7 +45,7 @@ pub(super) struct ConnectedBot {
 
 /// What the streams of a node share about bots.
 #[derive(Default)]
-pub(super) struct Bots {
+pub(crate) struct Bots {
     early: Mutex<HashMap<CallId, EarlyConnection>>,
     /// When each URL of each application last failed.
     failures: Mutex<HashMap<(&'static str, String), Instant>>,

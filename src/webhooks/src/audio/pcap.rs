@@ -224,8 +224,7 @@ fn decode_packet(ip: &[u8]) -> Option<RawPacket<'_>> {
     })
 }
 
-/// Returns a record with one sample, from this port of 0.0.0.0 to the next.
-#[cfg(test)]
+/// Returns a record with one sample, from this port of 0.0.0.0 to the next. It is for tests.
 pub fn test_record(micros: u32, port: u8, timestamp: u32, kind: u8, sample: u8) -> Vec<u8> {
     let mut ip = [0; 41];
     ip[0] = 0x45;
