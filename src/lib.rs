@@ -60,13 +60,13 @@ mod cdr;
 pub mod config;
 #[cfg(feature = "server")]
 #[doc(hidden)]
-pub mod demo;
-#[cfg(feature = "server")]
-#[doc(hidden)]
 pub mod preflight;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod service;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod tools;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod trace;

@@ -7,7 +7,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use callring::demo::capture::{Capture, Direction, Packet};
+use callring::tools::capture::{Capture, Direction, Packet};
 use callring_proto::sip::{Message, ResponseBuilder};
 
 use crate::util::eventually;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use callring::demo::phone::AdoptedDialog;
+use callring::tools::phone::AdoptedDialog;
 use callring_proto::sip::NameAddr;
 use rustix::process::Signal;
 

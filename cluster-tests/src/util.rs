@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use callring::demo::phone::{Phone, TransactionNo};
+use callring::tools::phone::{Phone, TransactionNo};
 
 /// How long a test waits for an expected event. Longer than any SIP transaction.
 pub const TIMEOUT: Duration = Duration::from_secs(40);

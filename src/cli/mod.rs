@@ -194,16 +194,16 @@ enum Command {
     Resolve(resolve::ResolveArgs),
     /// Call a SIP URI, send digits or audio, and fail if the call does
     #[command(after_help = examples::TEST_CALL)]
-    TestCall(Box<callring::demo::TestCallArgs>),
+    TestCall(Box<callring::tools::test_call::TestCallArgs>),
     /// Try an application or a bot, with a phone in the browser
     #[command(after_help = examples::DEV)]
-    Dev(callring::demo::DevArgs),
+    Dev(callring::tools::dev::DevArgs),
     /// Start a local cluster, kill a node during calls, and show the failover
     #[command(after_help = examples::DEMO)]
-    Demo(callring::demo::DemoArgs),
+    Demo(callring::tools::demo::DemoArgs),
     /// Kill an application, a node and a media engine during test calls
     #[command(after_help = examples::REHEARSE)]
-    Rehearse(Box<callring::demo::RehearseArgs>),
+    Rehearse(Box<callring::tools::rehearse::RehearseArgs>),
     /// Print a shell completion script
     #[command(after_help = examples::COMPLETIONS)]
     Completions {
@@ -370,10 +370,10 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Top(args) => top::run(&args, &env),
         Command::Completions { shell } => completions::run(shell),
         Command::Man { dir } => completions::manual(&dir),
-        Command::Dev(args) => return callring::demo::dev(&args),
-        Command::Demo(args) => return callring::demo::run(&args),
-        Command::Rehearse(args) => return callring::demo::rehearse(&args),
-        Command::TestCall(args) => return callring::demo::test_call(&args, &env),
+        Command::Dev(args) => return callring::tools::dev::run(&args),
+        Command::Demo(args) => return callring::tools::demo::run(&args),
+        Command::Rehearse(args) => return callring::tools::rehearse::run(&args),
+        Command::TestCall(args) => return callring::tools::test_call::run(&args, &env),
         Command::Store(command) => store::run(&command),
         Command::Config(command) => config::run(&command, &env),
     };

@@ -10,7 +10,7 @@ use std::os::unix::net::UnixDatagram;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use callring::demo::phone::{AckRule, CallState};
+use callring::tools::phone::{AckRule, CallState};
 use serde_json::Value;
 
 use crate::harness::{

@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::Command;
 
-use callring::demo::cluster::{Cluster, Plan};
-use callring::demo::phone::{AckRule, CallNo, Phone};
+use callring::tools::cluster::{Cluster, Plan};
+use callring::tools::phone::{AckRule, CallNo, Phone};
 use callring_proto::sip::{Message, Method};
 
 use crate::harness::examples::{example, start};

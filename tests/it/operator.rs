@@ -7,8 +7,8 @@ use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
 
 use callring::admin::api::Call;
-use callring::demo::cluster::{Cluster, Plan};
-use callring::demo::phone::{AckRule, Phone};
+use callring::tools::cluster::{Cluster, Plan};
+use callring::tools::phone::{AckRule, Phone};
 use callring_proto::io::CallState;
 
 use crate::harness::{Signal, command_line, invite, kill, new_phone, run, stderr, stdout};

@@ -5,8 +5,8 @@ use std::net::{SocketAddr, UdpSocket};
 use std::process::Stdio;
 
 use callring::Method;
-use callring::demo::phone::{AckRule, CallNo, Phone};
-use callring::demo::process::ReadyLine;
+use callring::tools::phone::{AckRule, CallNo, Phone};
+use callring::tools::process::ReadyLine;
 use callring_proto::app::Login;
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use callring::demo::phone::{CallState, Phone};
+use callring::tools::phone::{CallState, Phone};
 use callring_proto::io::CallState as ListedState;
 use callring_proto::sip::Method;
 

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use callring::demo::percentiles::Latencies;
-use callring::demo::phone::{Call, CallState, End, Phone};
+use callring::tools::percentiles::Latencies;
+use callring::tools::phone::{Call, CallState, End, Phone};
 use callring_observer::{Check, Listener};
 use callring_proto::sip::Method;
 

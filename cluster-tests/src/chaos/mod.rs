@@ -20,7 +20,7 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use callring::admin::api::{Status, StatusResponse};
-use callring::demo::percentiles::Latencies;
+use callring::tools::percentiles::Latencies;
 use callring_observer::Check;
 
 use crate::load::{CallLoad, LoadStats};

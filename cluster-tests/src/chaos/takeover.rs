@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use callring::demo::percentiles::Latencies;
+use callring::tools::percentiles::Latencies;
 use callring_proto::sip::Method;
 
 use super::{Options, Report, check_latency, wait_recovered};

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use callring::demo::phone::{AckRule, CallNo, CallState, Phone, TransactionNo};
+use callring::tools::phone::{AckRule, CallNo, CallState, Phone, TransactionNo};
 use callring_proto::sip::Method;
 pub use stats::{LoadStats, RequestStats};
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use callring::demo::percentiles::Latencies;
-use callring::demo::phone::{Agent, Call, CallState, ClientTransaction, End, Outcome};
+use callring::tools::percentiles::Latencies;
+use callring::tools::phone::{Agent, Call, CallState, ClientTransaction, End, Outcome};
 use callring_proto::sip::Method;
 
 use super::{CallLoad, SentRequest};
@@ -280,7 +280,7 @@ impl fmt::Display for LoadStats {
 
 #[cfg(test)]
 mod tests {
-    use callring::demo::phone::AdoptedDialog;
+    use callring::tools::phone::AdoptedDialog;
     use callring_proto::sip::{Message, ResponseBuilder};
 
     use super::*;

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use callring::demo::percentiles::Latencies;
+use callring::tools::percentiles::Latencies;
 use serde::{Deserialize, Serialize};
 
 pub use user_agent::user;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use callring::demo::capture::{Capture, Direction};
+use callring::tools::capture::{Capture, Direction};
 use callring_observer::{Check, Listener, Observer, Path, Report, Settings, Tap};
 use callring_proto::io::CallState;
 

@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use callring::demo::cluster::TempDir;
-use callring::demo::phone::{AckRule, AdoptedDialog, CallNo, CallState, End, Phone};
+use callring::tools::cluster::TempDir;
+use callring::tools::phone::{AckRule, AdoptedDialog, CallNo, CallState, End, Phone};
 use callring_observer::Check;
 use callring_proto::sip::Method;
 use cluster_tests::manual_ua::{ManualUa, sdp, with_sdp};

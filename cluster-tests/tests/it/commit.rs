@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use callring::demo::phone::{AckRule, Agent, CallNo, Phone};
+use callring::tools::phone::{AckRule, Agent, CallNo, Phone};
 use callring_proto::sip::Method;
 use cluster_tests::namespace::{cut, heal, isolated};
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use callring::demo::cluster::TempDir;
+use callring::tools::cluster::TempDir;
 use cluster_tests::binary;
 use cluster_tests::util::{lock_machine, print_note};
 

@@ -5,10 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::time::Instant;
 
-use callring::demo::phone::AckRule;
-use callring::demo::process::ProcessSet;
-use callring::demo::rtp_ua::Caller;
-use callring::demo::rtpengine::Engine;
+use callring::tools::phone::AckRule;
+use callring::tools::process::ProcessSet;
+use callring::tools::rtp_ua::Caller;
+use callring::tools::rtpengine::Engine;
 use callring_proto::sip::Method;
 use cluster_tests::certificate;
 use socket2::{Domain, Protocol, Socket, Type};

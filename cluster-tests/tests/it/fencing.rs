@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use callring::demo::phone::{AckRule, End};
+use callring::tools::phone::{AckRule, End};
 use callring_proto::sip::Method;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, new_phone, print_note};

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use callring::demo::phone::AckRule;
+use callring::tools::phone::AckRule;
 use callring_proto::sip::Method;
 use callring_runtime::pki;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};

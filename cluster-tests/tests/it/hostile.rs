@@ -10,8 +10,8 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
-use callring::demo::capture::Direction;
-use callring::demo::phone::{AckRule, CallNo, Phone};
+use callring::tools::capture::Direction;
+use callring::tools::phone::{AckRule, CallNo, Phone};
 use callring_proto::io::CallState;
 use callring_proto::sip::Method;
 use cluster_tests::manual_ua::ManualUa;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use callring::demo::percentiles::{Latencies, ms};
-use callring::demo::phone::{ClientTransaction, Phone, TransactionNo};
+use callring::tools::percentiles::{Latencies, ms};
+use callring::tools::phone::{ClientTransaction, Phone, TransactionNo};
 use callring_proto::io::CallState;
 use callring_proto::sip::Method;
 use cluster_tests::sipp::Sipp;

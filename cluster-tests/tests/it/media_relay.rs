@@ -10,10 +10,10 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::Instant;
 
-use callring::demo::phone::{AckRule, End};
-use callring::demo::rtp_ua::Caller;
-use callring::demo::rtpengine::Engine;
-use callring::demo::tones::{AudioClass, NOTES};
+use callring::tools::phone::{AckRule, End};
+use callring::tools::rtp_ua::Caller;
+use callring::tools::rtpengine::Engine;
+use callring::tools::tones::{AudioClass, NOTES};
 use callring_observer::Check;
 use callring_proto::sip::Method;
 use cluster_tests::binary;

@@ -2,7 +2,7 @@
 //! member repairs it. Also tests that a restarted node rejoins, and knows who is down.
 
 use callring::admin::api::MembersResponse;
-use callring::demo::phone::AckRule;
+use callring::tools::phone::AckRule;
 use callring_proto::sip::Method;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, eventually, new_phone};

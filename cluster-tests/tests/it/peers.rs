@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring::admin::api::{PeerState, SafeToStop, Verdict};
-use callring::demo::phone::{AckRule, CallNo, Phone};
+use callring::tools::phone::{AckRule, CallNo, Phone};
 use callring_proto::io::CallState;
 use callring_proto::sip::{Method, ResponseBuilder};
 use cluster_tests::manual_ua::ManualUa;

@@ -1,6 +1,6 @@
 //! Tests that other nodes relay requests to a live owner and do not take its call over.
 
-use callring::demo::phone::AckRule;
+use callring::tools::phone::AckRule;
 use callring_proto::sip::Method;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::new_phone;

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use callring::admin::api::Verdict;
-use callring::demo::phone::AckRule;
+use callring::tools::phone::AckRule;
 use callring_proto::sip::Method;
 use cluster_tests::namespace::{isolated, release_machine};
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use callring::admin::api::Draining;
-use callring::demo::phone::{AckRule, CallNo, Phone};
+use callring::tools::phone::{AckRule, CallNo, Phone};
 use callring_proto::io::CallState;
 use callring_proto::sip::Method;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};

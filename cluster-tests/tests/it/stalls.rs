@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use callring::admin::api::{CallResponse, Member, State};
-use callring::demo::phone::{AckRule, CallNo, Phone};
+use callring::tools::phone::{AckRule, CallNo, Phone};
 use callring_proto::sip::{Message, Method};
 use cluster_tests::manual_ua::ManualUa;
 use cluster_tests::test_cluster::{Impairment, Network, NodeSpec, TestCluster, Traffic};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use callring::admin::Client;
 use callring::admin::api::{Call, Draining, Reloaded};
-use callring::demo::process::NodeProcess;
+use callring::tools::process::NodeProcess;
 use callring_proto::io::CallState;
 use cluster_tests::certificate;
 use cluster_tests::namespace::{drop_tcp_from, heal, isolated};

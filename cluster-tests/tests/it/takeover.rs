@@ -2,9 +2,9 @@
 //! call. The owner gets SIGKILL, and the next request goes to a node that is neither owner nor
 //! replica.
 
-use callring::demo::capture::{Direction, Packet};
-use callring::demo::percentiles::Latencies;
-use callring::demo::phone::{AckRule, CallNo, ClientTransaction, End, Phone, TransactionNo};
+use callring::tools::capture::{Direction, Packet};
+use callring::tools::percentiles::Latencies;
+use callring::tools::phone::{AckRule, CallNo, ClientTransaction, End, Phone, TransactionNo};
 use callring_proto::sip::{Message, Method};
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{TIMEOUT, new_phone, print_note, wait_until};

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use callring::admin::api::Verdict;
-use callring::demo::cluster::TempDir;
-use callring::demo::phone::{self, Phone};
+use callring::tools::cluster::TempDir;
+use callring::tools::phone::{self, Phone};
 use callring_proto::io::CallState;
 use callring_proto::sip::Method;
 use cluster_tests::binary;

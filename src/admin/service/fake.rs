@@ -139,7 +139,7 @@ fn shard(name: &str, request: &ControlRequest) -> ControlResponse {
                 // b took call 1 over, and a does not know yet.
                 _ => vec![call(1, "b", 2, 50), call(3, "b", 1, 30)],
             };
-            calls.retain(|call| filter.takes(call));
+            calls.retain(|call| filter.matches(call));
             ControlResponse::Calls(calls)
         }
         ControlRequest::Call(requested) if *requested == key(1) => {

@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use callring::demo::cluster::TempDir;
+use callring::tools::cluster::TempDir;
 
 /// Runs `callring` with `args`, checks that it prints `result` and leaves no process or directory
 /// behind, and returns its output.

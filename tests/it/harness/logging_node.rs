@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::{SocketAddr, UdpSocket};
 
-use callring::demo::process::ReadyLine;
+use callring::tools::process::ReadyLine;
 
 use super::{Dir, LOOPBACK, Process, TIMEOUT, command_line, wait_for};
 

@@ -16,9 +16,9 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use callring::demo::cluster::TempDir;
-use callring::demo::phone::{AckRule, CallNo, FinalResponse, Phone};
-use callring::demo::process::ReadyLine;
+use callring::tools::cluster::TempDir;
+use callring::tools::phone::{AckRule, CallNo, FinalResponse, Phone};
+use callring::tools::process::ReadyLine;
 pub(crate) use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 

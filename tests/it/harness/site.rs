@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use callring::demo::cluster::TempDir;
+use callring::tools::cluster::TempDir;
 
 use super::{Process, callring, stderr};
 

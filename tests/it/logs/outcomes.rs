@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use callring::admin::Client;
-use callring::demo::phone::{AckRule, Phone};
+use callring::tools::phone::{AckRule, Phone};
 use callring_proto::app::{Login, Method};
 use callring_proto::sip::digest::Hash;
 use serde_json::Value;

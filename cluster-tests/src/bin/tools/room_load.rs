@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use callring::demo::phone::{AckRule, Phone};
+use callring::tools::phone::{AckRule, Phone};
 use callring_webhooks::audio::pcm::from_ulaw;
 
 use crate::stream_load::{FRAME_MS, Measurement, Outcome, audio_address, packet};

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use callring::demo::phone::{AckRule, Phone};
+use callring::tools::phone::{AckRule, Phone};
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use serde_json::json;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use callring::demo::percentiles::Latencies;
+use callring::tools::percentiles::Latencies;
 
 use super::{Report, Scenario, Size};
 use crate::load::{CallLoad, Pace};

@@ -7,7 +7,7 @@ mod handshakes;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use callring::demo::cluster::TempDir;
+use callring::tools::cluster::TempDir;
 use callring_proto::base::limits::T1_X64;
 
 use super::Report;

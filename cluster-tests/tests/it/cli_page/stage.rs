@@ -12,9 +12,9 @@ use callring::admin::api::{
     CallsResponse, DutiesResponse, MediaEnginesResponse, PeerState, PeersResponse, SafeToStop,
     Status, StatusResponse, TraceResponse, Verdict,
 };
-use callring::demo::cluster::{Cluster, Plan};
-use callring::demo::phone::{AckRule, Phone};
-use callring::demo::rtpengine::Engine;
+use callring::tools::cluster::{Cluster, Plan};
+use callring::tools::phone::{AckRule, Phone};
+use callring::tools::rtpengine::Engine;
 use callring::trace::EntryKind;
 use callring_proto::sip::digest::{Hash, Login};
 use serde::de::DeserializeOwned;

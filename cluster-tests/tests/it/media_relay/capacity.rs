@@ -4,10 +4,10 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::process::Command;
 
-use callring::demo::phone::{AckRule, CallNo, End};
-use callring::demo::rtp_ua::Caller;
-use callring::demo::rtpengine::Engine;
-use callring::demo::tones::NOTES;
+use callring::tools::phone::{AckRule, CallNo, End};
+use callring::tools::rtp_ua::Caller;
+use callring::tools::rtpengine::Engine;
+use callring::tools::tones::NOTES;
 use callring_proto::sip::Method;
 use cluster_tests::binary;
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, TestCluster};

@@ -3,7 +3,7 @@
 
 use std::net::{SocketAddr, UdpSocket};
 
-use callring::demo::rtpengine::Engine;
+use callring::tools::rtpengine::Engine;
 use callring_proto::sip::Message;
 use cluster_tests::domain::registrar_table;
 use cluster_tests::manual_ua::{ManualUa, sdp, summary, with_sdp};

@@ -1,6 +1,6 @@
 //! A CDR reaches its URL although the URL fails at first and the call's owner stops meanwhile.
 
-use callring::demo::phone::AckRule;
+use callring::tools::phone::AckRule;
 use callring_proto::app::Method;
 use cluster_tests::test_cluster::{NodeSpec, TestCluster};
 use cluster_tests::util::{eventually, new_phone};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
-use callring::demo::cluster::TempDir;
+use callring::tools::cluster::TempDir;
 use cluster_tests::manual_ua::ManualUa;
 use cluster_tests::test_cluster::B2BUA;
 

@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use callring::demo::cluster::TempDir;
-use callring::demo::process::{NodeProcess, ProcessSet};
+use callring::tools::cluster::TempDir;
+use callring::tools::process::{NodeProcess, ProcessSet};
 use cluster_tests::binary;
 use cluster_tests::manual_ua::ManualUa;
 use cluster_tests::util::{TIMEOUT, eventually};

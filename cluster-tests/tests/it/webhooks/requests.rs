@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
-use callring::demo::cluster::TempDir;
+use callring::tools::cluster::TempDir;
 use cluster_tests::namespace::{add_address, isolated};
 use cluster_tests::util::eventually;
 use rustls::pki_types::pem::PemObject as _;
