@@ -15,12 +15,9 @@ use callring_proto::sip::locator::Sealer;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::config::{NodeConfig, SipListener, StartError};
-use crate::connections::{self, BoundStreamListener};
+use crate::connections::{self, BACKLOG, BoundStreamListener};
 use crate::udp;
 use crate::util::Dscp;
-
-/// The TCP listen backlog.
-pub(crate) const BACKLOG: i32 = 4_096;
 
 /// All bound SIP listeners of a node.
 pub(crate) struct BoundListeners {

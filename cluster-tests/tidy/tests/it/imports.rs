@@ -64,6 +64,12 @@ fn assert_no_cycle(folder: &str, roots: &[&str], from: &str, to: &str) {
         }
     }
 
+    // The host of a stream holds the rooms, and a seat in a room is a stream. Only this pair of
+    // modules may import each other.
+    if folder == "src/media/src/" {
+        graph.entry("stream").or_default().remove("conference");
+    }
+
     assert!(graph[from].contains(to), "a known import was not found");
     let cycles = graph
         .keys()

@@ -30,6 +30,7 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use super::BACKLOG;
 use super::admission::ConnectionPermit;
 use super::connection::{FramedStream, run_inbound};
 use super::framing::Framing;
@@ -41,7 +42,6 @@ use super::{
     proxy_protocol,
 };
 use crate::config::StartError;
-use crate::listeners::BACKLOG;
 use crate::readiness::{DISCONNECT_AFTER_S, DISCONNECT_VIRTUAL_IP_AFTER_S};
 use crate::util::spawn;
 

@@ -126,7 +126,7 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
         flow: flow.clone(),
         writer: writer.clone(),
     };
-    if Box::pin(inbox.streams.send(opened)).await.is_err() {
+    if Box::pin(inbox.send(opened)).await.is_err() {
         return FlowEnd::ClosedLocally;
     }
 
@@ -162,11 +162,11 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
         },
         reason = permit.close_signal.wait() => reason,
         () = permit.preempted() => FlowEnd::ClosedLocally,
-        () = inbox.streams.closed() => FlowEnd::ClosedLocally,
+        () = inbox.closed() => FlowEnd::ClosedLocally,
     };
 
     let flow = flow.clone();
-    let _ = Box::pin(inbox.streams.send(StreamInput::Ended { flow, reason })).await;
+    let _ = Box::pin(inbox.send(StreamInput::Ended { flow, reason })).await;
     reason
 }
 
@@ -326,7 +326,7 @@ async fn deliver(
         bytes,
         permit,
     };
-    inbox.streams.send(message).await.map_err(|_| ShardStopped)
+    inbox.send(message).await.map_err(|_| ShardStopped)
 }
 
 /// Reads once and passes the bytes to `take`. Holds no buffer while waiting.

@@ -243,10 +243,7 @@ impl Dialer {
         if let Some(inbox) = self.context.shard_inbox(&flow) {
             let reason = FlowEnd::ConnectFailed;
             // An error means that the node is stopping.
-            let _ = inbox
-                .streams
-                .send(StreamInput::Ended { flow, reason })
-                .await;
+            let _ = inbox.send(StreamInput::Ended { flow, reason }).await;
         }
     }
 }

@@ -35,7 +35,7 @@ use callring_proto::cluster::view::View;
 use callring_proto::io::FlowEnd;
 use callring_proto::sip::locator::Sealer;
 use callring_proto::wire::NAMES_FLOWS;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
 use self::accept::StreamListener;
@@ -44,7 +44,6 @@ use self::handshakes::HandshakePool;
 use self::stall_detector::StallDetector;
 use crate::config::{NodeConfig, SipLimits, SipListener, StartError};
 use crate::readiness::Readiness;
-use crate::shard::ShardInbox;
 use crate::util::{Clock, Dscp, spawn};
 
 pub(crate) use self::dial::Dialer;
@@ -57,6 +56,8 @@ pub use self::tcp_tickle::can_tickle;
 pub(crate) use self::tls::SipCertificates;
 pub(crate) use self::writer::ConnectionWriter;
 
+/// The TCP listen backlog.
+pub(crate) const BACKLOG: i32 = 4_096;
 /// The maximum number of accepted connections waiting for a handshake. The rest stay in the
 /// kernel's backlog.
 const PENDING_ACCEPTS: usize = 1_024;
@@ -78,6 +79,8 @@ pub(crate) enum StreamInput {
     },
     /// The connection has closed.
     Ended { flow: Flow, reason: FlowEnd },
+    /// The address of the listener with this index has arrived at this host.
+    VirtualIpAcquired(u16),
 }
 
 /// The two addresses of a connection.
@@ -92,7 +95,7 @@ pub(crate) struct ConnectionContext {
     me: MemberId,
     clock: Clock,
     /// The input queues of the shards, by index.
-    inboxes: Arc<[ShardInbox]>,
+    inboxes: Arc<[mpsc::Sender<StreamInput>]>,
     admission: Arc<Admission>,
     handshakes: HandshakePool,
     /// Limits the connections that wait for a handshake to [`PENDING_ACCEPTS`].
@@ -140,8 +143,8 @@ impl ConnectionContext {
         self.registry.list(self.clock.now())
     }
 
-    /// The input queues of the shard that owns the flow's connection.
-    fn shard_inbox(&self, flow: &Flow) -> Option<&ShardInbox> {
+    /// The input queue of the shard that owns the flow's connection.
+    fn shard_inbox(&self, flow: &Flow) -> Option<&mpsc::Sender<StreamInput>> {
         let shards = u16::try_from(self.inboxes.len()).unwrap_or(u16::MAX);
         let shard = flow.connection.as_ref()?.shard(shards);
         self.inboxes.get(usize::from(shard))
@@ -202,7 +205,7 @@ pub(crate) struct BoundStreamListener {
 pub(crate) struct ConnectionContextParts {
     pub(crate) me: MemberId,
     pub(crate) clock: Clock,
-    pub(crate) inboxes: Arc<[ShardInbox]>,
+    pub(crate) inboxes: Arc<[mpsc::Sender<StreamInput>]>,
     pub(crate) limits: SipLimits,
     pub(crate) counters: Arc<ConnectionCounters>,
 }

@@ -19,14 +19,13 @@ use std::time::Duration;
 
 use callring_proto::base::flow::Flow;
 use callring_proto::base::time::Instant;
-use callring_proto::io::{FlowEnd, Input};
+use callring_proto::io::FlowEnd;
 
-use super::ConnectionContext;
 use super::admission::ConnectionPermit;
 use super::host_addresses::is_unassigned;
 use super::writer::CloseSignal;
+use super::{ConnectionContext, StreamInput};
 use crate::readiness::{DISCONNECT_AFTER_S, Readiness};
-use crate::shard::LocalInput;
 use crate::util::{TimeGrid, locked};
 
 /// How often to check that local addresses are still assigned.
@@ -210,9 +209,8 @@ pub(super) async fn watch_arrival(context: Arc<ConnectionContext>, listener: u16
         let is_away = is_unassigned(address);
         if was_away && !is_away {
             for inbox in context.inboxes.iter() {
-                let arrived = LocalInput::Input(Input::VirtualIpAcquired(listener));
                 // This fails if the shard has stopped.
-                let _ = inbox.local.send(arrived).await;
+                let _ = inbox.send(StreamInput::VirtualIpAcquired(listener)).await;
             }
         }
 

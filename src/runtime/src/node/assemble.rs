@@ -125,7 +125,7 @@ fn start_fabric(
         advertise: cluster.advertise,
         pki: &cluster.pki,
         wire_max: cluster.wire_max,
-        inboxes: inboxes.clone(),
+        inboxes: inboxes.iter().map(|inbox| inbox.fabric.clone()).collect(),
         clock,
         events,
         metadata,

@@ -38,7 +38,7 @@ use crate::membership::duplicate_name::DuplicateDetector;
 use crate::peer_gossip::PeerReports;
 use crate::quic::Fabric;
 use crate::shard::dns_runner::DnsRunner;
-use crate::shard::recorder::CaptureSink;
+use crate::shard::recorder::{CaptureSink, Recording, capture_channel};
 use crate::shard::task_runner::TaskRunner;
 use crate::shard::thread::ShardThread;
 use crate::shard::{LocalInput, ShardInbox, ShardMachine, ShardParts, ShardQueues, new_inbox};
@@ -268,10 +268,11 @@ impl NodeRuntime {
     /// Creates the state shared by all SIP connections.
     fn init_connection_context(&self, me: MemberId, limits: SipLimits) -> Arc<ConnectionContext> {
         let new = || {
+            let inboxes = self.inboxes.iter().map(|inbox| inbox.streams.clone());
             Arc::new(ConnectionContext::new(ConnectionContextParts {
                 me,
                 clock: self.clock,
-                inboxes: self.inboxes.clone(),
+                inboxes: inboxes.collect(),
                 limits,
                 counters: self.connection_counters.clone(),
             }))
@@ -344,6 +345,14 @@ impl NodeRuntime {
             // An error means that the control task has ended.
             let _ = applied.await;
         }
+    }
+
+    /// Starts a capture in every shard.
+    pub(crate) async fn record(&self) -> Recording {
+        let (sink, recording) = capture_channel(self.sealer.subscribe());
+        *locked(&self.capture) = Some(sink.clone());
+        self.broadcast(|| LocalInput::Record(sink.clone())).await;
+        recording
     }
 
     pub(crate) async fn forget_member(&self, node: NodeId) -> bool {

@@ -41,7 +41,10 @@ pub(crate) async fn shut_down(runtime: &NodeRuntime) {
 }
 
 async fn stop_components(runtime: &NodeRuntime) {
-    runtime.finish_recording().await;
+    let capture = locked(&runtime.capture).take();
+    if let Some(capture) = capture {
+        capture.finish().await;
+    }
     if let Some(listeners) = runtime.listener_tasks.get() {
         listeners.close();
     }

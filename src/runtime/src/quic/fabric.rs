@@ -19,6 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use super::FabricInput;
 use super::link::{self, CloseCode, Link, RemoteMember};
 use super::link_table::{LinkEntry, LinkTable};
 use super::packet_loss::LossWindow;
@@ -29,7 +30,6 @@ use super::tls::FabricTls;
 use super::{accept, dial, port_check};
 use crate::config::StartError;
 use crate::pki::{Pki, Revocations};
-use crate::shard::ShardInbox;
 use crate::stats::{FabricCounters, FabricStats, LinkStats};
 use crate::udp;
 use crate::util::{Clock, HandleExt as _, locked, read_locked, write_locked};
@@ -75,7 +75,7 @@ pub(crate) struct FabricConfig<'a> {
     pub(crate) pki: &'a Pki,
     /// The highest wire version to use.
     pub(crate) wire_max: u8,
-    pub(crate) inboxes: Arc<[ShardInbox]>,
+    pub(crate) inboxes: Arc<[mpsc::Sender<FabricInput>]>,
     pub(crate) clock: Clock,
     pub(crate) events: mpsc::Sender<FabricEvent>,
     /// Receives chitchat messages, with their sender's address.
@@ -96,7 +96,7 @@ pub(crate) struct Fabric {
     /// The highest wire version to use.
     pub(super) wire_max: u8,
     /// The input queues of the shards, by index.
-    pub(super) inboxes: Arc<[ShardInbox]>,
+    pub(super) inboxes: Arc<[mpsc::Sender<FabricInput>]>,
     pub(super) clock: Clock,
     pub(super) counters: Arc<FabricCounters>,
     pub(super) events: mpsc::Sender<FabricEvent>,

@@ -29,9 +29,9 @@ use rustls::pki_types::CertificateDer;
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
 
+use super::FabricInput;
 use super::fabric::{Fabric, FabricEvent};
 use super::{revoke, rpc};
-use crate::shard::FabricInput;
 use crate::stats::FabricCounters;
 use crate::util::JoinSetExt as _;
 
@@ -226,10 +226,7 @@ impl Link {
         tracing::info!(peer = %remote.name, ?member, session, reason, "link down");
         counters.links_down.increment();
         for inbox in fabric.inboxes.iter() {
-            let _ = inbox
-                .fabric
-                .send(FabricInput::Down { member, session })
-                .await;
+            let _ = inbox.send(FabricInput::Down { member, session }).await;
         }
         let _ = fabric.events.send(FabricEvent::LinkDown(remote)).await;
     }
@@ -250,7 +247,7 @@ async fn announce_link_up(
             wire: remote.wire,
             sender: sender.clone(),
         };
-        let _ = inbox.fabric.send(up).await;
+        let _ = inbox.send(up).await;
     }
     let _ = fabric
         .events
@@ -409,7 +406,7 @@ impl FrameDispatcher {
                 session: self.session,
                 bytes,
             };
-            if inbox.fabric.send(frame).await.is_err() {
+            if inbox.send(frame).await.is_err() {
                 return Err(LinkEnd::stopping());
             }
             count += 1;

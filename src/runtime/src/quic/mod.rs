@@ -22,6 +22,7 @@ mod quinn_runtime;
 mod reload;
 mod revoke;
 mod rpc;
+mod shard_input;
 mod socket;
 mod store_report;
 #[cfg(test)]
@@ -38,6 +39,7 @@ pub use port_check::is_port_closed;
 pub use probe::{ProbeError, probe};
 pub use revoke::{RevocationReport, RevokeError};
 pub use rpc::{AdminService, FabricError};
+pub(crate) use shard_input::FabricInput;
 pub(crate) use tls::IDLE_TIMEOUT;
 #[cfg(feature = "server")]
 pub use tls::MTU_BYTES;

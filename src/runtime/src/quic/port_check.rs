@@ -19,9 +19,9 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
+use super::FabricInput;
 use super::fabric::{Fabric, FabricEvent};
 use super::icmp::{self, ERRORS_MAX};
-use crate::shard::{FabricInput, ShardInbox};
 
 /// How long to wait for the ICMP error.
 const ICMP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -71,11 +71,11 @@ fn notify_control_task(fabric: &Fabric, member: MemberId) {
     let _ = fabric.events.try_send(FabricEvent::Stopped(member));
 }
 
-async fn notify_shards(inboxes: &[ShardInbox], member: MemberId) {
+async fn notify_shards(inboxes: &[mpsc::Sender<FabricInput>], member: MemberId) {
     tracing::debug!(?member, "the member's cluster port is closed");
     for inbox in inboxes {
         // A shard never waits for the fabric, so this cannot deadlock.
-        let _ = inbox.fabric.send(FabricInput::PortClosed(member)).await;
+        let _ = inbox.send(FabricInput::PortClosed(member)).await;
     }
 }
 

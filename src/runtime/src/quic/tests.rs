@@ -17,7 +17,7 @@ use super::rpc::FabricError;
 use super::tls::{ANY_NAME, FabricTls};
 use super::*;
 use crate::pki::Pki;
-use crate::shard::{FabricInput, ShardInbox, ShardQueues, new_inbox};
+use crate::shard::{ShardInbox, ShardQueues, new_inbox};
 use crate::testing::{Ca, eventually};
 use crate::util::Clock;
 
@@ -47,7 +47,7 @@ impl Node {
             advertise: None,
             pki,
             wire_max: VERSION,
-            inboxes: inboxes.into(),
+            inboxes: inboxes.into_iter().map(|inbox| inbox.fabric).collect(),
             clock: Clock::start(),
             events,
             metadata,

@@ -265,6 +265,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                         cause: reason,
                     }
                 }
+                StreamInput::VirtualIpAcquired(listener) => Input::VirtualIpAcquired(listener),
             };
 
             self.recorder.record_input(&input);

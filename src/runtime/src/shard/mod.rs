@@ -19,7 +19,6 @@ use std::io;
 use std::sync::Arc;
 use std::task::Poll;
 
-use bytes::Bytes;
 use callring_proto::app::Apps;
 use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::{MemberId, NodeId};
@@ -41,7 +40,7 @@ use self::trace_tap::TraceTap;
 use crate::connections::{ConnectionWriter, Dialer, StreamInput};
 use crate::listeners::{ShardSocket, Sockets};
 use crate::peer_gossip::PeerReports;
-use crate::quic::LinkSender;
+use crate::quic::{FabricInput, LinkSender};
 use crate::stats::NodeCounters;
 use crate::store::{StoreInput, StoreLink};
 use crate::udp::SipSocket;
@@ -161,32 +160,6 @@ impl ShardMachine for Shard {
     fn shard(&mut self) -> Option<&mut Shard> {
         Some(self)
     }
-}
-
-/// Input to a shard from the *fabric*, the QUIC links to other nodes. A single queue keeps a link's
-/// frames between its `Up` and `Down`. `session` is the number of the link, which rises with each
-/// new link to the same node.
-#[derive(Debug)]
-pub(crate) enum FabricInput {
-    /// A link was established, and `sender` sends on it.
-    Up {
-        member: MemberId,
-        session: u64,
-        shards: u16,
-        /// The highest wire version that the member supports.
-        wire: u8,
-        sender: LinkSender,
-    },
-    /// A link was closed.
-    Down { member: MemberId, session: u64 },
-    /// The member's cluster port is closed.
-    PortClosed(MemberId),
-    /// A frame arrived.
-    Frame {
-        from: MemberId,
-        session: u64,
-        bytes: Bytes,
-    },
 }
 
 /// Input to a shard from within its node.

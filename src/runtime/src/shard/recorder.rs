@@ -20,10 +20,6 @@ use callring_proto::io::{ControlRequest, Input};
 use callring_proto::sip::locator::Sealer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
-use super::LocalInput;
-use crate::node::NodeRuntime;
-use crate::util::locked;
-
 /// The queue's capacity in bytes, and the overhead charged for each event.
 const QUEUE_BYTES: usize = 8 << 20;
 const EVENT_OVERHEAD_BYTES: usize = 256;
@@ -204,18 +200,11 @@ impl ShardRecorder {
     }
 }
 
-impl NodeRuntime {
-    pub(crate) async fn record(&self) -> Recording {
-        let (sink, recording) = capture_channel(self.sealer.subscribe());
-        *locked(&self.capture) = Some(sink.clone());
-        self.broadcast(|| LocalInput::Record(sink.clone())).await;
-        recording
-    }
-
+impl CaptureSink {
     /// Records that the node is stopping, and waits briefly for the capture to be closed.
-    pub(crate) async fn finish_recording(&self) {
+    pub(crate) async fn finish(self) {
         let mut recorder = ShardRecorder {
-            sink: locked(&self.capture).take(),
+            sink: Some(self),
             ..ShardRecorder::default()
         };
         recorder.record(0, || RecordedEvent::Ends);
@@ -225,7 +214,7 @@ impl NodeRuntime {
     }
 }
 
-fn capture_channel(sealer: watch::Receiver<Arc<Sealer>>) -> (CaptureSink, Recording) {
+pub(crate) fn capture_channel(sealer: watch::Receiver<Arc<Sealer>>) -> (CaptureSink, Recording) {
     let (to, queue) = mpsc::unbounded_channel();
     let sink = CaptureSink {
         to,
