@@ -167,7 +167,7 @@ impl RemoteApps {
             .apps()
             .filter_map(|app| app.twiml.as_ref()?.storage.clone())
         {
-            indexers.spawn_boxed(archive.maintain_index(node.clone()));
+            indexers.spawn_boxed(archive.complete_index());
         }
 
         // An application without workers or watchers is advertised once more, to withdraw them.

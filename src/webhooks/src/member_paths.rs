@@ -76,8 +76,7 @@ async fn send(
         return node.query_member(to, request).await;
     };
 
-    // A member of an earlier release cannot forward. It responds with an error in JSON, which lacks
-    // the prefix that is checked below.
+    // If the witness cannot forward the request, its response lacks the prefix.
     let response = node
         .query_member(witness, encode(FORWARD, to, &request))
         .await?;

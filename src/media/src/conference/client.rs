@@ -50,15 +50,6 @@ struct Candidate {
     is_draining: bool,
 }
 
-/// The reply of a member that would accept a room.
-#[derive(Clone, Copy)]
-struct ProbeReply {
-    presence: Presence,
-    /// Whether a room can stay at this member although another ranks before it. It is false for
-    /// release 0.1.1, which moves a room's calls to the first member that accepts the room.
-    can_keep_room: bool,
-}
-
 /// Returns the members that may host a room, in order.
 fn candidates(node: &Node, app: &str, room: &str) -> Vec<Candidate> {
     let view = node.view();
@@ -90,42 +81,15 @@ fn candidates(node: &Node, app: &str, room: &str) -> Vec<Candidate> {
 
 /// Asks a member whether it has a room. Returns `None` if it would not accept the room.
 /// A member that is draining accepts only if the `candidate` is marked as draining too.
-async fn probe(
-    streams: &Streams,
-    candidate: Candidate,
-    app: &str,
-    room: &str,
-) -> Option<ProbeReply> {
+async fn probe(streams: &Streams, candidate: Candidate, app: &str, room: &str) -> Option<Presence> {
     let Candidate { host, is_draining } = candidate;
     let name = (app.to_owned(), room.to_owned());
 
-    let message = HostRequest::Room(RoomRequest::Locate(name.clone(), is_draining));
+    let message = HostRequest::Room(RoomRequest::Locate(name, is_draining));
     match request(streams, host, &message).await? {
-        HostReply::Room(RoomReply::Located(presence)) => {
-            return Some(ProbeReply {
-                presence,
-                can_keep_room: true,
-            });
-        }
-        // Release 0.1.1 does not know `Locate`, so it gets the older request below.
-        HostReply::Refused(_) => {}
-        _ => return None,
+        HostReply::Room(RoomReply::Located(presence)) => Some(presence),
+        _ => None,
     }
-
-    let message = HostRequest::Room(RoomRequest::Probe(name, is_draining));
-    let HostReply::Room(RoomReply::Accepts(has_room)) = request(streams, host, &message).await?
-    else {
-        return None;
-    };
-    let presence = if has_room {
-        Presence::Served
-    } else {
-        Presence::Absent
-    };
-    Some(ProbeReply {
-        presence,
-        can_keep_room: false,
-    })
 }
 
 /// Returns the index of the member that a participant asks first: the first that serves the room,
@@ -155,15 +119,14 @@ async fn preferred_index(
 
     let mut preferred_index = 0;
     for (index, reply) in replies.into_iter().enumerate() {
-        let Ok(Some(probed)) = reply.await else {
+        let Ok(Some(presence)) = reply.await else {
             continue;
         };
 
-        let is_served = probed.presence == Presence::Served;
+        let is_served = presence == Presence::Served;
         let has_current_seat = current_seat.is_some_and(|seat| seat.host == candidates[index].host);
         if is_served || has_current_seat {
-            // If that member runs release 0.1.1, the room goes to the first member that accepts it.
-            preferred_index = if probed.can_keep_room { index } else { 0 };
+            preferred_index = index;
         }
         if is_served {
             break;
@@ -267,8 +230,8 @@ async fn must_move(streams: &Streams, node: &Node, app: &str, room: &str) -> boo
 
     for candidate in &all[..own_rank] {
         let can_take_over = all[own_rank].is_draining && !candidate.is_draining;
-        let probed = probe(streams, *candidate, app, room).await;
-        if probed.is_some_and(|probed| can_take_over || probed.presence == Presence::Served) {
+        let presence = probe(streams, *candidate, app, room).await;
+        if presence.is_some_and(|presence| can_take_over || presence == Presence::Served) {
             return true;
         }
     }
@@ -352,8 +315,7 @@ async fn report_exit(
             host,
             is_draining: true,
         };
-        let probed = probe(streams, candidate, &exit.app, &exit.room).await;
-        let presence = probed.map(|probed| probed.presence);
+        let presence = probe(streams, candidate, &exit.app, &exit.room).await;
         if presence == Some(Presence::Stale) && !trusts_stale {
             continue;
         }

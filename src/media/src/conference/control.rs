@@ -71,7 +71,7 @@ pub struct Conference {
     pub member: String,
     /// The time since its first participant entered.
     pub age_s: u64,
-    /// The time since it came to that member. Release 0.1.1 reports 0.
+    /// The time since it came to that member.
     #[serde(default)]
     pub hosted_s: u64,
     /// Whether it has started.
@@ -81,7 +81,7 @@ pub struct Conference {
     /// Whether that recording is paused.
     #[serde(default)]
     pub recording_paused: bool,
-    /// The number of its earlier recordings that have been stopped. Release 0.1.1 reports 0.
+    /// The number of its earlier recordings that have been stopped.
     #[serde(default)]
     pub recordings_stopped: u32,
     /// The number of its participants.
@@ -181,21 +181,13 @@ impl Conference {
 
 /// Queries each live member once for its rooms.
 async fn query_hosts(streams: &Arc<Streams>, query: &RoomQuery) -> ConferencesResponse {
-    let request = |variant: fn(_, _) -> RoomRequest| variant(query.app.clone(), query.name.clone());
-    let mut replies = Vec::new();
-    if query.has_ringing {
-        replies = ask_all(streams, request(RoomRequest::ListRinging)).await;
-    }
-
-    // Release 0.1.1 refuses `ListRinging`. It has no ringing legs, so its reply to `List` is
-    // complete.
-    let is_refused = |reply: &Option<HostReply>| matches!(reply, Some(HostReply::Refused(_)));
-    if !query.has_ringing || replies.iter().any(|(_, reply)| is_refused(reply)) {
-        replies.retain(|(_, reply)| !is_refused(reply));
-        let mut others = ask_all(streams, request(RoomRequest::List)).await;
-        others.retain(|(other, _)| replies.iter().all(|(member, _)| member != other));
-        replies.extend(others);
-    }
+    let (app, name) = (query.app.clone(), query.name.clone());
+    let request = if query.has_ringing {
+        RoomRequest::ListRinging(app, name)
+    } else {
+        RoomRequest::List(app, name)
+    };
+    let replies = ask_all(streams, request).await;
 
     let mut response = ConferencesResponse::default();
     for (member, reply) in replies {

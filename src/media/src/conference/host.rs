@@ -54,8 +54,6 @@ type DespiteDrain = bool;
 pub(crate) enum RoomRequest {
     /// Asks for a seat.
     Join(Box<Join>, CurrentSeat, DespiteDrain),
-    /// Like `Locate`, from or to release 0.1.1.
-    Probe(RoomName, DespiteDrain),
     /// Removes a call's leg, and asks whether the room has ended with it.
     Leave(CallId, Exit),
     /// Ends the conference with this ID.
@@ -64,7 +62,7 @@ pub(crate) enum RoomRequest {
     Play(RoomName, Vec<String>),
     /// Lists the rooms of one application or all. With a name, it lists their participants too.
     List(Option<String>, Option<String>),
-    /// Like `Join` for a ringing leg, which release 0.1.1 would seat as a participant.
+    /// Like `Join` for a ringing leg.
     JoinRinging(Box<Join>, CurrentSeat, DespiteDrain),
     /// Asks whether the member would accept the room, and whether it has it.
     Locate(RoomName, DespiteDrain),
@@ -82,7 +80,6 @@ impl RoomRequest {
         match self {
             Self::Join(_, _, despite_drain)
             | Self::JoinRinging(_, _, despite_drain)
-            | Self::Probe(_, despite_drain)
             | Self::Locate(_, despite_drain) => !*despite_drain,
             _ => false,
         }
@@ -104,9 +101,6 @@ pub(crate) enum RoomReply {
     /// The token of the seat, and the address at which the engine reaches it.
     Seated(u64, SocketAddr),
     Full,
-    /// The reply to `Probe`: the member would accept the room. The value is true if its presence is
-    /// [`Presence::Served`].
-    Accepts(bool),
     /// The reply to `Leave`: the room's IDs if it has ended because the leg left, an empty list if
     /// it continues, or `None` if this member does not know.
     Outcome(Option<Vec<u64>>),
@@ -188,13 +182,8 @@ impl RoomHost {
             }
             // A member without the application cannot host the room. The sender takes this reply
             // as a refusal.
-            RoomRequest::Probe((app, _), _) | RoomRequest::Locate((app, _), _)
-                if streams.apps.app(app).is_none() =>
-            {
+            RoomRequest::Locate((app, _), _) if streams.apps.app(app).is_none() => {
                 RoomReply::Done(false)
-            }
-            RoomRequest::Probe((app, name), _) => {
-                RoomReply::Accepts(self.presence(app, name) == Presence::Served)
             }
             RoomRequest::Locate((app, name), _) => RoomReply::Located(self.presence(app, name)),
             RoomRequest::Leave(call, exit) => {

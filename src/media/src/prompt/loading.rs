@@ -67,8 +67,8 @@ pub(crate) async fn for_step(
     let upcoming = options.upcoming.as_deref();
     let prompt = match (cache.get_if_loaded(app, call, name), upcoming) {
         (Some(prompt), _) => Some(prompt),
-        // A step without `upcoming` was started by an earlier release, which expects the step to
-        // wait for the load.
+        // A step without `upcoming` comes from a call that an earlier release has stored. That call
+        // expects the step to wait for the load.
         (None, None) => Some(cache.load(app, call, name).await?),
         (None, Some(_)) => {
             let mut results = start_loads(cache, app, call, std::iter::once(name));

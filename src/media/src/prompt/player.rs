@@ -152,8 +152,8 @@ impl Player {
         }
     }
 
-    /// Also ends the feed when `node` no longer owns the call. The label alone is not enough,
-    /// because a new owner that runs release 0.1.1 or earlier sets none.
+    /// Also ends the feed when `node` no longer owns the call, even if the new owner has not
+    /// replaced the label.
     pub(crate) fn while_owned_by(self, node: Option<Node>) -> Self {
         Self { node, ..self }
     }

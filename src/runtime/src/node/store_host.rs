@@ -62,7 +62,7 @@ impl StoreHost for NodeStoreHost {
         }
     }
 
-    async fn request_report(&self, member: NodeId) -> Result<Option<ActivityReport>, String> {
+    async fn request_report(&self, member: NodeId) -> Result<ActivityReport, String> {
         let report = match self.fabric.upgrade() {
             Some(fabric) => fabric.request_store_report(member).await,
             None => Err(FabricError::NoLink),

@@ -12,8 +12,7 @@ use super::fabric::Fabric;
 use super::rpc::FabricError;
 use crate::store::Reporter;
 
-/// The request, and the start of its response. A release from before these reports passes the
-/// request to its admin service. That responds with an error in JSON, which lacks this prefix.
+/// The request, and the start of its response.
 pub(super) const REQUEST: &[u8] = b"\0store report\n";
 
 impl Fabric {
@@ -26,29 +25,19 @@ impl Fabric {
     pub(super) fn on_store_report_request(&self) -> Bytes {
         let report = self.store_reporter.get().map(|report| report());
         let response = postcard::to_extend(&report, REQUEST.to_vec());
-        response.unwrap_or_default().into()
+        response.expect("writing to a Vec cannot fail").into()
     }
 
-    /// Requests a member's report. Returns `None` if it runs a release without reports.
-    ///
-    /// The caller retries after any error.
+    /// Requests a member's report. The caller retries after any error.
     pub(crate) async fn request_store_report(
         &self,
         node: NodeId,
-    ) -> Result<Option<ActivityReport>, FabricError> {
-        let response = match self.request(node, REQUEST).await {
-            // A release that supports reports serves this request without an admin service. A
-            // member that has no handler for it therefore runs an older release.
-            Err(FabricError::NoService) => return Ok(None),
-            response => response?,
-        };
-        let Some(report) = response.strip_prefix(REQUEST) else {
-            return Ok(None);
-        };
-
-        let report: Option<ActivityReport> = postcard::from_bytes(report).ok().flatten();
-        // The member supports reports, but has sent none, usually because it is still starting.
-        // Here, `NoService` only makes the caller retry.
-        report.map(Some).ok_or(FabricError::NoService)
+    ) -> Result<ActivityReport, FabricError> {
+        let response = self.request(node, REQUEST).await?;
+        let report = response
+            .strip_prefix(REQUEST)
+            .and_then(|report| postcard::from_bytes::<Option<ActivityReport>>(report).ok());
+        // A member that is still starting has no report yet.
+        report.flatten().ok_or(FabricError::NoService)
     }
 }

@@ -158,6 +158,6 @@ pub(crate) trait StoreHost: Send + Sync {
     /// Advertises the state of recovery to the other members.
     async fn publish(&self, state: ColdStartState);
     fn set_reporter(&self, reporter: Reporter);
-    /// Requests a member's report. Returns `None` if it runs a release without reports.
-    async fn request_report(&self, member: NodeId) -> Result<Option<ActivityReport>, String>;
+    /// Requests a member's report.
+    async fn request_report(&self, member: NodeId) -> Result<ActivityReport, String>;
 }

@@ -433,7 +433,7 @@ impl RecoveryContext {
                 requests.spawn_boxed(async move {
                     let report = match cold_start_state(&member) {
                         ColdStartState::None => Ok(None),
-                        _ => host.request_report(member.id.node).await,
+                        _ => host.request_report(member.id.node).await.map(Some),
                     };
                     (member, report, wall())
                 });

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{Twiml, is_unsent, now, send};
 use crate::RemoteApps;
 
-/// For how many ms a callback of release 0.1.1 waits for its recording.
+/// For how many ms a callback without `after_uploads` waits for its recording.
 const UPLOAD_TIME_MS: u64 = 60_000;
 
 /// The parameters that a recording has once it is stored, each with its field.
@@ -32,8 +32,8 @@ impl Twiml {
         mut request: Request,
     ) -> Result<Option<Request>, BoxError> {
         let recording = self.storage()?.await_recording(sid).await?;
-        // Release 0.1.1 queues the callback without waiting for the call's uploads, so a missing
-        // recording may still be stored.
+        // In a record of release 0.1.1, the callback was queued without waiting for the call's
+        // uploads, so a missing recording may still be stored.
         let may_still_be_uploaded = !queued.after_uploads && now() < queued.at + UPLOAD_TIME_MS;
         if recording.is_none() && may_still_be_uploaded {
             return Err("the recording is not stored yet".into());

@@ -5,34 +5,22 @@
 //! *marks* in `index/ACCOUNT/progress/`: the name of each is the last key that has been indexed.
 //! The objects are empty, so that neither a failed write nor concurrent writes of two members can
 //! make them unreadable.
-//!
-//! While a member of that release is in the cluster, it stores more resources. The marks are then
-//! removed, and the work is repeated once the member has gone.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_runtime::node::Node;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{sleep, timeout};
 
 use super::super::storage::{KEYS_MAX, Result};
 use super::{Archive, CONCURRENT_REQUESTS, Kind};
 
-/// The last release without the index. No earlier one has a storage.
-const UNINDEXED_RELEASE: &str = "0.1.1";
 /// The mark of a finished migration. It sorts after every other mark.
 const COMPLETE: &str = "whole";
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// For how long a list waits for the index.
 const WAIT: Duration = Duration::from_secs(8);
-
-/// Returns whether a member's version, which may end with a commit, is [`UNINDEXED_RELEASE`].
-fn is_unindexed_release(version: &str) -> bool {
-    let rest = version.strip_prefix(UNINDEXED_RELEASE);
-    rest.is_some_and(|rest| !rest.starts_with(|next: char| next.is_ascii_digit()))
-}
 
 impl Archive {
     fn progress_directory(&self) -> String {
@@ -52,17 +40,9 @@ impl Archive {
         self.storage.put(&key, Bytes::new()).await
     }
 
-    /// Adds all resources to the index. `is_final` means that no member of release 0.1.1 is live.
-    /// The work then continues where any member has stopped, and leaves marks.
-    pub(super) async fn migrate(&self, is_final: bool) -> Result<()> {
-        let mut after = String::new();
-        if is_final {
-            after = self.read_progress().await?;
-        } else {
-            for key in self.keys_below(&self.progress_directory()).await? {
-                self.storage.delete(&key).await?;
-            }
-        }
+    /// Adds all resources to the index, continuing where any member has stopped.
+    pub(super) async fn migrate(&self) -> Result<()> {
+        let mut after = self.read_progress().await?;
         if after == COMPLETE {
             return Ok(());
         }
@@ -91,46 +71,24 @@ impl Archive {
 
                 if !listed.has_more {
                     break;
-                } else if is_final {
-                    self.mark_progress(&after).await?;
                 }
+                self.mark_progress(&after).await?;
             }
         }
 
         if count > 0 {
             tracing::info!(count, "added stored calls and recordings to the index");
         }
-        if is_final {
-            self.mark_progress(COMPLETE).await
-        } else {
-            Ok(())
-        }
+        self.mark_progress(COMPLETE).await
     }
 
-    /// Keeps the index complete while the releases of the members change.
-    pub(crate) async fn maintain_index(self: Arc<Self>, node: Node) {
-        let mut views = node.watch_view();
-        let has_unindexed_member = || {
-            let view = node.view();
-            view.live()
-                .any(|member| is_unindexed_release(&member.meta.version))
-        };
-
-        loop {
-            let was_mixed = has_unindexed_member();
-            if let Err(error) = self.migrate(!was_mixed).await {
-                self.report(&error);
-                sleep(RETRY_INTERVAL).await;
-                continue;
-            }
-            self.is_indexed.send_replace(true);
-
-            while has_unindexed_member() == was_mixed {
-                if views.changed().await.is_err() {
-                    return;
-                }
-            }
+    /// Completes the index, retrying until that succeeds.
+    pub(crate) async fn complete_index(self: Arc<Self>) {
+        while let Err(error) = self.migrate().await {
+            self.report(&error);
+            sleep(RETRY_INTERVAL).await;
         }
+        self.is_indexed.send_replace(true);
     }
 
     /// Waits briefly until the index has been built. Returns whether it has.

@@ -86,7 +86,7 @@ async fn accounts_in_one_storage_stay_apart() {
     shop.write_and_index(&call("AC1", 1, "+1")).await.unwrap();
 
     for (archive, is_own) in [(clinic, false), (shop, true)] {
-        archive.migrate(true).await.unwrap();
+        archive.migrate().await.unwrap();
         let has_access = [
             archive.resource(CALL).await.unwrap().is_some(),
             all(&archive, Kind::Call).await.len() == 1,
@@ -174,14 +174,8 @@ async fn resources_without_an_index_are_added_among_those_of_other_accounts() {
     fs::write(calls.join("CA0-damaged.json"), "{").unwrap();
 
     let archive = directory.archive("AC1");
-    archive.migrate(true).await.unwrap();
+    archive.migrate().await.unwrap();
     assert_eq!(all(&archive, Kind::Call).await.len(), 7);
-
-    // A member of the earlier release returns, stores a call and leaves.
-    archive.migrate(false).await.unwrap();
-    store("AC1", 5);
-    archive.migrate(true).await.unwrap();
-    assert_eq!(all(&archive, Kind::Call).await.len(), 8);
 
     // A member continues after the first 1,000 keys, where another has stopped.
     let last_mark = directory.0.join("index/AC1/progress/whole");
@@ -189,8 +183,8 @@ async fn resources_without_an_index_are_added_among_those_of_other_accounts() {
     fs::remove_file(last_mark).unwrap();
     store("AC1", 6);
     store("AC1", 2_000);
-    archive.migrate(true).await.unwrap();
-    assert_eq!(all(&archive, Kind::Call).await.len(), 9);
+    archive.migrate().await.unwrap();
+    assert_eq!(all(&archive, Kind::Call).await.len(), 8);
 }
 
 #[tokio::test]
