@@ -1,78 +1,46 @@
 //! Parses the PROXY protocol v2 header, which a load balancer sends at the start of a connection.
 //! It is read only from configured proxies.
-//!
-//! The header has 16 fixed bytes: the signature, the version and command, the address family and
-//! transport, and the length of the rest. The rest has the source and destination addresses, the
-//! source and destination ports, and optional TLVs.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 
+use ppp::v2::{Addresses, Command, Header, ParseError, Protocol};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
+/// The size of the fixed part of the header, which ends with the length of the rest.
+const FIXED_BYTES: usize = 16;
 /// The size limit for the addresses and TLVs. TLVs are skipped.
 const REST_BYTES_MAX: usize = 2_048;
 
-/// The high nibble of the byte after the signature.
-const VERSION: u8 = 2;
-/// The commands, in the low nibble of that byte.
-const LOCAL: u8 = 0;
-const PROXY: u8 = 1;
-/// The values of the byte with the address family and the transport.
-const TCP_OVER_IPV4: u8 = 0x11;
-const TCP_OVER_IPV6: u8 = 0x21;
-
 /// Reads the header and returns the client's address, or `None` for a LOCAL command such as a
-/// health check.
+/// health check. No byte after the header is read.
 pub(super) async fn read_source(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<Option<SocketAddr>> {
-    let mut head = [0; 16];
-    stream.read_exact(&mut head).await?;
-    let (signature, [command, family, high, low]) = split(&head)?;
-    if signature != SIGNATURE || command >> 4 != VERSION {
-        return Err(invalid("expected a PROXY protocol version 2 header"));
+    let mut bytes = vec![0; FIXED_BYTES];
+    stream.read_exact(&mut bytes).await?;
+    if let Err(ParseError::Partial(_, length)) = Header::try_from(&bytes[..]) {
+        if length > REST_BYTES_MAX {
+            return Err(invalid("the PROXY header is too large"));
+        }
+        bytes.resize(FIXED_BYTES + length, 0);
+        stream.read_exact(&mut bytes[FIXED_BYTES..]).await?;
     }
 
-    let length = usize::from(u16::from_be_bytes([high, low]));
-    if length > REST_BYTES_MAX {
-        return Err(invalid("the PROXY header is too large"));
-    }
-    let mut rest = vec![0; length];
-    stream.read_exact(&mut rest).await?;
-
-    match (command & 0xf, family) {
-        (LOCAL, _) => Ok(None),
-        (PROXY, TCP_OVER_IPV4) => parse_ipv4(&rest).map(Some),
-        (PROXY, TCP_OVER_IPV6) => parse_ipv6(&rest).map(Some),
+    let header = Header::try_from(&bytes[..]).map_err(|error| match error {
+        ParseError::InvalidAddresses(..) => invalid("the PROXY header is truncated"),
+        _ => invalid("expected a PROXY protocol version 2 header"),
+    })?;
+    match (header.command, header.protocol, header.addresses) {
+        (Command::Local, ..) => Ok(None),
+        (Command::Proxy, Protocol::Stream, Addresses::IPv4(addresses)) => Ok(Some(
+            (addresses.source_address, addresses.source_port).into(),
+        )),
+        (Command::Proxy, Protocol::Stream, Addresses::IPv6(addresses)) => Ok(Some(
+            (addresses.source_address, addresses.source_port).into(),
+        )),
         _ => Err(invalid("the PROXY header has no TCP source address")),
     }
-}
-
-fn split(head: &[u8; 16]) -> io::Result<(&[u8; 12], [u8; 4])> {
-    let (signature, rest) = head.split_first_chunk().ok_or_else(truncated)?;
-    let rest = rest.try_into().map_err(|_| truncated())?;
-    Ok((signature, rest))
-}
-
-fn parse_ipv4(rest: &[u8]) -> io::Result<SocketAddr> {
-    // The four bytes in between are the destination address.
-    let [a, b, c, d, _, _, _, _, high, low] = *rest.first_chunk().ok_or_else(truncated)?;
-    let port = u16::from_be_bytes([high, low]);
-    Ok((Ipv4Addr::new(a, b, c, d), port).into())
-}
-
-fn parse_ipv6(rest: &[u8]) -> io::Result<SocketAddr> {
-    let address: [u8; 16] = *rest.first_chunk().ok_or_else(truncated)?;
-    // The source port follows the two addresses of 16 bytes.
-    let port = rest.get(32..34).and_then(<[u8]>::first_chunk);
-    let port = u16::from_be_bytes(*port.ok_or_else(truncated)?);
-    Ok((Ipv6Addr::from(address), port).into())
-}
-
-fn truncated() -> io::Error {
-    invalid("the PROXY header is truncated")
 }
 
 fn invalid(reason: &'static str) -> io::Error {
@@ -82,6 +50,8 @@ fn invalid(reason: &'static str) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 
     async fn read(command: u8, family: u8, rest: &[u8]) -> Result<Option<String>, String> {
         let length = u16::try_from(rest.len()).unwrap().to_be_bytes();

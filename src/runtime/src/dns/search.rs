@@ -26,31 +26,17 @@ pub(super) struct SearchList {
 }
 
 impl SearchList {
-    /// Parses the text of `resolv.conf`. The last `search` or `domain` line applies.
-    pub(super) fn parse(text: &str) -> Self {
-        let mut domains = Vec::new();
-        let mut ndots = 1;
-        for line in text.lines() {
-            let line = line.split(['#', ';']).next().unwrap_or_default();
-            let mut words = line.split_whitespace();
-            match words.next() {
-                Some("search" | "domain") => {
-                    domains = words
-                        .filter_map(Name::read)
-                        .filter(|name| !name.is_root())
-                        .take(MAX_DOMAINS)
-                        .collect();
-                }
-                Some("options") => {
-                    let value = |word: &str| word.strip_prefix("ndots:")?.parse().ok();
-                    ndots = words.rev().find_map(value).unwrap_or(ndots);
-                }
-                _ => {}
-            }
-        }
+    /// The last `search` or `domain` line applies.
+    pub(super) fn new(config: &resolv_conf::Config) -> Self {
+        let domains = config
+            .get_last_search_or_domain()
+            .filter_map(|domain| Name::read(domain))
+            .filter(|name| !name.is_root())
+            .take(MAX_DOMAINS)
+            .collect();
 
         // A name without a dot is completed even with `ndots:0`.
-        let ndots = ndots.clamp(1, MAX_NDOTS);
+        let ndots = (config.ndots as usize).clamp(1, MAX_NDOTS);
         Self { domains, ndots }
     }
 
@@ -176,6 +162,11 @@ fn with_alias(mut reply: Reply, short: &Name, completed: Name) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dns::system_config::parse_resolv_conf;
+
+    fn search_list(text: &str) -> SearchList {
+        SearchList::new(&parse_resolv_conf(text.as_bytes()))
+    }
 
     const POD: &str = "search voice.svc.test svc.test\noptions ndots:5\n";
 
@@ -207,7 +198,7 @@ mod tests {
                 ttl_of_none: ttl,
             }
         };
-        let (list, name) = (SearchList::parse(POD), name(text));
+        let (list, name) = (search_list(POD), name(text));
         match list.resolve(&Question { name, kind }, query).await {
             Reply::Answer { answer, .. } => {
                 assert!(
@@ -239,7 +230,7 @@ mod tests {
             (POD, "carrier.example.", ""),
             (POD, "_sip._udp.carrier.example.", ""),
         ] {
-            let names = SearchList::parse(conf).completions(&name(host));
+            let names = search_list(conf).completions(&name(host));
             let names: Vec<&str> = names.iter().map(Name::as_str).collect();
             assert_eq!(names.join(" "), expected, "{host} with {conf}");
         }

@@ -1,9 +1,11 @@
 //! Reads `/etc/hosts` and `/etc/resolv.conf`.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 
 use callring_proto::sip::resolve::{Name, Question, Record, RecordData, RecordType, Reply};
+use nix::net::if_::if_nametoindex;
+use resolv_conf::{Config, ScopedIp};
 
 use super::search::{SearchList, host_of};
 
@@ -13,34 +15,48 @@ const DNS_PORT: u16 = 53;
 
 /// Returns the configured name servers, or localhost if there are none (resolv.conf(5)).
 pub(super) fn servers() -> Vec<SocketAddr> {
-    read_servers(&fs::read_to_string(RESOLV_CONF).unwrap_or_default())
+    let interface_index = |name: &str| if_nametoindex(name).ok();
+    read_servers(&parse_resolv_conf(&read(RESOLV_CONF)), interface_index)
 }
 
 pub(super) fn search_list() -> SearchList {
-    SearchList::parse(&fs::read_to_string(RESOLV_CONF).unwrap_or_default())
+    SearchList::new(&parse_resolv_conf(&read(RESOLV_CONF)))
 }
 
 /// Looks the query up in `/etc/hosts`. `None` means that DNS must be queried.
 pub(super) fn lookup_hosts(query: &Question) -> Option<Reply> {
-    read_host(&fs::read_to_string(HOSTS).unwrap_or_default(), query)
+    read_host(&String::from_utf8_lossy(&read(HOSTS)), query)
 }
 
-fn read_servers(text: &str) -> Vec<SocketAddr> {
+/// Reads a file. As for the system resolver, one that cannot be read counts as empty.
+fn read(path: &str) -> Vec<u8> {
+    fs::read(path).unwrap_or_else(|error| {
+        tracing::debug!(path, %error, "cannot read a file of the system resolver");
+        Vec::new()
+    })
+}
+
+/// Parses `resolv.conf`. Like the system resolver, it skips the lines that it does not understand.
+pub(super) fn parse_resolv_conf(text: &[u8]) -> Config {
+    let (config, _skipped) = Config::parse_with_errors(text);
+    config
+}
+
+/// Returns the addresses of the name servers. The zone of a link-local address is the index or the
+/// name of an interface (RFC 4007 11.2). A server on an unknown interface is skipped.
+fn read_servers(config: &Config, interface_index: fn(&str) -> Option<u32>) -> Vec<SocketAddr> {
     /// The same limit as the system resolver's.
     const MAX_SERVERS: usize = 3;
 
-    let servers: Vec<SocketAddr> = text
-        .lines()
-        .filter_map(|line| {
-            let mut words = line.split_whitespace();
-            if words.next() != Some("nameserver") {
-                return None;
-            }
-            words.next()?.parse().ok()
-        })
-        .map(|address: IpAddr| SocketAddr::new(address, DNS_PORT))
-        .take(MAX_SERVERS)
-        .collect();
+    let address = |server: &ScopedIp| match server {
+        ScopedIp::V6(ip, Some(zone)) => {
+            let index = zone.parse().ok().or_else(|| interface_index(zone))?;
+            Some(SocketAddrV6::new(*ip, DNS_PORT, 0, index).into())
+        }
+        _ => Some(SocketAddr::new(server.into(), DNS_PORT)),
+    };
+    let servers = config.nameservers.iter().filter_map(address);
+    let servers: Vec<SocketAddr> = servers.take(MAX_SERVERS).collect();
 
     match servers.is_empty() {
         true => vec![(Ipv4Addr::LOCALHOST, DNS_PORT).into()],
@@ -93,11 +109,13 @@ fn read_host(text: &str, query: &Question) -> Option<Reply> {
 mod tests {
     use super::*;
 
-    /// Covers options, comments, IPv6 and more servers than the limit.
+    /// Covers options, comments, IPv6 with zones, and more servers than the limit.
     #[test]
     fn resolv_conf() {
         let check = |text: &str, expected: &[&str]| {
-            let servers: Vec<String> = read_servers(text).iter().map(ToString::to_string).collect();
+            let interface_index = |name: &str| (name == "eth0").then_some(7);
+            let servers = read_servers(&parse_resolv_conf(text.as_bytes()), interface_index);
+            let servers: Vec<String> = servers.iter().map(ToString::to_string).collect();
             assert_eq!(servers, expected, "{text}");
         };
         check("", &["127.0.0.1:53"]);
@@ -105,6 +123,10 @@ mod tests {
             "# ours\nsearch example.com\nnameserver 10.0.0.2 # first\nnameserver\t2001:db8::2\n\
              nameserver nonsense\noptions ndots:5\n",
             &["10.0.0.2:53", "[2001:db8::2]:53"],
+        );
+        check(
+            "nameserver fe80::1%eth0\nnameserver fe80::2%eth9\nnameserver fe80::3%2\n",
+            &["[fe80::1%7]:53", "[fe80::3%2]:53"],
         );
         let many = "nameserver 10.0.0.1\n".repeat(5);
         check(&many, &["10.0.0.1:53"; 3]);

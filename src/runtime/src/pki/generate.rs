@@ -11,6 +11,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use data_encoding::HEXLOWER;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256,
@@ -21,7 +22,7 @@ use serde_bytes::ByteArray;
 
 use super::authority::Authority;
 use super::revoked::{AddOutcome, statement, valid_from};
-use super::secrets::{SealKey, hex};
+use super::secrets::SealKey;
 use super::{
     CA_KEY, CA_PEM, CLUSTER_KEY, ClusterSecrets, PkiError, Revocations, Signer, read, read_secret,
 };
@@ -80,9 +81,10 @@ pub(super) fn new_ca_certificate(
         .push(DnType::CommonName, format!("callring CA of {cluster}"));
     // A random OU distinguishes the two CAs that are trusted during a rotation.
     let unit = random::<4>().map_err(|reason| PkiError::new(dir, reason))?;
-    params
-        .distinguished_name
-        .push(DnType::OrganizationalUnitName, hex(unit.as_slice()));
+    params.distinguished_name.push(
+        DnType::OrganizationalUnitName,
+        HEXLOWER.encode(unit.as_slice()),
+    );
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
@@ -259,13 +261,13 @@ impl ClusterSecrets {
              current = {current}\n",
             name = self.cluster,
             id = self.id_hex(),
-            position = hex(self.position.as_slice()),
-            stateless = hex(self.stateless.as_slice()),
+            position = HEXLOWER.encode(self.position.as_slice()),
+            stateless = HEXLOWER.encode(self.stateless.as_slice()),
             current = self.current,
         );
 
         for seal in &self.seals {
-            let key = hex(seal.key.as_slice());
+            let key = HEXLOWER.encode(seal.key.as_slice());
             write!(text, "\n[[seal]]\nid = {}\nkey = \"{key}\"\n", seal.id)
                 .expect("writing to a String");
         }

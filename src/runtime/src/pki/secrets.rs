@@ -6,9 +6,9 @@
 //! endpoint can forge one.
 
 use std::fmt;
-use std::fmt::Write as _;
 
 use callring_proto::sip::locator::{self, SealKeys, Sealer};
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteArray;
 use toml::{Table, Value};
@@ -74,7 +74,7 @@ impl ClusterSecrets {
     /// The cluster ID in hexadecimal.
     #[must_use]
     pub fn id_hex(&self) -> String {
-        hex(self.id.as_slice())
+        HEXLOWER.encode(self.id.as_slice())
     }
 
     /// Parses `cluster.key`. The error is a single line, without the file's name or any secret.
@@ -128,13 +128,6 @@ impl fmt::Debug for SealKey {
     }
 }
 
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("writing to a String");
-        text
-    })
-}
-
 /// Removes `key` from `table` and converts its value with `read`.
 fn take<T>(
     table: &mut Table,
@@ -161,17 +154,10 @@ fn reject_unknown_fields(table: &Table) -> Result<(), String> {
 fn take_hex<const N: usize>(table: &mut Table, key: &str) -> Result<ByteArray<N>, String> {
     let expected = format!("{} hexadecimal digits", 2 * N);
     take(table, key, &expected, |value| {
-        let text = value.as_str()?;
-        if text.len() != 2 * N || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return None;
-        }
-
-        let mut bytes = [0; N];
-        for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks(2)) {
-            let digits = str::from_utf8(digits).ok()?;
-            *byte = u8::from_str_radix(digits, 16).ok()?;
-        }
-        Some(ByteArray::new(bytes))
+        let bytes = HEXLOWER_PERMISSIVE
+            .decode(value.as_str()?.as_bytes())
+            .ok()?;
+        bytes.try_into().ok().map(ByteArray::new)
     })
 }
 

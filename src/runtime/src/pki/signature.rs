@@ -1,12 +1,11 @@
 //! Signs and verifies messages with a certificate's key. Each message starts with its purpose, so a
 //! signature cannot be reused for another.
 
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use rustls::crypto::ring::default_provider;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-
-use super::secrets::hex;
 
 /// A private key for signing.
 pub(crate) struct Signer(Box<dyn rustls::sign::Signer>);
@@ -23,15 +22,17 @@ impl Signer {
 
     /// Returns the signature in hexadecimal, or `None` if the random number generator fails.
     pub(crate) fn sign(&self, text: &[u8]) -> Option<String> {
-        self.0.sign(text).ok().map(|signature| hex(&signature))
+        self.0
+            .sign(text)
+            .ok()
+            .map(|signature| HEXLOWER.encode(&signature))
     }
 }
 
 /// Returns true if `signature` over `text` was made with the key of certificate `by`.
 pub(crate) fn is_signed(by: &CertificateDer<'_>, text: &[u8], signature: &str) -> bool {
-    let byte = |at: usize| u8::from_str_radix(signature.get(at..at + 2)?, 16).ok();
-    let bytes: Option<Vec<u8>> = (0..signature.len()).step_by(2).map(byte).collect();
-    let (Some(bytes), Ok(by)) = (bytes, webpki::EndEntityCert::try_from(by)) else {
+    let bytes = HEXLOWER_PERMISSIVE.decode(signature.as_bytes());
+    let (Ok(bytes), Ok(by)) = (bytes, webpki::EndEntityCert::try_from(by)) else {
         return false;
     };
 

@@ -16,7 +16,7 @@ use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use callring_proto::base::sort::DynSort as _;
-use data_encoding::BASE32_NOPAD_NOCASE as BASE32;
+use data_encoding::{BASE32_NOPAD_NOCASE as BASE32, HEXLOWER};
 use rcgen::{CertificateParams, CertificateSigningRequestParams, KeyPair};
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
@@ -26,7 +26,6 @@ use serde::{Deserialize, Serialize};
 use super::authority::{Authority, matches_key};
 use super::bundle::CredentialBundle;
 use super::generate::{check_name, new_key, private_dir, random, replace_file, write_new};
-use super::secrets::hex;
 use super::{PkiError, read_secret};
 
 /// The token directory. A node that has it next to `ca.key` is the cluster's issuer.
@@ -118,8 +117,8 @@ struct SecretHash {
 fn hash_of(secret: &[u8; 16]) -> SecretHash {
     let hash = digest(&SHA256, secret);
     SecretHash {
-        id: hex(&hash.as_ref()[..4]),
-        hash: hex(hash.as_ref()),
+        id: HEXLOWER.encode(&hash.as_ref()[..4]),
+        hash: HEXLOWER.encode(hash.as_ref()),
     }
 }
 

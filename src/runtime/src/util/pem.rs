@@ -12,7 +12,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SigningKey};
 use webpki::EndEntityCert;
 
-use super::text_file::{self, TextFileCause};
+use super::text_file::decode_lossy;
 
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
@@ -61,18 +61,11 @@ fn blocks(text: &str) -> Vec<Block<'_>> {
 }
 
 fn decode(pem: &[u8]) -> Result<String, String> {
-    let text = match text_file::decode(pem.to_vec()) {
-        // The comments between the blocks may have any encoding.
-        Err(TextFileCause::NotUtf8(_)) => {
-            text_file::decode(String::from_utf8_lossy(pem).into_owned().into_bytes())
-        }
-        text => text,
-    };
-
     // DER begins with a SEQUENCE tag and a length of one or two bytes.
     let is_der = matches!(pem, [0x30, 0x81 | 0x82, ..]);
-    match text {
-        Ok(text) if !is_der => Ok(text),
+    // The comments between the blocks may have any encoding.
+    match decode_lossy(pem) {
+        Some(decoded) if !is_der => Ok(decoded.text),
         _ => Err(
             "is a binary file, perhaps DER or PKCS#12; convert it to PEM with openssl".to_owned(),
         ),

@@ -9,6 +9,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+
 const MIB: u64 = 1 << 20;
 
 /// The size limit of a configuration file. 10,000 routes take about 1 MiB.
@@ -93,7 +95,7 @@ impl From<TextFileError> for String {
 /// If the file cannot be read, is too large, or is neither UTF-8 nor UTF-16.
 pub fn read(path: &Path, limit: u64) -> Result<String, TextFileError> {
     let bytes = read_bytes(path, limit)?;
-    decode(bytes).map_err(with_path(path))
+    decode(&bytes).map_err(with_path(path))
 }
 
 /// Like [`read`], for a stream such as stdin. `name` appears in errors.
@@ -102,7 +104,7 @@ pub fn read(path: &Path, limit: u64) -> Result<String, TextFileError> {
 /// As [`read`].
 pub fn read_from(name: &str, source: impl Read, limit: u64) -> Result<String, TextFileError> {
     read_at_most(source, limit)
-        .and_then(decode)
+        .and_then(|bytes| decode(&bytes))
         .map_err(with_path(Path::new(name)))
 }
 
@@ -139,39 +141,45 @@ fn read_at_most(source: impl Read, limit: u64) -> Result<Vec<u8>, TextFileCause>
     Ok(bytes)
 }
 
-/// Converts the content of a file to UTF-8 with LF and without BOMs.
-pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, TextFileCause> {
-    let text = match bytes.as_slice() {
-        // Without a BOM, the NUL half of a first ASCII character gives the byte order.
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf16(&bytes, u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf16(&bytes, u16::from_be_bytes)?,
-        _ if bytes.contains(&0) => return Err(TextFileCause::Binary),
-        _ => String::from_utf8(bytes).map_err(|error| {
-            let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-            TextFileCause::NotUtf8(last_line(&String::from_utf8_lossy(valid)))
-        })?,
-    };
-
-    if text.contains('\0') {
-        return Err(TextFileCause::Binary);
-    }
-    Ok(normalise(text))
+/// The content of a file as UTF-8, with LF and without BOMs.
+pub(crate) struct LossyText {
+    /// Has U+FFFD in place of each malformed sequence.
+    pub(crate) text: String,
+    /// The encoding in which the file is malformed, if it is.
+    malformed_in: Option<&'static Encoding>,
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextFileCause> {
-    let (pairs, odd) = bytes.as_chunks::<2>();
-    let mut text = String::with_capacity(pairs.len());
-    for character in char::decode_utf16(pairs.iter().copied().map(unit)) {
-        match character {
-            Ok(character) => text.push(character),
-            Err(_) => return Err(TextFileCause::NotUtf16(last_line(&text))),
-        }
-    }
+/// Converts the content of a file. Returns `None` if it is binary.
+pub(crate) fn decode_lossy(bytes: &[u8]) -> Option<LossyText> {
+    // A BOM overrides this. UTF-16 may lack one, and the NUL half of a first ASCII character then
+    // gives the byte order.
+    let default = match bytes {
+        [1..=0x7f, 0, ..] => UTF_16LE,
+        [0, 1..=0x7f, ..] => UTF_16BE,
+        _ => UTF_8,
+    };
+    let (text, encoding, is_malformed) = default.decode(bytes);
 
-    match odd {
-        [] => Ok(text),
-        _ => Err(TextFileCause::NotUtf16(last_line(&text))),
-    }
+    (!text.contains('\0')).then(|| LossyText {
+        text: normalise(text.into_owned()),
+        malformed_in: is_malformed.then_some(encoding),
+    })
+}
+
+/// Like [`decode_lossy`], but rejects a malformed file.
+fn decode(bytes: &[u8]) -> Result<String, TextFileCause> {
+    let LossyText { text, malformed_in } = decode_lossy(bytes).ok_or(TextFileCause::Binary)?;
+    let Some(encoding) = malformed_in else {
+        return Ok(text);
+    };
+
+    let is_intact = |line: &&str| !line.contains(char::REPLACEMENT_CHARACTER);
+    let line = 1 + text.lines().take_while(is_intact).count();
+    Err(if encoding == UTF_8 {
+        TextFileCause::NotUtf8(line)
+    } else {
+        TextFileCause::NotUtf16(line)
+    })
 }
 
 fn normalise(mut text: String) -> String {
@@ -186,11 +194,6 @@ fn normalise(mut text: String) -> String {
     text.split_inclusive('\n')
         .map(|line| line.trim_start_matches(BOM))
         .collect()
-}
-
-/// Returns the number of the line in which `text` ends.
-fn last_line(text: &str) -> usize {
-    1 + normalise(text.to_owned()).matches('\n').count()
 }
 
 fn size(bytes: u64) -> String {
