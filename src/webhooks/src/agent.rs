@@ -36,7 +36,10 @@ pub(crate) async fn respond(
         return DeliveryOutcome::Bug(error);
     }
 
-    let event: Value = serde_json::from_str(&delivery.body).unwrap_or_default();
+    let event: Value = match serde_json::from_str(&delivery.body) {
+        Ok(event) => event,
+        Err(error) => return DeliveryOutcome::Bug(format!("the event is not JSON: {error}")),
+    };
     // The agent dials no second leg. If there is one, the `fallback` commands have dialled it, and
     // the agent does not interfere.
     let has_one_leg = event["legs"]

@@ -63,7 +63,12 @@ fn encode(prefix: &[u8], member: NodeId, request: &[u8]) -> Bytes {
 /// Serves [`Indirect::To`]. The response is empty if the destination has sent none.
 pub async fn forward(node: Node, origin: NodeId, to: NodeId, request: Bytes) -> Bytes {
     let request = encode(FORWARDED, origin, &request);
-    node.query_member(to, request).await.unwrap_or_default()
+    node.query_member(to, request)
+        .await
+        .unwrap_or_else(|error| {
+            tracing::debug!(?to, %error, "cannot forward a member's request");
+            Bytes::new()
+        })
 }
 
 async fn send(

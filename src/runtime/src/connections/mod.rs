@@ -164,7 +164,7 @@ impl ConnectionContext {
             .accepted_count
             .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let shards = u16::try_from(self.inboxes.len()).unwrap_or(u16::MAX).max(1);
-        let shard = u16::try_from(count % u64::from(shards)).unwrap_or_default();
+        let shard = u16::try_from(count % u64::from(shards)).expect("it is less than a u16");
         let mut count_of_shard = count / u64::from(shards);
         if framing.is_from_unlisted_page() {
             count_of_shard += Connection::WEB_PAGE_COUNT;

@@ -195,7 +195,7 @@ fn segment(local: SocketAddr, remote: SocketAddr, sequence: u32, acknowledged: u
 /// The TCP checksum, including the pseudo-header (RFC 9293 3.1, RFC 8200 8.1).
 fn checksum(from: IpAddr, to: IpAddr, segment: &[u8]) -> u16 {
     const TCP: u16 = 6;
-    let length = u16::try_from(segment.len()).unwrap_or_default();
+    let length = u16::try_from(segment.len()).expect("a tickle has only a header");
     let rest = [TCP, length].map(u16::to_be_bytes).concat();
     util::checksum(&[octets(from), octets(to), rest, segment.to_vec()].concat())
 }

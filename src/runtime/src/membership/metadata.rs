@@ -365,7 +365,7 @@ fn generation(incarnation: Incarnation) -> u64 {
 /// Returns the member that a chitchat ID belongs to. After a restart of chitchat, the ID's name has
 /// a random suffix that begins with a slash.
 fn member_of(id: &ChitchatId) -> MemberId {
-    let low = |value: u64| u32::try_from(value & u64::from(u32::MAX)).unwrap_or_default();
+    let low = |value: u64| value as u32;
     MemberId {
         node: NodeId::of(id.node_id.split('/').next().unwrap_or_default()),
         incarnation: Incarnation {

@@ -167,7 +167,7 @@ pub(crate) fn random_keys() -> Result<SealKeys, StartError> {
     let key = random_seed()?;
     let secrets = random_seed()?;
     let (position, stateless) = secrets.split_at(16);
-    let half = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).unwrap_or_default();
+    let half = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).expect("a seed has 32 bytes");
 
     Ok(SealKeys {
         current: SealKey { id: 0, key },

@@ -14,11 +14,11 @@ impl KeyUser for Node {
         Self::name(self)
     }
 
-    fn me(&self) -> MemberId {
+    fn member_id(&self) -> MemberId {
         Self::member_id(self)
     }
 
-    async fn renew_identity(&self, identity: Identity) -> Result<(), String> {
+    async fn reload_identity(&self, identity: Identity) -> Result<(), String> {
         Self::reload_identity(self, identity)
             .await
             .map_err(|error| error.to_string())

@@ -227,14 +227,15 @@ impl Authority {
     }
 
     /// Signs the bundle for the process whose random boot ID is `boot`.
-    pub(crate) fn sign(&self, bundle: &mut CredentialBundle, boot: u32) {
-        bundle.signature = self.signature(&bundle.statement(boot));
+    pub(crate) fn sign(&self, bundle: &mut CredentialBundle, boot: u32) -> Result<(), PkiError> {
+        bundle.signature = self.signature(&bundle.statement(boot))?;
+        Ok(())
     }
 
-    /// The CA's signature. It is empty, and thus invalid, if signing fails.
-    pub(super) fn signature(&self, statement: &[u8]) -> String {
+    /// Returns the CA's signature.
+    pub(super) fn signature(&self, statement: &[u8]) -> Result<String, PkiError> {
         Signer::new(self.key_pem.as_bytes())
             .and_then(|signer| signer.sign(statement))
-            .unwrap_or_default()
+            .ok_or_else(|| PkiError::new(&self.dir.join(CA_KEY), "cannot be used for signing"))
     }
 }

@@ -14,9 +14,36 @@ use super::generate::replace_file;
 use super::generation::{generation_of, read_cluster_key};
 use super::{CA_KEY, CA_PEM, CLUSTER_KEY, PkiError, REVOKED, Revocations, is_signed, read};
 
-/// Part of the error with which a member rejects outdated keys. The issuer matches on it, so it
-/// must not change.
-pub(crate) const OUTDATED: &str = "the issuer sent the older generation";
+/// The words by which the issuer recognises [`InstallError::Outdated`] in a member's reply, which
+/// is text. They are part of the protocol between members.
+const OUTDATED: &str = "the issuer sent the older generation";
+
+/// Why a member has not installed a bundle.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InstallError {
+    /// The member has newer keys, so the issuer was restored from an old backup.
+    #[error("{0}")]
+    Outdated(String),
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl InstallError {
+    /// Decodes the error that a member has replied with.
+    pub(super) fn from_reply(text: String) -> Self {
+        if text.contains(OUTDATED) {
+            Self::Outdated(text)
+        } else {
+            Self::Failed(text)
+        }
+    }
+}
+
+impl From<PkiError> for InstallError {
+    fn from(error: PkiError) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
 
 /// The contents of all PKI files that a member needs, other than its private key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +57,7 @@ pub struct CredentialBundle {
 
 impl fmt::Debug for CredentialBundle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Parcel")
+        f.write_str("CredentialBundle")
     }
 }
 
@@ -39,19 +66,20 @@ impl CredentialBundle {
     /// process, so a bundle cannot be replayed to another one.
     pub(super) fn statement(&self, boot: u32) -> Vec<u8> {
         let files = [&self.ca_pem, &self.cert_pem, &self.secrets, &self.revoked];
-        postcard::to_stdvec(&("callring parcel", boot, files)).unwrap_or_default()
+        postcard::to_stdvec(&("callring parcel", boot, files))
+            .expect("writing to a Vec cannot fail")
     }
 
     /// Installs the bundle in the directory of the running node `name`, if a CA trusted there
     /// signed it for this `boot` ID.
-    pub(crate) fn install(&self, dir: &Path, name: &str, boot: u32) -> Result<(), PkiError> {
+    pub(crate) fn install(&self, dir: &Path, name: &str, boot: u32) -> Result<(), InstallError> {
         let trusted = read(&dir.join(CA_PEM), "the node was started with it")?;
         let is_trusted = CertificateDer::pem_slice_iter(trusted.as_bytes())
             .flatten()
             .any(|ca| is_signed(&ca, &self.statement(boot), &self.signature));
         if !is_trusted {
             let text = "did not sign the keys that a member sent; ignoring them";
-            return Err(PkiError::new(&dir.join(CA_PEM), text));
+            return Err(PkiError::new(&dir.join(CA_PEM), text).into());
         }
 
         if dir.join(CA_KEY).exists() && dir.join(super::tokens::TOKENS).exists() {
@@ -66,10 +94,11 @@ impl CredentialBundle {
             let text = format!(
                 "has generation {own}, and {OUTDATED} {offered}: it was restored from an old backup"
             );
-            return Err(PkiError::new(&dir.join(CLUSTER_KEY), text));
+            let error = PkiError::new(&dir.join(CLUSTER_KEY), text);
+            return Err(InstallError::Outdated(error.to_string()));
         }
 
-        self.write_files(dir, name)
+        Ok(self.write_files(dir, name)?)
     }
 
     /// Writes the files without checking the signature, the certificate last. The node can start
@@ -97,4 +126,19 @@ pub(super) fn prune_revocations(dir: &Path, more: &str, ca_pem: &str) -> Result<
         return Ok(());
     }
     replace_file(&path, &text).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outdated_keys_are_recognised_in_the_reply_of_release_0_1_2() {
+        let reply = "pki/cluster.key: has generation 3, and the issuer sent the older generation \
+                     1: it was restored from an old backup";
+        let decode = |text: &str| InstallError::from_reply(text.to_owned());
+
+        assert!(matches!(decode(reply), InstallError::Outdated(_)));
+        assert!(matches!(decode("timed out"), InstallError::Failed(_)));
+    }
 }

@@ -1,8 +1,7 @@
 //! The generation of a cluster's keys, which rises with each stage of a rotation.
 //!
-//! It is the last line of `cluster.key`: a comment with the number and the CA's signature. A
-//! release from before generations ignores comments, so it can still read the file. A file without
-//! the line has generation 0.
+//! It is the last line of `cluster.key`: a comment with the number and the CA's signature. A file
+//! without the line has generation 0.
 //!
 //! The generation protects against an *issuer* (the node with the CA's key) that was restored from
 //! an old backup. Members reject its keys as outdated, and the issuer then adopts a member's file.
@@ -56,14 +55,14 @@ impl Authority {
     /// Returns the bytes that the CA signs for a generation.
     fn statement(&self, secrets: &str, generation: u64) -> Vec<u8> {
         let statement = ("callring key generation", generation, &self.ca_pem, secrets);
-        postcard::to_stdvec(&statement).unwrap_or_default()
+        postcard::to_stdvec(&statement).expect("writing to a Vec cannot fail")
     }
 
     /// Writes `secrets` as the next generation.
     pub(super) fn write_next_generation(&self, secrets: &ClusterSecrets) -> Result<(), PkiError> {
         let generation = generation_of(&read_cluster_key(&self.dir)?) + 1;
         let secrets = secrets.to_toml();
-        let signature = self.signature(&self.statement(&secrets, generation));
+        let signature = self.signature(&self.statement(&secrets, generation))?;
         let file = format!("{secrets}{PREFIX}{generation} {signature}\n");
         replace_file(&self.dir.join(CLUSTER_KEY), &file).map(drop)
     }

@@ -30,12 +30,13 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::bundle::InstallError;
 use super::generation::read_cluster_key;
 use super::rotation::{Rotation, Stage};
 use super::tokens::TOKENS;
-use super::{Authority, CA_KEY, CredentialBundle, Identity, OUTDATED, PkiError, enroll};
+use super::{Authority, CA_KEY, CredentialBundle, Identity, PkiError, enroll};
 use crate::util::validity::expiry;
-use crate::util::{JoinSetExt as _, blocking, locked, pem};
+use crate::util::{JoinSetExt as _, blocking, locked, pem, spawn_blocking};
 
 /// The interval between the issuer's maintenance rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,9 +52,9 @@ pub trait KeyUser: Send + Sync {
     /// The node's name.
     fn name(&self) -> &str;
     /// The ID of the node's current incarnation.
-    fn me(&self) -> MemberId;
+    fn member_id(&self) -> MemberId;
     /// Replaces the node's certificate and secrets.
-    async fn renew_identity(&self, identity: Identity) -> Result<(), String>;
+    async fn reload_identity(&self, identity: Identity) -> Result<(), String>;
 }
 
 /// The cluster operations that the issuer needs.
@@ -115,13 +116,18 @@ impl std::fmt::Debug for SecretFile {
 impl Keyring {
     /// Creates the keyring for the PKI directory `dir`. `read` loads the node's identity.
     pub fn new(node: Arc<dyn KeyUser>, dir: &Path, read: Arc<ReadIdentity>) -> Self {
+        let expiries = match read() {
+            Ok(identity) => expiries(&identity),
+            Err(error) => {
+                tracing::warn!(error, "cannot read when this node's certificates expire");
+                Vec::new()
+            }
+        };
+
         Self {
             node,
             dir: dir.into(),
-            expiries: read()
-                .map(|identity| expiries(&identity))
-                .unwrap_or_default()
-                .into(),
+            expiries: expiries.into(),
             read,
             install_lock: Mutex::default(),
             last_rejection: std::sync::Mutex::default(),
@@ -170,18 +176,17 @@ impl Keyring {
         let node = self.node.clone();
         let dir = self.dir.clone();
         let read = self.read.clone();
-        let identity = blocking(move || {
-            bundle
-                .install(&dir, node.name(), node.me().incarnation.boot)
-                .map_err(|error| error.to_string())?;
-            read()
+        let identity = spawn_blocking(move || {
+            bundle.install(&dir, node.name(), node.member_id().incarnation.boot)?;
+            read().map_err(InstallError::Failed)
         })
-        .await;
+        .await
+        .unwrap_or_else(|panic| Err(InstallError::Failed(panic.to_string())));
 
-        let outdated = identity
-            .as_ref()
-            .err()
-            .filter(|reason| reason.contains(OUTDATED));
+        let outdated = match &identity {
+            Err(InstallError::Outdated(reason)) => Some(reason),
+            _ => None,
+        };
         if let Some(reason) = outdated
             && self.problem().is_none()
         {
@@ -189,9 +194,9 @@ impl Keyring {
         }
         *locked(&self.last_rejection) = outdated.map(|reason| (Instant::now(), reason.clone()));
 
-        let identity = identity?;
+        let identity = identity.map_err(|error| error.to_string())?;
         let renewed = expiries(&identity);
-        self.node.renew_identity(identity).await?;
+        self.node.reload_identity(identity).await?;
         *locked(&self.expiries) = renewed;
         Ok(())
     }
@@ -320,16 +325,18 @@ impl Issuer {
                 Some(member) => self.send(&authority, &name, member.id, bundle).await,
                 // A node that is down is up to date if it installed this bundle before.
                 None if self.has_installed(&name, &bundle) => Ok(()),
-                None => Err("not running: start it, or revoke it".to_owned()),
+                None => Err(InstallError::Failed(
+                    "not running: start it, or revoke it".to_owned(),
+                )),
             };
-            if delivery
-                .as_ref()
-                .is_err_and(|reason| reason.contains(OUTDATED))
-            {
-                return self.adopt_member_keys(authority, &name).await;
-            }
-            if let Err(reason) = delivery {
-                nodes_without_bundle.push(format!("{name} ({reason})"));
+            match delivery {
+                Ok(()) => {}
+                Err(InstallError::Outdated(_)) => {
+                    return self.adopt_member_keys(authority, &name).await;
+                }
+                Err(InstallError::Failed(reason)) => {
+                    nodes_without_bundle.push(format!("{name} ({reason})"));
+                }
             }
         }
 
@@ -394,7 +401,7 @@ impl Issuer {
 
         let read = self.keyring.read.clone();
         let identity = blocking(move || read()).await?;
-        self.keyring.node.renew_identity(identity).await
+        self.keyring.node.reload_identity(identity).await
     }
 
     /// Sends a member its bundle, unless it already has it.
@@ -404,7 +411,7 @@ impl Issuer {
         name: &str,
         member: MemberId,
         bundle: CredentialBundle,
-    ) -> Result<(), String> {
+    ) -> Result<(), InstallError> {
         if let Some(installed) = self.installed.get(name)
             && installed.member == member
             && installed.bundle == bundle
@@ -413,8 +420,9 @@ impl Issuer {
         }
 
         let mut signed = bundle.clone();
-        authority.sign(&mut signed, member.incarnation.boot);
-        self.cluster.install(member.node, signed).await?;
+        authority.sign(&mut signed, member.incarnation.boot)?;
+        let reply = self.cluster.install(member.node, signed).await;
+        reply.map_err(InstallError::from_reply)?;
         self.installed
             .insert(name.to_owned(), InstalledBundle { member, bundle });
         Ok(())

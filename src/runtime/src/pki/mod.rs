@@ -48,7 +48,7 @@ pub use self::revoked::Revocations;
 pub use self::secrets::ClusterSecrets;
 pub(crate) use self::signature::{Signer, is_signed};
 #[cfg(feature = "server")]
-pub(crate) use self::{authority::Authority, bundle::OUTDATED, standalone::standalone_keys};
+pub(crate) use self::{authority::Authority, standalone::standalone_keys};
 use crate::util::text_file::{self, SECRET_MAX, TextFileError};
 
 /// The default PKI directory of a node that joins by token.

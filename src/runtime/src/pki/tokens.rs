@@ -128,7 +128,8 @@ fn file_of(dir: &Path, id: &str) -> PathBuf {
 
 /// The SHA-256 fingerprint of a DER certificate.
 pub(crate) fn fingerprint(der: &[u8]) -> [u8; 32] {
-    digest(&SHA256, der).as_ref().try_into().unwrap_or_default()
+    let hash = digest(&SHA256, der);
+    hash.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
 impl TokenRecord {

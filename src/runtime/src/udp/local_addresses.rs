@@ -91,7 +91,7 @@ fn probe(local: IpAddr) -> impl Iterator<Item = usize> {
     let mut hasher = SipHasher13::new_with_keys(0, 0);
     local.hash(&mut hasher);
     let slots = SLOTS as u64;
-    let first = usize::try_from(hasher.finish() % slots).unwrap_or_default();
+    let first = usize::try_from(hasher.finish() % slots).expect("it is less than a usize");
     (first..SLOTS).chain(0..first)
 }
 

@@ -18,5 +18,5 @@ pub fn checksum(bytes: &[u8]) -> u16 {
         sum = (sum >> 16) + (sum & 0xffff);
     }
 
-    !u16::try_from(sum).unwrap_or_default()
+    !u16::try_from(sum).expect("the carries have been folded in")
 }

@@ -27,7 +27,8 @@ pub async fn prompts(
     };
     for _ in 0..REQUESTS_MAX {
         let url = request.target.shown();
-        let token = format!("{:016x}", getrandom::u64().unwrap_or_default());
+        let random = getrandom::u64().map_err(|error| error.to_string())?;
+        let token = format!("{random:016x}");
         let announcement = send(app, None, &request, &token)
             .await
             .map_err(|error| error.to_string())

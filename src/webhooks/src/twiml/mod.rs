@@ -227,7 +227,10 @@ impl Twiml {
             return DeliveryOutcome::Answered(r#"{"twiml":{"notes":[]}}"#.to_owned());
         }
 
-        let event: Value = serde_json::from_str(&delivery.body).unwrap_or_default();
+        let event: Value = match serde_json::from_str(&delivery.body) {
+            Ok(event) => event,
+            Err(error) => return DeliveryOutcome::Bug(format!("the event is not JSON: {error}")),
+        };
         let keyed_hash = app.sid_hasher(apps).await;
         let mut interpreter = Interpreter::new(&self.config.settings, &keyed_hash, &event, now());
         if let Some((request, token)) = interpreter.request() {

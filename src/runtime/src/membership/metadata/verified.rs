@@ -30,13 +30,16 @@ pub(super) type Keys = BTreeMap<String, String>;
 /// The value of [`SIGNATURE_KEY`].
 pub(super) fn proof(signer: &Signer, incarnation: Incarnation, serial: u64, keys: &Keys) -> String {
     let signature = signer.sign(&statement(incarnation, serial, keys));
+    if signature.is_none() {
+        tracing::warn!("cannot sign this node's metadata, so other members will ignore it");
+    }
     format!("{serial} {}", signature.unwrap_or_default())
 }
 
 /// Returns the bytes that a member signs.
 fn statement(incarnation: Incarnation, serial: u64, keys: &Keys) -> Vec<u8> {
     let statement = ("callring metadata", generation(incarnation), serial, keys);
-    postcard::to_stdvec(&statement).unwrap_or_default()
+    postcard::to_stdvec(&statement).expect("writing to a Vec cannot fail")
 }
 
 /// One member's accepted keys and values.

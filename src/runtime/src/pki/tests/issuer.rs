@@ -78,7 +78,7 @@ fn member_installs_only_bundles_signed_by_its_ca() {
     let signed = |by: &Dir, boot| {
         let authority = Authority::read(&by.0).unwrap();
         let mut bundle = authority.bundle("sip-1").unwrap();
-        authority.sign(&mut bundle, boot);
+        authority.sign(&mut bundle, boot).unwrap();
         bundle
     };
     assert!(signed(&thief, 7).install(&dir.0, "sip-1", 7).is_err());

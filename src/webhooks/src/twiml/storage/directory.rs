@@ -118,7 +118,7 @@ impl Directory {
 
     /// Writes a file so that no member reads a part of it.
     pub(super) async fn upload(&self, key: &str, chunks: Chunks) -> Result<()> {
-        let extension = format!("{:016x}.tmp", getrandom::u64().unwrap_or_default());
+        let extension = format!("{}.tmp", super::random_name()?);
         let created = self.on_existing(key, move |path| {
             let partial = path.with_extension(extension);
             Ok((create(&partial)?, partial))

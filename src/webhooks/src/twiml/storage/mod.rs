@@ -26,6 +26,12 @@ pub struct StorageError(pub(super) String);
 
 pub(super) type Result<T> = std::result::Result<T, StorageError>;
 
+/// Returns a name that no other member chooses.
+fn random_name() -> Result<String> {
+    let random = getrandom::u64().map_err(|error| StorageError(error.to_string()))?;
+    Ok(format!("{random:016x}"))
+}
+
 /// A part of the keys below a directory, in order.
 #[derive(Debug, Default)]
 pub(super) struct Keys {
@@ -107,7 +113,7 @@ impl Storage {
     /// Writes, lists, reads and deletes an object.
     pub(super) async fn check(&self) -> Result<()> {
         let directory = "preflight";
-        let key = format!("{directory}/{:016x}", getrandom::u64().unwrap_or_default());
+        let key = format!("{directory}/{}", random_name()?);
         self.put(&key, key.clone().into()).await?;
 
         let listed = self.list(directory, "", KEYS_MAX).await;
