@@ -55,20 +55,24 @@ impl<M: ShardMachine> ShardLoop<M> {
         let stall = now.since(due);
         let is_input_stale = has_stalled(due, now);
         let have_links_timed_out = stall >= IDLE_TIMEOUT && !self.links.is_empty();
+        if !is_input_stale && !have_links_timed_out {
+            return false;
+        }
+
+        // Senders retransmit the datagrams that still matter.
+        let discarded = self.sockets.iter_mut().map(SipSocket::discard).sum();
         if is_input_stale {
-            self.discard_stale_input(stall);
+            self.close_connections_after_stall(stall, discarded);
         }
         if have_links_timed_out {
-            self.discard_input_served_elsewhere(stall);
+            self.close_links_after_stall(stall, discarded);
         }
-        is_input_stale || have_links_timed_out
+        true
     }
 
-    /// Discards queued datagrams and closes all connections after a process stall, because their
-    /// contents are stale. Senders retransmit whatever still matters.
-    fn discard_stale_input(&mut self, stall: Duration) {
-        let discarded = self.discard_datagrams();
-        // Nothing is retransmitted over a connection, so the UA must see it close.
+    /// Closes all connections, because their contents are stale. Nothing is retransmitted over a
+    /// connection, so the UA must see it close. `discarded` is the number of dropped datagrams.
+    fn close_connections_after_stall(&mut self, stall: Duration, discarded: usize) {
         for (_, writer) in self.writers.drain() {
             writer.abort();
         }
@@ -81,11 +85,10 @@ impl<M: ShardMachine> ShardLoop<M> {
         );
     }
 
-    /// Discards queued datagrams and frames after a stall in which the links have timed out. The
-    /// other members have served copies of the requests among them, and may no longer have those
-    /// transactions, so they would reject the stale ones. An endpoint that still waits retransmits.
-    fn discard_input_served_elsewhere(&mut self, stall: Duration) {
-        let discarded = self.discard_datagrams();
+    /// Closes the links, which have timed out, and thereby discards their queued frames. The other
+    /// members have served copies of the queued requests, and may no longer have those
+    /// transactions, so they would reject the stale ones.
+    fn close_links_after_stall(&mut self, stall: Duration, discarded: usize) {
         // The frames of a link that is not in `links` are ignored.
         for (_, link) in self.links.drain() {
             link.sender.close_after_stall();
@@ -96,11 +99,6 @@ impl<M: ShardMachine> ShardLoop<M> {
             discarded,
             "the links timed out during a stall; dropping queued SIP datagrams and reconnecting"
         );
-    }
-
-    /// Empties the queues of the SIP sockets, and returns the number of datagrams.
-    fn discard_datagrams(&mut self) -> usize {
-        self.sockets.iter_mut().map(SipSocket::discard).sum()
     }
 
     /// Processes the inputs from the node's other shards and tasks.
