@@ -6,9 +6,8 @@ use std::future::poll_fn;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use callring_runtime::util::TimeGrid;
 use callring_stream::FRAME_MS;
-use tokio::time::{Instant, Interval};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 const FRAME: Duration = Duration::from_millis(FRAME_MS);
 /// The time between two batches, and thus the most that a packet or a message waits. A longer
@@ -21,22 +20,34 @@ const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
 /// The times of one thread's ticks and batches.
 #[derive(Clone, Copy)]
-pub(crate) struct Schedule(TimeGrid);
+pub(crate) struct Schedule {
+    /// Ticks and batches are at the multiples of their periods from this time.
+    origin: Instant,
+}
 
 impl Schedule {
     pub(crate) fn start() -> Self {
-        Self(TimeGrid::starting_at(Instant::now()))
+        Self {
+            origin: Instant::now(),
+        }
+    }
+
+    /// Returns the latest multiple of `period` that is not after `now`.
+    fn floor(self, period: Duration, now: Instant) -> Instant {
+        now - Duration::from_nanos_u128((now - self.origin).as_nanos() % period.as_nanos())
     }
 
     /// Returns how long a thread that has run out of work sleeps before it polls its sockets.
     pub(crate) fn until_next_batch(self) -> Duration {
         let now = Instant::now() - TIMER_RESOLUTION;
-        self.0.floor(BATCH_INTERVAL, now) + BATCH_INTERVAL - now
+        self.floor(BATCH_INTERVAL, now) + BATCH_INTERVAL - now
     }
 
     /// Starts the ticks of a stream or a room. The first is due at once.
     pub(crate) fn ticks(self) -> Ticks {
-        let (interval, started) = self.0.interval(FRAME);
+        let started = self.floor(FRAME, Instant::now());
+        let mut interval = interval_at(started, FRAME);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Ticks { started, interval }
     }
 }
@@ -81,6 +92,16 @@ mod tests {
             assert_eq!(ticks.now(), FRAME_MS);
             assert_eq!(origin.elapsed().as_millis() % FRAME.as_millis(), 0);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_tick_does_not_shift_the_later_ones() {
+        let mut ticks = Schedule::start().ticks();
+        advance(FRAME * 5 / 2).await;
+        ticks.next().await;
+        ticks.next().await;
+
+        assert_eq!(ticks.now(), 3 * FRAME_MS);
     }
 
     #[tokio::test(start_paused = true)]

@@ -26,7 +26,7 @@ use super::host_addresses::is_unassigned;
 use super::writer::CloseSignal;
 use super::{ConnectionContext, StreamInput};
 use crate::readiness::{DISCONNECT_AFTER_S, Readiness};
-use crate::util::{TimeGrid, locked};
+use crate::util::locked;
 
 /// How often to check that local addresses are still assigned.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -136,7 +136,7 @@ impl ConnectionRegistry {
         loop {
             // Ignore kernel notifications here, because reconfiguring a network removes its
             // addresses briefly.
-            TimeGrid::shared().sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let checks_cut_off = readiness.count_second();
             if checks_cut_off >= LAST_SURVIVOR_CHECKS {
                 checks_until_return = ADDRESS_RETURN_CHECKS;

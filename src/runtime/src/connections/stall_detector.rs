@@ -12,7 +12,7 @@ use std::time::Duration;
 use callring_proto::base::time::Instant;
 use callring_proto::io::has_stalled;
 
-use crate::util::{Clock, TimeGrid};
+use crate::util::Clock;
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -40,7 +40,7 @@ impl StallDetector {
     /// Ticks for as long as it is polled.
     pub(super) async fn run(&self) {
         loop {
-            TimeGrid::shared().sleep(TICK).await;
+            tokio::time::sleep(TICK).await;
             self.tick(self.clock.now());
         }
     }

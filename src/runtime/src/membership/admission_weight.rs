@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::control::Command;
 use crate::config::Placement;
 use crate::stats::NodeCounters;
-use crate::util::{Clock, TimeGrid};
+use crate::util::Clock;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The window over which responses are counted.
@@ -114,7 +114,7 @@ impl AdmissionWeight {
     ) {
         let mut published = self.percent(Instant::START);
         loop {
-            TimeGrid::shared().sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let Some(control) = control.upgrade().filter(|control| !control.is_closed()) else {
                 return;
             };

@@ -24,7 +24,7 @@ use callring_proto::cluster::membership::{
 use callring_proto::cluster::view::{FormerMember, MemberState, Metadata, SharedIp, View};
 use callring_proto::io::Input;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::sleep_until;
+use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
 use super::duplicate_name::DuplicateDetector;
 use super::former_members::FormerMembers;
@@ -36,7 +36,7 @@ use crate::peer_gossip::{PeerReports, ReportTracker};
 use crate::quic::{Fabric, FabricEvent};
 use crate::shard::{LocalInput, ShardInbox, call_log};
 use crate::stats::NodeCounters;
-use crate::util::{Clock, TimeGrid, max_plausible_number, spawn};
+use crate::util::{Clock, max_plausible_number, spawn};
 
 /// The interval of link and metadata maintenance.
 const TICK: Duration = Duration::from_millis(100);
@@ -199,7 +199,8 @@ impl ControlTask {
     /// Runs until it receives `Command::Leave` or all command senders are dropped.
     pub(crate) async fn run(mut self) {
         self.resolve_seeds();
-        let (mut tick, _) = TimeGrid::shared().interval(TICK);
+        let mut tick = interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
         loop {
             let distant = self.clock.now() + Duration::from_hours(1);
