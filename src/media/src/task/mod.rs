@@ -15,6 +15,7 @@ mod memo;
 pub(crate) mod recording;
 mod relay;
 mod silence;
+mod stored;
 mod transcription;
 
 use std::sync::Arc;

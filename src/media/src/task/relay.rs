@@ -16,13 +16,13 @@ use callring_apps::b2bua::media_relay::{
 };
 use callring_apps::media_commands::{MediaResponse, StepResult};
 use callring_proto::app::TaskRun;
-use callring_proto::base::extension::Suffix;
 use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
 use callring_runtime::tasks::Tasks;
 use callring_runtime::util::locked;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::stored::relay::decode_payload;
 use crate::engine::{Engine, EngineId, EngineSession, Engines, MediaError};
 use crate::prompt::PromptCache;
 use crate::prompt::player::{self, Player};
@@ -39,49 +39,27 @@ const DEFAULT_SUITE: &str = "AES_CM_128_HMAC_SHA1_80";
 
 /// Locates a relay session: a pair of tags in the call's entry on an engine.
 #[derive(Clone, Copy)]
-struct RelayMemo {
-    engine: EngineId,
+pub(super) struct RelayMemo {
+    pub(super) engine: EngineId,
     /// The number of the request that created the session. It is part of the callee's tag.
-    number: u32,
-    /// It is `None` for a session that release 3bb3eee has created. That release ignores it.
-    branch: Option<Branch>,
+    pub(super) number: u32,
+    /// It is `None` for a session that release 3bb3eee has created.
+    pub(super) branch: Option<Branch>,
 }
 
 /// The state of a session that the engine treats as one branch of a forked call. Branches share the
 /// caller's ports.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Branch {
+pub(super) struct Branch {
     /// The number in the caller's tag.
-    caller: u32,
+    pub(super) caller: u32,
     /// Whether the engine knows the callee's tag. Until then, `via-branch` identifies the callee.
     has_tag: bool,
 }
 
 impl RelayMemo {
-    /// Returns `None` for the empty memo of a session that does not exist yet.
-    fn decode(bytes: &[u8]) -> postcard::Result<Option<Self>> {
-        if bytes.is_empty() {
-            return Ok(None);
-        }
-
-        let ((engine, number), mut suffix) = Suffix::split(bytes)?;
-        let branch = suffix.section()?.flatten();
-        suffix.finish()?;
-
-        Ok(Some(Self {
-            engine,
-            number,
-            branch,
-        }))
-    }
-
-    /// Encodes the engine and the number, which every release reads, and then the branch.
-    fn encode(self) -> postcard::Result<Vec<u8>> {
-        postcard::to_stdvec(&(self.engine, self.number, self.branch))
-    }
-
     /// Starts a session. It shares the caller's tag with a `sibling` on the same engine.
-    fn new(engine: EngineId, number: u32, sibling: Option<Self>) -> Self {
+    pub(super) fn new(engine: EngineId, number: u32, sibling: Option<Self>) -> Self {
         let caller = sibling
             .filter(|sibling| sibling.engine == engine)
             .and_then(|sibling| sibling.branch)
@@ -172,14 +150,6 @@ impl HoldPlayer {
             Err(error) => self.errors.report(&service, Some(key), &error),
         }
     }
-}
-
-fn decode_payload(payload: &[u8]) -> postcard::Result<(RelayRequest, RelayContext)> {
-    let (request, mut suffix) = Suffix::split(payload)?;
-    let mut context: RelayContext = suffix.section()?.unwrap_or_default();
-    let fields = suffix.finish()?;
-    context.is_optional = fields.get(RelayContext::IS_OPTIONAL)?.unwrap_or(false);
-    Ok((request, context))
 }
 
 async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard::Result<Vec<u8>> {
@@ -496,40 +466,6 @@ fn disabled_suites(offer: &str, kept: &str) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn released_memo_is_read_unless_it_is_damaged() {
-        let golden = include_bytes!("../../../../proto/tests/golden/46a28dd8/relay-memo.bin");
-        assert_eq!(RelayMemo::new(7, 2, None).encode().unwrap(), golden);
-        let caller = |bytes| RelayMemo::decode(bytes).map(|memo| Some(memo?.branch?.caller));
-        assert_eq!(caller(&golden[..]), Ok(Some(2)));
-        // Release 3bb3eee writes only the engine and the number.
-        assert_eq!(caller(&golden[..2]), Ok(None));
-        for cut in [1, 3, 4] {
-            assert!(caller(&golden[..cut]).is_err(), "{cut} bytes");
-        }
-    }
-
-    #[test]
-    fn damaged_context_is_not_taken_for_an_absent_one() {
-        let request = RelayRequest {
-            memo: Vec::new(),
-            number: 1,
-            deed: RelayOp::Attend,
-        };
-        let context = RelayContext {
-            is_monitored: true,
-            ..RelayContext::default()
-        };
-        let original = postcard::to_stdvec(&request).unwrap().len();
-        let payload = postcard::to_stdvec(&(request, &context)).unwrap();
-        let read = |length| decode_payload(&payload[..length]).map(|(_, context)| context);
-        assert_eq!(read(payload.len()), Ok(context));
-        assert_eq!(read(original), Ok(RelayContext::default()));
-        for cut in original + 1..payload.len() {
-            assert!(read(cut).is_err(), "{cut} bytes");
-        }
-    }
 
     #[test]
     fn every_stream_and_its_rtcp_is_a_target() {
