@@ -109,7 +109,7 @@ impl RawPbx {
     fn read(peer: &mut Section<'_, '_>) -> Self {
         Self {
             local_networks: peer.strings("local_networks"),
-            external_media_address: peer.one_or_more("external_media_address"),
+            external_media_address: peer.strings("external_media_address"),
             keep_transport: peer.strings("keep_transport"),
             tls_server: peer.string("tls_server"),
         }

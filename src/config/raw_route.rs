@@ -98,7 +98,7 @@ impl RawMatch {
             to: table.string("to"),
             from: table.string("from"),
             header: table.string("header"),
-            methods: table.one_or_more("method"),
+            methods: table.strings("method"),
             peer: table.string("peer"),
             app: table.string("app"),
         };

@@ -149,7 +149,7 @@ impl RawRemote {
         let place = app.place();
         let raw = Self {
             name: Sourced { value: name, place },
-            urls: app.one_or_more("url"),
+            urls: app.strings("url"),
             timeout_ms: app.number("timeout_ms"),
             patience_s: app.number("patience_s"),
             max_asked: app.number("max_asked"),

@@ -97,7 +97,7 @@ fn parameters(given: &Value) -> Result<BTreeMap<String, String>, String> {
 impl RawStreams {
     pub(crate) fn read(app: &mut Section<'_, '_>) -> Self {
         Self {
-            urls: app.one_or_more("stream"),
+            urls: app.strings("stream"),
             parameters: app.json("stream_parameters"),
             max: app.number("max_streams"),
             on_disconnect: app.string("on_disconnect"),

@@ -244,11 +244,6 @@ impl<'t, 'a> Section<'t, 'a> {
         self.array(key, expected, string).unwrap_or_default()
     }
 
-    /// Reads a string or an array of strings. It is the same as [`Section::strings`].
-    pub fn one_or_more(&mut self, key: &'static str) -> Vec<Sourced<String>> {
-        self.strings(key)
-    }
-
     /// Reads an array whose items are strings or tables. A single item counts as an array of one.
     pub fn strings_or_tables(&mut self, key: &'static str) -> Vec<StringOrTable<'t, 'a>> {
         let Some((value, _)) = self.take(key) else {

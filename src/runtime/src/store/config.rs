@@ -123,7 +123,7 @@ impl RawStore {
         Self {
             disk: replication.string("disk"),
             redis: replication.string("redis"),
-            redis_sentinels: replication.one_or_more("redis_sentinels"),
+            redis_sentinels: replication.strings("redis_sentinels"),
             redis_password_file: replication.string("redis_password_file"),
             redis_ca: replication.string("redis_ca"),
             store_wait_s: replication.number("store_wait_s"),
