@@ -80,16 +80,8 @@ pub(in crate::config) struct Key<K: ?Sized = dyn Kind> {
     pub(super) is_listed: fn(&Config) -> bool,
     /// Returns the effective value, if that is not simply the given value or else the default.
     pub(super) effective: Option<fn(&Config) -> Value>,
-    #[cfg_attr(
-        not(test),
-        expect(dead_code, reason = "a test writes the example file")
-    )]
     description: &'static str,
     /// The value in the example file as TOML, if that is not the default.
-    #[cfg_attr(
-        not(test),
-        expect(dead_code, reason = "a test writes the example file")
-    )]
     example: Option<&'static str>,
     pub(super) kind: K,
 }
