@@ -258,27 +258,6 @@ impl App for Answer {
 
     const STATE_VERSION: u16 = 2;
 
-    /// Version 1 also stored SDP version numbers, which the core manages.
-    fn upgrade(version: u16, state: &[u8]) -> Option<State> {
-        /// The counters, the SDP version numbers, and the waiting messages.
-        type StateV1 = ([u32; 5], u64, String, Messages);
-
-        if version != 1 {
-            return None;
-        }
-
-        let (counters, _, _, messages) = postcard::from_bytes::<StateV1>(state).ok()?;
-        let [invites, infos, updates, options, adoptions] = counters;
-        Some(State {
-            invites,
-            infos,
-            updates,
-            options,
-            adoptions,
-            messages,
-        })
-    }
-
     fn name(&self) -> &'static str {
         "answer"
     }

@@ -28,7 +28,6 @@ mod delayed_offer;
 mod forking;
 mod forwarding;
 mod in_dialog;
-mod legacy;
 mod legs;
 mod mark;
 pub mod media_relay;
@@ -47,7 +46,6 @@ mod replaces;
 mod ringing;
 mod silent_pbx;
 mod state;
-mod state_migration;
 mod transfer;
 
 use std::fmt;
@@ -58,8 +56,6 @@ use callring_app::{
     TimerId,
 };
 
-#[doc(hidden)]
-pub use self::legacy::IntoRouter;
 use self::mark::NO_MARK;
 use self::outcome::{Dispatch, NextTarget};
 use self::replaces::{LookupResult, LookupStart};
@@ -86,9 +82,9 @@ impl B2bua {
     /// Creates a B2BUA that routes calls with `router`: a [`Router`], or a closure
     /// `Fn(&Message, Source<'_>) -> Result<Plan, Reply>`.
     #[must_use]
-    pub fn new<Kind>(router: impl IntoRouter<Kind>) -> Self {
+    pub fn new(router: impl Router) -> Self {
         Self {
-            router: router.into_router(),
+            router: Arc::new(router),
         }
     }
 
@@ -272,14 +268,6 @@ impl App for B2bua {
     const PASSES_ON: bool = true;
 
     const FORWARDS_EVENTS: bool = true;
-
-    fn upgrade(version: u16, state: &[u8]) -> Option<State> {
-        match version {
-            1 => state_migration::decode_v1(state),
-            2..=4 => state_migration::decode_v2_to_v4(state),
-            _ => None,
-        }
-    }
 
     fn peers(&self) -> Vec<PeerRules> {
         self.router.peers()

@@ -264,7 +264,3 @@ impl App for Remote {
         *call.state = context.state;
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::task_payloads as errands;

@@ -472,13 +472,6 @@ impl App for AutoRelay {
         self.b2bua().name()
     }
 
-    fn upgrade(version: u16, state: &[u8]) -> Option<AutoRelayed> {
-        Some(AutoRelayed {
-            b2bua: B2bua::upgrade(version, state)?,
-            media: MediaState::default(),
-        })
-    }
-
     fn peers(&self) -> Vec<PeerRules> {
         self.b2bua().peers()
     }

@@ -793,7 +793,3 @@ impl App for Relay {
         self.resume(call);
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{CallSide as Which, RelayOp as Deed, RelayRequest as Order, RelayedSdp as Said};

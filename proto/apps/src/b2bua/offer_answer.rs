@@ -63,10 +63,8 @@ pub(super) struct SdpSync {
     /// [`NO_MARK`] if there is none.
     pub mark: u32,
     /// The number of offers sent since a UA last changed the session.
-    #[serde(rename = "tells")]
     offers: u8,
     /// Whether the attempts are exhausted. Both sides then keep their current SDP.
-    #[serde(rename = "over")]
     is_exhausted: bool,
 }
 

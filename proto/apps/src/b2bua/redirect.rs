@@ -19,7 +19,6 @@ const FOLLOWED_MAX: usize = 8;
 pub(super) struct RedirectHistory {
     pub(super) redirects: Redirects,
     /// Every target tried so far.
-    #[serde(rename = "been")]
     tried: Vec<String>,
 }
 

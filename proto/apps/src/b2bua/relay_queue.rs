@@ -65,7 +65,6 @@ pub(super) const fn other_session(index: usize) -> usize {
 #[derive(Default, Serialize, Deserialize)]
 pub struct Relayed {
     /// The state of the inner `B2bua`.
-    #[serde(rename = "joined")]
     pub(super) b2bua: State,
     /// One session for ordinary callees, and one for WebRTC callees or else for those of the other
     /// address family, since no offer suits both.
@@ -73,28 +72,21 @@ pub struct Relayed {
     /// The rewritten offer for each kind of callee, until the call is answered.
     pub(super) offers: [Option<String>; 2],
     /// The legs that were dialled with the offer of the second session.
-    #[serde(rename = "browsers")]
     second_session_legs: Vec<LegId>,
     /// The event to deliver to the inner `B2bua` once the rewritten offer is ready.
-    #[serde(rename = "waits")]
     pub(super) deferred: Option<DeferredEvent>,
     /// The outgoing messages that wait for the engine, oldest first.
-    #[serde(rename = "held")]
     queue: VecDeque<QueuedMessage>,
     /// Whether the callee made the offer in the last completed exchange.
     pub(super) callee_offered: bool,
     /// The index of a session, and the engine request that is outstanding for it.
-    #[serde(rename = "order")]
     pub(super) outstanding: Option<(usize, RelayRequest)>,
     /// The sequence number of the latest engine request.
-    #[serde(rename = "orders")]
     pub(super) request_number: u32,
     /// The number of requests that have reached no engine. It is reset when an engine rewrites an
     /// answer.
-    #[serde(rename = "losses")]
     pub(super) engine_failures: u8,
     /// The memos (the engine driver's opaque handles) of sessions that are still to be deleted.
-    #[serde(rename = "left")]
     pub(super) retired: Vec<Vec<u8>>,
     /// If true, resynchronisation waits until its timer fires.
     pub(super) paused: bool,
@@ -109,10 +101,6 @@ pub struct Relayed {
 
 /// Decodes [`Relayed::context`], which is absent from the end of an earlier release's state.
 fn read_context<'de, D: Deserializer<'de>>(from: D) -> Result<Option<RelayContext>, D::Error> {
-    if from.is_human_readable() {
-        return Option::deserialize(from);
-    }
-
     let mut contexts = last_section(from)?.unwrap_or_default();
     match contexts.len() {
         0 | 1 => Ok(contexts.pop()),
@@ -180,12 +168,8 @@ impl Relayed {
 #[derive(Serialize, Deserialize)]
 pub(super) enum DeferredEvent {
     /// The caller's initial INVITE.
-    Invite {
-        #[serde(rename = "came_back")]
-        is_looped_back: bool,
-    },
+    Invite { is_looped_back: bool },
     /// Bindings of which one is a WebRTC client.
-    #[serde(rename = "Phones")]
     Browser { user: String },
     /// Bindings of which one has the other address family.
     OtherFamily { user: String },
@@ -251,9 +235,7 @@ impl NeededOp {
 struct QueuedMessage {
     to: LegId,
     /// Whether the callee that it goes to or comes from uses the second session.
-    #[serde(rename = "browser")]
     uses_second_session: bool,
-    #[serde(rename = "what")]
     content: QueuedContent,
 }
 

@@ -1,9 +1,9 @@
 //! The replicated state of a B2BUA call. Records hold it in postcard, so a change to the fields
-//! needs a new `STATE_VERSION` and a conversion in `state_migration`.
+//! needs a new `STATE_VERSION` and a conversion in `App::upgrade`.
 //!
 //! Later releases added fields without a new version, so that a cluster can be upgraded one member
 //! at a time. Those fields are in [`StateTail`], which keeps the earlier encoding for as long as a
-//! call uses none of them. The names in `serde(rename)` are those of the state's JSON form.
+//! call uses none of them.
 //!
 //! A *mark* is a number that is attached to a request and returned with its response. callring
 //! *executes* a REFER or a redirect if it dials the new target itself, instead of forwarding the
@@ -54,50 +54,38 @@ pub struct State {
     /// Targets that have not been tried.
     pub(super) targets: Vec<String>,
     /// The current target.
-    #[serde(rename = "trying")]
     pub(super) current_target: String,
     /// How often a target was dialled again because the call's owner failed.
-    #[serde(rename = "again")]
     pub(super) takeover_retries: u8,
     /// The route's ring timeout. `ringing::timeout` derives that of each target.
     pub(super) ring_ms: u64,
     /// The best failure response so far (RFC 3261 16.7).
-    #[serde(rename = "refusal")]
     pub(super) best_failure: Option<Reply>,
     /// Forwarded requests that await a response from the other leg.
     pub(super) pending: Vec<ForwardedRequest>,
     /// Which header fields are forwarded.
-    #[serde(rename = "rules")]
     pub(super) header_policy: HeaderPolicy,
     /// Whether the INVITE has passed through this cluster before (a loop or a spiral).
-    #[serde(rename = "came_back")]
     pub(super) is_looped_back: bool,
     /// Accepted REFERs whose final outcome is not known yet.
-    #[serde(rename = "referred")]
     pub(super) accepted_refers: Vec<ForwardedRefer>,
     /// The latest mark. A mark pairs a request that we send with its response.
     pub(super) mark: u32,
     /// The latest mark at the last check for overdue requests.
-    #[serde(rename = "seen")]
     pub(super) checked_mark: u32,
     /// The number of times the call changed owner.
     pub adoptions: u32,
     /// A renegotiation that the B2BUA itself started.
-    #[serde(rename = "renewal")]
     pub(super) renegotiation: Option<Renegotiation>,
     /// The progress of synchronising the two sides' SDP.
-    #[serde(rename = "conversation")]
     pub(super) sdp_sync: SdpSync,
     /// The redirect policy and the targets tried so far.
-    #[serde(rename = "trail")]
     pub(super) redirect_history: RedirectHistory,
     /// Requests that refer to another call's dialog and wait for its lookup.
-    #[serde(rename = "asked")]
     pub(super) lookups: Vec<PendingLookup>,
     /// The dialog that this call replaces or joins. It has no target if the route's are dialled.
     pub(super) replaces: Option<DialogLocation>,
     /// The forking state while a registered user's contacts ring.
-    #[serde(rename = "ringing")]
     pub(super) forking: Option<Forking<LegId>>,
     /// The trust level and privacy requests of each side.
     pub(super) parties: Parties,
@@ -465,16 +453,12 @@ pub(super) struct ForwardedRequest {
     /// Its ID on that leg.
     pub(super) id: RequestId,
     /// The CSeq number, if the request is a REFER.
-    #[serde(rename = "refer")]
     pub(super) refer_cseq: Option<u32>,
     /// Whether it is an INVITE, whose sender waits without a timeout.
-    #[serde(rename = "invite")]
     pub(super) is_invite: bool,
     /// Whether it is an INVITE without an offer (delayed offer).
-    #[serde(rename = "delayed")]
     pub(super) is_delayed_offer: bool,
     /// For a REFER, an outcome whose NOTIFY arrived before the response.
-    #[serde(rename = "early")]
     pub(super) early_outcome: Option<ReferProgress>,
 }
 
@@ -483,11 +467,9 @@ pub(super) struct ForwardedRequest {
 pub(super) struct ForwardedRefer {
     /// The leg on which it arrived, and its CSeq number there.
     pub(super) from: LegId,
-    #[serde(rename = "number")]
     pub(super) received_cseq: u32,
     /// The leg on which it was forwarded, and its CSeq number there.
     pub(super) to: LegId,
-    #[serde(rename = "asked")]
     pub(super) sent_cseq: u32,
 }
 
@@ -495,7 +477,6 @@ pub(super) struct ForwardedRefer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ReferProgress {
     pub(super) line: String,
-    #[serde(rename = "last")]
     pub(super) is_final: bool,
 }
 
@@ -506,7 +487,6 @@ pub(super) struct Renegotiation {
     pub(super) mark: u32,
     /// During the second re-INVITE, the leg that made the offer and whose ACK will carry the
     /// answer.
-    #[serde(rename = "offered")]
     pub(super) offerer_leg: Option<LegId>,
     /// The number of attempts that have started.
     pub(super) tries: u8,

@@ -6,7 +6,6 @@
 //! one at a time. The response carries a *memo*, opaque session state that the call stores and
 //! sends with the next step, so that any member can continue the session.
 
-mod legacy;
 mod options;
 mod stream;
 
@@ -228,11 +227,3 @@ impl MediaEvent {
         [prefix, &serde_json::to_vec(self).unwrap_or_default()].concat()
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    DELIVER_RECORDING as DELIVER, DigitMark as KeyMark, LineId as Line, MEDIA_STEP as WORK,
-    MediaEvent as News, MediaProfile as Style,
-    legacy::{Delivery, Done, Step, Work, Worked},
-};

@@ -194,21 +194,15 @@ impl Playback {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DigitCollector {
     pub(crate) digits: String,
-    #[serde(rename = "max")]
     pub(crate) max_digits: u8,
     /// The digits that complete the collection, and are not part of it.
-    #[serde(rename = "end")]
     pub(crate) end_digits: String,
-    #[serde(rename = "first")]
     pub(crate) first_digit_timeout: Ms,
-    #[serde(rename = "next")]
     pub(crate) inter_digit_timeout: Ms,
     pub(crate) is_secret: bool,
     /// When the timeout expires, while the timer runs.
-    #[serde(rename = "until")]
     pub(crate) deadline: Option<Ms>,
     /// Whether the timeout has expired and is queued behind digits that may have arrived earlier.
-    #[serde(rename = "is_late")]
     pub(crate) has_timed_out: bool,
 }
 

@@ -36,12 +36,10 @@ pub(crate) type NextStep = Option<(MediaStep, StepPurpose)>;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum StepPurpose {
     /// The result is unused. The step's effect is recorded when it starts.
-    #[serde(rename = "Upkeep")]
     Unused,
     /// The SDP is for the response to this request of the line's UA.
     Request(LineId, RequestId),
     /// The SDP is the offer for the outgoing INVITE (the *fork*) that uses this line.
-    #[serde(rename = "Ring")]
     ForkOffer(LineId),
     /// The SDP is an offer for a re-INVITE to the line's UA.
     Reoffer(LineId),
@@ -53,7 +51,6 @@ pub(crate) enum StepPurpose {
     Record,
     /// The engine finishes its recording file. Carries the number and the recording's name under
     /// which the file was started.
-    #[serde(rename = "Deliver")]
     FinishFile(u32, String),
     /// The call moves to another engine.
     Move,
@@ -194,19 +191,16 @@ pub(crate) struct LineSession {
     /// The step in progress, and the state to restore if it fails.
     running: Option<(StepPurpose, EngineState)>,
     /// Whether [`MediaStep::Move`] is due.
-    #[serde(rename = "is_lost")]
     pub(crate) needs_move: bool,
     /// Whether a step reported the engine lost. If the move then finds that the call can stay on
     /// its engine, the step is repeated only after a delay. Otherwise the step and the move could
     /// alternate in a tight loop.
     was_undone: bool,
     /// Whether [`MediaStep::Attend`] is due, which announces a new owner of the call.
-    #[serde(rename = "is_unattended")]
     pub(crate) needs_attend: bool,
     /// When the latest prompt started.
     pub(crate) prompted_at: Ms,
     /// No step starts before this time.
-    #[serde(rename = "pause")]
     pub(crate) not_before: Option<Ms>,
 }
 

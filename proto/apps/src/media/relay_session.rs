@@ -221,7 +221,6 @@ pub(crate) struct RelaySession {
     /// See [`RelayRequest::memo`].
     pub(crate) memo: Vec<u8>,
     /// Whether its engine may have failed.
-    #[serde(rename = "doubted")]
     pub(crate) is_suspect: bool,
     offer: Option<CachedRewrite>,
     answer: Option<CachedRewrite>,

@@ -107,11 +107,7 @@ struct Trailer(Option<Vec<u8>>);
 
 impl<'de> Deserialize<'de> for Trailer {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        if deserializer.is_human_readable() {
-            Option::deserialize(deserializer).map(Self)
-        } else {
-            last_section(deserializer).map(Self)
-        }
+        last_section(deserializer).map(Self)
     }
 }
 

@@ -41,22 +41,16 @@ pub(super) struct InFlightEvent {
     /// The number of HTTP attempts so far.
     pub(super) tries: u32,
     /// The number of invalid responses.
-    #[serde(rename = "refusals")]
     invalid_responses: u32,
     /// Why the last response was invalid.
-    #[serde(rename = "refused")]
     invalid_reason: Option<String>,
     /// Whether the fallback has run while this event was in flight. The event is still delivered.
-    #[serde(rename = "is_overtaken")]
     pub(super) is_after_fallback: bool,
     /// When the application begins to count as slow. `None` once that time has passed.
-    #[serde(rename = "slow")]
     slow_at: Option<Ms>,
     /// When the fallback is due.
-    #[serde(rename = "patience")]
     fallback_at: Option<Ms>,
     /// When the next run of the delivery task is due. `None` while one is running.
-    #[serde(rename = "pause")]
     not_before: Option<Ms>,
 }
 

@@ -34,12 +34,10 @@ pub(super) enum InboxEntry {
     /// A DTMF digit, with the event to deliver if no `collect` consumes it.
     Digit(PartyNumber, char, Option<StoredEvent>),
     /// The timeout of a `collect` has expired, or its speech has a result.
-    #[serde(rename = "Late")]
     CollectEnded(PartyNumber),
     /// The application's timer with this name has fired.
     Timer(String),
     /// The party, which is a leg as the application sees it, has ended.
-    #[serde(rename = "Gone")]
     PartyEnded(PartyNumber),
 }
 

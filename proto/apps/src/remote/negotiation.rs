@@ -33,14 +33,12 @@ pub(super) struct Negotiation {
     /// response.
     pub(super) mark: Option<u32>,
     /// When the offer is next retried.
-    #[serde(rename = "pause")]
     pub(super) not_before: Option<Ms>,
     /// The number of re-INVITEs for the current change.
     tries: u8,
     /// Without engines: whether the UA may lack the current SDP of the leg that it is bridged to.
     pub(super) is_stale: bool,
     /// Whether the UA has put the call on hold and receives no audio.
-    #[serde(rename = "holds")]
     pub(super) has_put_on_hold: bool,
 }
 

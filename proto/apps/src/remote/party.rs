@@ -89,7 +89,6 @@ pub(super) struct PendingRequest {
     pub(super) unsent: Option<UnsentRequest>,
     /// A copy that is kept until the leg has sent it, because requests queued in the core are not
     /// replicated.
-    #[serde(rename = "handed")]
     pub(super) unconfirmed_copy: Option<UnsentRequest>,
 }
 

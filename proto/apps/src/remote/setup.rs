@@ -76,7 +76,6 @@ pub(super) struct CallOrigin {
     /// The URI that the caller dialled. It is our From when we call back.
     called: String,
     /// The Max-Forwards of outgoing INVITEs.
-    #[serde(rename = "hops")]
     max_forwards: u8,
     /// Stored in the state's extension.
     #[serde(skip)]

@@ -120,10 +120,3 @@ pub struct RemoteSignal {
     /// The payload for the application. At most 4 KiB.
     pub body: serde_json::Value,
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    CallToCallSignal as Telling, DELIVER_EVENT as ASK, DeliveryOutcome as Verdict,
-    DeliveryResult as Asked, EventDelivery as Question, RemoteSignal as Word, SEND_SIGNAL as TELL,
-};

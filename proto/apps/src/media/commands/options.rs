@@ -12,7 +12,7 @@ use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
-use super::{Delivery, LineId, MediaRequest, MediaResponse, RecordingDelivery, SAY_PREFIX};
+use super::{LineId, MediaRequest, MediaResponse, RecordingDelivery, SAY_PREFIX};
 use crate::media::conference::{Participant, RoomReport};
 use crate::media::speech::{SpeechOptions, SpeechStage};
 
@@ -330,12 +330,12 @@ impl RecordingDelivery {
     /// Like [`RecordingDelivery::decode`], and also returns the source.
     #[doc(hidden)]
     pub fn decode_with_source(payload: &[u8]) -> Result<(Self, RecordingSource), ExtensionError> {
-        let (part, mut suffix) = Suffix::split::<Delivery>(payload)?;
+        let ((app, name, number, place), mut suffix) = Suffix::split(payload)?;
         let delivery = Self {
-            app: part.app,
-            name: part.name,
-            number: part.number,
-            place: part.place,
+            app,
+            name,
+            number,
+            place,
             is_last: suffix.section()?.unwrap_or(true),
         };
 
@@ -352,5 +352,34 @@ impl RecordingDelivery {
             is_transcribed: get(&fields, 9)?,
         };
         Ok((delivery, source))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_delivery_is_read_unless_it_is_damaged() {
+        let golden = include_bytes!("../../../../tests/golden/46a28dd8/recording-delivery.bin");
+        let delivery = RecordingDelivery {
+            app: "app".into(),
+            name: "message".into(),
+            number: 3,
+            place: "there".into(),
+            is_last: false,
+        };
+        assert_eq!(delivery.encode(&RecordingSource::default()), golden);
+        assert_eq!(RecordingDelivery::decode(golden), Ok(delivery.clone()));
+
+        let original = &golden[..golden.len() - 1];
+        let last_part = RecordingDelivery {
+            is_last: true,
+            ..delivery
+        };
+        assert_eq!(RecordingDelivery::decode(original), Ok(last_part));
+        for damaged in [&[2][..], &[0, 1]] {
+            assert!(RecordingDelivery::decode(&[original, damaged].concat()).is_err());
+        }
     }
 }

@@ -1,9 +1,8 @@
 //! Asserted identity is accepted from and sent to trusted peers only, and privacy requests are
 //! honoured. Each pairing of trust levels is tested with every kind of forwarded message.
 
-use callring_apps::b2bua::{B2bua, State};
 use callring_apps::routing::{AddressField, Peer, Routes};
-use callring_proto::app::{App as _, Choose as _, Message, Method, PeerRules, Source};
+use callring_proto::app::{Choose as _, Message, Method, PeerRules, Source};
 use callring_proto::sip::stateless_proxy::forward_response;
 use callring_testkit::{
     ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, OTHER, Request, request, response,
@@ -248,13 +247,4 @@ fn response_to_message_asserts_no_identity() {
     );
     let (_, passed) = forward_response(&Message::parse(reply).unwrap()).unwrap();
     assert_eq!(count(&Message::parse(passed).unwrap()), 0);
-}
-
-#[test]
-fn state_version_3_upgrades_to_untrusted_parties() {
-    let state = postcard::to_stdvec(&State::default()).unwrap();
-    assert_eq!(
-        B2bua::upgrade(3, &state[..state.len() - 6]),
-        Some(State::default())
-    );
 }
