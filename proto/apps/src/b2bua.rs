@@ -40,12 +40,12 @@ mod redirect;
 mod refer;
 mod reinvite;
 mod relay_need;
-mod relay_queue;
+pub(crate) mod relay_queue;
 mod replacement;
 mod replaces;
 mod ringing;
 mod silent_pbx;
-mod state;
+pub(crate) mod state;
 mod transfer;
 
 use std::fmt;
@@ -277,7 +277,7 @@ impl App for B2bua {
         if leg == state.caller {
             return None;
         }
-        let redial = state.tail.redial.as_ref()?;
+        let redial = state.redial.as_ref()?;
         Some(redial.schedule.remaining_targets())
     }
 

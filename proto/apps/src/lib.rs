@@ -13,6 +13,7 @@ mod media;
 mod redial;
 pub mod remote;
 pub mod routing;
+mod stored;
 
 pub use answer::{Answer, AnswerOptions};
 pub use b2bua::B2bua;

@@ -12,8 +12,7 @@
 //! If the INVITE replaces a dialog of another call of this cluster, that call can be dialled before
 //! the targets, over an *internal leg* (see `replacement`).
 //!
-//! The *current leg* is the one to which the `Call` handle refers. `state.tail` and its
-//! `extension()` hold the fields of the state that later releases have added.
+//! The *current leg* is the one to which the `Call` handle refers.
 
 use callring_app::{
     Callee, Command, Dial, EndCause, HangupOptions, Message, Reason, Reliability, Reply, RequestId,
@@ -130,7 +129,7 @@ pub(super) fn respond_to_caller(call: &mut Call<'_>, reply: Reply) {
         // If another call has replaced the caller during ringing, the targets have received the
         // former caller's offer. Their SDP does not answer the new caller's offer, so only a
         // failure is forwarded until the replacement is complete.
-        if reply.status >= 300 || call.state.replacement().is_none() {
+        if reply.status >= 300 || call.state.replacement.is_none() {
             call.at(call.state.caller).respond(id, reply);
         }
     }
@@ -227,9 +226,7 @@ pub(super) fn dial_named_dialog(
         call.state.set_internal_target(internal);
         dial_next(router, call, invite);
     } else if may_dial_directly {
-        call.state
-            .tail
-            .update(|extension| extension.replaced_user = found.user);
+        call.state.replaced_user = found.user;
         call.state.replace_dialog(found.location);
         call.state.ring_ms = call.state.ring_ms.max(REPLACES_RING_MS_MIN);
         dial_next(router, call, invite);
@@ -260,7 +257,7 @@ fn dial_internal(
     internal: &InternalTarget,
 ) {
     let caller = call.state.caller;
-    let transfers = if call.state.tail.extension().executes_transfers {
+    let transfers = if call.state.executes_transfers {
         TransferPolicy::ExecuteAll
     } else {
         TransferPolicy::PerParty
@@ -282,14 +279,12 @@ fn dial_internal(
 
 /// Returns whether the current attempt is an internal leg.
 fn is_dialling_internal(call: &Call<'_>) -> bool {
-    call.state.tail.extension().internal_target.is_some()
+    call.state.internal_target.is_some()
 }
 
 /// Handles the failure of the internal leg.
 fn on_internal_failure(call: &mut Call<'_>, status: u16) {
-    call.state
-        .tail
-        .update(|extension| extension.internal_target = None);
+    call.state.internal_target = None;
     // If the other call only declines to replace the dialog itself, the route's targets are still
     // tried. Any other failure is final.
     if status != NOT_REPLACEABLE || call.state.targets.is_empty() {
@@ -306,14 +301,12 @@ pub(super) fn stop_dialling(call: &mut Call<'_>) {
     call.state.targets.clear();
     forking::on_answered(call);
 
-    call.state.tail.update(|extension| {
-        extension.failover = FailoverPolicy::default();
-        extension.internal_target = None;
-        extension.has_rung = false;
-        extension.rings_again = false;
-        extension.is_emergency = false;
-        extension.forwards = 0;
-    });
+    call.state.failover = FailoverPolicy::default();
+    call.state.internal_target = None;
+    call.state.has_rung = false;
+    call.state.rings_again = false;
+    call.state.is_emergency = false;
+    call.state.forwards = 0;
 }
 
 /// Applies the routing webhook's response and starts dialling.
@@ -381,7 +374,7 @@ pub(super) fn dial_next_unless_cancelled(router: &dyn Router, call: &mut Call<'_
 
 /// Dials the next target. If none is left, sends the caller the best failure response.
 fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
-    if let Some(internal) = call.state.tail.extension().internal_target.clone() {
+    if let Some(internal) = call.state.internal_target.clone() {
         return dial_internal(router, call, invite, &internal);
     }
 
@@ -464,7 +457,7 @@ fn start_attempt(
     dial.ring_timeout = ringing::timeout(router, call);
     challenges::select_credentials(router, call, invite, &mut dial);
     silent_pbx::begin_wait(router, call, &mut dial);
-    if let Some(redial) = &call.state.tail.redial {
+    if let Some(redial) = &call.state.redial {
         redial.schedule.prepare_invite(call, &mut dial);
     }
 
@@ -489,7 +482,7 @@ fn start_attempt(
 }
 
 fn stop_progress_timer(call: &mut Call<'_>) {
-    let failover = &call.state.tail.extension().failover;
+    let failover = &call.state.failover;
     if failover.progress_timeout.is_some() || ringing::progress_timeout(call).is_some() {
         call.cancel_timer(PROGRESS_TIMER);
     }
@@ -601,9 +594,7 @@ fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Op
         // RFC 3261 16.7: a 3xx that is followed is not a candidate for the final response. Its
         // targets are dialled even if the redirecting server has rung.
         Some(Forwarding::Followed(contacts)) => {
-            call.state
-                .tail
-                .update(|extension| extension.has_rung = false);
+            call.state.has_rung = false;
             call.state.targets.splice(..0, contacts);
             return dial_next(router, call, &invite);
         }
@@ -710,9 +701,7 @@ fn on_callee_ended(
             call.state.takeover_retries += 1;
             let target = std::mem::take(&mut call.state.current_target);
             call.state.targets.insert(0, target);
-            call.state
-                .tail
-                .update(|extension| extension.has_rung = false);
+            call.state.has_rung = false;
             dial_next_unless_cancelled(router, call);
         }
         // RFC 3261 8.1.3.1: a transport failure counts as a 503.

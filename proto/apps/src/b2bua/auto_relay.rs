@@ -14,21 +14,18 @@ use bytes::Bytes;
 use callring_app::{
     App, Binding, Call, Command, Event, Leg, LegId, PeerRules, Reason, Reply, TaskId, TaskOutcome,
 };
-use callring_base::extension::{Extensions, Tag, last_section};
 use callring_base::ids::CallId;
 use callring_sip::dialog::sdp_of;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
-use serde_bytes::ByteBuf;
+use serde::{Deserialize, Serialize};
 
 use super::media_relay::{self, ENGINE_TASK, EngineFailure, RESYNC_TIMER, Relay};
 use super::outcome::Dispatch;
 use super::relay_need::{self, Need};
-use super::relay_queue::{self, Relayed};
+use super::relay_queue::{self, Fallback, Relayed};
 use super::state::{State, set_failure_reason};
 use super::{B2bua, attempt, peer_profiles};
 use crate::media::commands::MediaProfile;
 use crate::media::profile::{Requirement, permits_plain_rtp, profile_of};
-use crate::media::relay_session::RelayContext;
 use crate::media::sdp::is_ipv6;
 use crate::routing::Router;
 use crate::routing::dialler::internal::is_internal_leg;
@@ -38,7 +35,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The path of a call's media. Records store the index of the variant, so append new ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-enum MediaPath {
+pub(crate) enum MediaPath {
     /// Direct, until a party needs the relay.
     #[default]
     OnDemand,
@@ -59,61 +56,18 @@ impl MediaPath {
     }
 }
 
-/// The per-call state of [`AutoRelay`]. Its encoding is that of a [`B2bua`], followed by extension
-/// fields. A member without engines, or of release 0.1.2, continues the call with direct media.
-#[derive(Debug, Default, Serialize, Deserialize)]
+/// The per-call state of [`AutoRelay`].
+#[derive(Debug, Default)]
 pub struct AutoRelayed {
-    b2bua: State,
-    #[serde(skip_serializing_if = "MediaState::is_unused")]
-    media: MediaState,
+    pub(crate) b2bua: State,
+    pub(crate) media: MediaState,
 }
 
 #[derive(Debug, Default)]
-struct MediaState {
-    path: MediaPath,
+pub(crate) struct MediaState {
+    pub(crate) path: MediaPath,
     /// Present once the call has used the relay. Between events, its `b2bua` is empty.
-    relayed: Option<Box<Relayed>>,
-}
-
-impl MediaState {
-    const PATH: Tag = 1;
-    const RELAYED: Tag = 2;
-
-    fn is_unused(&self) -> bool {
-        self.path == MediaPath::OnDemand
-    }
-}
-
-impl Serialize for MediaState {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let path = postcard::to_stdvec(&self.path).map_err(ser::Error::custom)?;
-        let mut fields = vec![(Self::PATH, ByteBuf::from(path))];
-        if let Some(relayed) = &self.relayed {
-            let relayed = postcard::to_stdvec(relayed).map_err(ser::Error::custom)?;
-            fields.push((Self::RELAYED, relayed.into()));
-        }
-        fields.serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for MediaState {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let fields: Option<Vec<(Tag, ByteBuf)>> = last_section(deserializer)?;
-
-        let mut media = Self::default();
-        for (tag, bytes) in fields.into_iter().flatten() {
-            match tag {
-                Self::PATH => {
-                    media.path = postcard::from_bytes(&bytes).map_err(de::Error::custom)?;
-                }
-                Self::RELAYED => {
-                    media.relayed = Some(postcard::from_bytes(&bytes).map_err(de::Error::custom)?);
-                }
-                _ => {}
-            }
-        }
-        Ok(media)
-    }
+    pub(crate) relayed: Option<Box<Relayed>>,
 }
 
 /// A [`B2bua`] that relays the media of the calls that need it. It takes the place of the `B2bua`,
@@ -264,7 +218,7 @@ impl Handler<'_> {
     /// wait for an engine, so the servers to which it may go count too.
     fn need_of_attempt(&self, offer: &[u8]) -> Option<Need> {
         let state = &self.call.state.b2bua;
-        let redial = state.tail.redial.as_deref();
+        let redial = state.redial.as_deref();
         if redial.is_some_and(|redial| redial.hold.is_some()) {
             return Some(Need::HoldPrompt);
         }
@@ -334,14 +288,14 @@ impl Handler<'_> {
 
         let caller = self.call.context().legs.leg(self.call.state.b2bua.caller);
         let offer = caller.map_or(&[][..], |leg| &leg.dialog().session.remote);
-        if let Some(mut redial) = self.call.state.b2bua.tail.redial.take() {
+        if let Some(mut redial) = self.call.state.b2bua.redial.take() {
             if permits_plain_rtp(offer) {
                 redial.schedule.targets.retain(|target| {
                     peer_profiles::of_callee(self.router, &self.call, target, None)
                         != Requirement::Srtp
                 });
             }
-            self.call.state.b2bua.tail.redial = Some(redial);
+            self.call.state.b2bua.redial = Some(redial);
         }
     }
 
@@ -445,7 +399,7 @@ impl Handler<'_> {
             return;
         }
 
-        if state.answered && state.callee.is_some() && state.replacement().is_none() {
+        if state.answered && state.callee.is_some() && state.replacement.is_none() {
             self.path = MediaPath::Retrying;
             self.call.state.paused = false;
         } else {
@@ -486,15 +440,12 @@ impl App for AutoRelay {
         }
     }
 
-    fn payload(&self, key: CallId, state: &AutoRelayed, id: TaskId) -> Bytes {
+    fn payload(&self, _: CallId, state: &AutoRelayed, _: TaskId) -> Bytes {
         let Some(relayed) = &state.media.relayed else {
             return Bytes::new();
         };
 
-        let mut fields = Extensions::default();
-        fields.set(RelayContext::IS_OPTIONAL, &true);
-        let request = self.relay.payload(key, relayed, id);
-        [&request[..], &fields.encode()].concat().into()
+        relayed.engine_payload(Fallback::DirectMedia)
     }
 
     fn on_event(&self, call: &mut Call<'_, AutoRelayed>, event: Event) {
@@ -522,35 +473,5 @@ impl App for AutoRelay {
             path,
             relayed: has_used_relay.then(|| Box::new(relayed)),
         };
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn state_extends_that_of_the_b2bua() {
-        let plain = postcard::to_stdvec(&State::default()).unwrap();
-        let mut state: AutoRelayed = postcard::from_bytes(&plain).unwrap();
-        assert_eq!(postcard::to_stdvec(&state).unwrap(), plain);
-
-        let mut relayed = Relayed::default();
-        relayed.request_number = 7;
-        state.media = MediaState {
-            path: MediaPath::Relayed,
-            relayed: Some(Box::new(relayed)),
-        };
-        let extended = postcard::to_stdvec(&state).unwrap();
-        assert_eq!(postcard::from_bytes(&extended), Ok(State::default()));
-
-        let media = postcard::from_bytes::<AutoRelayed>(&extended)
-            .unwrap()
-            .media;
-        assert_eq!(media.path, MediaPath::Relayed);
-        assert_eq!(media.relayed.unwrap().request_number, 7);
-        for cut in plain.len() + 1..extended.len() {
-            assert!(postcard::from_bytes::<AutoRelayed>(&extended[..cut]).is_err());
-        }
     }
 }

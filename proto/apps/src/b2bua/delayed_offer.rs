@@ -15,7 +15,7 @@ use crate::media::sdp::answer_for;
 fn has_offer(call: &Call<'_>, response: &Message) -> bool {
     has_sdp(response)
         && call.dialog().session.local.is_empty()
-        && (call.state.replacement().is_some()
+        && (call.state.replacement.is_some()
             || caller_invite(call).is_some_and(|(_, invite)| !has_sdp(&invite)))
 }
 

@@ -81,7 +81,7 @@ pub(super) fn on_redirect(
     let to = routed.first().map_or(first_contact, String::as_str);
     let request = plan::invite_for(to, &forwarder, &Vec::new(), &[]);
     // A loop through a carrier returns as a new call, with the count in Diversion.
-    let forwards = diversion_count(invite).saturating_add(call.state.tail.extension().forwards);
+    let forwards = diversion_count(invite).saturating_add(call.state.forwards);
     let routed = match &request {
         _ if forwards >= FORWARDS_MAX => Err(Reply::new(482)),
         Some(request) => plan::route_and_apply(router, call, request, source, invite),
@@ -107,12 +107,10 @@ pub(super) fn on_redirect(
 
     // The new route replaces the old one, so cancel the other forks and forget earlier failures.
     forking::on_answered(call);
-    call.state.tail.update(|extension| {
-        extension.forwards += 1;
-        extension.is_rerouted = true;
-        extension.replaced_user = None;
-        extension.has_rung = false;
-    });
+    call.state.forwards += 1;
+    call.state.is_rerouted = true;
+    call.state.replaced_user = None;
+    call.state.has_rung = false;
     call.state.best_failure = None;
     call.state.replaces = None;
     add_diversion(

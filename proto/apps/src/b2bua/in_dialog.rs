@@ -132,7 +132,7 @@ fn needs_local_answer(call: &Call<'_>, method: &Method) -> bool {
     // A transfer leaves the transferor without a partner, and the transferee while it is dialling.
     let is_offer = matches!(method, Method::Invite | Method::Update);
     let was_answered = state.transfer().is_some() || state.answered;
-    let is_separated_by_transfer = bridged.is_none() && state.tail.extension().transfers > 0;
+    let is_separated_by_transfer = bridged.is_none() && state.transfers > 0;
     is_offer && was_answered && is_separated_by_transfer
 }
 
@@ -150,7 +150,7 @@ pub(super) fn forward(
 
     // Another call has just replaced one of the parties (see `replacement`). Nothing is forwarded
     // until the two parties that are now connected have agreed on a session.
-    if call.state.replacement().is_some() {
+    if call.state.replacement.is_some() {
         return match method {
             Method::Update if !call.state.answered => answer_from_last_sdp(call, id, message),
             Method::Invite => call.respond(id, Reply::new(491)),

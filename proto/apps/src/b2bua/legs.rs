@@ -46,7 +46,7 @@ pub(super) fn was_sent(call: &Call<'_>, mark: u32) -> bool {
 /// Returns the user at the end of `leg`: the one that has authenticated, or that was dialled.
 pub(super) fn user_of(call: &Call<'_>, leg: LegId) -> Option<String> {
     let authenticated = call.context().user;
-    let remembered = &call.state.tail.extension().users;
+    let remembered = &call.state.users;
     let recorded = authenticated
         .into_iter()
         .chain(remembered)
@@ -65,7 +65,7 @@ pub(super) fn user_of(call: &Call<'_>, leg: LegId) -> Option<String> {
 pub(super) fn dialled_user(state: &State) -> Option<String> {
     match Callee::of(&state.current_target) {
         Some(callee) => Some(callee.user.to_owned()),
-        None => state.tail.extension().replaced_user.clone(),
+        None => state.replaced_user.clone(),
     }
 }
 

@@ -27,8 +27,8 @@ use super::outcome::Dispatch;
 use super::plan::ROUTE_TASK;
 pub use super::relay_queue::Relayed;
 use super::relay_queue::{
-    self, CalleeKind, DeferredEvent, FIRST_SESSION, FailedMessage, NeededOp, SECOND_SESSION,
-    choose_session, other_session, with_b2bua,
+    self, CalleeKind, DeferredEvent, FIRST_SESSION, FailedMessage, Fallback, NeededOp,
+    SECOND_SESSION, choose_session, other_session, with_b2bua,
 };
 use super::state::TransferStage;
 use super::{B2bua, State, attempt, peer_profiles, reinvite, replacement};
@@ -164,7 +164,7 @@ impl Relay {
             Event::Ended { .. }
                 if state.b2bua.callee == Some(leg)
                     && state.b2bua.answered
-                    && state.b2bua.tail.redial.is_some() =>
+                    && state.b2bua.redial.is_some() =>
             {
                 state.offers[FIRST_SESSION] =
                     Some(String::from_utf8_lossy(&session.local).into_owned());
@@ -511,7 +511,7 @@ fn prepare_offers(
 /// new offer.
 fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
     let state = &call.state.b2bua;
-    if !state.answered || call.state.paused || state.replacement().is_some() {
+    if !state.answered || call.state.paused || state.replacement.is_some() {
         return Ok(());
     }
     let Some(callee) = state.callee else {
@@ -582,7 +582,7 @@ fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), Neede
 /// and records it as sent. The value is the prompt's file, or empty to stop it.
 fn take_hold_change(call: &mut Call<'_, Relayed>) -> Option<String> {
     let caller = call.context().legs.leg(call.state.b2bua.caller)?;
-    let redial = call.state.b2bua.tail.redial.as_mut()?;
+    let redial = call.state.b2bua.redial.as_mut()?;
     let file = redial.hold.as_ref()?;
 
     // The engine cannot play to a caller that receives no audio.
@@ -738,7 +738,7 @@ fn send_to_engine(call: &mut Call<'_, Relayed>, needed: NeededOp, hold: Option<S
     state.context = Some(RelayContext {
         profile,
         sibling: state.sessions[other_session(index)].memo.clone(),
-        is_monitored: state.b2bua.tail.redial.is_some(),
+        is_monitored: state.b2bua.redial.is_some(),
         hold,
         is_optional: false,
     });
@@ -778,14 +778,7 @@ impl App for Relay {
     }
 
     fn payload(&self, _: CallId, state: &Relayed, _: TaskId) -> Bytes {
-        let Some((_, request)) = &state.outstanding else {
-            return Bytes::new();
-        };
-
-        let context = state.context.clone().unwrap_or_default();
-        postcard::to_stdvec(&(request, context))
-            .unwrap_or_default()
-            .into()
+        state.engine_payload(Fallback::None)
     }
 
     fn on_event(&self, call: &mut Call<'_, Relayed>, event: Event) {

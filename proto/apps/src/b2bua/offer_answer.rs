@@ -58,7 +58,7 @@ pub(super) enum OfferOutcome {
 
 /// The progress of bringing two legs' SDP in sync.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SdpSync {
+pub(crate) struct SdpSync {
     /// The *mark* of our outstanding offer: the number by which its response is recognised. It is
     /// [`NO_MARK`] if there is none.
     pub mark: u32,

@@ -52,7 +52,7 @@ pub(super) fn apply_plan(
     call.state.header_policy = plan.rules;
     auto_answer::restrict(router, call, invite, source);
 
-    call.state.tail.redial = None;
+    call.state.redial = None;
     redial::prepare(call, farm, invite);
     challenges::drop_other_targets(call, request);
 
@@ -60,14 +60,12 @@ pub(super) fn apply_plan(
     call.state.ring_ms = ms(plan.ring_timeout);
     let options = router.route_options(request, source);
     let passes_transfers = router.passes_transfers(request, source);
-    call.state.tail.update(|added_fields| {
-        added_fields.passes_transfers = passes_transfers;
-        added_fields.failover = options.failover;
-        // An emergency call remains one if it is forwarded.
-        added_fields.is_emergency |= plan.is_emergency;
-        added_fields.rings_again = options.rings_again || added_fields.is_emergency;
-        added_fields.executes_transfers |= options.executes_transfers;
-    });
+    call.state.passes_transfers = passes_transfers;
+    call.state.failover = options.failover;
+    // An emergency call remains one if it is forwarded.
+    call.state.is_emergency |= plan.is_emergency;
+    call.state.rings_again = options.rings_again || call.state.is_emergency;
+    call.state.executes_transfers |= options.executes_transfers;
 
     plan.ask
 }

@@ -4,7 +4,7 @@
 //! callee's dialog is lost without a hang-up, those servers are dialled on the schedule of
 //! [`Redial`], while the caller's dialog stays up.
 //!
-//! The state for that is `call.state.tail.redial`, which is `None` on other routes. During a redial
+//! The state for that is `call.state.redial`, which is `None` on other routes. During a redial
 //! the call has no callee. Once the new leg is answered, `sync_sdp` sends the caller its SDP, as
 //! after any other change.
 
@@ -52,7 +52,7 @@ pub(super) fn prepare(call: &mut Call<'_>, options: FarmOptions, invite: &Messag
         let key = (CALL_HEADER.to_owned(), call.id().to_string());
         call.state.header_policy.add.push(key);
     } else {
-        call.state.tail.redial = Some(Box::new(RedialState {
+        call.state.redial = Some(Box::new(RedialState {
             invite: invite.clone(),
             hold: options.hold,
             schedule: Redial::default(),
@@ -65,7 +65,7 @@ pub(super) fn prepare(call: &mut Call<'_>, options: FarmOptions, invite: &Messag
 
 /// Makes the call's untried targets those of its redials.
 pub(super) fn keep_targets(call: &mut Call<'_>) {
-    if let Some(redial) = &mut call.state.tail.redial {
+    if let Some(redial) = &mut call.state.redial {
         let servers = call
             .state
             .targets
@@ -77,7 +77,7 @@ pub(super) fn keep_targets(call: &mut Call<'_>) {
 
 /// Handles an event if it starts a redial or belongs to one.
 pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) -> Dispatch {
-    let Some(redial) = &call.state.tail.redial else {
+    let Some(redial) = &call.state.redial else {
         return Dispatch::Continue;
     };
     if !call.state.answered {
@@ -147,7 +147,7 @@ fn cancel(call: &mut Call<'_>) {
     with_redial(call, |call, redial| {
         redial.schedule.finish(call, RedialStage::Cancelled);
     });
-    call.state.tail.redial = None;
+    call.state.redial = None;
     call.cancel_timer(REDIAL_TIMER);
 }
 
@@ -181,9 +181,9 @@ fn with_redial<T>(
     call: &mut Call<'_>,
     action: impl FnOnce(&mut Call<'_>, &mut RedialState) -> T,
 ) -> Option<T> {
-    let mut redial = call.state.tail.redial.take()?;
+    let mut redial = call.state.redial.take()?;
     let result = action(call, &mut redial);
-    call.state.tail.redial = Some(redial);
+    call.state.redial = Some(redial);
     Some(result)
 }
 

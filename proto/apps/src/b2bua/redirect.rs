@@ -16,7 +16,7 @@ const FOLLOWED_MAX: usize = 8;
 
 /// The redirect policy of a call and the targets that it has tried.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RedirectHistory {
+pub(crate) struct RedirectHistory {
     pub(super) redirects: Redirects,
     /// Every target tried so far.
     tried: Vec<String>,

@@ -82,7 +82,7 @@ fn leg_sdp<'a>(
 pub(super) fn sync_sdp(call: &mut Call<'_>, is_current: Option<IsCurrent<'_>>) {
     let is_idle = call.state.pending.is_empty()
         && call.state.renegotiation.is_none()
-        && call.state.replacement().is_none();
+        && call.state.replacement.is_none();
     if !call.state.answered || !is_idle {
         return;
     }

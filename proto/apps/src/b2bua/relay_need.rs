@@ -45,7 +45,7 @@ impl fmt::Display for Need {
 /// Returns the legs of the caller and of the callees that are ringing or have answered.
 pub(super) fn parties<'a, S>(call: &Call<'a, S>, state: &State) -> Vec<(LegId, &'a Leg)> {
     let legs = call.context().legs;
-    let redialled = state.tail.redial.as_ref().and_then(|redial| redial.leg);
+    let redialled = state.redial.as_ref().and_then(|redial| redial.leg);
     let is_party = |id: LegId| {
         let dialled = legs.root(id).unwrap_or(id);
         id == state.caller

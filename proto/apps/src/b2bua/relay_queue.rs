@@ -16,12 +16,11 @@ use bytes::Bytes;
 use callring_app::{
     Call, Command, Dial, EndedBy, LegId, Message, Method, Reason, Reply, RequestId,
 };
-use callring_base::extension::last_section;
 use callring_base::flow::Flow;
 use callring_sip::dialog::body::{find_sdp, map_sdp};
 use callring_sip::dialog::{has_sdp, sdp_of};
 use callring_sip::sdp::description::Description;
-use serde::{Deserialize, Deserializer, Serialize, de};
+use serde::{Deserialize, Serialize};
 
 use super::attempt::respond_to_caller;
 use super::legs::ack_with_previous_sdp;
@@ -62,50 +61,36 @@ pub(super) const fn other_session(index: usize) -> usize {
 }
 
 /// The per-call state of `Relay`.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default)]
 pub struct Relayed {
     /// The state of the inner `B2bua`.
-    pub(super) b2bua: State,
+    pub(crate) b2bua: State,
     /// One session for ordinary callees, and one for WebRTC callees or else for those of the other
     /// address family, since no offer suits both.
-    pub(super) sessions: [RelaySession; 2],
+    pub(crate) sessions: [RelaySession; 2],
     /// The rewritten offer for each kind of callee, until the call is answered.
-    pub(super) offers: [Option<String>; 2],
+    pub(crate) offers: [Option<String>; 2],
     /// The legs that were dialled with the offer of the second session.
-    second_session_legs: Vec<LegId>,
+    pub(crate) second_session_legs: Vec<LegId>,
     /// The event to deliver to the inner `B2bua` once the rewritten offer is ready.
-    pub(super) deferred: Option<DeferredEvent>,
+    pub(crate) deferred: Option<DeferredEvent>,
     /// The outgoing messages that wait for the engine, oldest first.
-    queue: VecDeque<QueuedMessage>,
+    pub(crate) queue: VecDeque<QueuedMessage>,
     /// Whether the callee made the offer in the last completed exchange.
-    pub(super) callee_offered: bool,
+    pub(crate) callee_offered: bool,
     /// The index of a session, and the engine request that is outstanding for it.
-    pub(super) outstanding: Option<(usize, RelayRequest)>,
+    pub(crate) outstanding: Option<(usize, RelayRequest)>,
     /// The sequence number of the latest engine request.
-    pub(super) request_number: u32,
+    pub(crate) request_number: u32,
     /// The number of requests that have reached no engine. It is reset when an engine rewrites an
     /// answer.
-    pub(super) engine_failures: u8,
+    pub(crate) engine_failures: u8,
     /// The memos (the engine driver's opaque handles) of sessions that are still to be deleted.
-    pub(super) retired: Vec<Vec<u8>>,
+    pub(crate) retired: Vec<Vec<u8>>,
     /// If true, resynchronisation waits until its timer fires.
-    pub(super) paused: bool,
-    /// The context of the outstanding request. It must stay last: earlier releases omit and ignore
-    /// it.
-    #[serde(
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "read_context"
-    )]
-    pub(super) context: Option<RelayContext>,
-}
-
-/// Decodes [`Relayed::context`], which is absent from the end of an earlier release's state.
-fn read_context<'de, D: Deserializer<'de>>(from: D) -> Result<Option<RelayContext>, D::Error> {
-    let mut contexts = last_section(from)?.unwrap_or_default();
-    match contexts.len() {
-        0 | 1 => Ok(contexts.pop()),
-        _ => Err(de::Error::custom("invalid relay context")),
-    }
+    pub(crate) paused: bool,
+    /// The context of the outstanding request.
+    pub(crate) context: Option<RelayContext>,
 }
 
 // Omits the SDP, which may contain keys.
@@ -119,7 +104,7 @@ impl std::fmt::Debug for Relayed {
         let queued = self.queue.len();
         write!(
             f,
-            "{b2bua:?}, relayed: {request_number} orders, {queued} held"
+            "{b2bua:?}, relayed: {request_number} requests, {queued} queued"
         )
     }
 }
@@ -153,6 +138,19 @@ impl Relayed {
         self.retire_session(SECOND_SESSION);
     }
 
+    /// Returns the payload of the task that executes the outstanding request.
+    pub(super) fn engine_payload(&self, fallback: Fallback) -> Bytes {
+        let Some((_, request)) = &self.outstanding else {
+            return Bytes::new();
+        };
+
+        let context = RelayContext {
+            is_optional: fallback == Fallback::DirectMedia,
+            ..self.context.clone().unwrap_or_default()
+        };
+        request.encode(&context).into()
+    }
+
     /// Requests the deletion of a retired session, if there is one.
     pub(super) fn free_retired(&self) -> Result<(), NeededOp> {
         if self.retired.is_empty() {
@@ -164,9 +162,16 @@ impl Relayed {
     }
 }
 
+/// How a call continues if no engine can relay it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fallback {
+    None,
+    DirectMedia,
+}
+
 /// An event that is withheld from the inner `B2bua` until the engine has rewritten an offer.
 #[derive(Serialize, Deserialize)]
-pub(super) enum DeferredEvent {
+pub(crate) enum DeferredEvent {
     /// The caller's initial INVITE.
     Invite { is_looped_back: bool },
     /// Bindings of which one is a WebRTC client.
@@ -232,7 +237,7 @@ impl NeededOp {
 
 /// An outgoing message that waits for the engine.
 #[derive(Clone, Serialize, Deserialize)]
-struct QueuedMessage {
+pub(crate) struct QueuedMessage {
     to: LegId,
     /// Whether the callee that it goes to or comes from uses the second session.
     uses_second_session: bool,
@@ -311,7 +316,7 @@ pub(super) fn intercept(
         && dialled_offer(&state.b2bua, &commands).is_some_and(|offer| !offer.is_empty())
     {
         withdraw_attempt(&mut state.b2bua, &mut commands);
-        if state.b2bua.tail.extension().internal_target.is_none() {
+        if state.b2bua.internal_target.is_none() {
             let target = state.b2bua.current_target.clone();
             state.b2bua.targets.insert(0, target);
         }
@@ -706,7 +711,7 @@ pub(super) fn fail_first(
         QueuedContent::Request { mark, .. } => with_b2bua(router, &mut call.at(to), |call| {
             match call.state.take_pending(|request| request.mark == mark) {
                 Some(request) => call.at(request.from).respond(request.id, rejection.clone()),
-                None if call.state.replacement().is_some() => {
+                None if call.state.replacement.is_some() => {
                     replacement::fail(call, rejection.status);
                 }
                 None => in_dialog::on_response(call, mark, &Method::Invite, None),
@@ -759,50 +764,5 @@ pub(super) fn on_adopted(call: &mut Call<'_, Relayed>) {
         if let QueuedContent::Response(id, _) = content {
             call.at(to).keep(id);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn context_is_an_optional_suffix_of_the_state() {
-        let encoded = [None, Some(RelayContext::default())].map(|context| {
-            let state = Relayed {
-                context,
-                ..Relayed::default()
-            };
-            let bytes = postcard::to_stdvec(&state).unwrap();
-            assert_eq!(
-                postcard::from_bytes::<Relayed>(&bytes).unwrap().context,
-                state.context
-            );
-            bytes
-        });
-        assert!(encoded[1].starts_with(&encoded[0]));
-    }
-
-    #[test]
-    fn released_state_is_read_unless_it_is_damaged() {
-        let golden = include_bytes!("../../../tests/golden/46a28dd8/relay-state.bin");
-        let read = postcard::from_bytes::<Relayed>;
-        let mut state = Relayed::default();
-        let original = postcard::to_stdvec(&state).unwrap().len();
-        state.context = Some(RelayContext {
-            profile: None,
-            sibling: vec![7, 1],
-            is_monitored: true,
-            hold: Some("hold.wav".into()),
-            is_optional: false,
-        });
-        assert_eq!(postcard::to_stdvec(&state).unwrap(), golden);
-        assert_eq!(read(golden).unwrap().context, state.context);
-        for cut in original + 1..golden.len() {
-            assert!(read(&golden[..cut]).is_err(), "{cut} bytes");
-        }
-        let mut damaged = golden.to_vec();
-        damaged[original] = 2;
-        assert!(postcard::from_bytes::<Relayed>(&damaged).is_err());
     }
 }

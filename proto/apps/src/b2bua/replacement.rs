@@ -47,11 +47,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const TRIES_MAX: u8 = 40;
 
 fn set_stage(state: &mut State, stage: ReplacementStage) {
-    let changed = state.replacement().map(|replacement| Replacement {
+    let changed = state.replacement.map(|replacement| Replacement {
         stage,
         ..replacement
     });
-    state.set_replacement(changed);
+    state.replacement = changed;
 }
 
 /// Gives the leg `new` the role of `old`. Returns the party that had it.
@@ -61,7 +61,7 @@ fn substitute(state: &mut State, old: LegId, new: LegId, party: Party) -> Party 
         std::mem::replace(&mut state.parties.caller, party)
     } else {
         state.callee = Some(new);
-        state.tail.redial = None;
+        state.redial = None;
         std::mem::replace(&mut state.parties.callee, party)
     }
 }
@@ -81,7 +81,7 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
         return Dispatch::Consumed;
     }
 
-    let Some(replacement) = call.state.replacement() else {
+    let Some(replacement) = call.state.replacement else {
         return Dispatch::Continue;
     };
 
@@ -94,7 +94,7 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
         }
         // The replacement has failed or was cancelled.
         (Event::Ended { .. }, _) if call.leg() == replacement.waiting => {
-            call.state.set_replacement(None);
+            call.state.replacement = None;
             // Without an answered party to return to, the event ends the call as usual.
             let Some((replaced, party)) = replacement.replaced else {
                 return Dispatch::Continue;
@@ -137,8 +137,7 @@ fn replaced_leg(call: &mut Call<'_>, request: &ReplacementRequest) -> Result<Leg
         return Err(NOT_REPLACEABLE);
     }
 
-    let is_being_replaced =
-        state.replacement().is_some() && (state.answered || leg == state.caller);
+    let is_being_replaced = state.replacement.is_some() && (state.answered || leg == state.caller);
     let is_too_late = state.answered && request.is_early_only;
     if is_being_replaced || is_too_late {
         return Err(486);
@@ -171,9 +170,7 @@ fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u1
     let party = substitute(call.state, old, new, Party::new(Trust::User));
     // Only the side effect is needed, which records the new party's privacy requests.
     call.state.parties.filter_for(side, invite);
-    call.state.tail.update(|extension| {
-        extension.executes_transfers |= request.executes_transfers;
-    });
+    call.state.executes_transfers |= request.executes_transfers;
     transfer::remember_codecs(call, Codecs::of(invite.sdp()));
 
     let mut replacement = Replacement {
@@ -196,7 +193,7 @@ fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u1
         replacement.waiting = pick_up(call, old, id, invite);
     }
 
-    call.state.set_replacement(Some(replacement));
+    call.state.replacement = Some(replacement);
     Ok(())
 }
 
@@ -232,13 +229,13 @@ fn respond_to_invite(call: &mut Call<'_>, leg: LegId, reply: Reply) {
 pub(super) fn is_starting(state: &State) -> bool {
     state.answered
         && state
-            .replacement()
+            .replacement
             .is_some_and(|replacement| replacement.tries == 0)
 }
 
 /// Sends the offer of the waiting INVITE to the other leg, if that is due.
 pub(super) fn advance(call: &mut Call<'_>) {
-    let Some(mut replacement) = call.state.replacement() else {
+    let Some(mut replacement) = call.state.replacement else {
         return;
     };
     if !call.state.answered || replacement.stage != ReplacementStage::Due {
@@ -262,7 +259,7 @@ pub(super) fn advance(call: &mut Call<'_>) {
 
     replacement.stage = ReplacementStage::Sent(mark);
     replacement.tries = replacement.tries.saturating_add(1);
-    call.state.set_replacement(Some(replacement));
+    call.state.replacement = Some(replacement);
 }
 
 /// What follows from the final response to the re-INVITE.
@@ -343,12 +340,12 @@ fn complete(
     if let Some((replaced, _)) = replacement.replaced {
         call.at(replaced).hang_up();
     }
-    call.state.set_replacement(None);
+    call.state.replacement = None;
 }
 
 /// Rejects the waiting INVITE. The end of its leg then ends the replacement.
 pub(super) fn fail(call: &mut Call<'_>, status: u16) {
-    if let Some(replacement) = call.state.replacement() {
+    if let Some(replacement) = call.state.replacement {
         let text = format!("the parties of two joined calls have agreed on no session: {status}");
         transfer::warn(call, &text);
         respond_to_invite(call, replacement.waiting, Reply::new(status));

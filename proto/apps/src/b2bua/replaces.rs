@@ -150,17 +150,15 @@ fn open_referral_window(call: &mut Call<'_>, by: Option<Requester>) {
     if let Some(Requester::Referrer(address)) = by
         && is_participant(call, address)
     {
-        call.state.tail.expects_third_party = true;
+        call.state.expects_third_party = true;
         call.set_timer(REFERRAL_TIMER, REFERRAL_WINDOW);
     }
 }
 
 /// Ends the time in which a referred third party may enter the call.
 pub(super) fn close_referral_window(call: &mut Call<'_>) {
-    call.state.tail.expects_third_party = false;
-    call.state
-        .tail
-        .update(|extension| extension.referred_leg = None);
+    call.state.expects_third_party = false;
+    call.state.referred_leg = None;
 }
 
 /// Returns whether the UA of `leg` has this address, or belongs to the same peer.
@@ -191,7 +189,7 @@ fn partner_target(call: &Call<'_>, leg: LegId, name: DialogRef) -> Option<Box<In
 fn may_look_up(call: &Call<'_>, by: Option<Requester>) -> bool {
     match by {
         Some(Requester::Restricted(address)) => {
-            call.state.tail.expects_third_party || is_participant(call, address)
+            call.state.expects_third_party || is_participant(call, address)
         }
         Some(Requester::Referrer(_)) | None => true,
     }
@@ -264,12 +262,10 @@ fn locate(
         && named_leg.is_some_and(|named| is_party_at(router, call, named, address))
         && !is_party_at(router, call, leg, address)
     {
-        call.state
-            .tail
-            .update(|extension| extension.referred_leg = Some(leg));
+        call.state.referred_leg = Some(leg);
         call.set_timer(REFERRAL_TIMER, REFERRAL_WINDOW);
     }
-    found.is_referred = call.state.tail.extension().referred_leg == Some(leg);
+    found.is_referred = call.state.referred_leg == Some(leg);
 
     // A Contact that is a GRUU has the registrar's host, and not the UA's. If it belongs to the
     // dialog's own user, it still leads to that UA.

@@ -27,7 +27,7 @@ pub(super) fn timeout(router: &dyn Router, call: &Call<'_>) -> Duration {
         !call.is_target_down(target) && !peer_table(call).has_target_timed_out(target)
     };
     let mut remaining = call.state.targets.iter().filter(is_responsive);
-    if call.state.tail.extension().is_emergency {
+    if call.state.is_emergency {
         RING_MAX
     } else if remaining.any(|target| follows_ringing(router, call, target)) {
         RING_BEFORE_NEXT
@@ -46,44 +46,38 @@ pub(super) fn progress_timeout(call: &Call<'_>) -> Option<Duration> {
         return None;
     }
 
-    let configured = call.state.tail.extension().failover.progress_timeout;
+    let configured = call.state.failover.progress_timeout;
     configured.or(has_default_timeout(call).then_some(RING_BEFORE_NEXT))
 }
 
 /// Returns whether `target` is still tried after the current target has rung.
 fn follows_ringing(router: &dyn Router, call: &Call<'_>, target: &str) -> bool {
-    let extension = call.state.tail.extension();
+    let state = &call.state;
     let is_repetition = || is_same_callee(router, &call.state.current_target, target);
-    !extension.failover.stops_after_ringing && (extension.rings_again || !is_repetition())
+    !state.failover.stops_after_ringing && (state.rings_again || !is_repetition())
 }
 
 /// Records that the current target has rung, if that rules out another target.
 pub(super) fn on_rung(router: &dyn Router, call: &mut Call<'_>) {
     let mut remaining = call.state.targets.iter();
     if remaining.any(|target| !follows_ringing(router, call, target)) {
-        set_has_rung(call, true);
+        call.state.has_rung = true;
     }
 }
 
 /// Lets the same callee ring again if the current target's failure is not the callee's doing.
 pub(super) fn on_failed(call: &mut Call<'_>, status: u16) {
-    if is_network_failure(status) && !call.state.tail.extension().failover.stops_after_ringing {
-        set_has_rung(call, false);
+    if is_network_failure(status) && !call.state.failover.stops_after_ringing {
+        call.state.has_rung = false;
     }
 }
 
 /// Removes the targets that are ruled out because the current one has rung.
 pub(super) fn drop_ruled_out_targets(router: &dyn Router, call: &mut Call<'_>) {
-    if call.state.tail.extension().has_rung {
+    if call.state.has_rung {
         let mut targets = std::mem::take(&mut call.state.targets);
         targets.retain(|target| follows_ringing(router, call, target));
         call.state.targets = targets;
-        set_has_rung(call, false);
+        call.state.has_rung = false;
     }
-}
-
-fn set_has_rung(call: &mut Call<'_>, has_rung: bool) {
-    call.state
-        .tail
-        .update(|extension| extension.has_rung = has_rung);
 }

@@ -1,21 +1,13 @@
-//! The replicated state of a B2BUA call. Records hold it in postcard, so a change to the fields
-//! needs a new `STATE_VERSION` and a conversion in `App::upgrade`.
-//!
-//! Later releases added fields without a new version, so that a cluster can be upgraded one member
-//! at a time. Those fields are in [`StateTail`], which keeps the earlier encoding for as long as a
-//! call uses none of them.
+//! The replicated state of a B2BUA call. `stored::b2bua` defines its encoding, in which the order of
+//! the fields and variants of the other types here is fixed.
 //!
 //! A *mark* is a number that is attached to a request and returned with its response. callring
 //! *executes* a REFER or a redirect if it dials the new target itself, instead of forwarding the
 //! message. A *replacement* is another call taking the place of one of this call's parties.
 
-use std::sync::LazyLock;
-
 use callring_app::{EndedBy, LegId, Message, Reason, Reply, RequestId};
 use callring_base::cdr::CdrTransfer;
-use callring_base::extension::{ExtensionError, Extensions};
 use serde::{Deserialize, Serialize};
-use serde_bytes::ByteBuf;
 
 use super::offer_answer::SdpSync;
 use super::redirect::RedirectHistory;
@@ -43,204 +35,94 @@ pub(super) fn set_failure_reason(call: &mut Call<'_>, status: u16, reason: Reaso
 ///
 /// Until the call is answered, it holds the targets that are left and the best failure so far.
 /// Afterwards it holds the two bridged legs and the requests that are in progress between them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
     /// The incoming leg.
-    pub(super) caller: LegId,
+    pub(crate) caller: LegId,
     /// The outgoing leg that is being tried or has answered.
-    pub(super) callee: Option<LegId>,
+    pub(crate) callee: Option<LegId>,
     /// Whether the callee has answered.
-    pub(super) answered: bool,
+    pub(crate) answered: bool,
     /// Targets that have not been tried.
-    pub(super) targets: Vec<String>,
+    pub(crate) targets: Vec<String>,
     /// The current target.
-    pub(super) current_target: String,
+    pub(crate) current_target: String,
     /// How often a target was dialled again because the call's owner failed.
-    pub(super) takeover_retries: u8,
+    pub(crate) takeover_retries: u8,
     /// The route's ring timeout. `ringing::timeout` derives that of each target.
-    pub(super) ring_ms: u64,
+    pub(crate) ring_ms: u64,
     /// The best failure response so far (RFC 3261 16.7).
-    pub(super) best_failure: Option<Reply>,
+    pub(crate) best_failure: Option<Reply>,
     /// Forwarded requests that await a response from the other leg.
-    pub(super) pending: Vec<ForwardedRequest>,
+    pub(crate) pending: Vec<ForwardedRequest>,
     /// Which header fields are forwarded.
-    pub(super) header_policy: HeaderPolicy,
+    pub(crate) header_policy: HeaderPolicy,
     /// Whether the INVITE has passed through this cluster before (a loop or a spiral).
-    pub(super) is_looped_back: bool,
+    pub(crate) is_looped_back: bool,
     /// Accepted REFERs whose final outcome is not known yet.
-    pub(super) accepted_refers: Vec<ForwardedRefer>,
+    pub(crate) accepted_refers: Vec<ForwardedRefer>,
     /// The latest mark. A mark pairs a request that we send with its response.
-    pub(super) mark: u32,
+    pub(crate) mark: u32,
     /// The latest mark at the last check for overdue requests.
-    pub(super) checked_mark: u32,
+    pub(crate) checked_mark: u32,
     /// The number of times the call changed owner.
     pub adoptions: u32,
     /// A renegotiation that the B2BUA itself started.
-    pub(super) renegotiation: Option<Renegotiation>,
+    pub(crate) renegotiation: Option<Renegotiation>,
     /// The progress of synchronising the two sides' SDP.
-    pub(super) sdp_sync: SdpSync,
+    pub(crate) sdp_sync: SdpSync,
     /// The redirect policy and the targets tried so far.
-    pub(super) redirect_history: RedirectHistory,
+    pub(crate) redirect_history: RedirectHistory,
     /// Requests that refer to another call's dialog and wait for its lookup.
-    pub(super) lookups: Vec<PendingLookup>,
+    pub(crate) lookups: Vec<PendingLookup>,
     /// The dialog that this call replaces or joins. It has no target if the route's are dialled.
-    pub(super) replaces: Option<DialogLocation>,
+    pub(crate) replaces: Option<DialogLocation>,
     /// The forking state while a registered user's contacts ring.
-    pub(super) forking: Option<Forking<LegId>>,
+    pub(crate) forking: Option<Forking<LegId>>,
     /// The trust level and privacy requests of each side.
-    pub(super) parties: Parties,
-    /// The fields that were added after the layout was fixed.
-    pub(super) tail: StateTail,
-}
-
-/// The last fields of [`State`]. They are encoded as an [`EncodedTail`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "EncodedTail", into = "EncodedTail")]
-pub(super) struct StateTail {
+    pub(crate) parties: Parties,
     /// Whether a UA of this call has just referred a third party to it.
-    pub(super) expects_third_party: bool,
+    pub(crate) expects_third_party: bool,
     /// Set if the route redials a lost server.
-    pub(super) redial: Option<Box<RedialState>>,
-    /// `None` while all its fields have their default, so that earlier releases can read the state.
-    extension: Option<Box<StateExtension>>,
-}
-
-/// The fields that only calls with transfers or a failover policy need.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct StateExtension {
-    /// The route's policy, until the call is answered.
-    pub(super) failover: FailoverPolicy,
+    pub(crate) redial: Option<Box<RedialState>>,
+    /// The route's failover policy, until the call is answered.
+    pub(crate) failover: FailoverPolicy,
     /// Whether the current target has rung. It is set only if that rules out another target.
-    pub(super) has_rung: bool,
+    pub(crate) has_rung: bool,
     /// Whether a callee that has rung may ring again through another target.
-    pub(super) rings_again: bool,
+    pub(crate) rings_again: bool,
     /// Whether the route is for emergency calls.
-    pub(super) is_emergency: bool,
+    pub(crate) is_emergency: bool,
     /// Whether the route executes the REFERs and redirects of both parties.
-    pub(super) executes_transfers: bool,
+    pub(crate) executes_transfers: bool,
     /// Whether the route has `transfers = "pass"`, so that only a peer's setting executes them.
-    pub(super) passes_transfers: bool,
+    pub(crate) passes_transfers: bool,
     /// Whether an executed transfer or redirect has chosen the callee.
-    pub(super) is_rerouted: bool,
+    pub(crate) is_rerouted: bool,
     /// The leg to which the other party has just referred a third party.
-    pub(super) referred_leg: Option<LegId>,
+    pub(crate) referred_leg: Option<LegId>,
     /// The number of REFERs that were executed or rejected.
-    pub(super) transfers: u8,
+    pub(crate) transfers: u8,
     /// How often the call or its current transfer was forwarded, until it is answered.
-    pub(super) forwards: u8,
+    pub(crate) forwards: u8,
     /// The registered user at the end of each leg whose user cannot be derived from its
     /// authentication or from `current_target`, such as a transferee.
-    pub(super) users: Vec<(LegId, String)>,
+    pub(crate) users: Vec<(LegId, String)>,
     /// The user whose dialog the current transfer or the caller's INVITE replaces or joins.
-    pub(super) replaced_user: Option<String>,
+    pub(crate) replaced_user: Option<String>,
     /// The transfer that is in progress.
-    pub(super) transfer: Option<Box<Transfer>>,
+    pub(crate) transfer: Option<Box<Transfer>>,
     /// The call that is dialled in place of the targets, until it sends a final response.
-    pub(super) internal_target: Option<Box<InternalTarget>>,
+    pub(crate) internal_target: Option<Box<InternalTarget>>,
     /// The replacement of a party by another call that is in progress.
-    pub(super) replacement: Option<Replacement>,
+    pub(crate) replacement: Option<Replacement>,
     /// The codecs of the parties, if callring executes the transfers of one of them.
-    pub(super) codecs: Vec<(LegId, Codecs)>,
-}
-
-static NO_EXTENSION: LazyLock<StateExtension> = LazyLock::new(StateExtension::default);
-
-impl StateTail {
-    /// Returns the extension, or its defaults if the call has none.
-    pub(super) fn extension(&self) -> &StateExtension {
-        self.extension.as_deref().unwrap_or(&NO_EXTENSION)
-    }
-
-    /// Changes the extension, and drops it if all its fields then have their default.
-    pub(super) fn update<T>(&mut self, change: impl FnOnce(&mut StateExtension) -> T) -> T {
-        let mut extension = self
-            .extension
-            .take()
-            .map(|boxed| *boxed)
-            .unwrap_or_default();
-        let result = change(&mut extension);
-        self.extension = (extension != *NO_EXTENSION).then(|| Box::new(extension));
-        result
-    }
-}
-
-/// Defines the encoding of [`StateExtension`], with the permanent tag of each field.
-macro_rules! extension_fields {
-    ($($tag:literal => $field:ident),*) => {
-        impl StateExtension {
-            fn encode(&self) -> Vec<u8> {
-                let mut fields = Extensions::default();
-                $(if self.$field != NO_EXTENSION.$field {
-                    fields.set($tag, &self.$field);
-                })*
-                fields.encode()
-            }
-
-            fn decode(bytes: &[u8]) -> Result<Self, ExtensionError> {
-                let fields = Extensions::decode(bytes)?;
-                Ok(Self { $($field: fields.get($tag)?.unwrap_or_default()),* })
-            }
-        }
-    };
-}
-
-extension_fields!(
-    1 => failover, 2 => has_rung, 3 => executes_transfers, 4 => transfers, 5 => forwards,
-    6 => users, 7 => replaced_user, 8 => transfer, 9 => internal_target, 10 => replacement,
-    11 => codecs, 15 => passes_transfers, 16 => is_rerouted, 17 => referred_leg,
-    20 => rings_again, 21 => is_emergency
-);
-
-/// The encoding of [`StateTail`]. The `bool` in each variant is `expects_third_party`. The first
-/// two variants have the encoding of a plain `bool`, which release 3bb3eee reads here.
-#[derive(Serialize, Deserialize)]
-enum EncodedTail {
-    False,
-    True,
-    WithRedial(bool, Box<RedialState>),
-    Extended(bool, Option<Box<RedialState>>, ByteBuf),
-}
-
-impl TryFrom<EncodedTail> for StateTail {
-    type Error = ExtensionError;
-
-    fn try_from(encoded: EncodedTail) -> Result<Self, ExtensionError> {
-        let (expects_third_party, redial, extension) = match encoded {
-            EncodedTail::False => (false, None, None),
-            EncodedTail::True => (true, None, None),
-            EncodedTail::WithRedial(expects_third_party, redial) => {
-                (expects_third_party, Some(redial), None)
-            }
-            EncodedTail::Extended(expects_third_party, redial, bytes) => (
-                expects_third_party,
-                redial,
-                Some(StateExtension::decode(&bytes)?),
-            ),
-        };
-        Ok(Self {
-            expects_third_party,
-            redial,
-            extension: extension.map(Box::new),
-        })
-    }
-}
-
-impl From<StateTail> for EncodedTail {
-    fn from(tail: StateTail) -> Self {
-        match (tail.redial, tail.extension) {
-            (redial, Some(extension)) => {
-                Self::Extended(tail.expects_third_party, redial, extension.encode().into())
-            }
-            (Some(redial), None) => Self::WithRedial(tail.expects_third_party, redial),
-            (None, None) if tail.expects_third_party => Self::True,
-            (None, None) => Self::False,
-        }
-    }
+    pub(crate) codecs: Vec<(LegId, Codecs)>,
 }
 
 /// What a call needs to replace its callee.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RedialState {
+pub(crate) struct RedialState {
     /// The caller's INVITE, whose header fields each attempt repeats.
     pub(super) invite: Message,
     /// See [`crate::routing::FarmOptions::hold`].
@@ -261,7 +143,7 @@ impl State {
 
     /// Returns the priority of the legs that are dialled for the route.
     pub(super) fn priority(&self) -> Priority {
-        if self.tail.extension().is_emergency {
+        if self.is_emergency {
             Priority::Emergency
         } else {
             Priority::NewCall
@@ -279,7 +161,7 @@ impl State {
     /// Drops the remaining targets unless this response leads to the next one.
     pub(super) fn on_rejected(&mut self, status: u16, target: TargetKind) {
         let is_user = target == TargetKind::User;
-        if !self.tail.extension().failover.fails_over(status, is_user) {
+        if !self.failover.fails_over(status, is_user) {
             self.targets.clear();
         }
     }
@@ -288,7 +170,7 @@ impl State {
     pub(super) fn replace_dialog(&mut self, dialog: DialogLocation) {
         self.targets = vec![dialog.target.clone()];
         self.replaces = Some(dialog);
-        self.tail.redial = None; // No other server has the dialog that is replaced.
+        self.redial = None; // No other server has the dialog that is replaced.
         self.redirect_history.redirects = Redirects::Pass; // The route trusts only its own targets.
     }
 
@@ -298,34 +180,25 @@ impl State {
             name,
             ..DialogLocation::default()
         });
-        self.tail.redial = None;
+        self.redial = None;
     }
 
     /// Makes another call of this cluster the first to be dialled. The route's targets remain in
     /// case that call declines.
     pub(super) fn set_internal_target(&mut self, target: InternalTarget) {
-        self.tail
-            .update(|extension| extension.internal_target = Some(Box::new(target)));
-        self.tail.redial = None;
-    }
-
-    pub(super) fn replacement(&self) -> Option<Replacement> {
-        self.tail.extension().replacement
-    }
-
-    pub(super) fn set_replacement(&mut self, replacement: Option<Replacement>) {
-        self.tail
-            .update(|extension| extension.replacement = replacement);
+        self.internal_target = Some(Box::new(target));
+        self.redial = None;
     }
 
     pub(super) fn transfer(&self) -> Option<&Transfer> {
-        self.tail.extension().transfer.as_deref()
+        self.transfer.as_deref()
     }
 
     /// Changes the transfer that is in progress, if there is one.
     pub(super) fn update_transfer(&mut self, change: impl FnOnce(&mut Transfer)) {
-        self.tail
-            .update(|extension| extension.transfer.as_deref_mut().map(change));
+        if let Some(transfer) = &mut self.transfer {
+            change(transfer);
+        }
     }
 
     /// Returns the side of `leg`. Every leg but the caller's is on the callee's side.
@@ -387,7 +260,7 @@ pub(super) enum TargetKind {
 
 /// A transfer whose target has not answered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Transfer {
+pub(crate) struct Transfer {
     pub(super) stage: TransferStage,
     /// The INVITE that each attempt repeats. It has the transferee's SDP.
     pub(super) invite: Message,
@@ -417,7 +290,7 @@ pub(super) enum TransferStage {
 
 /// The replacement of a party by another call, whose two parties have yet to agree on a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Replacement {
+pub(crate) struct Replacement {
     /// The leg whose initial INVITE waits for an SDP answer.
     pub(super) waiting: LegId,
     /// The replaced party, if it has answered. It gets the call back if the replacement fails.
@@ -445,7 +318,7 @@ pub(super) enum ReplacementStage {
 
 /// A request from one leg that was forwarded to the other and awaits its response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ForwardedRequest {
+pub(crate) struct ForwardedRequest {
     /// The mark of the forwarded copy.
     pub(super) mark: u32,
     /// The leg on which the request arrived.
@@ -464,7 +337,7 @@ pub(super) struct ForwardedRequest {
 
 /// A forwarded REFER that was accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ForwardedRefer {
+pub(crate) struct ForwardedRefer {
     /// The leg on which it arrived, and its CSeq number there.
     pub(super) from: LegId,
     pub(super) received_cseq: u32,
@@ -482,7 +355,7 @@ pub(super) struct ReferProgress {
 
 /// A renegotiation that is in progress or waits for its next attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Renegotiation {
+pub(crate) struct Renegotiation {
     /// The mark of the outstanding request, or [`NO_MARK`](super::mark::NO_MARK).
     pub(super) mark: u32,
     /// During the second re-INVITE, the leg that made the offer and whose ACK will carry the
@@ -494,7 +367,7 @@ pub(super) struct Renegotiation {
 
 /// A request that waits for a dialog lookup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PendingLookup {
+pub(crate) struct PendingLookup {
     pub(super) leg: LegId,
     pub(super) id: RequestId,
     /// The number by which the lookup's response is recognised.

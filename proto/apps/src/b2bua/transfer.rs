@@ -20,8 +20,7 @@
 //! called the *consulted party*.
 //!
 //! The *current leg* is the one to which the `Call` handle refers. An *internal leg* leads to
-//! another call of this cluster. `state.tail` and its `extension()` hold the fields of the state
-//! that later releases have added.
+//! another call of this cluster.
 
 mod policy;
 
@@ -122,12 +121,12 @@ pub(super) fn warn(call: &mut Call<'_>, text: &str) {
 /// Counts a transfer. Once the call has had [`TRANSFERS_MAX`], it returns the status with which to
 /// reject the request instead.
 pub(super) fn count_within_limit(call: &mut Call<'_>) -> Result<(), u16> {
-    if call.state.tail.extension().transfers >= TRANSFERS_MAX {
+    if call.state.transfers >= TRANSFERS_MAX {
         warn(call, &format!("the call has had {TRANSFERS_MAX} transfers"));
         return Err(403);
     }
 
-    call.state.tail.update(|extension| extension.transfers += 1);
+    call.state.transfers += 1;
     Ok(())
 }
 
@@ -137,7 +136,7 @@ pub(super) fn on_bridged(router: &dyn Router, call: &mut Call<'_>) {
     let may_transfer = legs
         .iter()
         .any(|leg| executes_refer(router, &call.at(*leg)));
-    if !may_transfer && call.state.tail.extension().transfers == 0 {
+    if !may_transfer && call.state.transfers == 0 {
         return;
     }
 
@@ -155,13 +154,11 @@ pub(super) fn remember_codecs(call: &mut Call<'_>, first: Codecs) {
     let own = call.leg();
     let legs = call.context().legs;
 
-    call.state.tail.update(|extension| {
-        let codecs = &mut extension.codecs;
-        codecs.retain(|(leg, _)| legs.leg(*leg).is_some());
-        if !is_default(&first) && codecs.iter().all(|(leg, _)| *leg != own) {
-            codecs.push((own, first));
-        }
-    });
+    let codecs = &mut call.state.codecs;
+    codecs.retain(|(leg, _)| legs.leg(*leg).is_some());
+    if !is_default(&first) && codecs.iter().all(|(leg, _)| *leg != own) {
+        codecs.push((own, first));
+    }
 }
 
 /// Responds to the current leg's REFER, and prepares the transfer. `found` is the dialog that its
@@ -232,10 +229,7 @@ pub(super) fn on_refer(
                 record,
                 previous: std::mem::replace(call.state, next),
             };
-            let transfer = Some(Box::new(transfer));
-            call.state
-                .tail
-                .update(|extension| extension.transfer = transfer);
+            call.state.transfer = Some(Box::new(transfer));
 
             // `ContinueCall` makes the CDR record the transferee's end as the end of the call.
             call.at(transferee).push_command(Command::ContinueCall);
@@ -266,7 +260,10 @@ fn transferee_state(call: &Call<'_>, transferee: LegId) -> State {
         CallSide::Callee => state.parties.callee,
     };
 
-    let mut next = State {
+    let mut codecs = state.codecs.clone();
+    codecs.retain(|(leg, _)| *leg == transferee);
+
+    State {
         caller: transferee,
         mark: state.mark,
         adoptions: state.adoptions,
@@ -274,19 +271,13 @@ fn transferee_state(call: &Call<'_>, transferee: LegId) -> State {
             caller,
             ..Parties::default()
         },
+        executes_transfers: state.executes_transfers,
+        is_rerouted: true,
+        transfers: state.transfers,
+        codecs,
+        users: Vec::from_iter(user_of(call, transferee).map(|user| (transferee, user))),
         ..State::default()
-    };
-
-    next.tail.update(|extension| {
-        extension.executes_transfers = state.tail.extension().executes_transfers;
-        extension.is_rerouted = true;
-        extension.transfers = state.tail.extension().transfers;
-        extension.codecs.clone_from(&state.tail.extension().codecs);
-        extension.codecs.retain(|(leg, _)| *leg == transferee);
-        extension.users = Vec::from_iter(user_of(call, transferee).map(|user| (transferee, user)));
-    });
-
-    next
+    }
 }
 
 /// Gives the transferee's new state its targets. The request is routed as if the transferor, on the
@@ -323,7 +314,7 @@ fn route(
     if call.state.parties.caller.hides_name() {
         fields.push(("Privacy".to_owned(), "id".to_owned()));
     }
-    let codecs = call.state.tail.extension().codecs.first();
+    let codecs = call.state.codecs.first();
     let codecs = codecs.map(|(_, codecs)| codecs.clone()).unwrap_or_default();
     let dialog = call.at(call.state.caller).dialog();
     let offer = codecs.transfer_offer(&dialog.session.remote);
@@ -359,9 +350,7 @@ fn route(
     };
 
     call.state.ring_ms = call.state.ring_ms.max(CONSULTED_RING_MS_MIN);
-    call.state
-        .tail
-        .update(|extension| extension.replaced_user = found.user);
+    call.state.replaced_user = found.user;
     call.state.replace_dialog(found.location);
     Ok(RoutedTransfer {
         invite,
@@ -401,11 +390,7 @@ pub(super) fn on_response(call: &mut Call<'_>, status: u16) {
 
 /// Notifies the transferor of this status, and ends the transfer if it is final.
 pub(super) fn notify_transferor(call: &mut Call<'_>, status: u16) {
-    let Some(mut transfer) = call
-        .state
-        .tail
-        .update(|extension| extension.transfer.take())
-    else {
+    let Some(mut transfer) = call.state.transfer.take() else {
         return;
     };
 
@@ -418,10 +403,8 @@ pub(super) fn notify_transferor(call: &mut Call<'_>, status: u16) {
     }
     if !is_final {
         transfer.is_ringing = true;
-        return call
-            .state
-            .tail
-            .update(|extension| extension.transfer = Some(transfer));
+        call.state.transfer = Some(transfer);
+        return;
     }
 
     transfer.record.status = status;
@@ -430,12 +413,10 @@ pub(super) fn notify_transferor(call: &mut Call<'_>, status: u16) {
     call.push_command(Command::Transfer(Box::new(transfer.record)));
 
     if status < 300 {
-        let callee = call.state.callee;
-        call.state.tail.update(|extension| {
-            extension
-                .users
-                .extend(callee.zip(extension.replaced_user.take()));
-        });
+        let replaced_user = call.state.replaced_user.take();
+        call.state
+            .users
+            .extend(call.state.callee.zip(replaced_user));
         return call.set_timer(RELEASE_TIMER, RELEASE_DELAY);
     }
 
@@ -458,7 +439,7 @@ pub(super) fn notify_transferor(call: &mut Call<'_>, status: u16) {
 /// transferor's leg, whose hang-up must not appear in the CDR as the end of the call.
 pub(super) fn on_other_leg_ended(call: &mut Call<'_>) {
     let is_up = call.state.callee.is_none_or(|leg| is_leg_live(call, leg));
-    if call.state.tail.extension().transfers > 0 && is_up && is_leg_live(call, call.state.caller) {
+    if call.state.transfers > 0 && is_up && is_leg_live(call, call.state.caller) {
         call.at(call.state.caller)
             .push_command(Command::ContinueCall);
     }
@@ -495,7 +476,7 @@ pub(super) fn on_release_timer(call: &mut Call<'_>) {
         let (transferor, _) = transfer.transferor;
         transferor
     });
-    let replaced = call.state.replacement().and_then(Replacement::replaced_leg);
+    let replaced = call.state.replacement.and_then(Replacement::replaced_leg);
     let needed = [
         Some(call.state.caller),
         call.state.callee,

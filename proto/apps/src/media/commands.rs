@@ -186,18 +186,6 @@ pub struct RecordingDelivery {
     pub is_last: bool,
 }
 
-impl RecordingDelivery {
-    /// Decodes a task's payload. A payload that an earlier release queued has no `is_last`, and
-    /// counts as a last part.
-    ///
-    /// # Errors
-    /// If the payload is in neither format.
-    pub fn decode(payload: &[u8]) -> postcard::Result<Self> {
-        let (delivery, _) = Self::decode_with_source(payload)?;
-        Ok(delivery)
-    }
-}
-
 /// Identifies one DTMF event within a call. Every member computes the same value.
 pub type DigitMark = u64;
 

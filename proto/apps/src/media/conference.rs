@@ -230,7 +230,7 @@ pub struct RoomReport {
 }
 
 /// The payload of [`LEAVE_ROOM`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exit {
     /// The application's name.
     pub app: String,
@@ -239,43 +239,9 @@ pub struct Exit {
     /// The [`Participant::number`].
     pub number: u32,
     /// The participant's copy of the room's state.
-    #[serde(with = "released_state")]
     pub state: RoomState,
     /// Whether the room ends for all.
     pub ends: bool,
-}
-
-/// Encodes only the fields of a [`RoomState`] that the frozen layout of an [`Exit`] has.
-mod released_state {
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    use super::RoomState;
-
-    #[derive(Serialize, Deserialize)]
-    struct Layout {
-        id: u64,
-        has_started: bool,
-        is_recorded: bool,
-    }
-
-    pub(super) fn serialize<S: Serializer>(state: &RoomState, to: S) -> Result<S::Ok, S::Error> {
-        let layout = Layout {
-            id: state.id,
-            has_started: state.has_started,
-            is_recorded: state.is_recorded,
-        };
-        layout.serialize(to)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<RoomState, D::Error> {
-        let layout = Layout::deserialize(from)?;
-        Ok(RoomState {
-            id: layout.id,
-            has_started: layout.has_started,
-            is_recorded: layout.is_recorded,
-            ..RoomState::default()
-        })
-    }
 }
 
 /// What the API does to a participant.

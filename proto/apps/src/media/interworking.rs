@@ -48,7 +48,7 @@ fn apply_required_profile(input: &mut Rewrite, required: Option<LegProfile>) {
         return;
     }
 
-    input.sdp.set_required_protocol(&required.protocol);
+    input.sdp.required_protocol = Some(required.protocol.clone());
     // A negotiated profile with the same key exchange is kept, because it has the suite in use.
     let negotiated = input.profile.take();
     let negotiated = negotiated.filter(|profile| profile.keys == required.keys);
@@ -95,6 +95,8 @@ fn engine_input(
         by,
         description: sdp.to_string(),
         to_browser,
+        required_protocol: None,
+        to_ipv6: None,
     };
     Rewrite { sdp, profile }
 }

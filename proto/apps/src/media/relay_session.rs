@@ -5,9 +5,6 @@
 //! result, or else the step that the engine must perform. Clearing the cache therefore makes the
 //! call repeat the exchange with the engine.
 
-use std::hash::Hasher as _;
-
-use callring_base::extension::Tag;
 use callring_sip::sdp::description::Description;
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +45,7 @@ pub struct RelayRequest {
     pub deed: RelayOp,
 }
 
-/// Follows the [`RelayRequest`] in the task's payload. Earlier releases neither write nor read it.
+/// The further arguments of a [`RelayRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RelayContext {
     /// The profile that the recipient of the SDP must keep.
@@ -61,14 +58,9 @@ pub struct RelayContext {
     /// With [`RelayOp::Attend`], the file to play to the caller. An empty path stops it.
     pub hold: Option<String>,
     /// Whether the call may continue with direct media, and so is signalled even when its last
-    /// engine fails. It follows the context, in the extension field [`Self::IS_OPTIONAL`].
+    /// engine fails.
     #[serde(skip)]
     pub is_optional: bool,
-}
-
-impl RelayContext {
-    /// The tag of [`Self::is_optional`].
-    pub const IS_OPTIONAL: Tag = 1;
 }
 
 /// SDP for the engine, and the profile that its recipient must keep.
@@ -125,7 +117,7 @@ pub enum RelayOp {
 }
 
 /// SDP on its way from one UA to the other.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelayedSdp {
     /// The side that sent it.
     pub by: CallSide,
@@ -133,20 +125,12 @@ pub struct RelayedSdp {
     pub description: String,
     /// Whether the recipient needs DTLS-SRTP and ICE.
     pub to_browser: bool,
+    /// The transport protocol that the recipient requires. The engine is not sent it: it only
+    /// separates the entries in the cache.
+    pub required_protocol: Option<String>,
+    /// Whether the recipient needs IPv6, if it needs another address family than the SDP has.
+    pub to_ipv6: Option<bool>,
 }
-
-/// The layout of [`RelayedSdp`] is frozen, so the recipient's address family is the last line of
-/// its description. An earlier release passes it on as an unknown attribute.
-const fn family_line(is_ipv6: bool) -> &'static str {
-    match is_ipv6 {
-        true => "a=callring-recipient:IP6\r\n",
-        false => "a=callring-recipient:IP4\r\n",
-    }
-}
-
-/// Begins the line that names a required protocol. The line is removed before the SDP goes to the
-/// engine. It only makes the SDP's hash in the cache depend on the protocol.
-const PROTOCOL_LINE: &str = "a=callring-protocol:";
 
 impl RelayedSdp {
     /// Returns whether this SDP itself uses DTLS-SRTP and ICE.
@@ -155,60 +139,10 @@ impl RelayedSdp {
         is_webrtc(&Description::parse(&self.description))
     }
 
-    /// Returns the description for the engine, and whether its recipient needs IPv6 if it needs
-    /// another address family than the description has.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn for_engine(&self) -> (&str, Option<bool>) {
-        let (text, is_ipv6) = self.without_family();
-        let last_line = text.trim_end().rfind('\n').map_or(0, |index| index + 1);
-        match text.split_at(last_line) {
-            (rest, line) if line.starts_with(PROTOCOL_LINE) => (rest, is_ipv6),
-            _ => (text, is_ipv6),
-        }
-    }
-
-    /// Notes the protocol that the recipient requires. This must precede its address family.
-    pub(crate) fn set_required_protocol(&mut self, protocol: &str) {
-        self.description.extend([PROTOCOL_LINE, protocol, "\r\n"]);
-    }
-
-    /// Returns the description without its [`family_line`], and whether that names IPv6.
-    fn without_family(&self) -> (&str, Option<bool>) {
-        for is_ipv6 in [false, true] {
-            if let Some(text) = self.description.strip_suffix(family_line(is_ipv6)) {
-                return (text, Some(is_ipv6));
-            }
-        }
-        (&self.description, None)
-    }
-
     /// Notes the address family of the recipient, if it is known and differs.
     pub(crate) fn set_recipient_family(&mut self, is_ipv6: Option<bool>) {
         let own = super::sdp::is_ipv6(self.description.as_bytes());
-        if let Some(is_ipv6) = is_ipv6
-            && own != Some(is_ipv6)
-            && !self.to_browser
-        {
-            self.description += family_line(is_ipv6);
-        }
-    }
-
-    /// Returns a hash that ignores the `o=` line. The hash deliberately differs from the one that
-    /// release 3bb3eee computes. That release names forks differently on the engine, so after a
-    /// takeover between the releases the cache must miss and the offer must be repeated.
-    fn fingerprint(&self) -> u64 {
-        let mut hasher = siphasher::sip::SipHasher13::new();
-        hasher.write_u8(2 + u8::from(self.by == CallSide::Caller));
-
-        let (text, _) = self.without_family();
-        for line in text
-            .split_inclusive('\n')
-            .filter(|line| !line.starts_with("o="))
-        {
-            hasher.write(line.as_bytes());
-        }
-        hasher.finish()
+        self.to_ipv6 = is_ipv6.filter(|is_ipv6| own != Some(*is_ipv6) && !self.to_browser);
     }
 }
 

@@ -16,21 +16,21 @@ use bytes::Bytes;
 use callring_app::{TaskId, TaskOutcome};
 use data_encoding::BASE64_NOPAD;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use serde::{Deserialize, Serialize};
 
 use super::outbox::backoff;
 use super::task_payloads::{CALLBACK_TASK, STORAGE_TASK};
-use crate::common::{Ms, clear_if_due, is_default};
+use crate::common::{Ms, clear_if_due};
 
 /// The bytes at the front of the queue that are stored as they are. A member of release 0.1.2 reads
 /// only those.
 const PLAIN_BYTES_MAX: usize = 8 * 1024;
 /// The soft and the hard limit for the compressed rest.
 const PACKED_BYTES_SOFT: usize = 12 * 1024;
-const PACKED_BYTES_MAX: usize = 20 * 1024;
+pub(crate) const PACKED_BYTES_MAX: usize = 20 * 1024;
 /// The uncompressed queue may be this many times as large as either limit. That bounds the time
 /// for compressing it.
-const RATIO_MAX: usize = 32;
+pub(crate) const RATIO_MAX: usize = 32;
 
 /// The fields of a payload that the queue reads.
 #[derive(Default, Deserialize)]
@@ -59,10 +59,10 @@ struct TargetHead {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Entry {
+pub(crate) struct Entry {
     payload: String,
     /// The task that handles it.
-    task: TaskId,
+    pub(crate) task: TaskId,
     /// The authority of a callback's URL.
     server: String,
     /// Whether it waits until the call has uploaded its recordings.
@@ -72,7 +72,7 @@ struct Entry {
 }
 
 impl Entry {
-    fn new(payload: String) -> Self {
+    pub(crate) fn new(payload: String) -> Self {
         // The task reports a payload that is invalid.
         let head: Head = serde_json::from_str(&payload).unwrap_or_default();
         let (task, url) = match &head.effect {
@@ -96,9 +96,9 @@ impl Entry {
 /// The state of one of the two tasks. While it runs, it handles the first entry that is meant for
 /// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Attempts {
+pub(crate) struct Attempts {
     #[serde(rename = "runs")]
-    is_running: bool,
+    pub(crate) is_running: bool,
     /// The number of consecutive failures.
     failures: u32,
     /// When the next attempt is due after a failure.
@@ -116,14 +116,14 @@ pub(super) struct Dropped {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct CallbackQueue {
-    entries: Vec<Entry>,
-    sending: Attempts,
-    storing: Attempts,
+pub(crate) struct CallbackQueue {
+    pub(crate) entries: Vec<Entry>,
+    pub(crate) sending: Attempts,
+    pub(crate) storing: Attempts,
     /// The number of entries that are stored as they are.
-    plain_len: usize,
+    pub(crate) plain_len: usize,
     /// The payloads of the others: joined by line feeds, compressed, and in Base64.
-    packed: String,
+    pub(crate) packed: String,
 }
 
 impl CallbackQueue {
@@ -285,70 +285,8 @@ impl CallbackQueue {
     }
 }
 
-fn payloads(entries: &[Entry]) -> Vec<&str> {
+pub(crate) fn payloads(entries: &[Entry]) -> Vec<&str> {
     entries.iter().map(|entry| &*entry.payload).collect()
-}
-
-fn unpack(packed: &str) -> Option<String> {
-    if packed.is_empty() {
-        return Some(String::new());
-    }
-
-    let compressed = BASE64_NOPAD.decode(packed.as_bytes()).ok()?;
-    let (size, block) = lz4_flex::block::uncompressed_size(&compressed).ok()?;
-    // Each of the two entries that are never dropped can exceed the limit.
-    let size = size.min(2 * PACKED_BYTES_MAX * RATIO_MAX);
-    String::from_utf8(lz4_flex::decompress(block, size).ok()?).ok()
-}
-
-/// The JSON of a [`CallbackQueue`]. Release 0.1.2 knows the first two fields. It has only the
-/// callbacks' task, which also stores the resources.
-#[derive(Serialize, Deserialize)]
-struct StoredQueue<Text> {
-    waiting: Vec<Text>,
-    #[serde(flatten)]
-    sending: Attempts,
-    #[serde(default, skip_serializing_if = "is_default")]
-    storing: Attempts,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    packed: String,
-}
-
-impl Serialize for CallbackQueue {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let stored = StoredQueue {
-            waiting: payloads(&self.entries[..self.plain_len]),
-            sending: self.sending,
-            storing: self.storing,
-            packed: self.packed.clone(),
-        };
-        stored.serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for CallbackQueue {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let stored = StoredQueue::<String>::deserialize(deserializer)?;
-        let rest = unpack(&stored.packed).ok_or_else(|| de::Error::custom("damaged callbacks"))?;
-
-        let plain_len = stored.waiting.len();
-        let rest = rest.lines().map(str::to_owned);
-        let mut entries = Vec::from_iter(stored.waiting.into_iter().chain(rest).map(Entry::new));
-        // The callbacks' task handles the first entry, which under release 0.1.2 can be a resource.
-        if stored.sending.is_running
-            && let Some(first) = entries.first_mut()
-        {
-            first.task = CALLBACK_TASK;
-        }
-
-        Ok(Self {
-            entries,
-            sending: stored.sending,
-            storing: stored.storing,
-            plain_len,
-            packed: stored.packed,
-        })
-    }
 }
 
 #[cfg(test)]
@@ -371,7 +309,7 @@ mod tests {
         json!({"effect": {"Archive": {"sid": number}}}).to_string()
     }
 
-    fn copy<T: de::DeserializeOwned>(value: &impl Serialize) -> T {
+    fn copy<T: serde::de::DeserializeOwned>(value: &impl Serialize) -> T {
         serde_json::from_value(json!(value)).unwrap()
     }
 

@@ -33,7 +33,7 @@ const SIGNIFICANT_DIGITS: usize = 7;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct CallerIdentity {
+pub(crate) struct CallerIdentity {
     /// The fields for an untrusted UA, a user and a trusted peer, indexed by `Trust as usize`.
     fields: [Fields; 3],
     /// The caller's numbers or user names, if it withholds them.

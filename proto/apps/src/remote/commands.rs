@@ -590,7 +590,7 @@ type RawFields<'a> = BTreeMap<String, &'a RawValue>;
 
 /// The state and version that an application stores. In an update, `None` keeps the current value.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct AppState {
+pub(crate) struct AppState {
     /// The JSON as the application sent it.
     state: Option<String>,
     pub(super) version: Option<String>,

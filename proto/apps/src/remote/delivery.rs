@@ -146,8 +146,8 @@ pub(super) struct EventCall<'a> {
 
 /// The events that the application has not accepted yet.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct EventQueue {
-    pub(super) inbox: Inbox,
+pub(crate) struct EventQueue {
+    pub(crate) inbox: Inbox,
     pub(super) in_flight: Option<InFlightEvent>,
     /// Whether the fallback has run and no response has been accepted since.
     pub(super) in_fallback: bool,

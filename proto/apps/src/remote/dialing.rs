@@ -34,19 +34,19 @@ const TAKEOVER_RETRIES_MAX: u8 = 8;
 
 /// One outgoing INVITE.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Fork {
-    pub(super) line: LineId,
+pub(crate) struct Fork {
+    pub(crate) line: LineId,
     pub(super) profile: MediaProfile,
     /// `None` while the INVITE waits for its SDP offer.
     pub(super) leg: Option<LegId>,
     /// The binding that it rings, if the target is a registered user.
-    pub(super) binding: Option<Binding>,
+    pub(crate) binding: Option<Binding>,
 }
 
 /// The deadlines while a registered user is dialled. The three lists are part of the stored layout,
 /// but only earlier releases act on them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct BindingLookup {
+pub(crate) struct BindingLookup {
     /// The devices that were dialled.
     called: Vec<u64>,
     /// The devices that were sent a push notification.
@@ -130,41 +130,41 @@ impl ForkDialler<LineId> for Driver<'_, '_, '_, &mut LineSession> {
     }
 }
 
-/// The state of a party that is being dialled. `codec::party` defines how it is stored.
+/// The state of a party that is being dialled. `stored::remote` defines how it is stored.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Dialing {
+pub(crate) struct Dialing {
     /// See [`is_last_resort`]. It is not stored.
-    pub(super) is_last_resort: bool,
+    pub(crate) is_last_resort: bool,
     /// The current target. It is empty until the first is tried.
-    pub(super) target: String,
+    pub(crate) target: String,
     /// The remaining targets, in order.
-    pub(super) untried: Vec<String>,
-    pub(super) from: Option<String>,
-    pub(super) headers: Vec<(String, String)>,
+    pub(crate) untried: Vec<String>,
+    pub(crate) from: Option<String>,
+    pub(crate) headers: Vec<(String, String)>,
     /// The media profile that the command requires. By default it follows each fork's transport.
-    pub(super) profile: Option<MediaProfile>,
-    pub(super) ring_ms: Ms,
-    pub(super) forks: Vec<Fork>,
+    pub(crate) profile: Option<MediaProfile>,
+    pub(crate) ring_ms: Ms,
+    pub(crate) forks: Vec<Fork>,
     /// Set while a registered user is dialled.
-    pub(super) forking: Option<Forking<LineId>>,
+    pub(crate) forking: Option<Forking<LineId>>,
     /// The deadlines of `forking`.
-    pub(super) lookup: Option<BindingLookup>,
+    pub(crate) lookup: Option<BindingLookup>,
     /// When the [`ForkTimer::Probe`] of `forking` fires.
-    pub(super) probe_at: Option<Ms>,
+    pub(crate) probe_at: Option<Ms>,
     /// The status code with which the current target has failed.
-    pub(super) status: u16,
+    pub(crate) status: u16,
     /// Whether `status` is the response of one of the user's UAs.
-    pub(super) has_failure: bool,
+    pub(crate) has_failure: bool,
     /// How many INVITEs to the current target have ended without a final response.
-    pub(super) takeover_retries: u8,
+    pub(crate) takeover_retries: u8,
     /// Whether the current target has sent a provisional response other than 100.
-    pub(super) has_rung: bool,
-    pub(super) is_emergency: bool,
+    pub(crate) has_rung: bool,
+    pub(crate) is_emergency: bool,
 }
 
 /// What is kept of a `dial` command whose party is redialled if its server is lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PartyRedial {
+pub(crate) struct PartyRedial {
     pub(super) schedule: Redial,
     /// When the next attempt is due.
     pub(super) wait: Option<Ms>,
@@ -251,21 +251,6 @@ impl Dialing {
         self.status = 480;
         self.takeover_retries = 0;
         Some(target)
-    }
-
-    /// Rebuilds `forking` in a decoded state that has only a `lookup`. Such a state comes from an
-    /// earlier release, which dials all bindings at once.
-    pub(super) fn resume_forking(&mut self) {
-        if self.lookup.is_some()
-            && self.forking.is_none()
-            && let Some(callee) = Callee::of(&self.target)
-        {
-            let forks = self
-                .forks
-                .iter()
-                .filter_map(|fork| Some((fork.line, fork.binding.as_ref()?)));
-            self.forking = Some(Forking::resume(callee.user, forks));
-        }
     }
 
     /// Adds a fork for the current target, or looks up its bindings if it is a registered user.
@@ -440,23 +425,5 @@ impl Dialing {
         if cause == EndCause::Lost && self.takeover_retries <= TAKEOVER_RETRIES_MAX {
             self.add_fork(engine.new_line(), None);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lookup_of_an_earlier_release_becomes_a_forking() {
-        let mut dialing = Dialing {
-            target: "registered:b@example.com".to_owned(),
-            ..Dialing::default()
-        };
-        dialing.resume_forking();
-        assert_eq!(dialing.forking, None);
-        dialing.lookup = Some(BindingLookup::default());
-        dialing.resume_forking();
-        assert_eq!(dialing.forking, Some(Forking::resume("b@example.com", [])));
     }
 }

@@ -191,7 +191,7 @@ impl AppEvent<'_> {
 
 /// A prompt that could not be played, as the field `prompt_failed` reports it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PromptFailure {
+pub(crate) struct PromptFailure {
     pub(super) name: String,
     pub(super) error: String,
 }
@@ -225,7 +225,7 @@ impl StoredEvent {
 
 /// The call detail record (CDR). Its times are relative to `started_ms`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Cdr {
+pub(crate) struct Cdr {
     /// Milliseconds since the Unix epoch.
     pub(super) started_ms: Option<u64>,
     /// When the last leg ended.
@@ -282,7 +282,7 @@ impl Cdr {
 
 /// One leg's entry in the CDR.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct LegCdr {
+pub(crate) struct LegCdr {
     pub(super) leg: String,
     pub(super) incoming: bool,
     pub(super) from: String,

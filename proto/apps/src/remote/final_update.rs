@@ -14,7 +14,7 @@ use crate::media::conference::Participant;
 
 /// The part of a party's stream to a room that is kept until its changes have been sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FinalUpdate {
+pub(crate) struct FinalUpdate {
     /// The number of the party's stream to the room.
     pub(super) number: u32,
     spec: StreamSpec,

@@ -42,7 +42,7 @@ pub(super) enum InboxEntry {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Inbox {
+pub(crate) struct Inbox {
     waiting: VecDeque<InboxEntry>,
     /// The IDs of the latest signals, each with its time of arrival.
     ids: Vec<(String, Ms)>,
@@ -50,7 +50,7 @@ pub(super) struct Inbox {
     marks: VecDeque<DigitMark>,
     /// The IDs before those in `ids`. They are stored in the state's extension.
     #[serde(skip)]
-    pub(super) older_ids: SignalHashes,
+    pub(crate) older_ids: SignalHashes,
 }
 
 impl InboxEntry {

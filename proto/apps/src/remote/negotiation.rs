@@ -20,7 +20,7 @@ const TRIES_MAX: u8 = 5;
 const GLARE_TRIES_MAX: u8 = 64;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Negotiation {
+pub(crate) struct Negotiation {
     /// The UA's request whose response waits for SDP.
     pub(super) request: Option<RequestId>,
     /// The UA's SDP answer, until the engine has it.

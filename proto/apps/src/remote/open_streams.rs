@@ -112,7 +112,7 @@ impl From<RunningStep> for (LineId, bool) {
 
 /// The call's streams at their hosts, by the ID that names them in steps and signals.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct OpenStreams {
+pub(crate) struct OpenStreams {
     open: BTreeMap<LineId, OpenStream>,
     /// The step in progress, if it concerns a stream.
     running: Option<RunningStep>,

@@ -15,7 +15,7 @@ use crate::common::Ms;
 const BYTES_MAX: usize = 8 * 1024;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Outbox<T = Bytes> {
+pub(crate) struct Outbox<T = Bytes> {
     waiting: VecDeque<T>,
     #[serde(rename = "runs")]
     is_running: bool,

@@ -43,7 +43,7 @@ pub(super) const LOST: &str = "lost";
 
 /// Issues numbers that are unique within the call and never 0.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Counter(u32);
+pub(crate) struct Counter(u32);
 
 impl Counter {
     pub(super) fn next(&mut self) -> u32 {
@@ -54,7 +54,7 @@ impl Counter {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum PartyStage {
+pub(crate) enum PartyStage {
     /// An incoming leg that is not answered yet.
     #[default]
     Ringing,
@@ -79,7 +79,7 @@ pub(super) type UnsentRequest = (Method, Fields, Body);
 
 /// A `request` or `transfer` command whose outcome has not been reported.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct PendingRequest {
+pub(crate) struct PendingRequest {
     /// Identifies the request in its response.
     pub(super) mark: u32,
     pub(super) is_transfer: bool,
@@ -94,14 +94,14 @@ pub(super) struct PendingRequest {
 
 /// The party and REFER for which another party is dialled.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Referrer {
+pub(crate) struct Referrer {
     pub(super) party: PartyNumber,
     pub(super) cseq: u32,
 }
 
 /// A REFER whose Replaces is being looked up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PendingReferral {
+pub(crate) struct PendingReferral {
     pub(super) id: RequestId,
     pub(super) mark: u32,
     pub(super) until: Ms,
@@ -109,117 +109,117 @@ pub(super) struct PendingReferral {
 
 /// The URIs of a transfer, for the CDR.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ReferralUris {
+pub(crate) struct ReferralUris {
     /// The party that has sent the REFER.
-    pub(super) by: String,
+    pub(crate) by: String,
     /// The target of the REFER.
-    pub(super) to: String,
+    pub(crate) to: String,
 }
 
-/// A named leg of a webhook application's call. `codec::party` defines how it is stored.
+/// A named leg of a webhook application's call. `stored::remote` defines how it is stored.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Party {
+pub(crate) struct Party {
     // Identity and stage
     /// Unique within the call, unlike the name, which may be reused.
-    pub(super) number: PartyNumber,
-    pub(super) stage: PartyStage,
+    pub(crate) number: PartyNumber,
+    pub(crate) stage: PartyStage,
     /// `None` while the party is being dialled, and after it has ended.
-    pub(super) leg: Option<LegId>,
+    pub(crate) leg: Option<LegId>,
     /// Its entry in the CDR, which also has its name.
-    pub(super) cdr: LegCdr,
+    pub(crate) cdr: LegCdr,
 
     // Bridging
     /// The party that it is joined to, or will be joined to once it answers.
-    pub(super) partner: Option<PartyNumber>,
+    pub(crate) partner: Option<PartyNumber>,
     /// The partners that this party outlives, as `keep` has requested. The end of any other partner
     /// hangs it up.
-    pub(super) outlived_partners: BTreeSet<PartyNumber>,
+    pub(crate) outlived_partners: BTreeSet<PartyNumber>,
     /// Whether it has answered and been bridged while an event was being delivered. The
     /// application's response to that event is then written without knowledge of the bridge.
-    pub(super) has_unreported_bridge: bool,
+    pub(crate) has_unreported_bridge: bool,
     /// Whether it is hung up when the current prompt ends.
-    pub(super) is_hangup_pending: bool,
+    pub(crate) is_hangup_pending: bool,
     /// Whether the `hold` prompt plays whenever nothing else does.
-    pub(super) is_held: bool,
+    pub(crate) is_held: bool,
 
     // Dialling
     /// Set while it is being dialled.
-    pub(super) dialing: Option<Dialing>,
+    pub(crate) dialing: Option<Dialing>,
     /// Whether a 180 was sent to it or received from it.
-    pub(super) has_rung: bool,
+    pub(crate) has_rung: bool,
     /// The display name in the From header field of its INVITEs.
-    pub(super) from_name: Option<String>,
+    pub(crate) from_name: Option<String>,
     /// Whether its early media is passed to the unanswered caller, or to its room.
-    pub(super) passes_early_media: bool,
+    pub(crate) passes_early_media: bool,
     /// Set if it is redialled when its server is lost.
-    pub(super) redial: Option<PartyRedial>,
+    pub(crate) redial: Option<PartyRedial>,
     /// Whether a TwiML application has dialled it through the dial plan.
-    pub(super) is_dialled_by_number: bool,
-    pub(super) target_author: TargetAuthor,
+    pub(crate) is_dialled_by_number: bool,
+    pub(crate) target_author: TargetAuthor,
 
     // Media negotiation
     /// Its *line*, which is its connection to the media engine.
-    pub(super) line: LineId,
-    pub(super) profile: MediaProfile,
-    pub(super) sdp: Negotiation,
+    pub(crate) line: LineId,
+    pub(crate) profile: MediaProfile,
+    pub(crate) sdp: Negotiation,
     /// The SDP that the unanswered caller has received in a 183.
-    pub(super) early_answer: Option<String>,
+    pub(crate) early_answer: Option<String>,
     /// The codecs that its UA had when it was first bridged without an engine.
-    pub(super) codecs: Option<Codecs>,
+    pub(crate) codecs: Option<Codecs>,
 
     // Prompts
     /// Its prompts, or the audio that fills its silence.
-    pub(super) playing: Option<Playback>,
+    pub(crate) playing: Option<Playback>,
     /// The number of its playback, while the prompt that is due is slow to load.
-    pub(super) loading_playback: Option<u32>,
+    pub(crate) loading_playback: Option<u32>,
     /// The hold music that a prompt replaces. The music plays until the prompt starts, and resumes
     /// after the prompt.
-    pub(super) replaced_music: Option<Playback>,
+    pub(crate) replaced_music: Option<Playback>,
     /// Whether its prompt plays to the end, even if a party that is dialled for it answers.
-    pub(super) prompt_delays_join: bool,
+    pub(crate) prompt_delays_join: bool,
     /// When to warn that a callee is still waiting for that prompt.
-    pub(super) wait_warning_at: Option<Ms>,
+    pub(crate) wait_warning_at: Option<Ms>,
     /// A prompt's failure that has not been reported to the application yet.
-    pub(super) prompt_failure: Option<PromptFailure>,
+    pub(crate) prompt_failure: Option<PromptFailure>,
     /// Until when its endpoint may still be playing the end of the last prompt.
-    pub(super) audible_until: Option<Ms>,
+    pub(crate) audible_until: Option<Ms>,
     /// When the engine starts to play silence to it, to keep RTP flowing. Other audio cancels that.
-    pub(super) silence_at: Option<Ms>,
+    pub(crate) silence_at: Option<Ms>,
 
     // Digits and speech
     /// Set while a `collect` runs.
-    pub(super) collecting: Option<DigitCollector>,
+    pub(crate) collecting: Option<DigitCollector>,
     /// Its DTMF digits stay hidden until this time, after a secret `collect` has ended.
-    pub(super) digits_hidden_until: Option<Ms>,
+    pub(crate) digits_hidden_until: Option<Ms>,
     /// Set if its `collect` takes speech.
-    pub(super) speech_input: Option<Box<SpeechInput>>,
+    pub(crate) speech_input: Option<Box<SpeechInput>>,
     /// The listen-only stream whose *host*, the member that has the stream's sockets, recognises
     /// its speech.
-    pub(super) speech_listener: Option<Box<SpeechListener>>,
+    pub(crate) speech_listener: Option<Box<SpeechListener>>,
     /// Its latest prompts, if the application has a recogniser.
-    pub(super) last_prompts: Option<RepeatablePrompts>,
+    pub(crate) last_prompts: Option<RepeatablePrompts>,
 
     // Streams
     /// The stream to its bot or its room, or a listen-only stream without a name.
-    pub(super) main_stream: Option<Stream>,
+    pub(crate) main_stream: Option<Stream>,
     /// The stream of a bot that has followed it into its room.
-    pub(super) room_bot: Option<Stream>,
+    pub(crate) room_bot: Option<Stream>,
     /// Its listen-only streams with a name, oldest first.
-    pub(super) listeners: Vec<Stream>,
+    pub(crate) listeners: Vec<Stream>,
 
     // Requests and transfers
     /// Its `request` and `transfer` commands whose outcome has not been reported.
-    pub(super) requests: Vec<PendingRequest>,
+    pub(crate) requests: Vec<PendingRequest>,
     /// Its REFER that waits for the lookup of a dialog.
-    pub(super) pending_referral: Option<PendingReferral>,
+    pub(crate) pending_referral: Option<PendingReferral>,
     /// Set while it is dialled as the target of a REFER.
-    pub(super) referrer: Option<Referrer>,
+    pub(crate) referrer: Option<Referrer>,
     /// What the CDR records of that REFER.
-    pub(super) referral_uris: Option<ReferralUris>,
+    pub(crate) referral_uris: Option<ReferralUris>,
     /// The dialog that it is dialled to replace, in an attended transfer.
-    pub(super) replaces: Option<DialogLocation>,
+    pub(crate) replaces: Option<DialogLocation>,
     /// The call that is dialled as its first target, in an attended transfer.
-    pub(super) internal_target: Option<InternalTarget>,
+    pub(crate) internal_target: Option<InternalTarget>,
 }
 
 impl Party {
@@ -550,7 +550,7 @@ impl Party {
 
 /// The parties of a call. An index is valid until the next [`Parties::remove`].
 #[derive(Clone, Default)]
-pub(super) struct Parties {
+pub(crate) struct Parties {
     /// Oldest first. A party is removed only when its end is delivered.
     all: Vec<Party>,
     /// The names that the call has used, oldest first.
@@ -573,11 +573,11 @@ impl IndexMut<usize> for Parties {
 
 impl Parties {
     /// Rebuilds the parties of a decoded state.
-    pub(super) fn from_parts(all: Vec<Party>, names: VecDeque<String>) -> Self {
+    pub(crate) fn from_parts(all: Vec<Party>, names: VecDeque<String>) -> Self {
         Self { all, names }
     }
 
-    pub(super) fn used_names(&self) -> &VecDeque<String> {
+    pub(crate) fn used_names(&self) -> &VecDeque<String> {
         &self.names
     }
 
@@ -585,7 +585,7 @@ impl Parties {
         0..self.all.len()
     }
 
-    pub(super) fn iter(&self) -> std::slice::Iter<'_, Party> {
+    pub(crate) fn iter(&self) -> std::slice::Iter<'_, Party> {
         self.all.iter()
     }
 
@@ -594,7 +594,7 @@ impl Parties {
     }
 
     /// Adds a party and returns its index.
-    pub(super) fn add(&mut self, party: Party) -> usize {
+    pub(crate) fn add(&mut self, party: Party) -> usize {
         self.names.retain(|name| name != party.name());
         self.names.push_back(party.name().to_owned());
         if self.names.len() > NAMES_MAX {

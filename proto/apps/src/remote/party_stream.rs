@@ -43,7 +43,7 @@ pub(super) enum Slot {
 
 /// A stream that the application has requested for a party.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Stream {
+pub(crate) struct Stream {
     /// Identifies this request for a stream within the call. A replacement gets a new number.
     pub(super) number: u32,
     pub(super) spec: StreamSpec,

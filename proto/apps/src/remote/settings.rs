@@ -33,7 +33,7 @@ pub struct Settings {
 
 /// Where the target of a `dial` or a `transfer` command comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum TargetAuthor {
+pub(crate) enum TargetAuthor {
     #[default]
     Application,
     /// A TwiML document that a client has supplied through a listener other than loopback.

@@ -70,7 +70,7 @@ fn headers_by_name(fields: Vec<(String, String)>) -> BTreeMap<String, String> {
 
 /// What outgoing INVITEs inherit from the call's incoming INVITE.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct CallOrigin {
+pub(crate) struct CallOrigin {
     /// The caller's trust level and the privacy that it requests.
     caller: identity::Party,
     /// The URI that the caller dialled. It is our From when we call back.
@@ -79,7 +79,7 @@ pub(super) struct CallOrigin {
     max_forwards: u8,
     /// Stored in the state's extension.
     #[serde(skip)]
-    pub(super) identity: CallerIdentity,
+    pub(crate) identity: CallerIdentity,
 }
 
 impl CallOrigin {

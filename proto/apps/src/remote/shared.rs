@@ -87,7 +87,7 @@ struct Operation {
 
 /// The operations whose events are not queued yet, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SharedQueue {
+pub(crate) struct SharedQueue {
     waiting: VecDeque<Operation>,
     is_running: bool,
 }

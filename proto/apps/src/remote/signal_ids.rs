@@ -27,7 +27,7 @@ const TIME_MASK: u64 = 0xffff;
 /// The entries, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(super) struct SignalHashes(VecDeque<u64>);
+pub(crate) struct SignalHashes(VecDeque<u64>);
 
 impl From<SignalHashes> for String {
     fn from(hashes: SignalHashes) -> Self {

@@ -29,7 +29,7 @@ const REPEATABLE_BYTES_MAX: usize = 6 * 1024;
 
 /// The prompts of a party's latest `play`, which a `collect` repeats if it has missed speech.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RepeatablePrompts {
+pub(crate) struct RepeatablePrompts {
     prompts: Vec<String>,
     /// `None` until their playback is reported as ended.
     pub(super) ended_at: Option<Ms>,
@@ -60,7 +60,7 @@ impl RepeatablePrompts {
 /// The stream whose host recognises a party's speech. The next `collect` reuses it, because the
 /// media engine keeps the tags of every listen-only stream until the call ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SpeechListener {
+pub(crate) struct SpeechListener {
     pub(super) stream: Stream,
     /// When it is closed, unless a `collect` uses it.
     pub(super) idle_until: Option<Ms>,
@@ -110,7 +110,7 @@ pub(super) enum Progress {
 
 /// The part of a `collect` that concerns speech.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SpeechInput {
+pub(crate) struct SpeechInput {
     pub(super) options: SpeechOptions,
     /// Whether the `collect` takes DTMF digits as well.
     pub(super) takes_digits: bool,

@@ -1,7 +1,7 @@
 //! The replicated state of a webhook application's call, and the validation of commands against it.
 //!
 //! Records hold the state in postcard, so the order of the fields in its parts is fixed. New fields
-//! go into the extension, which `codec` encodes.
+//! go into the extension, which `stored::remote` encodes.
 //!
 //! A *party* is a leg as the application sees it. A *listener* is a listen-only audio stream.
 
@@ -52,7 +52,7 @@ pub(super) enum OwnerChange {
 
 /// How far a call has ended.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Lifecycle {
+pub(crate) struct Lifecycle {
     /// The next deadline of a call without legs. At the first deadline the call is closed, and at
     /// the second it is discarded.
     pub(super) until: Option<Ms>,
@@ -66,40 +66,40 @@ pub(super) struct Lifecycle {
 #[derive(Clone, Default)]
 pub struct State {
     /// The application's own state, and its version.
-    pub(super) app: AppState,
-    pub(super) lifecycle: Lifecycle,
-    pub(super) events: EventQueue,
-    pub(super) parties: Parties,
+    pub(crate) app: AppState,
+    pub(crate) lifecycle: Lifecycle,
+    pub(crate) events: EventQueue,
+    pub(crate) parties: Parties,
     /// What outgoing INVITEs inherit from the incoming one. `None` in an originated call.
-    pub(super) origin: Option<CallOrigin>,
+    pub(crate) origin: Option<CallOrigin>,
     /// The deadlines of the application's timers, by name.
-    pub(super) timers: BTreeMap<String, Ms>,
-    pub(super) engine: LineSession,
-    pub(super) recordings: Vec<Recording>,
+    pub(crate) timers: BTreeMap<String, Ms>,
+    pub(crate) engine: LineSession,
+    pub(crate) recordings: Vec<Recording>,
     /// Signals to other calls.
-    pub(super) signals: Outbox,
+    pub(crate) signals: Outbox,
     /// Finished recordings.
-    pub(super) uploads: Outbox,
-    pub(super) cdr: Cdr,
+    pub(crate) uploads: Outbox,
+    pub(crate) cdr: Cdr,
     /// Issues the numbers of parties, playbacks, streams and requests.
-    pub(super) numbers: Counter,
-    pub(super) open_recordings: OpenRecordings,
-    pub(super) streams: OpenStreams,
+    pub(crate) numbers: Counter,
+    pub(crate) open_recordings: OpenRecordings,
+    pub(crate) streams: OpenStreams,
     /// The numbers of the playbacks for which a task is loading prompts.
-    pub(super) loads: Vec<u32>,
-    pub(super) shared: SharedQueue,
+    pub(crate) loads: Vec<u32>,
+    pub(crate) shared: SharedQueue,
     /// Exits from conference rooms.
-    pub(super) exits: Outbox,
+    pub(crate) exits: Outbox,
     /// The changes of rooms that must be sent before those exits.
-    pub(super) final_updates: Vec<FinalUpdate>,
+    pub(crate) final_updates: Vec<FinalUpdate>,
     /// The callbacks of a TwiML application, and the resources for its storage.
-    pub(super) callbacks: CallbackQueue,
+    pub(crate) callbacks: CallbackQueue,
     /// The uploads that are still to be transcribed.
-    pub(super) transcriptions: Outbox<String>,
+    pub(crate) transcriptions: Outbox<String>,
     /// Whether the state of a TwiML application has a URL with a password, which is never shown.
-    pub(super) has_password: bool,
+    pub(crate) has_password: bool,
     /// When to end the parties that an unhandled event has left with nothing to do.
-    pub(super) idle_check_at: Option<Ms>,
+    pub(crate) idle_check_at: Option<Ms>,
 }
 
 /// A call's state as `callring call` and `GET /v1/calls/KEY` show it. Its JSON is the `Debug`

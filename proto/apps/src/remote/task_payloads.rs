@@ -17,7 +17,7 @@ pub(super) const REFRESH_TASK: TaskId = 6;
 pub(super) const SHARED_TASK: TaskId = 7;
 pub(super) const CONNECT_TASK: TaskId = 8;
 pub(super) const EXIT_TASK: TaskId = 9;
-pub(super) const CALLBACK_TASK: TaskId = 10;
+pub(crate) const CALLBACK_TASK: TaskId = 10;
 pub(super) const TRANSCRIPTION_TASK: TaskId = 11;
 pub(super) const STORAGE_TASK: TaskId = 12;
 

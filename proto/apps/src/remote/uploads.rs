@@ -29,15 +29,15 @@ const FILES_MAX: usize = 8;
 /// A recording that an engine was asked to start, and whose last part is not queued yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct OpenRecording {
+pub(crate) struct OpenRecording {
     name: String,
     /// Whether a part of it has been queued.
     has_parts: bool,
     #[serde(skip_serializing_if = "is_default")]
-    pub(super) leg: Option<LegAudio>,
+    pub(crate) leg: Option<LegAudio>,
     /// The number of the part that is being recorded.
     #[serde(rename = "take", skip_serializing_if = "is_default")]
-    pub(super) part: Option<u32>,
+    pub(crate) part: Option<u32>,
     /// How many of the latest finished files belong to that part.
     #[serde(skip_serializing_if = "is_default")]
     files: usize,
@@ -61,7 +61,7 @@ pub(super) struct OpenRecording {
 }
 
 impl OpenRecording {
-    pub(super) fn new(name: &str) -> Self {
+    pub(crate) fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
             ..Self::default()
@@ -94,10 +94,10 @@ impl OpenRecording {
 
 /// The open recordings of a call, and their finished files.
 #[derive(Clone, Debug, Default)]
-pub(super) struct OpenRecordings {
-    pub(super) all: Vec<OpenRecording>,
+pub(crate) struct OpenRecordings {
+    pub(crate) all: Vec<OpenRecording>,
     /// The locations of the finished files that an open recording still needs, oldest first.
-    pub(super) files: Vec<String>,
+    pub(crate) files: Vec<String>,
 }
 
 impl OpenRecordings {

@@ -57,8 +57,7 @@ impl MediaEngines {
         let side = usize::from(sdp.by == CallSide::Callee);
         let host = host_name(self.live) + if sdp.to_browser { "-web" } else { "" };
         let rewritten = sdp
-            .for_engine()
-            .0
+            .description
             .replace(
                 &format!("c=IN IP4 {}", own.host),
                 &format!("c=IN IP4 {host}"),

@@ -153,7 +153,7 @@ impl HoldPlayer {
 }
 
 async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard::Result<Vec<u8>> {
-    let (request, context) = decode_payload(&run.task.payload)?;
+    let (request, context) = RelayRequest::decode(&run.task.payload)?;
     let sibling = RelayMemo::decode(&context.sibling)?;
 
     let executed = match RelayMemo::decode(&request.memo)? {
@@ -343,16 +343,15 @@ fn common_fields(sdp: &RelayedSdp, memo: RelayMemo, offerer: CallSide) -> Value 
         (memo.callee_tag(), memo.caller_tag())
     };
 
-    let (description, to_ipv6) = sdp.for_engine();
     let mut fields = json!({
-        "sdp": description,
+        "sdp": sdp.description,
         "from-tag": from_tag,
         "replace": ["origin", "session-connection"],
         // Keep the ports, so that one UA's address change does not affect the other.
         "flags": ["port-latching"],
         "ICE": if sdp.to_browser { "force" } else { "remove" },
     });
-    if let Some(to_ipv6) = to_ipv6 {
+    if let Some(to_ipv6) = sdp.to_ipv6 {
         fields["address-family"] = if to_ipv6 { "IP6" } else { "IP4" }.into();
     }
 

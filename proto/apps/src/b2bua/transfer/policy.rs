@@ -147,7 +147,7 @@ impl<'p, 'c> Policy<'p, 'c> {
     /// Returns whether no `transfers = "pass"` keeps the default from applying to `sender`.
     fn has_default(&self, sender: &Endpoint) -> bool {
         self.rules.has_phones
-            && !self.call.state.tail.extension().passes_transfers
+            && !self.call.state.passes_transfers
             && !sender.is_in(&self.rules.passed.peers)
     }
 
@@ -163,7 +163,7 @@ impl<'p, 'c> Policy<'p, 'c> {
             (Role::Server, _) | (_, Role::Server) => false,
             (Role::Phone, Role::Phone) => sender.peer != recipient.peer,
             // A phone has connected these two, so no route lets one of them direct the other.
-            (Role::Outsider, Role::Outsider) => self.call.state.tail.extension().is_rerouted,
+            (Role::Outsider, Role::Outsider) => self.call.state.is_rerouted,
             _ => true,
         }
     }
@@ -175,7 +175,7 @@ fn decide(
     call: &Call<'_>,
     applies: impl FnOnce(&Policy<'_, '_>) -> bool,
 ) -> bool {
-    call.state.tail.extension().executes_transfers
+    call.state.executes_transfers
         || Policy::new(router, call).is_some_and(|policy| applies(&policy))
 }
 

@@ -1,18 +1,11 @@
-//! The fields that follow the frozen layouts of media requests, responses and uploads. An earlier
-//! release ignores them.
-//!
-//! Each payload is its original postcard struct, followed by optional fields with numeric tags. A
-//! tag is permanent, and must be the same in `encode` and `decode`. A field that has its default is
-//! left out.
+//! The further arguments and results of media requests and uploads. `stored::media` encodes them.
 //!
 //! A *step* is one request to the media engine, and a *line* is a leg's connection to the engine. A
 //! *stream* carries a line's audio to a bot (a WebSocket server) or a conference room.
 
-use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use serde::{Deserialize, Serialize};
 
-use super::{LineId, MediaRequest, MediaResponse, RecordingDelivery, SAY_PREFIX};
+use super::{LineId, SAY_PREFIX};
 use crate::media::conference::{Participant, RoomReport};
 use crate::media::speech::{SpeechOptions, SpeechStage};
 
@@ -71,41 +64,6 @@ impl<'a> Speech<'a> {
             _ => prompt,
         }
     }
-}
-
-/// A value that is encoded as JSON text, so that it can gain fields.
-#[derive(PartialEq)]
-struct Json<T>(T);
-
-impl<T: Serialize> Serialize for Json<T> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&serde_json::to_string(&self.0).map_err(ser::Error::custom)?)
-    }
-}
-
-impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        serde_json::from_str(&String::deserialize(from)?)
-            .map(Self)
-            .map_err(de::Error::custom)
-    }
-}
-
-/// Stores a field unless it has its default, which [`get`] returns for a missing one.
-fn set<T: Serialize + Default + PartialEq>(fields: &mut Extensions, tag: Tag, value: &T) {
-    if *value != T::default() {
-        fields.set(tag, value);
-    }
-}
-
-fn get<T: DeserializeOwned + Default>(fields: &Extensions, tag: Tag) -> Result<T, ExtensionError> {
-    Ok(fields.get(tag)?.unwrap_or_default())
-}
-
-/// Encodes a frozen layout, followed by the further fields.
-fn encode(layout: &impl Serialize, fields: &Extensions) -> Vec<u8> {
-    let layout = postcard::to_stdvec(layout).unwrap_or_default(); // Cannot fail.
-    [layout, fields.encode()].concat()
 }
 
 /// The further arguments of a step.
@@ -193,44 +151,6 @@ pub struct PlayingPrompt {
     pub remaining_ms: u64,
 }
 
-impl MediaRequest {
-    pub(crate) fn encode(&self, options: &StepOptions) -> Vec<u8> {
-        let mut fields = Extensions::default();
-        set(&mut fields, 1, &options.to_ipv6);
-        set(&mut fields, 2, &options.upcoming);
-        set(&mut fields, 3, &options.offset_ms);
-        set(&mut fields, 4, &options.line);
-        set(&mut fields, 5, &options.has_ended);
-        set(&mut fields, 6, &options.participant.clone().map(Json));
-        set(&mut fields, 7, &options.playing);
-        set(&mut fields, 8, &options.attachment);
-        set(&mut fields, 9, &options.is_recorded);
-        set(&mut fields, 10, &options.speech.clone().map(Json));
-        encode(self, &fields)
-    }
-
-    /// Decodes a task's payload.
-    #[doc(hidden)]
-    pub fn decode(payload: &[u8]) -> Result<(Self, StepOptions), ExtensionError> {
-        let (request, suffix) = Suffix::split(payload)?;
-        let fields = suffix.finish()?;
-
-        let options = StepOptions {
-            to_ipv6: get(&fields, 1)?,
-            upcoming: get(&fields, 2)?,
-            offset_ms: get(&fields, 3)?,
-            line: get(&fields, 4)?,
-            has_ended: get(&fields, 5)?,
-            participant: get::<Option<Json<_>>>(&fields, 6)?.map(|Json(participant)| participant),
-            playing: get(&fields, 7)?,
-            attachment: get(&fields, 8)?,
-            is_recorded: get(&fields, 9)?,
-            speech: get::<Option<Json<_>>>(&fields, 10)?.map(|Json(speech)| speech),
-        };
-        Ok((request, options))
-    }
-}
-
 /// What a stream's host reports besides the status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -248,35 +168,6 @@ pub struct StreamReport {
     pub speech: Option<SpeechStage>,
 }
 
-impl MediaResponse {
-    /// Encodes a task's result.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn encode(&self, report: StreamReport) -> Vec<u8> {
-        let mut fields = Extensions::default();
-        set(&mut fields, 1, &report.has_ended);
-        set(&mut fields, 2, &report.rtp_timeouts);
-        set(&mut fields, 3, &report.room.map(Json));
-        set(&mut fields, 4, &report.speech.map(Json));
-        encode(self, &fields)
-    }
-
-    /// Decodes a task's result.
-    #[doc(hidden)]
-    pub fn decode(result: &[u8]) -> Result<(Self, StreamReport), ExtensionError> {
-        let (response, suffix) = Suffix::split(result)?;
-        let fields = suffix.finish()?;
-
-        let report = StreamReport {
-            has_ended: get(&fields, 1)?,
-            rtp_timeouts: get(&fields, 2)?,
-            room: get::<Option<Json<_>>>(&fields, 3)?.map(|Json(room)| room),
-            speech: get::<Option<Json<_>>>(&fields, 4)?.map(|Json(speech)| speech),
-        };
-        Ok((response, report))
-    }
-}
-
 /// Selects what one leg sends and receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -287,11 +178,11 @@ pub struct LegAudio {
     pub is_stereo: bool,
 }
 
-/// The audio of a [`RecordingDelivery`]. Recordings that run at the same time share their files.
+/// The audio of a [`RecordingDelivery`](super::RecordingDelivery). Recordings that run at the same time share their files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecordingSource {
-    /// The locations of the files that precede the file at [`RecordingDelivery::place`], oldest
+    /// The locations of the files that precede the file at [`RecordingDelivery::place`](super::RecordingDelivery::place), oldest
     /// first.
     pub earlier: Vec<String>,
     /// The number of files, from the last, that later uploads need.
@@ -310,76 +201,4 @@ pub struct RecordingSource {
     pub trailing_pause_ms: u64,
     /// Whether the upload also saves its audio for a transcription.
     pub is_transcribed: bool,
-}
-
-impl RecordingDelivery {
-    pub(crate) fn encode(&self, source: &RecordingSource) -> Vec<u8> {
-        let mut fields = Extensions::default();
-        set(&mut fields, 1, &source.earlier);
-        set(&mut fields, 2, &source.kept);
-        set(&mut fields, 3, &source.leg);
-        set(&mut fields, 4, &source.paused_files);
-        set(&mut fields, 5, &source.has_prompts);
-        set(&mut fields, 6, &source.finished);
-        set(&mut fields, 7, &source.leading_pause_ms);
-        set(&mut fields, 8, &source.trailing_pause_ms);
-        set(&mut fields, 9, &source.is_transcribed);
-        encode(self, &fields)
-    }
-
-    /// Like [`RecordingDelivery::decode`], and also returns the source.
-    #[doc(hidden)]
-    pub fn decode_with_source(payload: &[u8]) -> Result<(Self, RecordingSource), ExtensionError> {
-        let ((app, name, number, place), mut suffix) = Suffix::split(payload)?;
-        let delivery = Self {
-            app,
-            name,
-            number,
-            place,
-            is_last: suffix.section()?.unwrap_or(true),
-        };
-
-        let fields = suffix.finish()?;
-        let source = RecordingSource {
-            earlier: get(&fields, 1)?,
-            kept: get(&fields, 2)?,
-            leg: get(&fields, 3)?,
-            paused_files: get(&fields, 4)?,
-            has_prompts: get(&fields, 5)?,
-            finished: get(&fields, 6)?,
-            leading_pause_ms: get(&fields, 7)?,
-            trailing_pause_ms: get(&fields, 8)?,
-            is_transcribed: get(&fields, 9)?,
-        };
-        Ok((delivery, source))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn released_delivery_is_read_unless_it_is_damaged() {
-        let golden = include_bytes!("../../../../tests/golden/46a28dd8/recording-delivery.bin");
-        let delivery = RecordingDelivery {
-            app: "app".into(),
-            name: "message".into(),
-            number: 3,
-            place: "there".into(),
-            is_last: false,
-        };
-        assert_eq!(delivery.encode(&RecordingSource::default()), golden);
-        assert_eq!(RecordingDelivery::decode(golden), Ok(delivery.clone()));
-
-        let original = &golden[..golden.len() - 1];
-        let last_part = RecordingDelivery {
-            is_last: true,
-            ..delivery
-        };
-        assert_eq!(RecordingDelivery::decode(original), Ok(last_part));
-        for damaged in [&[2][..], &[0, 1]] {
-            assert!(RecordingDelivery::decode(&[original, damaged].concat()).is_err());
-        }
-    }
 }

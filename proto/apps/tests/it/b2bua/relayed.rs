@@ -134,7 +134,7 @@ fn callee_of_the_other_address_family_gets_its_own_offer() {
     let families = rig.shard.tasks.iter().map(|run| {
         let request: RelayRequest = postcard::from_bytes(&run.task.payload).unwrap();
         match request.deed {
-            RelayOp::Offer(sdp) => sdp.for_engine().1,
+            RelayOp::Offer(sdp) => sdp.to_ipv6,
             other => panic!("{other:?}"),
         }
     });

@@ -1,14 +1,14 @@
 //! The stored form of a call's parties, which are its legs as the application sees them.
 //!
 //! A [`Party`] and its [`Dialing`] are each stored in two places. The `Stored` types are part of
-//! the state's original postcard layout, so the order and the types of their fields are frozen. The
+//! the state's positional layout, so the order and the types of their fields are frozen. The
 //! `Extension` types are JSON objects whose keys are their field names. A new field goes into an
 //! `Extension` type.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use callring_app::LegId;
+use callring_app::{Callee, LegId};
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::common::{Ms, is_default};
@@ -28,7 +28,7 @@ use crate::routing::dialler::forking::Forking;
 use crate::routing::dialler::internal::InternalTarget;
 use crate::routing::dialog_id::DialogLocation;
 
-/// [`Parties`] in the original layout. The encoder uses a [`BorrowedList`] instead of the vector.
+/// [`Parties`] in the positional layout. The encoder uses a [`BorrowedList`] instead of the vector.
 #[derive(Serialize, Deserialize)]
 pub(super) struct StoredParties<'a, List = Vec<StoredParty<'a>>> {
     all: List,
@@ -54,7 +54,7 @@ impl StoredParties<'_> {
     }
 }
 
-/// Returns a view that serialises the parties in the original layout.
+/// Returns a view that serialises the parties in the positional layout.
 pub(super) fn borrow_parties(parties: &Parties) -> impl Serialize {
     StoredParties {
         all: BorrowedList(parties),
@@ -71,7 +71,7 @@ impl Serialize for BorrowedList<'_> {
     }
 }
 
-/// The fields of a [`Party`] in the original layout.
+/// The fields of a [`Party`] in the positional layout.
 #[derive(Serialize, Deserialize)]
 pub(super) struct StoredParty<'a> {
     number: u32,
@@ -174,7 +174,7 @@ impl<'a> StoredParty<'a> {
     }
 }
 
-/// The fields of a [`Party`] that the original layout lacks.
+/// The fields of a [`Party`] that the positional layout lacks.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PartyExtension<'a> {
@@ -268,7 +268,7 @@ impl<'a> PartyExtension<'a> {
     }
 }
 
-/// The fields of a [`Dialing`] in the original layout.
+/// The fields of a [`Dialing`] in the positional layout.
 #[derive(Serialize, Deserialize)]
 struct StoredDialing<'a> {
     target: Cow<'a, str>,
@@ -318,12 +318,26 @@ impl<'a> StoredDialing<'a> {
             is_emergency: extension.is_emergency,
             is_last_resort: false,
         };
-        dialing.resume_forking();
+        resume_forking(&mut dialing);
         dialing
     }
 }
 
-/// The fields of a [`Dialing`] that the original layout lacks.
+/// Rebuilds `forking` if the state has only a `lookup`. Its writer has dialled all bindings at once.
+fn resume_forking(dialing: &mut Dialing) {
+    if dialing.lookup.is_some()
+        && dialing.forking.is_none()
+        && let Some(callee) = Callee::of(&dialing.target)
+    {
+        let forks = dialing
+            .forks
+            .iter()
+            .filter_map(|fork| Some((fork.line, fork.binding.as_ref()?)));
+        dialing.forking = Some(Forking::resume(callee.user, forks));
+    }
+}
+
+/// The fields of a [`Dialing`] that the positional layout lacks.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct DialingExtension<'a> {
@@ -345,5 +359,23 @@ impl<'a> DialingExtension<'a> {
             has_rung: dialing.has_rung,
             is_emergency: dialing.is_emergency,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lookup_without_forking_state_becomes_a_forking() {
+        let mut dialing = Dialing {
+            target: "registered:b@example.com".to_owned(),
+            ..Dialing::default()
+        };
+        resume_forking(&mut dialing);
+        assert_eq!(dialing.forking, None);
+        dialing.lookup = Some(BindingLookup::default());
+        resume_forking(&mut dialing);
+        assert_eq!(dialing.forking, Some(Forking::resume("b@example.com", [])));
     }
 }

@@ -1,13 +1,13 @@
-//! The encoding of [`State`] in a call's record.
+//! The encoding of a webhook application's [`State`].
 //!
-//! The original layout is positional (postcard) and frozen. The fields that were added later follow
-//! it as one JSON object, the extension, which is omitted if all have their default. An earlier
-//! release ignores the trailing bytes, so it can still continue the call, and a later release can
-//! add fields without a new state version.
+//! A positional layout is followed by one JSON object, the extension, which is empty if all its
+//! fields have their default. Readers ignore unknown keys, so a new field needs no new state
+//! version.
 //!
 //! The layout types borrow from the state while it is encoded, and own their fields while it is
 //! decoded.
 
+mod callbacks;
 mod party;
 mod recording;
 
@@ -20,17 +20,17 @@ use serde_bytes::ByteBuf;
 
 use self::party::{DialingExtension, PartyExtension, StoredParties};
 use self::recording::{RecordingExtension, StoredRecording};
-use super::callbacks::CallbackQueue;
-use super::caller_identity::CallerIdentity;
-use super::final_update::FinalUpdate;
-use super::open_streams::OpenStreams;
-use super::outbox::Outbox;
-use super::shared::SharedQueue;
-use super::signal_ids::SignalHashes;
-use super::state::State;
-use super::uploads::OpenRecording;
 use crate::common::{Ms, is_default};
 use crate::media::ivr::Recording;
+use crate::remote::callbacks::CallbackQueue;
+use crate::remote::caller_identity::CallerIdentity;
+use crate::remote::final_update::FinalUpdate;
+use crate::remote::open_streams::OpenStreams;
+use crate::remote::outbox::Outbox;
+use crate::remote::shared::SharedQueue;
+use crate::remote::signal_ids::SignalHashes;
+use crate::remote::state::State;
+use crate::remote::uploads::OpenRecording;
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -83,7 +83,7 @@ impl<'de> Deserialize<'de> for State {
         ) = Deserialize::deserialize(deserializer)?;
 
         let mut extension = match trailer.0 {
-            None => StateExtension::for_earlier_release(recording.as_ref()),
+            None => StateExtension::of_recording(recording.as_ref()),
             Some(json) if json.is_empty() => StateExtension::default(),
             Some(json) => serde_json::from_slice(&json).map_err(de::Error::custom)?,
         };
@@ -94,7 +94,7 @@ impl<'de> Deserialize<'de> for State {
     }
 }
 
-/// Returns the recording of the whole call, which is the only one in the original layout.
+/// Returns the recording of the whole call, which is the only one in the positional layout.
 fn call_recording(state: &State) -> Option<&Recording> {
     state
         .recordings
@@ -111,7 +111,7 @@ impl<'de> Deserialize<'de> for Trailer {
     }
 }
 
-/// The parts of a [`State`] that the original layout lacks. The field names are the JSON keys.
+/// The parts of a [`State`] that the positional layout lacks. The field names are the JSON keys.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct StateExtension<'a> {
@@ -221,8 +221,8 @@ impl<'a> StateExtension<'a> {
         }
     }
 
-    /// Derives the extension of a state that an earlier release wrote, from its recording.
-    fn for_earlier_release(recording: Option<&StoredRecording<'_>>) -> Self {
+    /// Derives the extension of a state that ends before it, from its recording.
+    fn of_recording(recording: Option<&StoredRecording<'_>>) -> Self {
         let Some(recording) = recording.filter(|recording| recording.has_begun()) else {
             return Self::default();
         };
@@ -235,7 +235,7 @@ impl<'a> StateExtension<'a> {
     }
 
     /// Moves the fields into a decoded state, except those that belong to its parties.
-    /// `call_recording` is the recording in the original layout.
+    /// `call_recording` is the recording in the positional layout.
     fn apply(self, call_recording: Option<StoredRecording<'_>>, state: &mut State) {
         if let Some(origin) = &mut state.origin {
             origin.identity = self.identity.into_owned();
@@ -249,8 +249,8 @@ impl<'a> StateExtension<'a> {
             state.recordings.push(stored.into_recording(extension));
         }
 
-        // A recording is uploaded in numbered parts. An earlier release does not store the number
-        // of the current part, so take the number of the file that the engine is writing.
+        // A recording is uploaded in numbered parts. If the state lacks the number of the current
+        // part, take the number of the file that the engine is writing.
         let mut open_recording = self.open_recording.map(Cow::into_owned);
         if let Some(open) = &mut open_recording
             && self.open_leg_recordings.is_empty()
@@ -280,11 +280,11 @@ impl<'a> StateExtension<'a> {
 mod tests {
     use postcard::{from_bytes, to_stdvec};
 
-    use super::super::party::Party;
     use super::*;
+    use crate::remote::party::Party;
 
     #[test]
-    fn extension_follows_the_original_layout_and_is_optional() {
+    fn extension_follows_the_positional_layout_and_is_optional() {
         let mut state = State::default();
         state.parties.add(Party::default());
         let plain = to_stdvec(&state).unwrap();

@@ -13,7 +13,7 @@ use crate::common::{Ms, is_default};
 use crate::media::commands::LegAudio;
 use crate::media::ivr::{Recording, SilenceLimit, TranscriptionOptions};
 
-/// The fields of a [`Recording`] in the original layout.
+/// The fields of a [`Recording`] in the positional layout.
 #[derive(PartialEq, Serialize, Deserialize)]
 pub(super) struct StoredRecording<'a> {
     name: Cow<'a, str>,
@@ -65,7 +65,7 @@ impl<'a> StoredRecording<'a> {
     }
 }
 
-/// The fields of a [`Recording`] that the original layout lacks.
+/// The fields of a [`Recording`] that the positional layout lacks.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct RecordingExtension<'a> {
@@ -102,7 +102,7 @@ impl<'a> RecordingExtension<'a> {
         }
     }
 
-    /// Returns the extension of a recording that an earlier release has started.
+    /// Returns the extension of a recording that is stored without one, and has begun.
     pub(super) fn started() -> Self {
         Self {
             is_started: true,
