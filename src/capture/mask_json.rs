@@ -74,7 +74,7 @@ fn recode<T: Serialize + DeserializeOwned>(payload: &mut Text, change: impl FnOn
 
 /// Masks the result of delivering an event to a remote application.
 fn mask_delivery(mask: &mut Mask, delivery: &mut DeliveryResult) {
-    match &mut delivery.verdict {
+    match &mut delivery.outcome {
         DeliveryOutcome::Answered(body) => {
             let masked = mask_json_or_blank(mask, std::mem::take(body).into_bytes());
             *body = String::from_utf8_lossy(&masked).into_owned();
@@ -108,7 +108,7 @@ fn mask_media_response(response: &mut MediaResponse) {
         });
     };
 
-    match &mut response.done {
+    match &mut response.result {
         StepResult::Described(text) => mask_sdp(text),
         StepResult::Moved(descriptions) => {
             descriptions.iter_mut().for_each(|(_, text)| mask_sdp(text));

@@ -276,13 +276,13 @@ fn masked_responses_keep_their_commands() {
     });
     let media = MediaResponse {
         memo: b"hunter".to_vec(),
-        done: StepResult::Described("v=0\r\na=ice-pwd:hunter\r\n".into()),
+        result: StepResult::Described("v=0\r\na=ice-pwd:hunter\r\n".into()),
     };
     let media = postcard::to_stdvec(&media).unwrap();
     let delivery = DeliveryResult {
         tries: 1,
         clock_ms: 1,
-        verdict: DeliveryOutcome::Answered(response.to_string()),
+        outcome: DeliveryOutcome::Answered(response.to_string()),
     };
     let delivery = postcard::to_stdvec(&delivery).unwrap();
     let all = [
@@ -295,7 +295,7 @@ fn masked_responses_keep_their_commands() {
     let all = all.map(|(function, outcome)| task(function, outcome));
     let (_, texts) = masked(all.into());
     let delivery: DeliveryResult = postcard::from_bytes(&texts[0].bytes()).unwrap();
-    let DeliveryOutcome::Answered(text) = delivery.verdict else {
+    let DeliveryOutcome::Answered(text) = delivery.outcome else {
         panic!("{delivery:?}");
     };
     let commands = &serde_json::from_str::<Value>(&text).unwrap()["do"];
@@ -306,7 +306,7 @@ fn masked_responses_keep_their_commands() {
     callring_apps::remote::check_commands(&later).unwrap();
     let media: MediaResponse = postcard::from_bytes(&texts[1].bytes()).unwrap();
     let described = "v=0\r\na=ice-pwd:xxxxxx\r\n";
-    assert_eq!(media.done, StepResult::Described(described.into()));
+    assert_eq!(media.result, StepResult::Described(described.into()));
 }
 
 /// A replay cannot parse a command in which a key has been masked.
@@ -365,7 +365,7 @@ fn transcripts_are_masked_and_the_progress_of_speech_is_kept() {
         |text| serde_json::from_value(json!({"speech": {"Done": {"text": text}}})).unwrap();
     let response = MediaResponse {
         memo: Vec::new(),
-        done: StepResult::Nothing,
+        result: StepResult::Nothing,
     };
     let all = [
         (

@@ -131,8 +131,8 @@ impl Room {
 impl Interpreter<'_> {
     /// Runs a `Dial` with a `Conference`. A leg that is being dialled enters at its answer.
     pub(crate) fn start_conference(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
-        if self.has_legacy_stream(leg_name) {
-            self.stop_legacy_stream(leg_name, &verb);
+        if self.has_unnamed_stream(leg_name) {
+            self.stop_unnamed_stream(leg_name, &verb);
             return Ok(());
         }
 

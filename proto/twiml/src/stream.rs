@@ -41,14 +41,14 @@ impl Interpreter<'_> {
 
     /// Returns whether the leg has an unnamed stream. At the start of a verb, that happens only in
     /// a call that was taken over from release 0.1.1, which runs a `Start` as an unnamed stream.
-    pub(crate) fn has_legacy_stream(&self, leg_name: &str) -> bool {
+    pub(crate) fn has_unnamed_stream(&self, leg_name: &str) -> bool {
         let leg = self.session.legs.get(leg_name);
         leg.is_some_and(|leg| leg.stream.is_some())
     }
 
     /// Stops the unnamed stream that release 0.1.1 has started, to make way for `verb`. The verb is
     /// queued again, and runs in a later event.
-    pub(crate) fn stop_legacy_stream(&mut self, leg_name: &str, verb: &Element) {
+    pub(crate) fn stop_unnamed_stream(&mut self, leg_name: &str, verb: &Element) {
         self.warn(format!(
             "line {}: <{}> ends the <Stream> that an earlier release has started",
             verb.line, verb.name
@@ -74,8 +74,8 @@ impl Interpreter<'_> {
 
     /// Runs `Connect`.
     pub(crate) fn connect_stream(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
-        if self.has_legacy_stream(leg_name) {
-            self.stop_legacy_stream(leg_name, &verb);
+        if self.has_unnamed_stream(leg_name) {
+            self.stop_unnamed_stream(leg_name, &verb);
             return Ok(());
         }
 

@@ -138,7 +138,7 @@ pub(crate) async fn deliver_event(
     Ok(postcard::to_stdvec(&DeliveryResult {
         tries,
         clock_ms,
-        verdict: outcome,
+        outcome,
     })?)
 }
 
@@ -371,7 +371,7 @@ impl DeliveryRun<'_> {
 
 /// Runs the task [`SEND_SIGNAL`](callring_apps::remote::task_payloads::SEND_SIGNAL).
 pub(crate) async fn send_signal(apps: Arc<RemoteApps>, task: TaskRun) -> Result<Vec<u8>, BoxError> {
-    let CallToCallSignal { to, word: signal } = postcard::from_bytes(&task.task.payload)?;
+    let CallToCallSignal { to, body: signal } = postcard::from_bytes(&task.task.payload)?;
     let node = apps.cluster_sync.node().ok_or("this node is starting")?;
     let is_new_call = false;
     let permit = apps.signals.admit(task.key, is_new_call, &apps.capacity);

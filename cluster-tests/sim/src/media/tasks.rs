@@ -168,14 +168,14 @@ impl MediaTasks {
             true => engines.step(&run, &mut streams.client(env, process, run.key)),
             false => engines.relay(&run),
         };
-        if engines.has(run.key) || response.done == StepResult::Lost {
+        if engines.has(run.key) || response.result == StepResult::Lost {
             monitor.own.insert(run.key);
         } else {
             monitor.own.remove(&run.key);
         }
 
         env.exercise.media_steps += 1;
-        env.exercise.media_moves += u64::from(matches!(response.done, StepResult::Moved(_)));
+        env.exercise.media_moves += u64::from(matches!(response.result, StepResult::Moved(_)));
         env.log(|| format!("{} runs {}", name(process.node), describe(&run, &response)));
         let outcome = response.encode(std::mem::take(&mut streams.report));
         let at = env.after_us(100..4_000);
@@ -190,7 +190,7 @@ fn describe(run: &TaskRun, response: &MediaResponse) -> String {
             true => postcard::from_bytes(payload)
                 .map(|request: MediaRequest| format!("{:?}", request.step)),
             false => postcard::from_bytes(payload)
-                .map(|request: RelayRequest| format!("{:?}", request.deed)),
+                .map(|request: RelayRequest| format!("{:?}", request.op)),
         };
     let key = run.key;
     let epoch = run.epoch;
@@ -198,6 +198,6 @@ fn describe(run: &TaskRun, response: &MediaResponse) -> String {
 
     format!(
         "{request:.40} of {key:?} at epoch {epoch}: {:?}",
-        response.done
+        response.result
     )
 }

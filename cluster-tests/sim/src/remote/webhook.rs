@@ -180,10 +180,10 @@ impl Webhook {
         } else {
             (Some(DeliveryOutcome::Later(250)), TIMEOUT)
         };
-        let result = verdict.map(|verdict| DeliveryResult {
+        let result = verdict.map(|outcome| DeliveryResult {
             tries: delivery.tries + 1,
             clock_ms: 0,
-            verdict,
+            outcome,
         });
         let outcome = result.and_then(|result| postcard::to_stdvec(&result).ok());
         let outcome = outcome.map(Bytes::from).ok_or(TaskError::TimedOut);

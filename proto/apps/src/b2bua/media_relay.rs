@@ -627,7 +627,7 @@ pub(super) fn record_engine_response(
         return None;
     };
     let RelayRequest {
-        deed: op,
+        op,
         memo: sent_memo,
         ..
     } = request;
@@ -639,9 +639,9 @@ pub(super) fn record_engine_response(
     // A failed task or an undecodable response counts as the loss of the engine.
     let bytes = outcome.as_ref().ok();
     let response = bytes.and_then(|bytes| postcard::from_bytes(bytes).ok());
-    let MediaResponse { memo, done: result } = response.unwrap_or(MediaResponse {
+    let MediaResponse { memo, result } = response.unwrap_or(MediaResponse {
         memo: sent_memo,
-        done: StepResult::Lost,
+        result: StepResult::Lost,
     });
     state.sessions[index].memo = memo;
 
@@ -704,7 +704,7 @@ pub(super) fn free_at_once(call: &mut Call<'_, Relayed>) {
         let request = RelayRequest {
             number: call.state.request_number,
             memo,
-            deed: RelayOp::Free {
+            op: RelayOp::Free {
                 others: Default::default(),
             },
         };
@@ -732,7 +732,7 @@ fn send_to_engine(call: &mut Call<'_, Relayed>, needed: NeededOp, hold: Option<S
     let request = RelayRequest {
         number: state.request_number,
         memo,
-        deed: op,
+        op,
     };
     state.outstanding = Some((index, request));
     state.context = Some(RelayContext {

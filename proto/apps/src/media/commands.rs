@@ -141,7 +141,7 @@ pub struct MediaResponse {
     /// Opaque session state, to be stored in the record and sent with the next step.
     pub memo: Vec<u8>,
     /// The result.
-    pub done: StepResult,
+    pub result: StepResult,
 }
 
 /// The result of a [`MediaStep`].

@@ -275,7 +275,7 @@ impl LineSession {
             Ok(Ok((response, reported))) => {
                 self.memo = response.memo;
                 report = reported;
-                response.done
+                response.result
             }
             Ok(Err(error)) => StepResult::Refused(error.to_string()),
             Err(TaskError::Busy) => StepResult::Lost,

@@ -42,7 +42,7 @@ pub struct RelayRequest {
     /// engine.
     pub memo: Vec<u8>,
     /// The operation.
-    pub deed: RelayOp,
+    pub op: RelayOp,
 }
 
 /// The further arguments of a [`RelayRequest`].
@@ -135,7 +135,7 @@ pub struct RelayedSdp {
 impl RelayedSdp {
     /// Returns whether this SDP itself uses DTLS-SRTP and ICE.
     #[must_use]
-    pub fn is_browsers(&self) -> bool {
+    pub fn is_webrtc(&self) -> bool {
         is_webrtc(&Description::parse(&self.description))
     }
 

@@ -276,7 +276,7 @@ impl EventQueue {
 
         let is_unseen_call =
             is_unanswered && !self.in_fallback && self.inbox.len() == 0 && result.tries == 0;
-        let pause = match result.verdict {
+        let pause = match result.outcome {
             DeliveryOutcome::Later(pause) => pause.into(),
             DeliveryOutcome::Overloaded if !is_unseen_call => SLOW_AFTER,
             outcome => return Some(outcome),

@@ -483,6 +483,6 @@ impl EventContext<'_> {
         let json = serde_json::to_string(&signal).unwrap_or_default();
         self.state
             .signals
-            .push(&CallToCallSignal { to, word: json });
+            .push(&CallToCallSignal { to, body: json });
     }
 }

@@ -83,7 +83,7 @@ pub struct DeliveryResult {
     /// own.
     pub clock_ms: u64,
     /// The outcome.
-    pub verdict: DeliveryOutcome,
+    pub outcome: DeliveryOutcome,
 }
 
 /// The outcome of delivering an event to an application.
@@ -105,7 +105,7 @@ pub struct CallToCallSignal {
     /// The receiving call.
     pub to: CallId,
     /// The signal's body: a [`RemoteSignal`].
-    pub word: String,
+    pub body: String,
 }
 
 /// A deduplicated JSON signal. The call rejects it if its queue is full or it belongs to another

@@ -346,7 +346,7 @@ mod tests {
         let request = RelayRequest {
             memo: Vec::new(),
             number: 1,
-            deed: RelayOp::Attend,
+            op: RelayOp::Attend,
         };
         let context = RelayContext {
             is_monitored: true,

@@ -196,7 +196,7 @@ fn signal_is_delivered_once_and_only_within_its_application() {
     let again = bench.take(SEND_SIGNAL).unwrap();
     for run in [lost, again] {
         let payload: CallToCallSignal = postcard::from_bytes(&run.task.payload).unwrap();
-        bench.shard.signal(&payload.word);
+        bench.shard.signal(&payload.body);
         bench.finish(&run, &());
     }
     bench.on("signal body=7", json!([{"timer": {"never": 500}}]));

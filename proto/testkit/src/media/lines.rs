@@ -90,8 +90,8 @@ impl MediaEngines {
         };
 
         // Queries are never cached, and streams are not on the engine.
-        let done = step.query(&request.step);
-        let is_cached = done.is_none()
+        let result = step.query(&request.step);
+        let is_cached = result.is_none()
             && !matches!(
                 request.step,
                 MediaStep::Stream(..) | MediaStep::CloseStream(_)
@@ -100,10 +100,10 @@ impl MediaEngines {
             return response;
         }
 
-        let done = done.or_else(|| step.execute(&request.step));
+        let result = result.or_else(|| step.execute(&request.step));
         let response = MediaResponse {
             memo: postcard::to_stdvec(&step.memo).expect("plain data"),
-            done: done.unwrap_or_else(|| StepResult::Refused("the leg has no audio".into())),
+            result: result.unwrap_or_else(|| StepResult::Refused("the leg has no audio".into())),
         };
         if is_cached {
             self.cache(run, &response);

@@ -17,14 +17,14 @@ impl MediaEngines {
 
         let request: RelayRequest = postcard::from_bytes(&run.task.payload).expect("a request");
         let is_new = request.memo.is_empty();
-        let is_check = request.deed == RelayOp::Attend;
+        let is_check = request.op == RelayOp::Attend;
         let memo = if is_new && self.live != 0 {
             vec![self.live, request.number as u8]
         } else {
             request.memo
         };
 
-        let done = match (request.deed, &memo[..]) {
+        let result = match (request.op, &memo[..]) {
             (RelayOp::Free { others }, &[engine, relay]) => {
                 let is_shared = others.iter().any(|other| other.first() == Some(&engine));
                 match self.sessions.get_mut(&(engine, run.key)) {
@@ -41,7 +41,7 @@ impl MediaEngines {
             _ => StepResult::Lost,
         };
 
-        let response = MediaResponse { memo, done };
+        let response = MediaResponse { memo, result };
         if !is_check {
             self.cache(run, &response);
         }

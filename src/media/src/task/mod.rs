@@ -174,7 +174,7 @@ impl MediaRunner {
         memo.streams = stored_streams;
 
         let memo = memo.encode()?;
-        Ok(MediaResponse { memo, done: result }.encode(report))
+        Ok(MediaResponse { memo, result }.encode(report))
     }
 
     /// Returns the SDP, unless it would make an engine send to a control port.

@@ -167,7 +167,7 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
         // No engine has taken the new session, so there is no memo to return.
         return postcard::to_stdvec(&MediaResponse {
             memo: Vec::new(),
-            done: StepResult::Lost,
+            result: StepResult::Lost,
         });
     };
 
@@ -198,7 +198,7 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
     };
 
     // The engine learns the callee's tag from the callee's first SDP.
-    if let RelayOp::Offer(sdp) | RelayOp::Answer(sdp) = &request.deed
+    if let RelayOp::Offer(sdp) | RelayOp::Answer(sdp) = &request.op
         && let StepResult::Described(_) = result
         && let Some(branch) = &mut memo.branch
     {
@@ -207,7 +207,7 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
 
     postcard::to_stdvec(&MediaResponse {
         memo: memo.encode()?,
-        done: result,
+        result,
     })
 }
 
@@ -251,7 +251,7 @@ async fn execute(
     memo: RelayMemo,
 ) -> Result<StepResult, MediaError> {
     let engine = engines.by_id(memo.engine).ok_or(MediaError::Lost)?;
-    let operation = &request.deed;
+    let operation = &request.op;
 
     // `Attend` checks that the session is intact, and this one does not exist yet.
     if *operation == RelayOp::Attend && request.memo.is_empty() {
@@ -391,7 +391,7 @@ fn answer_fields(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo
 ///
 /// `backward` is the engine's name for the offerer's side, and `forward` for the recipient's.
 fn ice_lite(offer: &RelayedSdp, recipient: Option<&LegProfile>) -> Option<&'static str> {
-    let backward = offer.is_browsers() && !offer.description.contains("\na=ice-lite");
+    let backward = offer.is_webrtc() && !offer.description.contains("\na=ice-lite");
     let forward = offer.to_browser && !recipient.is_some_and(|profile| profile.is_ice_lite);
 
     match (backward, forward) {
@@ -406,7 +406,7 @@ fn ice_lite(offer: &RelayedSdp, recipient: Option<&LegProfile>) -> Option<&'stat
 /// exchange that the offer's recipient must keep.
 fn offer_fields(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo) -> Value {
     let mut fields = common_fields(sdp, memo, sdp.by);
-    let from_browser = sdp.is_browsers();
+    let from_browser = sdp.is_webrtc();
 
     if from_browser && memo.branch.is_some() {
         // A browser becomes the DTLS client of a stream that a later offer takes out of its BUNDLE

@@ -19,7 +19,7 @@ use regex_lite::Regex;
 
 const SERVERS: [&str; 2] = ["192.0.2.20:5060", "192.0.2.21:5060"];
 const OTHER_TENANT: &str = "192.0.2.30:5060";
-const STRANGER: &str = "198.51.100.7:5060";
+const UNKNOWN_SOURCE: &str = "198.51.100.7:5060";
 const CHALLENGE: &str = "WWW-Authenticate: Digest realm=\"pbx\", nonce=\"n\", opaque=\"own\"\n";
 
 fn dial_plan(balance: Balance, hash_on: Option<&str>) -> DialPlan {
@@ -231,13 +231,13 @@ fn only_the_phones_own_servers_reach_it_after_a_failover() {
     site.node = site.world.live()[0];
     site.run(30);
     for method in ["OPTIONS", "MESSAGE", "SUBSCRIBE", "INVITE"] {
-        for source in [STRANGER, OTHER_TENANT] {
+        for source in [UNKNOWN_SOURCE, OTHER_TENANT] {
             let response = site.send(source, (method, &contact), "Event: dialog\n");
             assert_eq!(response.to.to_string(), source, "{method}");
             // callring responds to an OPTIONS request that no route matches.
             let is_refused = response.message.status() >= Some(400);
             assert!(
-                is_refused || (method, source) == ("OPTIONS", STRANGER),
+                is_refused || (method, source) == ("OPTIONS", UNKNOWN_SOURCE),
                 "{method}"
             );
         }
@@ -257,7 +257,10 @@ fn other_domains_are_refused() {
         ("REGISTER", "sip:example.org"),
         ("INVITE", "sip:900@example.org"),
     ] {
-        assert_eq!(site.send(STRANGER, request, "").message.status(), Some(403));
+        assert_eq!(
+            site.send(UNKNOWN_SOURCE, request, "").message.status(),
+            Some(403)
+        );
     }
 }
 
@@ -266,7 +269,7 @@ fn phone_cannot_assert_an_identity_or_send_credentials_unasked() {
     let forged = "P-Asserted-Identity: <sip:boss@a.pbx.example>\n\
                   Authorization: Digest username=\"201\", nonce=\"n\", response=\"guess\"\n";
     for method in ["INVITE", "SUBSCRIBE", "MESSAGE", "PUBLISH", "REGISTER"] {
-        let request = Site::new(1).send(STRANGER, (method, INVITE.1), forged);
+        let request = Site::new(1).send(UNKNOWN_SOURCE, (method, INVITE.1), forged);
         assert_eq!(request.label(), method);
         for name in ["P-Asserted-Identity", "Authorization"] {
             assert_eq!(request.message.header_named(name), None, "{method}");
@@ -293,7 +296,7 @@ fn rate_is_limited_per_source() {
     // 30 s of burst and 20 s of this test allow 100 requests, and each takes 0.2 s.
     assert!((0..95).all(|_| is_passed(&mut site, CALLER)));
     assert!(!(0..10).all(|_| is_passed(&mut site, CALLER)));
-    assert!(is_passed(&mut site, STRANGER));
+    assert!(is_passed(&mut site, UNKNOWN_SOURCE));
 }
 
 #[test]
@@ -368,7 +371,7 @@ fn loss_of_a_server_ends_its_subscriptions_and_the_calls_that_it_placed() {
     let subscribe = call_and_subscribe(&mut site);
     let route = subscribe.message.header(HeaderName::RecordRoute).unwrap();
     let forged = format!("Route: {route}\nEvent: dialog\nSubscription-State: active\n");
-    let response = site.send(STRANGER, ("NOTIFY", "sip:201@192.0.2.9"), &forged);
+    let response = site.send(UNKNOWN_SOURCE, ("NOTIFY", "sip:201@192.0.2.9"), &forged);
     assert!(
         response.message.status() >= Some(400),
         "{}",

@@ -133,7 +133,7 @@ fn callee_of_the_other_address_family_gets_its_own_offer() {
     assert_eq!(rig.run_engine(), "INVITE to callee");
     let families = rig.shard.tasks.iter().map(|run| {
         let request: RelayRequest = postcard::from_bytes(&run.task.payload).unwrap();
-        match request.deed {
+        match request.op {
             RelayOp::Offer(sdp) => sdp.to_ipv6,
             other => panic!("{other:?}"),
         }

@@ -225,7 +225,7 @@ impl AppFixture {
         let result = DeliveryResult {
             tries: u32::from(outcome != DeliveryOutcome::Overloaded),
             clock_ms: 1_000_000,
-            verdict: outcome,
+            outcome,
         };
         self.finish(&run, &result) + &self.run_engine()
     }
@@ -263,7 +263,7 @@ impl AppFixture {
             }
             self.engines.silent_ms = self.silent_ms.unwrap_or(0);
             let response = self.engines.step(&run, &mut self.host);
-            if response.done != StepResult::Lost {
+            if response.result != StepResult::Lost {
                 self.steps.push(match step {
                     MediaStep::Answer(line, _) => format!("Answer({line})"),
                     MediaStep::Accept(line, _) => format!("Accept({line})"),

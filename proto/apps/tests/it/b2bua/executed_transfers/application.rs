@@ -39,7 +39,7 @@ pub(super) fn execute(engines: &mut MediaEngines, run: &TaskRun) -> Vec<u8> {
             let result = DeliveryResult {
                 tries: 1,
                 clock_ms: 1_000_000,
-                verdict: DeliveryOutcome::Answered(response.to_string()),
+                outcome: DeliveryOutcome::Answered(response.to_string()),
             };
             postcard::to_stdvec(&result).unwrap()
         }

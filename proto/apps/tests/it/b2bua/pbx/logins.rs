@@ -3,7 +3,7 @@
 use callring_proto::sip::HeaderName;
 use callring_testkit::CALLER;
 
-use super::{CHALLENGE, INVITE, REGISTER, STRANGER, Site};
+use super::{CHALLENGE, INVITE, REGISTER, Site, UNKNOWN_SOURCE};
 
 const NEIGHBOUR: &str = "192.0.2.9:5999";
 const SUBSCRIBE: (&str, &str) = ("SUBSCRIBE", INVITE.1);
@@ -52,7 +52,7 @@ fn wrong_passwords_of_many_users_lead_to_a_ban() {
         let mut site = Site::new(1);
         assert!((0..20).all(|user| logs_in(&mut site, CALLER, user, request, 401)));
         assert!(site.try_send(CALLER, REGISTER, "").is_none());
-        assert_eq!(site.send(STRANGER, REGISTER, "").label(), "REGISTER");
+        assert_eq!(site.send(UNKNOWN_SOURCE, REGISTER, "").label(), "REGISTER");
     }
 }
 

@@ -85,7 +85,7 @@ fn webrtc_is_recognised_by_fingerprint_and_ice() {
         ("RTP/AVP", WEBRTC, false),
     ] {
         let rig = established(&sdp_with("a", protocol, rest), &sdp("b", ""));
-        let op = requests(&rig).pop().unwrap().0.deed;
+        let op = requests(&rig).pop().unwrap().0.op;
         assert!(
             matches!(op, RelayOp::Answer(sdp) if sdp.to_browser == expected),
             "{protocol} {rest}"

@@ -47,7 +47,7 @@ pub(super) fn conversions(rig: &RelayFixture) -> Vec<String> {
     let protocols = rig.shard.tasks.iter().filter_map(|run| {
         let (request, context): (RelayRequest, RelayContext) =
             postcard::from_bytes(&run.task.payload).unwrap();
-        matches!(request.deed, RelayOp::Offer(_)).then_some(context.profile?.protocol)
+        matches!(request.op, RelayOp::Offer(_)).then_some(context.profile?.protocol)
     });
     protocols.collect()
 }

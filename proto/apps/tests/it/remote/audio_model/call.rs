@@ -163,7 +163,7 @@ impl Call {
     fn step(&mut self, run: &TaskRun) {
         let (request, _) = MediaRequest::decode(&run.task.payload).unwrap();
         let response = self.app.engines.step(run, &mut self.host);
-        match (&request.step, &response.done) {
+        match (&request.step, &response.result) {
             (MediaStep::Stream(_, wanted), StepResult::Stream(status)) if wanted.is_paused => {
                 self.host.paused.insert(status.token);
             }
