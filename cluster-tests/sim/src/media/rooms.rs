@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use callring_apps::conference::{
-    Exit, RecordingChange, RecordingPhase, Room, RoomChange, RoomKey, RoomReport, Rooms, Seat,
-    host_rank,
+    Exit, JoinError, RecordingChange, RecordingPhase, Room, RoomChange, RoomKey, RoomReport, Rooms,
+    Seat, host_rank,
 };
 use callring_apps::media_commands::StreamPhase;
 use callring_proto::app::TaskRun;
@@ -111,7 +111,7 @@ impl RoomHosts {
         seat: &Seat,
         token: u64,
         kept: Option<u64>,
-    ) -> Result<(Process, u64), &'static str> {
+    ) -> Result<(Process, u64), JoinError> {
         self.note_request(env, seat);
         let name = &seat.participant.room;
         let hosts = candidates(env, owner.node, name);
@@ -129,7 +129,7 @@ impl RoomHosts {
             return Ok((host, kept));
         }
 
-        rooms.join(APP, (token, seat.clone()), (token, true), ms(env))?;
+        rooms.join(APP, token, seat.clone(), token, true, ms(env))?;
         Ok((host, token))
     }
 

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::audience::{RoomAudience, RoomChannel};
 pub use self::room::{Room, RoomEffects, Seat};
-pub use self::rooms::{RoomKey, Rooms};
+pub use self::rooms::{JoinError, RoomKey, Rooms};
 use super::commands::{StreamPhase, StreamSpec};
 use crate::common::is_default;
 

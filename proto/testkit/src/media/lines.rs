@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use callring_apps::conference::{Rooms, Seat};
+use callring_apps::conference::Seat;
 use callring_apps::media_commands::{
     Attachment, LineId, MediaRequest, MediaResponse, MediaStep, SILENCE, StepOptions, StepResult,
     StreamPhase, StreamRequest, StreamRole, StreamStatus,
@@ -381,9 +381,9 @@ impl StepRun<'_> {
                 };
                 let token = match self.hosts.join(seat, known.filter(|_| !reclaims)) {
                     Ok(token) => token,
-                    Err(reason) => {
+                    Err(error) => {
                         return Some(StreamStatus {
-                            phase: Rooms::phase_after(reason)?,
+                            phase: error.phase(),
                             ..StreamStatus::default()
                         });
                     }

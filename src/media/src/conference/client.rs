@@ -16,7 +16,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_apps::conference::{Exit, ROOM_FULL, RoomKey, Rooms, host_rank};
+use callring_apps::conference::{Exit, JoinError, ROOM_FULL, RoomKey, host_rank};
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::cluster::view::Role;
@@ -209,8 +209,8 @@ pub(crate) async fn join(
             }
 
             // If the room itself has rejected the leg, no other member is asked.
-            if let Some(phase) = Rooms::phase_after(&error) {
-                return Ok(Placement::Declined(phase));
+            if let Some(rejection) = JoinError::parse(&error) {
+                return Ok(Placement::Declined(rejection.phase()));
             }
         }
     }

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use callring_apps::conference::{
-    Exit, ID_RANDOM_BITS, Participant, ROOM_FULL, RecordingChange, Room, RoomKey, Rooms, Seat,
+    Exit, ID_RANDOM_BITS, JoinError, Participant, RecordingChange, Room, RoomKey, Rooms, Seat,
 };
 use callring_apps::media_commands::Release;
 use callring_proto::base::ids::CallId;
@@ -303,14 +303,14 @@ impl RoomHost {
         let mut table = locked(&self.table);
         let key = match table
             .rooms
-            .join(&new.app, (new.token, seat), (id, has_space), self.now())
+            .join(&new.app, new.token, seat, id, has_space, self.now())
         {
             Ok(key) => key,
-            Err(ROOM_FULL) => {
+            Err(JoinError::Full) => {
                 locked(&app.stream_counters).rejected_participants += 1;
                 return Ok(RoomReply::Full);
             }
-            Err(reason) => return Err(io::Error::other(reason)),
+            Err(error) => return Err(io::Error::other(error.as_str())),
         };
 
         let task = table.tasks.entry(key.clone()).or_insert_with(|| {

@@ -16,8 +16,8 @@ use crate::media::commands::StreamPhase;
 const EMPTY_ROOM_TTL_MS: u64 = 60_000;
 
 /// Why a host does not seat a participant.
-#[derive(Clone, Copy)]
-enum JoinError {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JoinError {
     /// The room or the host has no space.
     Full,
     /// The leg already has a seat from a later owner of its call, or from a later media request.
@@ -25,18 +25,34 @@ enum JoinError {
 }
 
 impl JoinError {
-    /// Returns the text that stands for the error in the public methods and between members.
-    const fn as_str(self) -> &'static str {
+    /// Returns the text that stands for the error between members.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Full => ROOM_FULL,
             Self::Superseded => "a later step has seated the leg",
         }
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    /// Reverses [`Self::as_str`]. Returns `None` for any other text.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
         [Self::Full, Self::Superseded]
             .into_iter()
             .find(|error| error.as_str() == text)
+    }
+
+    /// Returns the phase to report for this error.
+    ///
+    /// A superseded request is not reported as a failure. It can come from the call's former owner,
+    /// which can still commit changes alone just after a partition heals. That owner would report
+    /// the failure to the application, which would end the call.
+    #[must_use]
+    pub fn phase(self) -> StreamPhase {
+        match self {
+            Self::Full => StreamPhase::Failed(ROOM_FULL.into()),
+            Self::Superseded => StreamPhase::Connecting,
+        }
     }
 }
 
@@ -114,28 +130,6 @@ impl Rooms {
         }
     }
 
-    /// Seats a participant, in place of an earlier seat of the same leg. A room that does not exist
-    /// gets `new_id`. A participant that another host has admitted is never rejected as too many.
-    /// In a full room, it evicts a participant that has just entered. A ringing leg is not counted.
-    ///
-    /// `entering` has the token and the seat. `host` has `new_id` and `has_space`.
-    ///
-    /// # Errors
-    /// [`ROOM_FULL`] if the room or, without `has_space`, the host is full. Another reason if a
-    /// later request has already seated the leg.
-    pub fn join(
-        &mut self,
-        app: &str,
-        entering: (u64, Seat),
-        host: (u64, bool),
-        now: u64,
-    ) -> Result<RoomKey, &'static str> {
-        let (token, seat) = entering;
-        let (new_id, has_space) = host;
-        self.try_join(app, token, seat, new_id, has_space, now)
-            .map_err(JoinError::as_str)
-    }
-
     /// Returns the existing room that a seat enters, which is normally the open one with its name.
     /// A seat of a conference that has ended enters that room instead, and so learns of the end.
     fn room_to_enter(&self, name: (&str, &str), seat: &Seat) -> Option<RoomKey> {
@@ -148,8 +142,14 @@ impl Rooms {
             .or_else(|| self.find(name, Room::is_open))
     }
 
-    /// Implements [`Self::join`].
-    fn try_join(
+    /// Seats a participant, in place of an earlier seat of the same leg. A room that does not exist
+    /// gets `new_id`. A participant that another host has admitted is never rejected as too many.
+    /// In a full room, it evicts a participant that has just entered. A ringing leg is not counted.
+    ///
+    /// # Errors
+    /// If the room or, without `has_space`, the host is full, or if a later request has already
+    /// seated the leg.
+    pub fn join(
         &mut self,
         app: &str,
         token: u64,
@@ -195,19 +195,6 @@ impl Rooms {
         room.admit(token, seat, replaces_participant, now);
         self.room_by_token.insert(token, key.clone());
         Ok(key)
-    }
-
-    /// Returns the phase to report for an error of [`Self::join`], or `None` for any other text.
-    ///
-    /// A superseded request is not reported as a failure. It can come from the call's former owner,
-    /// which can still commit changes alone just after a partition heals. That owner would report
-    /// the failure to the application, which would end the call.
-    #[must_use]
-    pub fn phase_after(reason: &str) -> Option<StreamPhase> {
-        match JoinError::parse(reason)? {
-            JoinError::Full => Some(StreamPhase::Failed(ROOM_FULL.into())),
-            JoinError::Superseded => Some(StreamPhase::Connecting),
-        }
     }
 
     /// Applies a participant's settings. Returns `None` if the token has no seat, or if a later

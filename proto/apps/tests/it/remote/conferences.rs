@@ -1,7 +1,7 @@
 //! A leg in a room gets the steps and events that its options and the room's host require.
 
 use callring_apps::conference::{
-    Exit, Participant, ROOM_FULL, RecordingPhase, Room, RoomState, Rooms, Seat,
+    Exit, JoinError, Participant, ROOM_FULL, RecordingPhase, Room, RoomState, Rooms, Seat,
 };
 use callring_apps::media_commands::{DELIVER_RECORDING, RecordingDelivery, StreamPhase};
 use callring_proto::base::ids::CallId;
@@ -259,7 +259,7 @@ fn join(
     rooms: &mut Rooms,
     token: u64,
     change: impl FnOnce(&mut Seat),
-) -> Result<StreamPhase, &'static str> {
+) -> Result<StreamPhase, JoinError> {
     let participant = Participant {
         room: "r".into(),
         starts: true,
@@ -273,7 +273,7 @@ fn join(
         participant,
     };
     change(&mut seat);
-    rooms.join("menu", (token, seat), (100 + token, true), 0)?;
+    rooms.join("menu", token, seat, 100 + token, true, 0)?;
     Ok(rooms.status(token).unwrap().0)
 }
 
@@ -316,7 +316,7 @@ fn full_room_admits_only_returning_participants_and_keeps_the_oldest_id() {
     (1..=3).for_each(|token| assert!(join(rooms, token, |_| {}).is_ok()));
     assert_eq!(
         join(rooms, 4, |seat| seat.participant.max = 250),
-        Err(ROOM_FULL)
+        Err(JoinError::Full)
     );
     assert!(join(rooms, 4, returning).is_ok());
     assert_eq!(rooms.status(1).unwrap().1.state.id, ROOM_ID);

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_apps::conference::{Exit, LEAVE_ROOM, Participant, RoomReport, Rooms, Seat};
+use callring_apps::conference::{
+    Exit, JoinError, LEAVE_ROOM, Participant, RoomReport, Rooms, Seat,
+};
 use callring_apps::media_commands::{
     DELIVER_RECORDING, LineId, MEDIA_STEP, MediaEvent, MediaRequest, MediaStep, StepResult,
     StreamPhase, StreamReport, StreamSignal, StreamSpec, StreamStatus,
@@ -102,11 +104,11 @@ impl StreamHosts for Host {
         self.streams.remove(&token);
     }
 
-    fn join(&mut self, seat: Seat, _: Option<u64>) -> Result<u64, &'static str> {
+    fn join(&mut self, seat: Seat, _: Option<u64>) -> Result<u64, JoinError> {
         let token = seat.line.into();
         let updated = self.rooms.update(token, seat.version, &seat.participant);
         if updated.is_none() {
-            self.rooms.join("menu", (token, seat), (ROOM_ID, true), 0)?;
+            self.rooms.join("menu", token, seat, ROOM_ID, true, 0)?;
         }
         Ok(token)
     }
@@ -317,7 +319,7 @@ impl AppFixture {
             participant,
         };
         self.rooms()
-            .join("menu", (GUEST, seat), (ROOM_ID, true), 0)
+            .join("menu", GUEST, seat, ROOM_ID, true, 0)
             .unwrap();
         self.signal_stream(1)
     }

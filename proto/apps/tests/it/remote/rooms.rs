@@ -52,7 +52,7 @@ impl Host {
     }
 
     fn seat(&mut self, token: u64, seat: Seat) {
-        let joined = self.rooms.join("app", (token, seat), (ID, true), self.now);
+        let joined = self.rooms.join("app", token, seat, ID, true, self.now);
         self.key = joined.unwrap();
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use callring_apps::conference::{Exit, RoomKey, RoomReport, Rooms, Seat};
+use callring_apps::conference::{Exit, JoinError, RoomKey, RoomReport, Rooms, Seat};
 use callring_apps::media_commands::{LineId, StreamPhase, StreamSpec, StreamStatus};
 use callring_proto::base::ids::CallId;
 use callring_testkit::StreamHosts;
@@ -139,7 +139,7 @@ impl StreamHosts for Host {
         self.streams.remove(&token);
     }
 
-    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Result<u64, &'static str> {
+    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Result<u64, JoinError> {
         if let Some(token) = kept
             && (self.rooms.update(token, seat.version, &seat.participant)).is_some()
         {
@@ -149,7 +149,7 @@ impl StreamHosts for Host {
 
         // The token is also a unique ID for a new room.
         let token = self.new_token(seat.line);
-        let key = self.rooms.join(APP, (token, seat), (token, true), 0)?;
+        let key = self.rooms.join(APP, token, seat, token, true, 0)?;
         self.seats.insert(token, key);
         self.collect_prompts(token);
         Ok(token)
