@@ -16,7 +16,7 @@ use super::events::{AppEvent, StoredEvent};
 use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::outbox::Outbox;
-use super::party::Party;
+use super::party::{Party, PartyId};
 use super::party_stream::{Membership, RingingSeat, Slot, Stream};
 use super::recording_pause::change_room_recording;
 use super::setup::LegSetup;
@@ -35,36 +35,36 @@ fn id_text(id: u64) -> String {
 
 /// Executes a `conference` command. If the party is in the named room already, the command only
 /// changes the party's options.
-pub(super) fn enter(setup: &mut LegSetup<'_>, index: usize, mut command: ConferenceCommand) {
+pub(super) fn enter(setup: &mut LegSetup<'_>, party_id: PartyId, mut command: ConferenceCommand) {
     let room = &*command.name.0;
-    let is_entry = setup.legs.parties[index]
+    let is_entry = setup.legs.parties[party_id]
         .room()
         .is_none_or(|own| own != room);
-    if is_entry && let Some(exit) = undelivered_exit(&setup.legs, index, room) {
-        let leg = setup.legs.parties[index].name();
+    if is_entry && let Some(exit) = undelivered_exit(&setup.legs, party_id, room) {
+        let leg = setup.legs.parties[party_id].name();
         let reason = format!("the leg {leg:?} has left {room:?} since the event was sent: {exit}");
         return setup.legs.warn(&reason, "a conference command is skipped");
     }
 
     // A bot that follows the leg is detached first, so that the entry does not end its stream.
     let named = command.bot.value();
-    let following = named.and_then(|bot| streams::take_bot(&mut setup.legs.parties[index], bot));
+    let following = named.and_then(|bot| streams::take_bot(&mut setup.legs.parties[party_id], bot));
     if is_entry {
-        open_room_stream(setup, index, room, following.is_some());
+        open_room_stream(setup, party_id, room, following.is_some());
     }
 
     let legs = &mut setup.legs;
     match std::mem::take(&mut command.bot) {
         // The leg is connected to that bot already, so the host opens no new connection.
-        _ if following.is_some() => legs.parties[index].room_bot = following,
-        Change::Set(bot) => add_bot(legs, index, bot),
-        Change::Remove => remove_bots(legs, index),
+        _ if following.is_some() => legs.parties[party_id].room_bot = following,
+        Change::Set(bot) => add_bot(legs, party_id, bot),
+        Change::Remove => remove_bots(legs, party_id),
         Change::Keep => {}
     }
     if let Some(records) = command.record {
-        set_recorded(legs, index, records, is_entry);
+        set_recorded(legs, party_id, records, is_entry);
     }
-    set_options(legs, index, command);
+    set_options(legs, party_id, command);
 }
 
 /// Returns why the party has been taken out of this room, if the `conference_left` event is still
@@ -73,8 +73,8 @@ pub(super) fn enter(setup: &mut LegSetup<'_>, index: usize, mut command: Confere
 /// The application then assumes that the party is in the room, so its `conference` command is meant
 /// to change options. Executing the command would make the party enter again, with the default for
 /// every option that the command omits.
-fn undelivered_exit(legs: &Legs<'_>, index: usize, room: &str) -> Option<&'static str> {
-    let party = Some(legs.parties[index].number);
+fn undelivered_exit(legs: &Legs<'_>, party_id: PartyId, room: &str) -> Option<&'static str> {
+    let party = Some(legs.parties[party_id].number);
     legs.events
         .inbox
         .events("conference_left")
@@ -89,10 +89,15 @@ fn undelivered_exit(legs: &Legs<'_>, index: usize, room: &str) -> Option<&'stati
 }
 
 /// Replaces the party's main stream with one to this room, with the default options.
-fn open_room_stream(setup: &mut LegSetup<'_>, index: usize, room: &str, has_following_bot: bool) {
+fn open_room_stream(
+    setup: &mut LegSetup<'_>,
+    party_id: PartyId,
+    room: &str,
+    has_following_bot: bool,
+) {
     let legs = &mut setup.legs;
     let engine = &mut *setup.engine;
-    let party = &legs.parties[index];
+    let party = &legs.parties[party_id];
     let participant = Participant {
         room: room.to_owned(),
         leg: party.name().to_owned(),
@@ -121,13 +126,13 @@ fn open_room_stream(setup: &mut LegSetup<'_>, index: usize, room: &str, has_foll
     }));
 
     let connects_first = false;
-    streams::replace(legs, index, room_stream, connects_first);
+    streams::replace(legs, party_id, room_stream, connects_first);
 }
 
 /// Replaces the party's bot with one to which the room's host connects.
-fn add_bot(legs: &mut Legs<'_>, index: usize, command: arguments::Stream) {
-    legs.end_room_bot(index, StreamEnd::Stopped);
-    let Some(membership) = legs.parties[index].membership_mut() else {
+fn add_bot(legs: &mut Legs<'_>, party_id: PartyId, command: arguments::Stream) {
+    legs.end_room_bot(party_id, StreamEnd::Stopped);
+    let Some(membership) = legs.parties[party_id].membership_mut() else {
         return;
     };
 
@@ -148,31 +153,31 @@ fn add_bot(legs: &mut Legs<'_>, index: usize, command: arguments::Stream) {
 
 /// Removes the party's bot or, if it has none, all bots of its room. If the party has yet to enter
 /// because it is ringing or has a prompt, the other bots stay until the party enters.
-fn remove_bots(legs: &mut Legs<'_>, index: usize) {
-    if legs.end_room_bot(index, StreamEnd::Stopped) {
+fn remove_bots(legs: &mut Legs<'_>, party_id: PartyId) {
+    if legs.end_room_bot(party_id, StreamEnd::Stopped) {
         return;
     }
 
-    let party = &legs.parties[index];
+    let party = &legs.parties[party_id];
     let is_delayed = party.is_dialing() || party.has_prompt();
     let entry_waits = is_delayed && !party.has_entered_room();
     // The bots of this call's parties end here, and the room's host removes those of other calls.
     if !entry_waits {
-        for other in legs.parties.indexes() {
-            if legs.parties[other].room() == legs.parties[index].room() {
+        for other in legs.parties.ids() {
+            if legs.parties[other].room() == legs.parties[party_id].room() {
                 legs.end_room_bot(other, StreamEnd::Stopped);
             }
         }
     }
 
-    if let Some(membership) = legs.parties[index].membership_mut() {
+    if let Some(membership) = legs.parties[party_id].membership_mut() {
         membership.request(legs.numbers.next(), RoomChange::RemoveBots);
     }
 }
 
 /// Applies the option `record`. If the command makes the party enter the room (`is_entry`), the
 /// option can start a recording, but neither stops nor resumes one.
-fn set_recorded(legs: &mut Legs<'_>, index: usize, records: bool, is_entry: bool) {
+fn set_recorded(legs: &mut Legs<'_>, party_id: PartyId, records: bool, is_entry: bool) {
     if records && !legs.settings.recordings {
         let reason = "recording requires `recordings` in [app.NAME]";
         legs.warn(reason, "cannot record the room");
@@ -191,7 +196,7 @@ fn set_recorded(legs: &mut Legs<'_>, index: usize, records: bool, is_entry: bool
     } else {
         &[RecordingChange::Stop]
     };
-    let Some(membership) = legs.parties[index].membership_mut() else {
+    let Some(membership) = legs.parties[party_id].membership_mut() else {
         return;
     };
     // A host of release 0.1.1 reads only this flag.
@@ -199,17 +204,17 @@ fn set_recorded(legs: &mut Legs<'_>, index: usize, records: bool, is_entry: bool
 
     let room = membership.participant.room.clone();
     for &change in changes {
-        if legs.parties[index].has_entered_room() {
+        if legs.parties[party_id].has_entered_room() {
             change_room_recording(legs, &room, change);
-        } else if let Some(membership) = legs.parties[index].membership_mut() {
+        } else if let Some(membership) = legs.parties[party_id].membership_mut() {
             membership.request(legs.numbers.next(), RoomChange::Recording(change));
         }
     }
 }
 
 /// Applies the options that concern only the party, and its prompts for the room.
-fn set_options(legs: &mut Legs<'_>, index: usize, command: ConferenceCommand) {
-    let party = &mut legs.parties[index];
+fn set_options(legs: &mut Legs<'_>, party_id: PartyId, command: ConferenceCommand) {
+    let party = &mut legs.parties[party_id];
     party.is_held = command.hold.unwrap_or(party.is_held);
 
     let Some(membership) = party.membership_mut() else {
@@ -275,15 +280,15 @@ pub(super) fn on_signal(legs: &mut Legs<'_>, signal: &ParticipantSignal) -> bool
         return false;
     }
 
-    let is_named = |index: &usize| {
-        let party = &legs.parties[*index];
+    let is_named = |party_id: &PartyId| {
+        let party = &legs.parties[*party_id];
         party.room() == Some(room) && signal.leg.as_ref().is_none_or(|leg| leg == party.name())
     };
-    let found = Vec::from_iter(legs.parties.indexes().filter(is_named));
-    let [index] = found[..] else {
+    let found = Vec::from_iter(legs.parties.ids().filter(is_named));
+    let [party_id] = found[..] else {
         return false;
     };
-    let party = &mut legs.parties[index];
+    let party = &mut legs.parties[party_id];
     let Some(membership) = party.membership_mut() else {
         return false;
     };
@@ -294,7 +299,7 @@ pub(super) fn on_signal(legs: &mut Legs<'_>, signal: &ParticipantSignal) -> bool
         ParticipantAction::Unmute => membership.participant.is_muted = false,
         ParticipantAction::Hold => party.is_held = true,
         ParticipantAction::Unhold => party.is_held = false,
-        ParticipantAction::Remove => legs.end_main_stream(index, StreamEnd::Removed),
+        ParticipantAction::Remove => legs.end_main_stream(party_id, StreamEnd::Removed),
     }
     true
 }
@@ -303,11 +308,11 @@ pub(super) fn on_signal(legs: &mut Legs<'_>, signal: &ParticipantSignal) -> bool
 pub(super) fn on_report(
     legs: &mut Legs<'_>,
     uploads: &mut Outbox,
-    index: usize,
+    party_id: PartyId,
     slot: Slot,
     report: RoomReport,
 ) {
-    let Some(membership) = legs.parties[index].membership_mut() else {
+    let Some(membership) = legs.parties[party_id].membership_mut() else {
         return;
     };
     if slot == Slot::Ringing {
@@ -343,17 +348,17 @@ pub(super) fn on_report(
             conference_id,
             participants: report.participants,
         };
-        legs.queue_event(index, &event);
+        legs.queue_event(party_id, &event);
     }
     if state.has_started && !previous_state.has_started {
         let event = AppEvent::ConferenceStarted {
             room,
             conference_id,
         };
-        legs.queue_event(index, &event);
+        legs.queue_event(party_id, &event);
     }
 
-    on_bot_report(legs, index, report);
+    on_bot_report(legs, party_id, report);
 }
 
 /// Queues the upload of the recordings that have been stopped since the participant's last report,
@@ -373,8 +378,8 @@ pub(super) fn upload_stopped(
 }
 
 /// Applies what the host has reported of the party's bot.
-fn on_bot_report(legs: &mut Legs<'_>, index: usize, report: RoomReport) {
-    let party = &mut legs.parties[index];
+fn on_bot_report(legs: &mut Legs<'_>, party_id: PartyId, report: RoomReport) {
+    let party = &mut legs.parties[party_id];
     let following = party.room_bot.as_ref().map(|bot| bot.number);
     let Some(membership) = party.membership_mut() else {
         return;
@@ -385,7 +390,7 @@ fn on_bot_report(legs: &mut Legs<'_>, index: usize, report: RoomReport) {
     };
 
     if report.removed_bot == Some(number) {
-        legs.end_room_bot(index, StreamEnd::Stopped);
+        legs.end_room_bot(party_id, StreamEnd::Stopped);
         return;
     }
 
@@ -399,7 +404,7 @@ fn on_bot_report(legs: &mut Legs<'_>, index: usize, report: RoomReport) {
             StreamPhase::Failed(reason) => StreamEnd::Failed(reason),
             _ => return,
         };
-        legs.end_room_bot(index, end);
+        legs.end_room_bot(party_id, end);
     }
 }
 

@@ -31,7 +31,7 @@ use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::media_control::MediaControl;
 use super::open_streams::OpenStreams;
-use super::party::{Party, PartyOutline};
+use super::party::{Party, PartyId, PartyOutline};
 use super::settings::Settings;
 use super::setup::LegSetup;
 use super::state::{OwnerChange, State};
@@ -199,18 +199,18 @@ impl EventContext<'_> {
                     replacement::on_invite(&mut self.setup(), id, &message);
                 }
                 _ if initial => self.setup().on_incoming(id, &message),
-                Some(index) => self.on_request(index, id, &message),
+                Some(party_id) => self.on_request(party_id, id, &message),
                 None => self.call.respond(id, Reply::new(200)), // From a fork that still rings.
             },
             Event::Ack { message } => {
-                if let Some(index) = party {
-                    self.legs().on_ack(index, &message);
+                if let Some(party_id) = party {
+                    self.legs().on_ack(party_id, &message);
                 }
             }
             // The UA has changed its SDP in an exchange that the core has completed itself.
             Event::Redescribed { message } => {
-                if let Some(index) = party {
-                    self.legs().on_sdp_answer(index, message.sdp());
+                if let Some(party_id) = party {
+                    self.legs().on_sdp_answer(party_id, message.sdp());
                 }
             }
             // A mark is a number that is attached to a request and returned with its responses.
@@ -224,15 +224,15 @@ impl EventContext<'_> {
                 _ if mark == 0 && method == Method::Invite => {
                     self.setup().on_final_response(message.as_ref());
                 }
-                Some(index) => self.legs().on_response(index, mark, message.as_ref()),
+                Some(party_id) => self.legs().on_response(party_id, mark, message.as_ref()),
                 None => {}
             },
             Event::Ended { cause, .. } => match party {
-                Some(index) => {
+                Some(party_id) => {
                     let is_redialled =
-                        cause == EndCause::Lost && redial::try_start(&mut self.legs(), index);
+                        cause == EndCause::Lost && redial::try_start(&mut self.legs(), party_id);
                     if !is_redialled {
-                        self.legs().on_ended(index, cause);
+                        self.legs().on_ended(party_id, cause);
                     }
                 }
                 None => self.setup().on_fork_ended(cause),
@@ -346,8 +346,8 @@ impl EventContext<'_> {
         // End whatever the application starts in a closed call, before any SIP message is sent.
         if self.state.lifecycle.is_closed {
             self.state.timers.clear();
-            for index in self.state.parties.indexes() {
-                self.legs().hang_up(index);
+            for party_id in self.state.parties.ids() {
+                self.legs().hang_up(party_id);
             }
         }
 
@@ -368,16 +368,16 @@ impl EventContext<'_> {
         self.reconcile_lifecycle();
     }
 
-    fn on_request(&mut self, index: usize, id: RequestId, request: &Message) {
+    fn on_request(&mut self, party_id: PartyId, id: RequestId, request: &Message) {
         let reply = match request.method() {
             Method::Update if request.sdp().is_empty() => Reply::new(200),
             Method::Invite | Method::Update | Method::Prack => {
-                return self.legs().on_offer(index, id);
+                return self.legs().on_offer(party_id, id);
             }
             Method::Options => Reply::new(200),
-            Method::Info | Method::Message => self.legs().on_info_or_message(index, request),
-            Method::Notify => self.legs().on_notify(index, request),
-            Method::Refer => return self.on_refer(index, id, request),
+            Method::Info | Method::Message => self.legs().on_info_or_message(party_id, request),
+            Method::Notify => self.legs().on_notify(party_id, request),
+            Method::Refer => return self.on_refer(party_id, id, request),
             _ => Reply::new(405).header("Allow", ALLOW),
         };
         self.call.respond(id, reply);
@@ -445,10 +445,10 @@ impl EventContext<'_> {
         match *event {
             MediaEvent::Lost {} => self.state.engine.needs_move = !self.state.engine.is_idle(),
             MediaEvent::Key(line, digit, mark) => {
-                if let Some(index) = self.state.parties.by_line(line)
+                if let Some(party_id) = self.state.parties.by_line(line)
                     && self.state.events.inbox.record_digit(mark)
                 {
-                    self.on_digit(index, digit);
+                    self.on_digit(party_id, digit);
                 }
             }
         }
@@ -456,8 +456,8 @@ impl EventContext<'_> {
 
     /// Handles a DTMF digit that the media engine has detected. A bot receives digits in the RTP. A
     /// conference room does not, so the digit is also queued on the party's stream to its room.
-    fn on_digit(&mut self, index: usize, digit: char) {
-        let party = &mut self.state.parties[index];
+    fn on_digit(&mut self, party_id: PartyId, digit: char) {
+        let party = &mut self.state.parties[party_id];
         if party.room().is_some()
             && !party.hides_digits()
             && let Some(room_stream) = &mut party.main_stream
@@ -465,7 +465,7 @@ impl EventContext<'_> {
             room_stream.push_digit(digit);
         }
 
-        if !self.legs().ivr().on_digit(index, digit, None) {
+        if !self.legs().ivr().on_digit(party_id, digit, None) {
             self.state.cdr.digits_dropped += 1;
         }
     }
@@ -500,12 +500,12 @@ impl EventContext<'_> {
         clear_if_due(&mut state.transcriptions.not_before, now);
 
         let mut legs = self.legs();
-        for index in legs.parties.indexes() {
-            clear_if_due(&mut legs.parties[index].sdp.not_before, now);
-            legs.with_dialing(index, Dialing::on_timer);
-            legs.ivr().on_timer(index);
-            legs.warn_of_waiting_callee(index);
-            legs.complete_requests(index, None, |request| request.until <= now);
+        for party_id in legs.parties.ids() {
+            clear_if_due(&mut legs.parties[party_id].sdp.not_before, now);
+            legs.with_dialing(party_id, Dialing::on_timer);
+            legs.ivr().on_timer(party_id);
+            legs.warn_of_waiting_callee(party_id);
+            legs.complete_requests(party_id, None, |request| request.until <= now);
         }
 
         self.on_referral_timer();
@@ -588,7 +588,7 @@ impl EventContext<'_> {
             || state.exits.len() > 0
             || state.transcriptions.len() > 0;
         let is_busy = state.events.in_flight.is_some() || has_tasks;
-        let is_empty = state.parties.indexes().is_empty() && state.timers.is_empty();
+        let is_empty = state.parties.is_empty() && state.timers.is_empty();
         if is_busy || !is_empty || state.lifecycle.is_over {
             return;
         }

@@ -9,6 +9,7 @@
 use callring_app::{Message, Reply, RequestId};
 
 use super::legs::{ANSWER_MAX, Legs};
+use super::party::PartyId;
 use crate::media::sdp::{SDP, answer_for};
 
 impl Legs<'_> {
@@ -16,8 +17,8 @@ impl Legs<'_> {
     ///
     /// The party must be the unanswered caller, whose INVITE has an offer and has had no such 183.
     /// A party that is dialled for the caller with `early_media` must have sent SDP.
-    pub(super) fn awaits_early_media(&self, index: usize) -> Option<(RequestId, Message)> {
-        let caller = &self.parties[index];
+    pub(super) fn awaits_early_media(&self, party_id: PartyId) -> Option<(RequestId, Message)> {
+        let caller = &self.parties[party_id];
         if !caller.is_unanswered_caller() || caller.early_answer.is_some() {
             return None;
         }
@@ -31,14 +32,14 @@ impl Legs<'_> {
             return None;
         }
 
-        self.leg(index)?
+        self.leg(party_id)?
             .open_invite()
             .filter(|(_, invite)| !invite.sdp().is_empty())
     }
 
     /// Sends a 183 with this SDP answer to the caller.
-    pub(super) fn start_early_media(&mut self, index: usize, id: RequestId, answer: String) {
-        let caller = &mut self.parties[index];
+    pub(super) fn start_early_media(&mut self, party_id: PartyId, id: RequestId, answer: String) {
+        let caller = &mut self.parties[party_id];
         if let Some(leg) = caller.leg {
             let reply = Reply::new(183).body(SDP, answer.clone());
             self.call.at(leg).respond(id, reply);
@@ -50,11 +51,11 @@ impl Legs<'_> {
     }
 
     /// Handles a provisional response from a party that is dialled for another party.
-    pub(super) fn pass_progress(&mut self, index: usize, sdp: &[u8]) {
-        let Some(partner) = self.parties.partner_of(index) else {
+    pub(super) fn pass_progress(&mut self, party_id: PartyId, sdp: &[u8]) {
+        let Some(partner) = self.parties.partner_of(party_id) else {
             return;
         };
-        if !self.parties[index].passes_early_media || sdp.is_empty() {
+        if !self.parties[party_id].passes_early_media || sdp.is_empty() {
             return self.ring();
         }
 
@@ -76,12 +77,12 @@ impl Legs<'_> {
 
     /// Sends the 200 to a caller that has early media, once a command has requested that the call
     /// be answered.
-    pub(super) fn confirm_early_media(&mut self, index: usize) {
-        if self.parties[index].sdp.request.is_some()
-            && let Some(answer) = self.parties[index].early_answer.take()
+    pub(super) fn confirm_early_media(&mut self, party_id: PartyId) {
+        if self.parties[party_id].sdp.request.is_some()
+            && let Some(answer) = self.parties[party_id].early_answer.take()
         {
-            self.respond_with_sdp(index, answer);
-            self.parties[index].sdp.mark_stale();
+            self.respond_with_sdp(party_id, answer);
+            self.parties[party_id].sdp.mark_stale();
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Executes the commands of a response, or of the fallback that runs when the application fails.
 //!
-//! A *party* is a leg as the application sees it, and `index` is its position in `Parties`.
+//! A *party* is a leg as the application sees it, and `party_id` is its position in `Parties`.
 //!
 //! A list of commands can be out of date. A dialled party may have answered while the application
 //! was handling the event, and the fallback is written without knowledge of the call. The parties
@@ -17,7 +17,7 @@ use super::context::EventContext;
 use super::delivery::InFlightEvent;
 use super::fallback::is_in_conversation;
 use super::inbox::InboxEntry;
-use super::party::{Parties, Party};
+use super::party::{Parties, Party, PartyId};
 use super::recording_pause::PauseAction;
 use super::speech_input::RepeatablePrompts;
 use super::task_payloads::{CallToCallSignal, RemoteSignal};
@@ -29,8 +29,8 @@ const RECORDINGS_MAX: usize = 8;
 /// The parties that a list of commands must leave as they are.
 #[derive(Default)]
 struct Protected {
-    /// Their indexes.
-    parties: Vec<usize>,
+    /// Their IDs.
+    parties: Vec<PartyId>,
     /// Whether even the commands that interrupt nothing are skipped.
     skips_all_commands: bool,
 }
@@ -39,9 +39,9 @@ impl Protected {
     /// Protects the parties that do not wait for the application: those that are bridged or about
     /// to be, and those with a two-way stream to a bot or a room.
     fn against_fallback(parties: &Parties) -> Self {
-        let is_in_use = |index: &usize| is_in_conversation(parties, *index);
+        let is_in_use = |party_id: &PartyId| is_in_conversation(parties, *party_id);
         Self {
-            parties: parties.indexes().filter(is_in_use).collect(),
+            parties: parties.ids().filter(is_in_use).collect(),
             skips_all_commands: true,
         }
     }
@@ -50,11 +50,11 @@ impl Protected {
     /// the party that it is bridged to.
     fn against_response(parties: &Parties) -> Self {
         let mut protected = Self::default();
-        for index in parties.indexes() {
-            if parties[index].has_unreported_bridge
-                && let Some(partner) = parties.bridged_to(index)
+        for party_id in parties.ids() {
+            if parties[party_id].has_unreported_bridge
+                && let Some(partner) = parties.bridged_to(party_id)
             {
-                protected.parties.extend([index, partner]);
+                protected.parties.extend([party_id, partner]);
             }
         }
         protected
@@ -62,7 +62,7 @@ impl Protected {
 
     /// Returns whether a command for `target` must be skipped. A `hangup` without a leg is not
     /// tested here, because it is executed for the unprotected parties.
-    fn blocks(&self, verb: &Verb, target: Option<usize>, parties: &Parties) -> bool {
+    fn blocks(&self, verb: &Verb, target: Option<PartyId>, parties: &Parties) -> bool {
         let Some(impact) = Impact::of(verb, target, parties) else {
             return false;
         };
@@ -70,24 +70,24 @@ impl Protected {
         let is_protected = impact
             .parties
             .iter()
-            .any(|index| self.parties.contains(index));
+            .any(|party_id| self.parties.contains(party_id));
         is_protected && (impact.interrupts || self.skips_all_commands)
     }
 }
 
 /// How a command affects the parties.
 struct Impact {
-    /// The indexes of the parties that it concerns.
-    parties: Vec<usize>,
+    /// The parties that it concerns.
+    parties: Vec<PartyId>,
     /// Whether it would end or interrupt their conversation.
     interrupts: bool,
 }
 
 impl Impact {
     /// Returns the impact of a command for `target`, or `None` if it is never skipped.
-    fn of(verb: &Verb, target: Option<usize>, parties: &Parties) -> Option<Self> {
-        let on_party = |index: Option<usize>, interrupts| Self {
-            parties: Vec::from_iter(index),
+    fn of(verb: &Verb, target: Option<PartyId>, parties: &Parties) -> Option<Self> {
+        let on_party = |party_id: Option<PartyId>, interrupts| Self {
+            parties: Vec::from_iter(party_id),
             interrupts,
         };
 
@@ -95,21 +95,21 @@ impl Impact {
             Verb::Timer(_) | Verb::Tell { .. } | Verb::Shared(_) => return None,
             Verb::PauseRecording { .. } | Verb::ResumeRecording { .. } => return None,
             Verb::Dial(_) | Verb::Join(_) => {
-                let index_of = |name: &Name| parties.by_name(&name.0);
+                let id_of = |name: &Name| parties.by_name(&name.0);
                 // Joining two parties that are already bridged changes nothing.
                 let keeps_bridge = match verb.legs_to_join() {
                     [leg, other] => {
-                        index_of(leg).is_some_and(|leg| parties.bridged_to(leg) == index_of(other))
+                        id_of(leg).is_some_and(|leg| parties.bridged_to(leg) == id_of(other))
                     }
                     _ => false,
                 };
                 Self {
-                    parties: verb.legs_to_join().iter().filter_map(index_of).collect(),
+                    parties: verb.legs_to_join().iter().filter_map(id_of).collect(),
                     interrupts: !keeps_bridge,
                 }
             }
             Verb::Ring {} | Verb::Answer {} | Verb::Reject { .. } => {
-                let caller = parties.iter().position(|party| party.cdr.incoming);
+                let caller = parties.find(|party| party.cdr.incoming);
                 on_party(caller, matches!(verb, Verb::Reject { .. }))
             }
             _ => {
@@ -125,13 +125,13 @@ impl Impact {
     }
 }
 
-/// Returns the index of the party that a command addresses: the one that it names as its `leg`, or
+/// Returns the party that a command addresses: the one that it names as its `leg`, or
 /// else the `party` of the event, or else the oldest.
-fn target_of(leg: Option<&Name>, party: Option<u32>, parties: &Parties) -> Option<usize> {
+fn target_of(leg: Option<&Name>, party: Option<u32>, parties: &Parties) -> Option<PartyId> {
     match (leg, party) {
         (Some(name), _) => parties.by_name(&name.0),
         (None, Some(party)) => parties.by_number(party),
-        (None, None) => parties.iter().position(Party::is_live),
+        (None, None) => parties.find(Party::is_live),
     }
 }
 
@@ -156,7 +156,7 @@ impl EventContext<'_> {
             (Verb::Hangup {}, None) => true,
             (Verb::Hangup {}, Some(Name(name))) => parties
                 .by_name(name)
-                .is_some_and(|index| protected.parties.contains(&index)),
+                .is_some_and(|party_id| protected.parties.contains(&party_id)),
             _ => false,
         };
         protected.skips_all_commands = commands.iter().any(hangs_up_protected);
@@ -212,19 +212,19 @@ impl EventContext<'_> {
             let joined = verb.legs_to_join_after_prompt(self.cuts_prompts);
             joining.extend(joined.iter().filter_map(|name| parties.by_name(&name.0)));
 
-            if let (Verb::Play(_), Some(index)) = (&verb, target) {
-                if prompted.contains(&index) && parties[index].has_prompt() {
-                    self.warn_replaced(position, index);
+            if let (Verb::Play(_), Some(party_id)) = (&verb, target) {
+                if prompted.contains(&party_id) && parties[party_id].has_prompt() {
+                    self.warn_replaced(position, party_id);
                 }
-                prompted.push(index);
+                prompted.push(party_id);
             }
 
             if ends_all {
                 if !protected.parties.is_empty() {
                     skipped.push(position);
                 }
-                let is_unprotected = |index: &usize| !protected.parties.contains(index);
-                let ending = Vec::from_iter(self.state.parties.indexes().filter(is_unprotected));
+                let is_unprotected = |party_id: &PartyId| !protected.parties.contains(party_id);
+                let ending = Vec::from_iter(self.state.parties.ids().filter(is_unprotected));
                 self.hang_up(ending, &prompted, HangupScope::Call);
             } else if matches!(verb, Verb::Hangup {}) {
                 self.hang_up(Vec::from_iter(target), &prompted, HangupScope::Leg);
@@ -234,18 +234,21 @@ impl EventContext<'_> {
         }
 
         // A prompt that was requested together with a join plays to its end before the bridge.
-        for index in prompted.into_iter().filter(|index| joining.contains(index)) {
-            self.state.parties[index].prompt_delays_join = true;
+        for party_id in prompted
+            .into_iter()
+            .filter(|party_id| joining.contains(party_id))
+        {
+            self.state.parties[party_id].prompt_delays_join = true;
         }
         skipped
     }
 
-    /// Returns the index of the caller if the commands answer it only once its bot has accepted the
+    /// Returns the caller if the commands answer it only once its bot has accepted the
     /// connection. That is pointless if another command needs the answer at once, and the bot would
     /// meanwhile have a connection without a stream.
-    fn caller_awaiting_bot(&self, commands: &[Command], party: Option<u32>) -> Option<usize> {
+    fn caller_awaiting_bot(&self, commands: &[Command], party: Option<u32>) -> Option<PartyId> {
         let parties = &self.state.parties;
-        let caller = parties.iter().position(Party::is_unanswered_caller)?;
+        let caller = parties.find(Party::is_unanswered_caller)?;
 
         let mut connects_first = false;
         for Command { verb, leg } in commands {
@@ -266,30 +269,30 @@ impl EventContext<'_> {
     }
 
     /// Hangs up parties, each when its endpoint has played its prompt.
-    fn hang_up(&mut self, ending: Vec<usize>, prompted: &[usize], scope: HangupScope) {
+    fn hang_up(&mut self, ending: Vec<PartyId>, prompted: &[PartyId], scope: HangupScope) {
         let parties = &self.state.parties;
         // The hang-up waits if the same list of commands plays a prompt to the party. For a party
         // without a partner, it also waits while the end of an earlier prompt is still in the
         // endpoint's jitter buffer.
-        let waits = |index: &usize| {
-            let is_audible = parties[*index].audible_until > Some(self.now);
-            prompted.contains(index) || (is_audible && !parties.is_paired(*index))
+        let waits = |party_id: &PartyId| {
+            let is_audible = parties[*party_id].audible_until > Some(self.now);
+            prompted.contains(party_id) || (is_audible && !parties.is_paired(*party_id))
         };
         let (later, immediately): (Vec<_>, Vec<_>) = ending.into_iter().partition(waits);
 
-        for index in later {
-            self.state.parties[index].is_hangup_pending = true;
+        for party_id in later {
+            self.state.parties[party_id].is_hangup_pending = true;
         }
-        for index in immediately {
+        for party_id in immediately {
             match scope {
-                HangupScope::Call => self.legs().hang_up(index),
-                HangupScope::Leg => self.legs().hang_up_on_command(index),
+                HangupScope::Call => self.legs().hang_up(party_id),
+                HangupScope::Leg => self.legs().hang_up_on_command(party_id),
             }
         }
     }
 
-    fn warn_replaced(&mut self, position: usize, index: usize) {
-        let leg = self.state.parties[index].name();
+    fn warn_replaced(&mut self, position: usize, party_id: PartyId) {
+        let leg = self.state.parties[party_id].name();
         let reason = format!(
             "do[{position}] replaces an earlier prompt for the leg {leg:?}; to play both, list \
              them in one `play`"
@@ -315,26 +318,26 @@ impl EventContext<'_> {
         }
     }
 
-    /// Executes a command other than `hangup`. `target` is the index of the party that it
+    /// Executes a command other than `hangup`. `target` is the party that it
     /// addresses. A command that needs a party is ignored if that party is unknown or has ended.
     /// `awaiting_bot` is the result of [`Self::caller_awaiting_bot`].
-    fn execute_verb(&mut self, verb: Verb, target: Option<usize>, awaiting_bot: Option<usize>) {
-        let present = target.filter(|index| self.state.parties[*index].is_live());
+    fn execute_verb(&mut self, verb: Verb, target: Option<PartyId>, awaiting_bot: Option<PartyId>) {
+        let present = target.filter(|party_id| self.state.parties[*party_id].is_live());
         let awaits_bot = present.is_some() && present == awaiting_bot;
         let mut legs = self.legs();
 
         // These two start when the leg is answered, so they can wait for its bot too.
-        if let (Verb::Collect(_) | Verb::Record(_), Some(index)) = (&verb, present)
+        if let (Verb::Collect(_) | Verb::Record(_), Some(party_id)) = (&verb, present)
             && !awaits_bot
         {
-            legs.schedule_answer(index);
+            legs.schedule_answer(party_id);
         }
 
         match (verb, present) {
             (Verb::Ring {}, _) => legs.ring(),
             (Verb::Answer {}, _) => {
-                for index in legs.parties.indexes() {
-                    legs.schedule_answer(index);
+                for party_id in legs.parties.ids() {
+                    legs.schedule_answer(party_id);
                 }
             }
             (Verb::Reject { status, headers }, _) => legs.reject(Reply {
@@ -366,12 +369,12 @@ impl EventContext<'_> {
             // `collect` also applies to a party that has ended, because its digits may still be
             // queued.
             (Verb::Collect(collect), _) => {
-                if let Some(index) = target {
-                    self.collect(index, &collect);
+                if let Some(party_id) = target {
+                    self.collect(party_id, &collect);
                 }
             }
-            (Verb::Play(prompts), Some(index)) => self.play(index, prompts.0),
-            (Verb::Record(record), Some(index)) => self.record(index, record),
+            (Verb::Play(prompts), Some(party_id)) => self.play(party_id, prompts.0),
+            (Verb::Record(record), Some(party_id)) => self.record(party_id, record),
             (Verb::PauseRecording { name }, _) => {
                 self.pause_recording(present, name, PauseAction::Pause);
             }
@@ -379,73 +382,80 @@ impl EventContext<'_> {
                 self.pause_recording(present, name, PauseAction::Resume);
             }
             (Verb::Stop { activity, name }, _) => self.stop(present, activity, name),
-            (Verb::Stream(mut stream), Some(index)) => {
+            (Verb::Stream(mut stream), Some(party_id)) => {
                 stream.connect_first = Some(awaits_bot);
-                streams::start(&mut self.setup(), index, stream);
+                streams::start(&mut self.setup(), party_id, stream);
             }
-            (Verb::Conference(command), Some(index)) => {
-                conference::enter(&mut self.setup(), index, *command);
+            (Verb::Conference(command), Some(party_id)) => {
+                conference::enter(&mut self.setup(), party_id, *command);
             }
-            (Verb::Request(request), Some(index)) => legs.request(index, request),
-            (Verb::Transfer(transfer), Some(index)) => legs.transfer(index, transfer),
-            (Verb::Hold {}, Some(index)) => {
-                legs.schedule_answer(index);
-                legs.parties.unjoin(index);
-                legs.parties[index].is_held = true;
+            (Verb::Request(request), Some(party_id)) => legs.request(party_id, request),
+            (Verb::Transfer(transfer), Some(party_id)) => legs.transfer(party_id, transfer),
+            (Verb::Hold {}, Some(party_id)) => {
+                legs.schedule_answer(party_id);
+                legs.parties.unjoin(party_id);
+                legs.parties[party_id].is_held = true;
             }
             (Verb::Hangup {} | Verb::Say(_) | Verb::Dtmf(_), _) | (_, None) => {}
         }
     }
 
-    fn collect(&mut self, index: usize, command: &Collect) {
+    fn collect(&mut self, party_id: PartyId, command: &Collect) {
         let has_recogniser = self.has_recogniser;
         let mut setup = self.setup();
         setup.legs.events.has_secret |= command.secret;
-        setup.legs.ivr().collect(index, command);
+        setup.legs.ivr().collect(party_id, command);
         if command.speech {
-            recognition::start(&mut setup, index, command, has_recogniser);
+            recognition::start(&mut setup, party_id, command, has_recogniser);
         }
     }
 
-    fn play(&mut self, index: usize, prompts: Vec<String>) {
+    fn play(&mut self, party_id: PartyId, prompts: Vec<String>) {
         if self.has_recogniser {
-            self.state.parties[index].last_prompts = RepeatablePrompts::of(&prompts);
+            self.state.parties[party_id].last_prompts = RepeatablePrompts::of(&prompts);
         }
 
         let mut legs = self.legs();
-        legs.schedule_answer(index);
-        legs.ivr().play(index, prompts);
+        legs.schedule_answer(party_id);
+        legs.ivr().play(party_id, prompts);
     }
 
     /// Executes a `stop` command. The name of a recording is unique within the call.
-    fn stop(&mut self, target: Option<usize>, activity: Option<Activity>, name: Option<Name>) {
+    fn stop(&mut self, target: Option<PartyId>, activity: Option<Activity>, name: Option<Name>) {
         let mut legs = self.legs();
         match (name, target) {
             (Some(Name(name)), _) if activity == Some(Activity::Record) => {
                 recording_pause::stop(&mut legs, &name);
             }
-            (Some(Name(name)), Some(index)) => streams::stop_listener(&mut legs, index, &name),
-            (None, Some(index)) => {
-                legs.ivr().stop(index, activity);
-                streams::stop(&mut legs, index, activity);
+            (Some(Name(name)), Some(party_id)) => {
+                streams::stop_listener(&mut legs, party_id, &name)
+            }
+            (None, Some(party_id)) => {
+                legs.ivr().stop(party_id, activity);
+                streams::stop(&mut legs, party_id, activity);
             }
             (_, None) => {}
         }
     }
 
-    fn pause_recording(&mut self, target: Option<usize>, name: Option<Name>, action: PauseAction) {
+    fn pause_recording(
+        &mut self,
+        target: Option<PartyId>,
+        name: Option<Name>,
+        action: PauseAction,
+    ) {
         let name = name.as_ref().map(|name| &*name.0);
         recording_pause::set_paused(&mut self.legs(), target, name, action);
     }
 
     /// Executes a `record` command. If it cannot run, its recording fails at once.
-    fn record(&mut self, index: usize, record: Record) {
+    fn record(&mut self, party_id: PartyId, record: Record) {
         let name = record.name().to_owned();
         let has_destination =
             self.settings.recordings || (record.transcribe && self.has_recogniser);
         let has_backlog = self.state.uploads.is_full()
             || (record.transcribe && self.state.transcriptions.is_full());
-        self.legs().ivr().record(index, record);
+        self.legs().ivr().record(party_id, record);
 
         let reason = if !self.settings.media || !has_destination {
             "recording requires [[media]], and `recordings` in [app.NAME]"
@@ -460,7 +470,7 @@ impl EventContext<'_> {
         self.legs().warn(reason, "cannot record the call");
         self.legs()
             .ivr()
-            .end_recordings(index, "failed", |recording| recording.name == name);
+            .end_recordings(party_id, "failed", |recording| recording.name == name);
     }
 
     /// Executes a `tell` command, which sends `body` to the call `to` as a signal.

@@ -9,7 +9,7 @@ use super::arguments::Name;
 use super::commands::{Command, Verb, parse_commands};
 use super::context::{APP_FAILED, EventContext};
 use super::events::StoredEvent;
-use super::party::{Parties, Party};
+use super::party::{Parties, Party, PartyId};
 use super::speech_input::SpeechInput;
 use super::state::State;
 use crate::common::{Ms, ms, unavailable};
@@ -21,8 +21,8 @@ const QUESTION_TIMEOUT_MAX: Ms = 120_000;
 const MESSAGE_LENGTH_MAX: Ms = 600_000;
 
 /// Returns whether the party is bridged or about to be, or has a two-way stream to a bot or a room.
-pub(super) fn is_in_conversation(parties: &Parties, index: usize) -> bool {
-    parties.is_paired(index) || parties[index].two_way_stream().is_some()
+pub(super) fn is_in_conversation(parties: &Parties, party_id: PartyId) -> bool {
+    parties.is_paired(party_id) || parties[party_id].two_way_stream().is_some()
 }
 
 /// Returns whether the party's endpoint is expected to press keys or to speak.
@@ -66,10 +66,10 @@ impl State {
     /// Returns the first party that waits only for the application. That excludes a party that is
     /// bridged, has a party dialled for it, is about to be hung up, or is connected to a bot or a
     /// room.
-    fn first_waiting_for_app(&self) -> Option<usize> {
-        self.parties.indexes().find(|&index| {
-            let party = &self.parties[index];
-            let is_alone = party.leg.is_some() && self.parties.paired_with(index).is_empty();
+    fn first_waiting_for_app(&self) -> Option<PartyId> {
+        self.parties.ids().find(|&party_id| {
+            let party = &self.parties[party_id];
+            let is_alone = party.leg.is_some() && self.parties.paired_with(party_id).is_empty();
             is_alone && !party.is_hangup_pending && party.two_way_stream().is_none()
         })
     }
@@ -91,21 +91,21 @@ impl State {
 
     /// Returns the idle parties. There are none while a party is being dialled, or a party outside
     /// a conversation has a running command, because the others may be waiting for its result.
-    fn idle_parties(&self, has_fallback: bool) -> Vec<usize> {
+    fn idle_parties(&self, has_fallback: bool) -> Vec<PartyId> {
         let parties = &self.parties;
         let (talking, mut alone): (Vec<_>, Vec<_>) = parties
-            .indexes()
-            .filter(|index| parties[*index].is_live())
-            .partition(|index| is_in_conversation(parties, *index));
+            .ids()
+            .filter(|party_id| parties[*party_id].is_live())
+            .partition(|party_id| is_in_conversation(parties, *party_id));
 
-        let is_busy = |index: &usize| self.has_running_command(&parties[*index]);
+        let is_busy = |party_id: &PartyId| self.has_running_command(&parties[*party_id]);
         if parties.iter().any(Party::is_dialing) || alone.iter().any(is_busy) {
             return Vec::new();
         }
 
         // A party on hold waits for the end of a consultation, or the fallback has left it there.
         let may_be_held = !talking.is_empty() || has_fallback;
-        alone.retain(|index| !(may_be_held && parties[*index].is_held));
+        alone.retain(|party_id| !(may_be_held && parties[*party_id].is_held));
         alone
     }
 }
@@ -149,8 +149,8 @@ impl EventContext<'_> {
         let parties = &self.state.parties;
         let ends_caller = |command: &Command| {
             let is_caller = |Name(name): &Name| {
-                let index = parties.by_name(name);
-                index.is_some_and(|index| parties[index].cdr.incoming)
+                let party_id = parties.by_name(name);
+                party_id.is_some_and(|party_id| parties[party_id].cdr.incoming)
             };
             matches!(command.verb, Verb::Hangup {}) && command.leg.as_ref().is_none_or(is_caller)
         };
@@ -188,13 +188,13 @@ impl EventContext<'_> {
         self.explain_failure();
         self.state.cdr.fallbacks += 1;
         let mut legs = self.legs();
-        for index in idle {
-            let party = &legs.parties[index];
+        for party_id in idle {
+            let party = &legs.parties[party_id];
             let reason = format!("the application has no command for {:?}", party.name());
             if party.is_unanswered_caller() {
                 legs.reject(unavailable());
             } else {
-                legs.hang_up(index);
+                legs.hang_up(party_id);
             }
             legs.warn(&reason, "ending an idle leg after a failure");
         }
@@ -204,8 +204,8 @@ impl EventContext<'_> {
     /// Records the application's failure as the call's outcome, unless a conversation continues.
     fn explain_failure(&mut self) {
         let parties = &self.state.parties;
-        let mut indexes = parties.indexes();
-        if !indexes.any(|index| is_in_conversation(parties, index)) {
+        let mut ids = parties.ids();
+        if !ids.any(|party_id| is_in_conversation(parties, party_id)) {
             self.call.explain_end(APP_FAILED);
         }
     }
@@ -218,11 +218,11 @@ impl EventContext<'_> {
             return None;
         }
 
-        let index = self.state.first_waiting_for_app()?;
-        let party = &self.state.parties[index];
+        let party_id = self.state.first_waiting_for_app()?;
+        let party = &self.state.parties[party_id];
         let number = party.number;
         let is_ringing = party.is_unanswered_caller();
-        let commands = self.fallback_commands(index);
+        let commands = self.fallback_commands(party_id);
         if commands.is_none() && !is_ringing {
             return None;
         }
@@ -244,10 +244,10 @@ impl EventContext<'_> {
     }
 
     /// Returns the fallback's commands, if it has any that are valid for this call. A `dial`
-    /// without `join` is for the party with this index.
-    fn fallback_commands(&mut self, index: usize) -> Option<Vec<Command>> {
+    /// without `join` is for the party `party_id`.
+    fn fallback_commands(&mut self, party_id: PartyId) -> Option<Vec<Command>> {
         let json = self.settings.fallback.as_deref()?;
-        let leg = self.state.parties[index].name();
+        let leg = self.state.parties[party_id].name();
 
         let checked = parse_commands(json).and_then(|mut commands| {
             for command in &mut commands {

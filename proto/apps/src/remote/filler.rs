@@ -9,7 +9,7 @@
 //! to, or will be once it answers. A *bot* is a WebSocket server that exchanges audio with a party.
 
 use super::legs::Legs;
-use super::party::Party;
+use super::party::{Party, PartyId};
 use crate::common::{Ms, clear_if_due};
 use crate::media::commands::{RINGING, SILENCE};
 
@@ -22,14 +22,14 @@ const RINGBACK_AFTER: Ms = 2_000;
 
 /// Returns the party's filler, if it needs one now. Some fillers start only after a delay, and this
 /// function also sets and clears that deadline in `Party::silence_at`.
-pub(super) fn select(legs: &mut Legs<'_>, index: usize) -> Option<String> {
-    let music = music(legs, index);
+pub(super) fn select(legs: &mut Legs<'_>, party_id: PartyId) -> Option<String> {
+    let music = music(legs, party_id);
     let delayed = match music {
-        None if receives_nothing(legs, index) => Some((SILENCE, SILENCE_AFTER)),
-        None if waits_for_bot(&legs.parties[index]) => Some((RINGING, RINGBACK_AFTER)),
+        None if receives_nothing(legs, party_id) => Some((SILENCE, SILENCE_AFTER)),
+        None if waits_for_bot(&legs.parties[party_id]) => Some((RINGING, RINGBACK_AFTER)),
         _ => None,
     };
-    let party = &mut legs.parties[index];
+    let party = &mut legs.parties[party_id];
     let Some((filler, delay)) = delayed else {
         party.silence_at = None;
         return music;
@@ -56,8 +56,8 @@ fn waits_for_bot(party: &Party) -> bool {
 
 /// Returns the prompt for a party that is on hold, or that waits for its partner to answer, for a
 /// slow application or for an unreachable bot.
-fn music(legs: &Legs<'_>, index: usize) -> Option<String> {
-    let party = &legs.parties[index];
+fn music(legs: &Legs<'_>, party_id: PartyId) -> Option<String> {
+    let party = &legs.parties[party_id];
     let hold = legs.settings.hold.as_ref();
     if let Some(stream) = party.two_way_stream() {
         if !stream.is_waiting && !party.is_held {
@@ -75,8 +75,8 @@ fn music(legs: &Legs<'_>, index: usize) -> Option<String> {
     }
 
     // The parties that are joined to this one, or are being dialled for it.
-    let partner_indexes = legs.parties.paired_with(index);
-    let partners = || partner_indexes.iter().map(|index| &legs.parties[*index]);
+    let partner_ids = legs.parties.paired_with(party_id);
+    let partners = || partner_ids.iter().map(|party_id| &legs.parties[*party_id]);
     if partners().any(|partner| is_audible_to(partner, party)) {
         return None;
     }
@@ -115,8 +115,8 @@ fn is_audible_to(partner: &Party, party: &Party) -> bool {
 }
 
 /// Returns whether the party's endpoint expects RTP, and no source sends it any.
-fn receives_nothing(legs: &Legs<'_>, index: usize) -> bool {
-    let party = &legs.parties[index];
+fn receives_nothing(legs: &Legs<'_>, party_id: PartyId) -> bool {
+    let party = &legs.parties[party_id];
     if !legs.settings.media || !party.is_up() || party.sdp.has_put_on_hold {
         return false;
     }
@@ -128,7 +128,7 @@ fn receives_nothing(legs: &Legs<'_>, index: usize) -> bool {
         let has_prompt = other.has_prompt() && other.is_line_occupied();
         (other.is_up() || other.has_early_media()) && !has_prompt
     };
-    let partners = legs.parties.paired_with(index);
+    let partners = legs.parties.paired_with(party_id);
     !partners
         .into_iter()
         .any(|other| sends(&legs.parties[other]))

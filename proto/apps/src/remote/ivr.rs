@@ -13,7 +13,7 @@ use super::arguments::DIGITS_MAX;
 use super::commands::{Activity, Collect, Record};
 use super::events::{AppEvent, PromptFailure, StoredEvent};
 use super::inbox::{Inbox, InboxEntry};
-use super::party::{Counter, Parties};
+use super::party::{Counter, Parties, PartyId};
 use super::speech_input::{Progress, SpeechInput};
 use crate::common::{Ms, clear_if_due};
 use crate::media::commands::LegAudio;
@@ -42,8 +42,8 @@ pub(super) struct Ivr<'a> {
 }
 
 impl Ivr<'_> {
-    pub(super) fn play(&mut self, index: usize, prompts: Vec<String>) {
-        let party = &mut self.parties[index];
+    pub(super) fn play(&mut self, party_id: PartyId, prompts: Vec<String>) {
+        let party = &mut self.parties[party_id];
         let playback = Playback::of_prompts(self.numbers.next(), prompts);
         let replaced = party.playing.replace(playback);
         if let Some(music) = replaced.filter(|playback| !playback.is_prompt()) {
@@ -62,8 +62,8 @@ impl Ivr<'_> {
 
     /// Ends the playback. It queues `played`, unless the prompt led into a collect, recording or
     /// hang-up.
-    pub(super) fn end_playing(&mut self, index: usize, reason: &str) {
-        let party = &mut self.parties[index];
+    pub(super) fn end_playing(&mut self, party_id: PartyId, reason: &str) {
+        let party = &mut self.parties[party_id];
         let Some(mut playing) = party.playing.take().filter(Playback::is_prompt) else {
             return;
         };
@@ -91,11 +91,11 @@ impl Ivr<'_> {
     /// the prompt's duration, or the reason why it cannot be played.
     pub(super) fn on_prompt_started(
         &mut self,
-        index: usize,
+        party_id: PartyId,
         number: u32,
         length: Result<Ms, &str>,
     ) {
-        let party = &mut self.parties[index];
+        let party = &mut self.parties[party_id];
         // The step may have started the hold music, or the prompt that interrupts it.
         if let Some(music) = &mut party.replaced_music {
             music.on_started(number, length.ok(), self.now);
@@ -108,14 +108,14 @@ impl Ivr<'_> {
             && playing.on_started(number, length.ok(), self.now)
             && let Err(reason) = length
         {
-            self.fail_playing(index, reason);
+            self.fail_playing(party_id, reason);
         }
     }
 
     /// Handles a prompt of the playback with this number that has not started, because it is slow
     /// to load.
-    pub(super) fn on_prompt_loading(&mut self, index: usize, number: u32) {
-        let party = &mut self.parties[index];
+    pub(super) fn on_prompt_loading(&mut self, party_id: PartyId, number: u32) {
+        let party = &mut self.parties[party_id];
         match &mut party.replaced_music {
             Some(music) if music.number == number => {
                 music.on_started(number, Some(0), self.now);
@@ -126,21 +126,21 @@ impl Ivr<'_> {
 
     /// Ends a playback whose current prompt cannot be played. The cause is reported in `played`, or
     /// in the event that ends what the prompt led into.
-    pub(super) fn fail_playing(&mut self, index: usize, error: &str) {
-        let party = &mut self.parties[index];
+    pub(super) fn fail_playing(&mut self, party_id: PartyId, error: &str) {
+        let party = &mut self.parties[party_id];
         party.prompt_failure = party.playing.as_ref().map(|playing| PromptFailure {
             name: playing.name().to_owned(),
             error: error[..error.floor_char_boundary(ERROR_MAX)].to_owned(),
         });
-        self.end_playing(index, "failed");
+        self.end_playing(party_id, "failed");
     }
 
-    pub(super) fn collect(&mut self, index: usize, collect: &Collect) {
-        self.parties[index].end_speech(self.now);
+    pub(super) fn collect(&mut self, party_id: PartyId, collect: &Collect) {
+        self.parties[party_id].end_speech(self.now);
 
         // When a single digit is collected, # is an ordinary choice.
         let end = if collect.max == Some(1) { "" } else { "#" };
-        self.parties[index].collecting = Some(DigitCollector {
+        self.parties[party_id].collecting = Some(DigitCollector {
             max_digits: collect.max.unwrap_or(DIGITS_MAX),
             end_digits: collect.end.as_deref().unwrap_or(end).to_owned(),
             first_digit_timeout: collect.first_s.map_or(FIRST_DIGIT_TIMEOUT, |span| span.0),
@@ -154,18 +154,18 @@ impl Ivr<'_> {
     /// Returns false if the queue is full.
     pub(super) fn on_digit(
         &mut self,
-        index: usize,
+        party_id: PartyId,
         digit: char,
         event: Option<StoredEvent>,
     ) -> bool {
-        let party = &mut self.parties[index];
+        let party = &mut self.parties[party_id];
         let number = party.number;
         let ends = |recording: &Recording| {
             recording.party == number && recording.end_digits.contains(digit)
         };
         if self.recordings.iter().any(ends) {
             party.playing = None;
-            self.end_recordings_with_digit(index, "key", Some(digit), ends);
+            self.end_recordings_with_digit(party_id, "key", Some(digit), ends);
             return true;
         }
 
@@ -180,8 +180,8 @@ impl Ivr<'_> {
         match entry {
             InboxEntry::Event(event) => Some(event),
             InboxEntry::Digit(number, digit, event) => {
-                let index = self.parties.by_number(number)?;
-                let party = &mut self.parties[index];
+                let party_id = self.parties.by_number(number)?;
+                let party = &mut self.parties[party_id];
                 if !party.collects(digit) {
                     // A `collect` that does not take the digit still hides it from the application.
                     return event.filter(|_| party.collecting.is_none());
@@ -189,13 +189,13 @@ impl Ivr<'_> {
 
                 party.stop_prompt();
                 let reason = party.collecting.as_mut()?.push(digit)?;
-                self.finish_collect(index, reason)
+                self.finish_collect(party_id, reason)
             }
             InboxEntry::CollectEnded(number) => {
-                let index = self.parties.by_number(number)?;
+                let party_id = self.parties.by_number(number)?;
                 // The entry is stale if a digit or a new `collect` ahead of it has restarted the
                 // timeout.
-                let party = &self.parties[index];
+                let party = &self.parties[party_id];
                 let has_result = party
                     .active_speech_input()
                     .is_some_and(SpeechInput::is_finished);
@@ -203,7 +203,7 @@ impl Ivr<'_> {
                 if !has_ended {
                     return None;
                 }
-                self.finish_collect(index, TIMED_OUT)
+                self.finish_collect(party_id, TIMED_OUT)
             }
             InboxEntry::Timer(name) => Some(AppEvent::Timer { name: &name }.to_stored()),
             InboxEntry::PartyEnded(number) => self.parties.remove(number, self.now),
@@ -211,8 +211,8 @@ impl Ivr<'_> {
     }
 
     /// Ends the party's `collect`, and returns its `digits` or `speech` event.
-    fn finish_collect(&mut self, index: usize, reason: &str) -> Option<StoredEvent> {
-        let party = &mut self.parties[index];
+    fn finish_collect(&mut self, party_id: PartyId, reason: &str) -> Option<StoredEvent> {
+        let party = &mut self.parties[party_id];
         let collector = party.collecting.take()?;
         party.digits_hidden_until = collector.is_secret.then_some(self.now + HIDDEN_AFTER);
         party.last_prompts = None;
@@ -245,9 +245,9 @@ impl Ivr<'_> {
 
     /// Adds a recording, in place of one with the same name. A new recording of the whole call also
     /// replaces an earlier one, because only one can run.
-    pub(super) fn record(&mut self, index: usize, record: Record) {
+    pub(super) fn record(&mut self, party_id: PartyId, record: Record) {
         let leg = record.is_of_leg().then_some(LegAudio {
-            line: self.parties[index].line,
+            line: self.parties[party_id].line,
             is_stereo: record.channels == Some(2),
         });
         let name = record.name().to_owned();
@@ -259,7 +259,7 @@ impl Ivr<'_> {
 
         let recording = Recording {
             name,
-            party: self.parties[index].number,
+            party: self.parties[party_id].number,
             leg,
             has_prompts: record.prompts,
             transcription: record.transcribe.then(|| TranscriptionOptions {
@@ -287,30 +287,30 @@ impl Ivr<'_> {
         reason: &str,
         matches: impl Fn(&Recording) -> bool,
     ) {
-        for index in self.parties.indexes() {
-            self.end_recordings(index, reason, &matches);
+        for party_id in self.parties.ids() {
+            self.end_recordings(party_id, reason, &matches);
         }
     }
 
     /// Ends the recordings of this party that match.
     pub(super) fn end_recordings(
         &mut self,
-        index: usize,
+        party_id: PartyId,
         reason: &str,
         matches: impl Fn(&Recording) -> bool,
     ) {
-        self.end_recordings_with_digit(index, reason, None, matches);
+        self.end_recordings_with_digit(party_id, reason, None, matches);
     }
 
     /// Like [`Self::end_recordings`], with the digit that has ended them.
     fn end_recordings_with_digit(
         &mut self,
-        index: usize,
+        party_id: PartyId,
         reason: &str,
         digit: Option<char>,
         matches: impl Fn(&Recording) -> bool,
     ) {
-        let party = &mut self.parties[index];
+        let party = &mut self.parties[party_id];
         let number = party.number;
         let ends = |recording: &mut Recording| recording.party == number && matches(recording);
 
@@ -330,20 +330,20 @@ impl Ivr<'_> {
     }
 
     /// Stops one activity of the party, or all of them.
-    pub(super) fn stop(&mut self, index: usize, selected: Option<Activity>) {
+    pub(super) fn stop(&mut self, party_id: PartyId, selected: Option<Activity>) {
         let stops = |activity| selected.is_none_or(|selected| selected == activity);
 
         if stops(Activity::Play) {
             // A leg that is on hold in a room must not get the room's audio.
-            self.parties[index].is_held &= self.parties[index].room().is_some();
-            self.end_playing(index, "stopped");
+            self.parties[party_id].is_held &= self.parties[party_id].room().is_some();
+            self.end_playing(party_id, "stopped");
         }
         if stops(Activity::Collect) {
-            self.parties[index].collecting = None;
-            self.parties[index].end_speech(self.now);
+            self.parties[party_id].collecting = None;
+            self.parties[party_id].end_speech(self.now);
         }
         if stops(Activity::Record) {
-            self.end_recordings(index, "stopped", |_| true);
+            self.end_recordings(party_id, "stopped", |_| true);
         }
     }
 
@@ -365,8 +365,8 @@ impl Ivr<'_> {
     }
 
     /// Acts on the expired deadlines of the party's prompts, `collect` and recordings.
-    pub(super) fn on_timer(&mut self, index: usize) {
-        let party = &mut self.parties[index];
+    pub(super) fn on_timer(&mut self, party_id: PartyId) {
+        let party = &mut self.parties[party_id];
         let now = self.now;
         clear_if_due(&mut party.digits_hidden_until, now);
 
@@ -386,7 +386,7 @@ impl Ivr<'_> {
             && playing.on_timer(now)
         {
             party.audible_until = Some(now + PLAYOUT_DELAY);
-            self.end_playing(index, "end");
+            self.end_playing(party_id, "end");
         }
 
         for recording in self.recordings.iter_mut() {
@@ -394,15 +394,15 @@ impl Ivr<'_> {
                 silence.on_timer(now);
             }
         }
-        self.end_recordings(index, TIMED_OUT, |recording| {
+        self.end_recordings(party_id, TIMED_OUT, |recording| {
             recording.deadline().is_some_and(|end| end <= now)
         });
     }
 
     /// Plays `filler` to a party whose prompts have ended, and starts its digit timer and
     /// recording.
-    pub(super) fn after_prompts(&mut self, index: usize, filler: Option<String>) {
-        let party = &mut self.parties[index];
+    pub(super) fn after_prompts(&mut self, party_id: PartyId, filler: Option<String>) {
+        let party = &mut self.parties[party_id];
         let interrupted_music = party.replaced_music.take();
         let current = party.playing.as_ref().map(Playback::name);
         match filler {
@@ -426,12 +426,12 @@ impl Ivr<'_> {
             _ => {}
         }
 
-        self.start_recordings(index);
+        self.start_recordings(party_id);
     }
 
     /// Starts the party's recordings that do not wait for its prompt.
-    pub(super) fn start_recordings(&mut self, index: usize) {
-        let party = &self.parties[index];
+    pub(super) fn start_recordings(&mut self, party_id: PartyId) {
+        let party = &self.parties[party_id];
         // A dialled party gets another line on the media engine each time it answers. Its
         // recordings then move to that line, and start a new part.
         for recording in self.recordings.iter_mut() {

@@ -32,7 +32,7 @@ use super::ivr::Ivr;
 use super::negotiation::Negotiation;
 use super::outbox::Outbox;
 use super::party::{
-    Counter, LOST, Parties, Party, PartyStage, PendingRequest, Referrer, UnsentRequest,
+    Counter, LOST, Parties, Party, PartyId, PartyStage, PendingRequest, Referrer, UnsentRequest,
 };
 use super::settings::Settings;
 use super::stream_end_cause::StreamEnd;
@@ -57,7 +57,7 @@ const REOFFER_DELAY: Ms = 500;
 const REOFFER_JITTER: Ms = 1_500;
 
 /// Sends the SIP messages of the call's parties, and queues the events that result. A party is
-/// addressed by its index in `parties`.
+/// addressed by its [`PartyId`].
 pub(super) struct Legs<'a> {
     pub(super) call: Call<'a, ()>,
     pub(super) parties: &'a mut Parties,
@@ -89,8 +89,8 @@ impl<'a> Legs<'a> {
     }
 
     /// Queues an event about a party for the application.
-    pub(super) fn queue_event(&mut self, index: usize, event: &AppEvent<'_>) {
-        self.parties[index].queue_event(&mut self.events.inbox, event);
+    pub(super) fn queue_event(&mut self, party_id: PartyId, event: &AppEvent<'_>) {
+        self.parties[party_id].queue_event(&mut self.events.inbox, event);
     }
 
     /// Logs a problem, and also adds it to the call's history, which `callring why` prints.
@@ -101,8 +101,8 @@ impl<'a> Legs<'a> {
     }
 
     /// Warns if an answered callee has waited long for the prompt of this party.
-    pub(super) fn warn_of_waiting_callee(&mut self, index: usize) {
-        let party = &mut self.parties[index];
+    pub(super) fn warn_of_waiting_callee(&mut self, party_id: PartyId) {
+        let party = &mut self.parties[party_id];
         let has_waited = clear_if_due(&mut party.wait_warning_at, self.now);
         if has_waited && party.prompt_delays_join && party.has_prompt() && party.partner.is_some() {
             let reason = format!(
@@ -122,10 +122,10 @@ impl<'a> Legs<'a> {
         self.events.warn(key, app, reason, message);
     }
 
-    /// Responds to the initial INVITE, if it is still open. Returns its party's index.
-    fn respond_to_caller(&mut self, reply: Reply) -> Option<usize> {
-        let index = self.parties.iter().position(Party::is_unanswered_caller)?;
-        let party = &mut self.parties[index];
+    /// Responds to the initial INVITE, if it is still open. Returns its party's ID.
+    fn respond_to_caller(&mut self, reply: Reply) -> Option<PartyId> {
+        let party_id = self.parties.find(Party::is_unanswered_caller)?;
+        let party = &mut self.parties[party_id];
         let mut call = self.call.at(party.leg?);
 
         let is_duplicate = reply.status == 180 && party.has_rung;
@@ -136,7 +136,7 @@ impl<'a> Legs<'a> {
 
         let (id, _) = call.open_invite()?;
         call.respond(id, reply);
-        Some(index)
+        Some(party_id)
     }
 
     /// Sends the unanswered caller a 180, unless it has had one.
@@ -147,20 +147,20 @@ impl<'a> Legs<'a> {
     /// Rejects the caller's INVITE, if that is still open, and ends its party.
     pub(super) fn reject(&mut self, reply: Reply) {
         let status = reply.status;
-        if let Some(index) = self.respond_to_caller(reply) {
-            self.parties[index].cdr.status = status;
-            self.end_party(index, "rejected");
+        if let Some(party_id) = self.respond_to_caller(reply) {
+            self.parties[party_id].cdr.status = status;
+            self.end_party(party_id, "rejected");
         }
     }
 
     /// Queues an INFO or MESSAGE as an event. The returned response is sent only after the call's
     /// record, which now has the event, is committed.
-    pub(super) fn on_info_or_message(&mut self, index: usize, request: &Message) -> Reply {
+    pub(super) fn on_info_or_message(&mut self, party_id: PartyId, request: &Message) -> Reply {
         if request.body().len() > BODY_MAX {
             return Reply::new(413);
         }
 
-        let party = &self.parties[index];
+        let party = &self.parties[party_id];
         let event = party.event(&AppEvent::Request {
             method: request.method().as_str(),
             kind: request.content_type().map(truncate),
@@ -169,7 +169,7 @@ impl<'a> Legs<'a> {
 
         let forwards = request.digit().is_some() && !party.collects_secret();
         let is_queued = match request.digit() {
-            Some(digit) => self.ivr().on_digit(index, digit, Some(event)),
+            Some(digit) => self.ivr().on_digit(party_id, digit, Some(event)),
             None => self.events.inbox.try_push(InboxEntry::Event(event)),
         };
         if !is_queued {
@@ -177,19 +177,19 @@ impl<'a> Legs<'a> {
         }
 
         if forwards && let Some(digit) = request.digit() {
-            self.forward_digit(index, digit, request);
+            self.forward_digit(party_id, digit, request);
         }
 
         Reply::new(200)
     }
 
     /// Passes the digit of an INFO on to the party's stream and to its partner.
-    fn forward_digit(&mut self, index: usize, digit: char, request: &Message) {
-        if let Some(stream) = &mut self.parties[index].main_stream {
+    fn forward_digit(&mut self, party_id: PartyId, digit: char, request: &Message) {
+        if let Some(stream) = &mut self.parties[party_id].main_stream {
             stream.push_digit(digit);
         }
 
-        if let Some(partner) = self.parties.partner_of(index)
+        if let Some(partner) = self.parties.partner_of(party_id)
             && let Some(leg) = self.parties[partner].leg
         {
             let content_type = request.content_type().unwrap_or_default();
@@ -200,49 +200,49 @@ impl<'a> Legs<'a> {
 
     /// Handles a NOTIFY, whose body is the status line that resulted from a transfer (RFC 3515
     /// 2.4.5). A final status completes the party's `transfer` commands.
-    pub(super) fn on_notify(&mut self, index: usize, notify: &Message) -> Reply {
+    pub(super) fn on_notify(&mut self, party_id: PartyId, notify: &Message) -> Reply {
         let line = String::from_utf8_lossy(notify.body());
         let code = line.split_whitespace().nth(1);
         let status = code.and_then(|code| code.parse().ok());
 
         if status >= Some(200) {
-            self.complete_requests(index, status, |request| request.is_transfer);
+            self.complete_requests(party_id, status, |request| request.is_transfer);
         }
         Reply::new(200)
     }
 
     /// Executes a `request` command.
-    pub(super) fn request(&mut self, index: usize, request: Request) {
+    pub(super) fn request(&mut self, party_id: PartyId, request: Request) {
         let method = request.method.unwrap_or_default();
         let kind = request.kind.unwrap_or_else(|| "text/plain".to_owned());
         let method = Method::from_bytes(method.as_bytes()).unwrap_or(Method::Info);
         let body = request.body.map(|body| (kind, body.into()));
 
-        let mark = self.queue_request(index, (method, request.headers.0, body));
-        self.fail_if_over_limit(index, mark);
+        let mark = self.queue_request(party_id, (method, request.headers.0, body));
+        self.fail_if_over_limit(party_id, mark);
     }
 
     /// Executes a `transfer` command, which sends a REFER to the party.
-    pub(super) fn transfer(&mut self, index: usize, transfer: Transfer) {
+    pub(super) fn transfer(&mut self, party_id: PartyId, transfer: Transfer) {
         let to = &transfer.to;
         let mut headers = transfer.headers.0;
         headers.push(("Refer-To".to_owned(), format!("<{to}>")));
 
-        let mark = self.queue_request(index, (Method::Refer, headers, None));
+        let mark = self.queue_request(party_id, (Method::Refer, headers, None));
         match self.settings.target(to, transfer.author).check(self.router) {
-            Ok(()) => self.fail_if_over_limit(index, mark),
+            Ok(()) => self.fail_if_over_limit(party_id, mark),
             Err(denial) => {
                 self.warn(&format!("{} {denial}", truncate(to)), "target skipped");
-                self.complete_requests(index, Some(403), |request| request.mark == mark);
+                self.complete_requests(party_id, Some(403), |request| request.mark == mark);
             }
         }
     }
 
     /// Adds a request for [`Self::reconcile_requests`] to send, and returns its mark.
-    fn queue_request(&mut self, index: usize, request: UnsentRequest) -> u32 {
+    fn queue_request(&mut self, party_id: PartyId, request: UnsentRequest) -> u32 {
         let mark = self.numbers.next();
         let (method, ..) = &request;
-        self.parties[index].requests.push(PendingRequest {
+        self.parties[party_id].requests.push(PendingRequest {
             mark,
             is_transfer: *method == Method::Refer,
             until: self.now + OUTCOME_TIMEOUT,
@@ -253,9 +253,9 @@ impl<'a> Legs<'a> {
     }
 
     /// Reports 503 for the request with this mark if the party has too many outstanding.
-    fn fail_if_over_limit(&mut self, index: usize, mark: u32) {
-        if self.parties[index].requests.len() > PENDING_MAX {
-            self.complete_requests(index, Some(503), |request| request.mark == mark);
+    fn fail_if_over_limit(&mut self, party_id: PartyId, mark: u32) {
+        if self.parties[party_id].requests.len() > PENDING_MAX {
+            self.complete_requests(party_id, Some(503), |request| request.mark == mark);
         }
     }
 
@@ -288,23 +288,23 @@ impl<'a> Legs<'a> {
 
     /// Tests whether the party's endpoint still has the dialog, with an OPTIONS or else a re-INVITE
     /// that repeats our SDP. A 481 or a timeout ends the leg (RFC 3261 12.2.1.2).
-    pub(super) fn probe_endpoint(&mut self, index: usize) {
-        let Some((id, leg)) = self.parties[index].leg.zip(self.leg(index)) else {
+    pub(super) fn probe_endpoint(&mut self, party_id: PartyId) {
+        let Some((id, leg)) = self.parties[party_id].leg.zip(self.leg(party_id)) else {
             return;
         };
 
         if leg.allows(&Method::Options) {
             self.call.at(id).request(Method::Options, Vec::new(), None);
-        } else if self.parties[index].is_media_ready() {
+        } else if self.parties[party_id].is_media_ready() {
             let sdp = String::from_utf8_lossy(&leg.dialog().session.local);
-            self.parties[index].sdp.reoffer(sdp.into_owned());
+            self.parties[party_id].sdp.reoffer(sdp.into_owned());
         }
     }
 
     /// Handles the final response to an in-dialog request. `None` means a timeout.
-    pub(super) fn on_response(&mut self, index: usize, mark: u32, response: Option<&Message>) {
-        self.on_reinvite_response(index, mark, response);
-        for request in &mut self.parties[index].requests {
+    pub(super) fn on_response(&mut self, party_id: PartyId, mark: u32, response: Option<&Message>) {
+        self.on_reinvite_response(party_id, mark, response);
+        for request in &mut self.parties[party_id].requests {
             if request.mark == mark {
                 request.unconfirmed_copy = None;
             }
@@ -313,7 +313,7 @@ impl<'a> Legs<'a> {
         // The outcome of an accepted REFER arrives in a NOTIFY.
         let status = response.and_then(Message::status);
         let is_accepted = matches!(status, Some(..300));
-        self.complete_requests(index, status, |request| {
+        self.complete_requests(party_id, status, |request| {
             request.mark == mark && !(request.is_transfer && is_accepted)
         });
     }
@@ -322,11 +322,11 @@ impl<'a> Legs<'a> {
     /// `unknown`.
     pub(super) fn complete_requests(
         &mut self,
-        index: usize,
+        party_id: PartyId,
         status: Option<u16>,
         matches: impl Fn(&PendingRequest) -> bool,
     ) {
-        let completed: Vec<PendingRequest> = self.parties[index]
+        let completed: Vec<PendingRequest> = self.parties[party_id]
             .requests
             .extract_if(.., |request| matches(request))
             .collect();
@@ -340,11 +340,11 @@ impl<'a> Legs<'a> {
                 },
                 status: status.map_or_else(|| "unknown".into(), Value::from),
             };
-            self.queue_event(index, &event);
+            self.queue_event(party_id, &event);
         }
     }
 
-    pub(super) fn on_ended(&mut self, index: usize, cause: EndCause) {
+    pub(super) fn on_ended(&mut self, party_id: PartyId, cause: EndCause) {
         let cause = match cause {
             EndCause::PeerBye => "bye",
             EndCause::OwnBye => "hangup",
@@ -352,31 +352,31 @@ impl<'a> Legs<'a> {
             EndCause::Refused => "rejected",
             _ => LOST,
         };
-        self.end_party(index, cause);
+        self.end_party(party_id, cause);
     }
 
-    pub(super) fn hang_up(&mut self, index: usize) {
-        self.hang_up_with(index, HangupOptions::default());
+    pub(super) fn hang_up(&mut self, party_id: PartyId) {
+        self.hang_up_with(party_id, HangupOptions::default());
     }
 
-    fn hang_up_with(&mut self, index: usize, options: HangupOptions) {
-        if self.parties[index].is_unanswered_caller() {
+    fn hang_up_with(&mut self, party_id: PartyId, options: HangupOptions) {
+        if self.parties[party_id].is_unanswered_caller() {
             self.reject(Reply::new(480));
         }
 
-        if let Some(leg) = self.parties[index].leg {
+        if let Some(leg) = self.parties[party_id].leg {
             self.call.at(leg).hang_up_with(options);
         }
-        self.end_party(index, "hangup");
+        self.end_party(party_id, "hangup");
     }
 
     /// Runs `action` if the party is being dialled.
     pub(super) fn with_dialing(
         &mut self,
-        index: usize,
+        party_id: PartyId,
         action: impl FnOnce(&mut Dialing, &mut DialContext<'_, '_>),
     ) {
-        let party = &mut self.parties[index];
+        let party = &mut self.parties[party_id];
         let mut cx = DialContext {
             call: &mut self.call,
             now: self.now,
@@ -389,8 +389,8 @@ impl<'a> Legs<'a> {
 
     /// Handles a fork that was rejected or, without a `status`, has timed out.
     pub(super) fn on_fork_failed(&mut self, line: LineId, status: Option<u16>) {
-        if let Some((index, _)) = self.parties.find_fork(|fork| fork.line == line) {
-            self.with_dialing(index, |dialing, cx| {
+        if let Some((party_id, _)) = self.parties.find_fork(|fork| fork.line == line) {
+            self.with_dialing(party_id, |dialing, cx| {
                 dialing.on_fork_failed(cx, line, status);
             });
         }
@@ -399,43 +399,43 @@ impl<'a> Legs<'a> {
     /// Hangs up a party on the application's command. If it still rings, and another dialled party
     /// has answered since this one was dialled, its CANCEL has the Reason that suppresses a missed
     /// call (RFC 3326).
-    pub(super) fn hang_up_on_command(&mut self, index: usize) {
-        let began = Some(self.parties[index].cdr.began_ms);
+    pub(super) fn hang_up_on_command(&mut self, party_id: PartyId) {
+        let began = Some(self.parties[party_id].cdr.began_ms);
         let is_answered_elsewhere = self
             .parties
             .iter()
             .any(|other| !other.cdr.incoming && other.is_up() && other.cdr.answered_ms > began);
 
         if is_answered_elsewhere {
-            self.cancel_forks(index, &HangupOptions::elsewhere());
+            self.cancel_forks(party_id, &HangupOptions::elsewhere());
         }
-        self.hang_up(index);
+        self.hang_up(party_id);
     }
 
-    pub(super) fn cancel_forks(&mut self, index: usize, options: &HangupOptions) {
-        if let Some(dialing) = &mut self.parties[index].dialing {
+    pub(super) fn cancel_forks(&mut self, party_id: PartyId, options: &HangupOptions) {
+        if let Some(dialing) = &mut self.parties[party_id].dialing {
             dialing.cancel(&mut self.call, options);
         }
     }
 
     /// Ends a party, and hangs up the parties that were joined to it or dialled for it, unless they
     /// are to be kept.
-    pub(super) fn end_party(&mut self, index: usize, cause: &str) {
-        if !self.parties[index].is_live() {
+    pub(super) fn end_party(&mut self, party_id: PartyId, cause: &str) {
+        if !self.parties[party_id].is_live() {
             return;
         }
 
-        self.cancel_forks(index, &HangupOptions::default());
-        self.end_referral(index);
-        self.ivr().end_recordings(index, "left", |_| true);
-        self.end_listeners(index, None, StreamEnd::Left);
-        self.end_main_stream(index, StreamEnd::Left);
-        self.complete_requests(index, None, |_| true);
+        self.cancel_forks(party_id, &HangupOptions::default());
+        self.end_referral(party_id);
+        self.ivr().end_recordings(party_id, "left", |_| true);
+        self.end_listeners(party_id, None, StreamEnd::Left);
+        self.end_main_stream(party_id, StreamEnd::Left);
+        self.complete_requests(party_id, None, |_| true);
 
-        let partners = self.parties.paired_with(index);
-        self.parties.unjoin(index);
+        let partners = self.parties.paired_with(party_id);
+        self.parties.unjoin(party_id);
 
-        let party = &mut self.parties[index];
+        let party = &mut self.parties[party_id];
         party.stage = PartyStage::Gone;
         party.leg = None;
         party.playing = None;
@@ -479,8 +479,8 @@ impl<'a> Legs<'a> {
 
     /// Notifies the sender of a REFER that its target has answered or failed, and adds that to the
     /// CDR. Does nothing for a party that was not dialled for a REFER.
-    pub(super) fn end_referral(&mut self, index: usize) {
-        let party = &mut self.parties[index];
+    pub(super) fn end_referral(&mut self, party_id: PartyId) {
+        let party = &mut self.parties[party_id];
         let status = match party.cdr.status {
             _ if party.is_up() => 200,
             // The attempt has ended without a failure response.
@@ -516,7 +516,7 @@ impl<'a> Legs<'a> {
             self.call.at(leg).notify(cseq, &line, is_final);
 
             // If the transfer has failed, the referrer gets its former partner back.
-            if let Some(waiting) = self.parties.partner_of(index)
+            if let Some(waiting) = self.parties.partner_of(party_id)
                 && self.parties[waiting].partner.is_none()
             {
                 self.join(referrer, waiting);
@@ -525,7 +525,7 @@ impl<'a> Legs<'a> {
     }
 
     /// Bridges two parties exclusively, as soon as both have answered.
-    pub(super) fn join(&mut self, first: usize, second: usize) {
+    pub(super) fn join(&mut self, first: PartyId, second: PartyId) {
         let parties = &mut *self.parties;
         if !parties[first].is_live() || !parties[second].is_live() {
             return;
@@ -535,7 +535,7 @@ impl<'a> Legs<'a> {
         let pairs = [(first, second), (second, first)];
         if let Some((dialled, waiting)) = pairs
             .into_iter()
-            .find(|(index, _)| parties[*index].is_dialing())
+            .find(|(party_id, _)| parties[*party_id].is_dialing())
         {
             parties[dialled].partner = Some(parties[waiting].number);
             return;
@@ -543,17 +543,17 @@ impl<'a> Legs<'a> {
 
         self.parties.unjoin(first);
         self.parties.unjoin(second);
-        for (index, partner) in pairs {
-            self.schedule_answer(index);
-            self.remember_codecs(index);
-            if self.parties[index].two_way_stream().is_some() {
-                self.end_main_stream(index, StreamEnd::Joined);
+        for (party_id, partner) in pairs {
+            self.schedule_answer(party_id);
+            self.remember_codecs(party_id);
+            if self.parties[party_id].two_way_stream().is_some() {
+                self.end_main_stream(party_id, StreamEnd::Joined);
             }
 
             // Hold music continues while the partner gets a prompt.
             let is_partner_prompted = self.parties[partner].has_prompt();
             let partner_number = self.parties[partner].number;
-            let party = &mut self.parties[index];
+            let party = &mut self.parties[party_id];
             party.partner = Some(partner_number);
             party.is_held &= is_partner_prompted;
             party.sdp.mark_stale();
@@ -562,17 +562,17 @@ impl<'a> Legs<'a> {
 
     /// Remembers the party's codecs for the offer of a later transfer. That is not needed with a
     /// media engine, which offers its own codecs, or without `dial_to`, which a transfer requires.
-    pub(super) fn remember_codecs(&mut self, index: usize) {
+    pub(super) fn remember_codecs(&mut self, party_id: PartyId) {
         let is_needed = !self.settings.media && !self.settings.dial_to.is_empty();
-        if is_needed && let Some(leg) = self.leg(index) {
-            let codecs = &mut self.parties[index].codecs;
+        if is_needed && let Some(leg) = self.leg(party_id) {
+            let codecs = &mut self.parties[party_id].codecs;
             codecs.get_or_insert_with(|| Codecs::of_dialog(leg.dialog()));
         }
     }
 
     /// Schedules the answer to the party's initial INVITE, if that is still open.
-    pub(super) fn schedule_answer(&mut self, index: usize) {
-        let party = &mut self.parties[index];
+    pub(super) fn schedule_answer(&mut self, party_id: PartyId) {
+        let party = &mut self.parties[party_id];
         if party.is_unanswered_caller()
             && let Some(leg) = party.leg
         {
@@ -581,30 +581,30 @@ impl<'a> Legs<'a> {
     }
 
     /// Handles an in-dialog request that carries or solicits an offer.
-    pub(super) fn on_offer(&mut self, index: usize, id: RequestId) {
-        if self.parties[index].is_up() && self.request_awaiting_sdp(index).is_none() {
-            self.parties[index].sdp.request = Some(id);
+    pub(super) fn on_offer(&mut self, party_id: PartyId, id: RequestId) {
+        if self.parties[party_id].is_up() && self.request_awaiting_sdp(party_id).is_none() {
+            self.parties[party_id].sdp.request = Some(id);
         } else {
             self.call.respond(id, retry_later()); // RFC 3311 5.2
         }
     }
 
     /// Returns the request that waits for SDP, unless it was cancelled.
-    pub(super) fn request_awaiting_sdp(&self, index: usize) -> Option<Message> {
-        let id = self.parties[index].sdp.request?;
-        self.leg(index)?.open_request(id)
+    pub(super) fn request_awaiting_sdp(&self, party_id: PartyId) -> Option<Message> {
+        let id = self.parties[party_id].sdp.request?;
+        self.leg(party_id)?.open_request(id)
     }
 
     /// Accepts the request that waits for SDP, with a 200 that carries `sdp`.
-    pub(super) fn respond_with_sdp(&mut self, index: usize, sdp: impl Into<Bytes>) {
-        self.reply_to_offer(index, Reply::new(200).body(SDP, sdp));
+    pub(super) fn respond_with_sdp(&mut self, party_id: PartyId, sdp: impl Into<Bytes>) {
+        self.reply_to_offer(party_id, Reply::new(200).body(SDP, sdp));
     }
 
     /// Sends `reply`, which may be a failure, to the request that waits for SDP. A failure of the
     /// initial INVITE ends the party.
-    pub(super) fn reply_to_offer(&mut self, index: usize, reply: Reply) {
-        let request = self.request_awaiting_sdp(index);
-        let party = &mut self.parties[index];
+    pub(super) fn reply_to_offer(&mut self, party_id: PartyId, reply: Reply) {
+        let request = self.request_awaiting_sdp(party_id);
+        let party = &mut self.parties[party_id];
         let (Some(id), Some(request), Some(leg)) = (party.sdp.request.take(), request, party.leg)
         else {
             return;
@@ -623,46 +623,46 @@ impl<'a> Legs<'a> {
         self.call.at(leg).respond(id, reply);
     }
 
-    pub(super) fn on_ack(&mut self, index: usize, ack: &Message) {
-        if std::mem::take(&mut self.parties[index].sdp.is_unacked) {
-            self.on_sdp_answer(index, ack.sdp());
+    pub(super) fn on_ack(&mut self, party_id: PartyId, ack: &Message) {
+        if std::mem::take(&mut self.parties[party_id].sdp.is_unacked) {
+            self.on_sdp_answer(party_id, ack.sdp());
         }
     }
 
     /// Handles the UA's answer to our offer.
-    pub(super) fn on_sdp_answer(&mut self, index: usize, answer: &[u8]) {
+    pub(super) fn on_sdp_answer(&mut self, party_id: PartyId, answer: &[u8]) {
         // With an engine, the answer goes to the party's line. Without one, it may change what the
         // partner must be offered.
         if self.settings.media && (1..=ANSWER_MAX).contains(&answer.len()) {
-            if self.parties[index].is_up() && self.parties[index].sdp.may_retry() {
-                let renumbered = self.renumbered_offer(index);
-                let negotiation = &mut self.parties[index].sdp;
+            if self.parties[party_id].is_up() && self.parties[party_id].sdp.may_retry() {
+                let renumbered = self.renumbered_offer(party_id);
+                let negotiation = &mut self.parties[party_id].sdp;
                 if negotiation.offer.is_none() {
                     negotiation.offer = renumbered;
                 }
             }
 
             let answer = String::from_utf8_lossy(answer).into_owned();
-            self.parties[index].sdp.answer = Some(answer);
-        } else if let Some(partner) = self.parties.partner_of(index) {
+            self.parties[party_id].sdp.answer = Some(answer);
+        } else if let Some(partner) = self.parties.partner_of(party_id) {
             self.parties[partner].sdp.is_stale = true;
         }
     }
 
     /// Returns an offer that adopts the UA's payload types, if its answer has changed ours.
-    fn renumbered_offer(&self, index: usize) -> Option<Bytes> {
+    fn renumbered_offer(&self, party_id: PartyId) -> Option<Bytes> {
         if !self.settings.media {
             return None;
         }
 
-        let session = self.session(index)?;
+        let session = self.session(party_id)?;
         renumbered_offer(&session.local, &session.remote).map(Bytes::from)
     }
 
     /// Handles the final response to a request, if that was our re-INVITE. `None` means a timeout.
-    fn on_reinvite_response(&mut self, index: usize, mark: u32, response: Option<&Message>) {
-        let renumbered = self.renumbered_offer(index);
-        let negotiation = &mut self.parties[index].sdp;
+    fn on_reinvite_response(&mut self, party_id: PartyId, mark: u32, response: Option<&Message>) {
+        let renumbered = self.renumbered_offer(party_id);
+        let negotiation = &mut self.parties[party_id].sdp;
         if negotiation.mark != Some(mark) {
             return;
         }
@@ -683,7 +683,7 @@ impl<'a> Legs<'a> {
 
         if let Some(success_response) = response.filter(|response| response.status() < Some(300)) {
             negotiation.offer = None;
-            self.on_sdp_answer(index, success_response.sdp());
+            self.on_sdp_answer(party_id, success_response.sdp());
         } else if is_renumbering_rejected {
             negotiation.offer = None;
             let reason = "it changed the payload types and rejected a re-INVITE with them";
@@ -695,7 +695,7 @@ impl<'a> Legs<'a> {
         } else {
             let message = "cannot set up audio with an endpoint; hanging up its leg";
             self.warn("the endpoint rejected every SDP offer", message);
-            self.hang_up(index);
+            self.hang_up(party_id);
         }
     }
 
@@ -725,17 +725,17 @@ impl<'a> Legs<'a> {
         }
     }
 
-    pub(super) fn leg(&self, index: usize) -> Option<&'a Leg> {
-        self.call.context().legs.leg(self.parties[index].leg?)
+    pub(super) fn leg(&self, party_id: PartyId) -> Option<&'a Leg> {
+        self.call.context().legs.leg(self.parties[party_id].leg?)
     }
 
-    pub(super) fn session(&self, index: usize) -> Option<&'a Session> {
-        Some(&self.leg(index)?.dialog().session)
+    pub(super) fn session(&self, party_id: PartyId) -> Option<&'a Session> {
+        Some(&self.leg(party_id)?.dialog().session)
     }
 
     /// Returns the latest SDP of the party's partner, if there is any.
-    fn partner_sdp(&self, index: usize) -> Option<Bytes> {
-        let partner = self.parties.partner_of(index)?;
+    fn partner_sdp(&self, party_id: PartyId) -> Option<Bytes> {
+        let partner = self.parties.partner_of(party_id)?;
         let open = self.leg(partner)?.open_invite();
         let sdp = match open.filter(|(_, invite)| !invite.sdp().is_empty()) {
             Some((_, invite)) => Bytes::copy_from_slice(invite.sdp()),
@@ -746,12 +746,14 @@ impl<'a> Legs<'a> {
 
     /// Returns the offer for a party when there are no engines: its partner's SDP, or else SDP for
     /// the discard port.
-    pub(super) fn offer_without_engine(&self, index: usize) -> Bytes {
-        let (Some(partner), Some(sdp)) = (self.parties.partner_of(index), self.partner_sdp(index))
-        else {
+    pub(super) fn offer_without_engine(&self, party_id: PartyId) -> Bytes {
+        let (Some(partner), Some(sdp)) = (
+            self.parties.partner_of(party_id),
+            self.partner_sdp(party_id),
+        ) else {
             return discard_media().offer().into();
         };
-        if self.parties[index].referrer.is_none() {
+        if self.parties[party_id].referrer.is_none() {
             return sdp;
         }
 
@@ -761,13 +763,13 @@ impl<'a> Legs<'a> {
     }
 
     /// Answers from the partner's last SDP, and updates the partner afterwards.
-    fn answer_without_engine(&mut self, index: usize, request: &Message) {
-        let Some(partner_sdp) = self.partner_sdp(index) else {
-            return self.reply_to_offer(index, Reply::accept(request, &discard_media()));
+    fn answer_without_engine(&mut self, party_id: PartyId, request: &Message) {
+        let Some(partner_sdp) = self.partner_sdp(party_id) else {
+            return self.reply_to_offer(party_id, Reply::accept(request, &discard_media()));
         };
 
         // After a replacement, the partner's SDP is still the one for the replaced endpoint.
-        let party = &self.parties[index];
+        let party = &self.parties[party_id];
         let is_replacement = party.is_unanswered_caller()
             && party
                 .leg
@@ -779,27 +781,29 @@ impl<'a> Legs<'a> {
         };
 
         match answer_for(&partner_sdp, request.sdp()) {
-            Some(answer) => self.respond_with_sdp(index, answer),
+            Some(answer) => self.respond_with_sdp(party_id, answer),
             // Without an offer in the request, the partner's SDP becomes our offer.
-            None if request.sdp().is_empty() => return self.respond_with_sdp(index, partner_sdp),
-            None if is_replacement => {
-                self.respond_with_sdp(index, placeholder_answer(request.sdp()));
+            None if request.sdp().is_empty() => {
+                return self.respond_with_sdp(party_id, partner_sdp);
             }
-            None => return self.reply_to_offer(index, Reply::new(488)),
+            None if is_replacement => {
+                self.respond_with_sdp(party_id, placeholder_answer(request.sdp()));
+            }
+            None => return self.reply_to_offer(party_id, Reply::new(488)),
         }
 
-        if let Some(partner) = self.parties.partner_of(index) {
+        if let Some(partner) = self.parties.partner_of(party_id) {
             self.parties[partner].sdp.mark_stale();
             self.reoffer_without_engine(partner, Bytes::copy_from_slice(request.sdp()));
         }
     }
 
     /// Schedules a re-INVITE with this offer, unless the UA has that SDP or an offer is pending.
-    fn reoffer_without_engine(&mut self, index: usize, offer: Bytes) {
-        let session = self.session(index);
+    fn reoffer_without_engine(&mut self, party_id: PartyId, offer: Bytes) {
+        let session = self.session(party_id);
         let is_current = session.is_none_or(|session| same_except_origin(&session.local, &offer));
 
-        let negotiation = &mut self.parties[index].sdp;
+        let negotiation = &mut self.parties[party_id].sdp;
         if negotiation.offer.is_none() {
             negotiation.is_stale = false;
             if !is_current && negotiation.may_retry() {
@@ -810,13 +814,13 @@ impl<'a> Legs<'a> {
 
     /// Takes the next step of each party's offer/answer exchange.
     pub(super) fn reconcile_sdp(&mut self) {
-        for index in self.parties.indexes() {
-            self.confirm_early_media(index);
+        for party_id in self.parties.ids() {
+            self.confirm_early_media(party_id);
         }
 
         if !self.settings.media {
-            for index in self.parties.indexes() {
-                self.negotiate_without_engine(index);
+            for party_id in self.parties.ids() {
+                self.negotiate_without_engine(party_id);
             }
         }
 
@@ -832,16 +836,17 @@ impl<'a> Legs<'a> {
     }
 
     /// Answers the party's offer, or offers it its partner's new SDP, when there are no engines.
-    fn negotiate_without_engine(&mut self, index: usize) {
-        if let Some(request) = self.request_awaiting_sdp(index) {
-            self.answer_without_engine(index, &request);
+    fn negotiate_without_engine(&mut self, party_id: PartyId) {
+        if let Some(request) = self.request_awaiting_sdp(party_id) {
+            self.answer_without_engine(party_id, &request);
         }
 
         // Update one party at a time, because each answer may change the partner's offer.
-        let is_ready = |index: usize| self.parties[index].is_media_ready();
-        let are_both_ready = is_ready(index) && self.parties.partner_of(index).is_none_or(is_ready);
-        if are_both_ready && self.parties[index].sdp.is_stale {
-            self.reoffer_without_engine(index, self.offer_without_engine(index));
+        let is_ready = |party_id: PartyId| self.parties[party_id].is_media_ready();
+        let are_both_ready =
+            is_ready(party_id) && self.parties.partner_of(party_id).is_none_or(is_ready);
+        if are_both_ready && self.parties[party_id].sdp.is_stale {
+            self.reoffer_without_engine(party_id, self.offer_without_engine(party_id));
         }
     }
 }

@@ -16,7 +16,7 @@ use callring_app::{EndedBy, Reason, Reply, RequestId, TaskOutcome};
 
 use super::legs::Legs;
 use super::open_streams::OpenStreams;
-use super::party::Party;
+use super::party::{Party, PartyId};
 use super::streams::NO_ENGINE;
 use super::task_payloads::MEDIA_TASK;
 use super::uploads::Uploads;
@@ -134,8 +134,8 @@ impl MediaControl<'_> {
             return removal;
         }
 
-        for index in self.legs.parties.indexes() {
-            if let Some(step) = self.next_sdp_step(index) {
+        for party_id in self.legs.parties.ids() {
+            if let Some(step) = self.next_sdp_step(party_id) {
                 return Some(step);
             }
         }
@@ -170,8 +170,9 @@ impl MediaControl<'_> {
     /// Returns the options of a `Play` step for this line.
     fn play_options(&self, line: LineId) -> StepOptions {
         let parties = &*self.legs.parties;
-        let index = parties.by_line(line);
-        let Some(playback) = index.and_then(|index| parties[index].audible_playback()) else {
+        let party_id = parties.by_line(line);
+        let Some(playback) = party_id.and_then(|party_id| parties[party_id].audible_playback())
+        else {
             return StepOptions::default();
         };
 
@@ -205,16 +206,19 @@ impl MediaControl<'_> {
     /// Returns whether the line's UA is reached over IPv6.
     fn is_for_ipv6(&self, line: LineId) -> bool {
         let parties = &*self.legs.parties;
-        if let Some((index, fork)) = parties.find_fork(|fork| fork.line == line) {
+        if let Some((party_id, fork)) = parties.find_fork(|fork| fork.line == line) {
             let flow = fork.binding.as_ref().map(|binding| &binding.flow);
-            let target = parties[index]
+            let target = parties[party_id]
                 .dialing
                 .as_ref()
                 .map_or("", |dialing| &dialing.target);
             return is_ipv6_target(flow, target) == Some(true);
         }
 
-        let Some(leg) = parties.by_line(line).and_then(|index| self.legs.leg(index)) else {
+        let Some(leg) = parties
+            .by_line(line)
+            .and_then(|party_id| self.legs.leg(party_id))
+        else {
             return false;
         };
         // The address in the UA's SDP decides. Until the UA has sent SDP, its signalling address
@@ -249,8 +253,11 @@ impl MediaControl<'_> {
             has_audio && !is_busy && lines.contains(&party.line)
         };
 
-        for (index, party) in parties.iter().enumerate() {
-            let Some(other) = parties.partner_of(index).map(|index| &parties[index]) else {
+        for (party_id, party) in parties.with_ids() {
+            let Some(other) = parties
+                .partner_of(party_id)
+                .map(|party_id| &parties[party_id])
+            else {
                 continue;
             };
             // While this party is being dialled, its partner does not refer back to it yet.
@@ -282,10 +289,10 @@ impl MediaControl<'_> {
 
         // The new engine gets the latest SDP of each established line's UA.
         let mut sessions = Vec::new();
-        for (index, party) in self.legs.parties.iter().enumerate() {
+        for (party_id, party) in self.legs.parties.with_ids() {
             let is_established = party.is_up() && self.engine.actual.lines.contains(&party.line);
             if is_established
-                && let Some(session) = self.legs.session(index)
+                && let Some(session) = self.legs.session(party_id)
                 && !session.remote.is_empty()
             {
                 let sdp = String::from_utf8_lossy(&session.remote).into_owned();
@@ -317,14 +324,14 @@ impl MediaControl<'_> {
 
     /// Returns the step that produces the SDP a party waits for, or gives the engine the party's
     /// answer.
-    fn next_sdp_step(&mut self, index: usize) -> NextStep {
-        let requires_srtp = self.legs.parties[index]
+    fn next_sdp_step(&mut self, party_id: PartyId) -> NextStep {
+        let requires_srtp = self.legs.parties[party_id]
             .leg
             .is_some_and(|leg| peer_profile::leg_requires_srtp(&mut self.legs, leg));
-        let request = self.legs.request_awaiting_sdp(index);
-        let leg = self.legs.leg(index);
-        let early_invite = self.legs.awaits_early_media(index);
-        let party = &mut self.legs.parties[index];
+        let request = self.legs.request_awaiting_sdp(party_id);
+        let leg = self.legs.leg(party_id);
+        let early_invite = self.legs.awaits_early_media(party_id);
+        let party = &mut self.legs.parties[party_id];
 
         let line = party.line;
         let lines = &mut self.engine.actual.lines;
@@ -374,10 +381,10 @@ impl MediaControl<'_> {
         }
 
         // A fork waits for the offer of its INVITE.
-        let party = &self.legs.parties[index];
+        let party = &self.legs.parties[party_id];
         let fork = party.forks().find(|fork| fork.leg.is_none())?;
         lines.insert(fork.line);
-        let requires_srtp = peer_profile::fork_requires_srtp(&self.legs, index, fork);
+        let requires_srtp = peer_profile::fork_requires_srtp(&self.legs, party_id, fork);
         let profile = peer_profile::at_least(fork.profile, requires_srtp);
         let offer = MediaStep::Offer(fork.line, profile);
         Some((offer, StepPurpose::ForkOffer(fork.line)))
@@ -474,8 +481,8 @@ impl MediaControl<'_> {
             (StepPurpose::Play(line, number), StepResult::Nothing) => {
                 // The prompt is still loading, and the line is unchanged.
                 self.engine.actual = previous_state;
-                let index = self.legs.parties.by_line(line)?;
-                self.legs.ivr().on_prompt_loading(index, number);
+                let party_id = self.legs.parties.by_line(line)?;
+                self.legs.ivr().on_prompt_loading(party_id, number);
             }
             (purpose, result) => return self.apply_step_result(purpose, result),
         }
@@ -498,31 +505,31 @@ impl MediaControl<'_> {
         // The failed step carried the UA's SDP answer. The engine may turn out to be alive, so
         // queue that answer again.
         if let StepPurpose::Accept(line) = *purpose
-            && let Some(index) = self.legs.parties.by_line(line)
-            && let Some(session) = self.legs.session(index)
+            && let Some(party_id) = self.legs.parties.by_line(line)
+            && let Some(session) = self.legs.session(party_id)
         {
-            self.legs.on_sdp_answer(index, &session.remote);
+            self.legs.on_sdp_answer(party_id, &session.remote);
         }
     }
 
     /// Handles the engine's answer or offer for the party's request `id`.
-    fn on_sdp_for_request(&mut self, index: usize, id: RequestId, result: StepResult) {
+    fn on_sdp_for_request(&mut self, party_id: PartyId, id: RequestId, result: StepResult) {
         let legs = &mut self.legs;
-        let party = &legs.parties[index];
+        let party = &legs.parties[party_id];
 
         if party.sdp.request == Some(id) {
             // The request waits for its final response. `Described` carries the engine's SDP.
             if let StepResult::Described(sdp) = result {
-                legs.respond_with_sdp(index, sdp);
+                legs.respond_with_sdp(party_id, sdp);
             } else {
                 let outcome = Reason::MediaFailed.by(EndedBy::Callring);
                 legs.call.explain_failure(488, outcome);
-                legs.reply_to_offer(index, Reply::new(488));
+                legs.reply_to_offer(party_id, Reply::new(488));
             }
         } else if party.is_unanswered_caller() {
             // The SDP was for a 183 with early media. Without it, the caller gets a 180.
             match result {
-                StepResult::Described(sdp) => legs.start_early_media(index, id, sdp),
+                StepResult::Described(sdp) => legs.start_early_media(party_id, id, sdp),
                 _ => legs.ring(),
             }
         }
@@ -533,25 +540,25 @@ impl MediaControl<'_> {
         let legs = &mut self.legs;
         match (purpose, result) {
             (StepPurpose::Request(line, id), result) => {
-                let index = legs.parties.by_line(line)?;
-                self.on_sdp_for_request(index, id, result);
+                let party_id = legs.parties.by_line(line)?;
+                self.on_sdp_for_request(party_id, id, result);
             }
             (StepPurpose::ForkOffer(line), StepResult::Described(sdp)) => {
                 return Some(ForkOffer { line, sdp });
             }
             (StepPurpose::ForkOffer(line), _) => legs.on_fork_failed(line, Some(503)),
             (StepPurpose::Reoffer(line), StepResult::Described(sdp)) => {
-                let index = legs.parties.by_line(line)?;
-                legs.parties[index].sdp.reoffer(sdp);
+                let party_id = legs.parties.by_line(line)?;
+                legs.parties[party_id].sdp.reoffer(sdp);
             }
             (StepPurpose::Reoffer(line) | StepPurpose::Accept(line), StepResult::Refused(_)) => {
-                let index = legs.parties.by_line(line)?;
-                if legs.parties[index].is_up() {
-                    legs.hang_up(index);
+                let party_id = legs.parties.by_line(line)?;
+                if legs.parties[party_id].is_up() {
+                    legs.hang_up(party_id);
                 }
             }
             (StepPurpose::Play(line, number), result) => {
-                let index = legs.parties.by_line(line)?;
+                let party_id = legs.parties.by_line(line)?;
                 let length = match &result {
                     StepResult::Plays(ms) => {
                         self.engine.prompted_at = legs.now;
@@ -560,7 +567,7 @@ impl MediaControl<'_> {
                     StepResult::Refused(reason) => Err(&**reason),
                     _ => Err("the media step has an unexpected result"),
                 };
-                legs.ivr().on_prompt_started(index, number, length);
+                legs.ivr().on_prompt_started(party_id, number, length);
             }
             (StepPurpose::Record, StepResult::Refused(_)) => {
                 self.uploads.on_file_refused();
@@ -580,8 +587,8 @@ impl MediaControl<'_> {
         let lines = offers.iter().map(|(line, _)| *line);
         self.engine.on_moved(lines.collect());
         for (line, offer) in offers {
-            if let Some(index) = self.legs.parties.by_line(line) {
-                self.legs.parties[index].sdp.reoffer(offer);
+            if let Some(party_id) = self.legs.parties.by_line(line) {
+                self.legs.parties[party_id].sdp.reoffer(offer);
             }
         }
 
@@ -596,9 +603,9 @@ impl MediaControl<'_> {
         let outcome = Reason::MediaFailed.by(EndedBy::Callring);
         legs.call.explain_failure(503, outcome);
 
-        for index in legs.parties.indexes() {
-            legs.reply_to_offer(index, unavailable());
-            let unsent: Vec<LineId> = legs.parties[index]
+        for party_id in legs.parties.ids() {
+            legs.reply_to_offer(party_id, unavailable());
+            let unsent: Vec<LineId> = legs.parties[party_id]
                 .forks()
                 .filter(|fork| fork.leg.is_none())
                 .map(|fork| fork.line)
@@ -606,16 +613,16 @@ impl MediaControl<'_> {
             for line in unsent {
                 legs.on_fork_failed(line, Some(503));
             }
-            if legs.parties[index].is_hangup_pending {
-                legs.hang_up(index);
+            if legs.parties[party_id].is_hangup_pending {
+                legs.hang_up(party_id);
             }
         }
     }
 
     /// Starts whatever was waiting for a prompt to end.
     pub(super) fn reconcile_prompts(&mut self) {
-        for index in self.legs.parties.indexes() {
-            self.reconcile_prompts_of(index);
+        for party_id in self.legs.parties.ids() {
+            self.reconcile_prompts_of(party_id);
         }
     }
 
@@ -623,23 +630,23 @@ impl MediaControl<'_> {
     /// between DTMF digits that is due. Unless a prompt is still playing, it then starts what has
     /// waited for the prompt: a hang-up, the filler (hold music, ringback or silence), the digit
     /// timer and recordings.
-    fn reconcile_prompts_of(&mut self, index: usize) {
+    fn reconcile_prompts_of(&mut self, party_id: PartyId) {
         let legs = &mut self.legs;
-        let party = &legs.parties[index];
+        let party = &legs.parties[party_id];
         if !legs.settings.media && party.is_media_ready() && party.has_prompt() {
             legs.warn(NO_ENGINE, "cannot play a prompt");
-            legs.ivr().fail_playing(index, NO_ENGINE);
+            legs.ivr().fail_playing(party_id, NO_ENGINE);
         }
 
         // A joined party stays on hold only while its partner gets a prompt.
-        if legs.parties[index].is_up()
-            && let Some(partner) = legs.parties.partner_of(index)
+        if legs.parties[party_id].is_up()
+            && let Some(partner) = legs.parties.partner_of(party_id)
             && !legs.parties[partner].has_prompt()
         {
-            legs.parties[index].is_held = false;
+            legs.parties[party_id].is_held = false;
         }
 
-        let party = &mut legs.parties[index];
+        let party = &mut legs.parties[party_id];
         // A pause in a DTMF sequence needs no step on the engine, so it starts here.
         let is_audible = party.is_media_ready() && !party.sdp.has_put_on_hold;
         if is_audible && let Some(playing) = &mut party.playing {
@@ -655,14 +662,14 @@ impl MediaControl<'_> {
             party.has_prompt() && !(party.is_hangup_pending && party.sdp.has_put_on_hold);
         if awaits_playout || awaits_prompt {
             party.silence_at = None;
-            legs.ivr().start_recordings(index);
+            legs.ivr().start_recordings(party_id);
             return;
         }
 
         if party.is_hangup_pending {
-            legs.hang_up(index);
+            legs.hang_up(party_id);
         }
-        let filler = filler::select(legs, index);
-        legs.ivr().after_prompts(index, filler);
+        let filler = filler::select(legs, party_id);
+        legs.ivr().after_prompts(party_id, filler);
     }
 }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::conference;
 use super::legs::Legs;
 use super::outbox::Outbox;
-use super::party::{Parties, Party};
+use super::party::{Parties, Party, PartyId};
 use super::party_stream::{Membership, Slot};
 use super::recognition;
 use super::stream_end_cause::StreamEnd;
@@ -121,18 +121,18 @@ pub(crate) struct OpenStreams {
 /// The place of a stream among the parties.
 #[derive(Clone, Copy)]
 struct Location {
-    /// The index of its party.
-    index: usize,
+    /// Its party.
+    party_id: PartyId,
     slot: Slot,
 }
 
 /// Finds the stream with this ID and number. Returns `None` if no party wants it any more.
 fn locate(parties: &Parties, id: LineId, number: u32) -> Option<Location> {
-    for (index, party) in parties.iter().enumerate() {
+    for (party_id, party) in parties.with_ids() {
         for (slot, slot_id) in party.slots() {
             let stream = party.stream(slot);
             if slot_id == id && stream.is_some_and(|stream| stream.number == number) {
-                return Some(Location { index, slot });
+                return Some(Location { party_id, slot });
             }
         }
     }
@@ -281,16 +281,16 @@ impl OpenStreams {
         // Parties with unconfirmed changes or prompts for a room go first, in the order in which
         // those were requested. Otherwise a change such as the removal of all bots could reach the
         // room after a bot that a later command has added.
-        let mut order = Vec::from_iter(legs.parties.indexes());
-        order.dyn_sort_by_key(|index| {
-            let membership = legs.parties[*index].membership();
+        let mut order = Vec::from_iter(legs.parties.ids());
+        order.dyn_sort_by_key(|party_id| {
+            let membership = legs.parties[*party_id].membership();
             membership
                 .and_then(Membership::first_request)
                 .unwrap_or(u32::MAX)
         });
 
-        for index in order {
-            let party = &mut legs.parties[index];
+        for party_id in order {
+            let party = &mut legs.parties[party_id];
             for (slot, id) in Vec::from_iter(party.slots()) {
                 let Some(attachment) = attachment(party, slot, lines) else {
                     continue;
@@ -387,11 +387,11 @@ impl OpenStreams {
             });
         }
 
-        let Location { index, slot } = locate(parties, id, open.number)?;
+        let Location { party_id, slot } = locate(parties, id, open.number)?;
         Some(StepOptions {
-            speech: parties[index].speech_options(slot),
-            has_ended: parties[index].stream(slot)?.has_ended,
-            participant: conference::participant(&parties[index], slot),
+            speech: parties[party_id].speech_options(slot),
+            has_ended: parties[party_id].stream(slot)?.has_ended,
+            participant: conference::participant(&parties[party_id], slot),
             attachment: open.attachment,
             ..StepOptions::default()
         })
@@ -431,7 +431,7 @@ impl OpenStreams {
         match result {
             StepResult::Stream(status) => open.on_updated(legs, uploads, location, status, report),
             StepResult::Refused(reason) => {
-                legs.end_slot(location.index, location.slot, StreamEnd::Failed(reason));
+                legs.end_slot(location.party_id, location.slot, StreamEnd::Failed(reason));
             }
             _ => {}
         }
@@ -448,19 +448,19 @@ impl OpenStream {
         status: &StreamStatus,
         report: StreamReport,
     ) {
-        let Location { index, slot } = location;
-        self.on_report(legs, index, slot, &report);
+        let Location { party_id, slot } = location;
+        self.on_report(legs, party_id, slot, &report);
         if let Some(room_report) = report.room {
-            conference::on_report(legs, uploads, index, slot, room_report);
+            conference::on_report(legs, uploads, party_id, slot, room_report);
         }
         self.token = status.token;
 
         // The status of a stream that recognises speech concerns only its `collect`.
         let Some(collect) = self.collect else {
-            return self.on_status(legs, index, slot, status);
+            return self.on_status(legs, party_id, slot, status);
         };
         if let Some(stage) = report.speech {
-            recognition::on_status(legs, index, collect, &status.phase, stage);
+            recognition::on_status(legs, party_id, collect, &status.phase, stage);
         }
     }
 
@@ -485,35 +485,47 @@ impl OpenStream {
 
     /// Applies a host's report. If the host has counted a new RTP timeout, an in-dialog request
     /// tests whether the party's endpoint is still there.
-    fn on_report(&mut self, legs: &mut Legs<'_>, index: usize, slot: Slot, report: &StreamReport) {
-        if let Some(stream) = legs.parties[index].stream_mut(slot) {
+    fn on_report(
+        &mut self,
+        legs: &mut Legs<'_>,
+        party_id: PartyId,
+        slot: Slot,
+        report: &StreamReport,
+    ) {
+        if let Some(stream) = legs.parties[party_id].stream_mut(slot) {
             stream.has_ended |= report.has_ended;
         }
 
         let before = std::mem::replace(&mut self.rtp_timeouts, report.rtp_timeouts);
         if report.rtp_timeouts > before {
-            legs.probe_endpoint(index);
+            legs.probe_endpoint(party_id);
         }
     }
 
     /// Applies the state of the connection to a bot or a room, which may end the party's stream.
-    fn on_status(&mut self, legs: &mut Legs<'_>, index: usize, slot: Slot, status: &StreamStatus) {
-        if let Some(text) = self.note_connection(&legs.parties[index], slot, status) {
+    fn on_status(
+        &mut self,
+        legs: &mut Legs<'_>,
+        party_id: PartyId,
+        slot: Slot,
+        status: &StreamStatus,
+    ) {
+        if let Some(text) = self.note_connection(&legs.parties[party_id], slot, status) {
             legs.call.push_command(Command::StreamChanged(text));
         }
 
-        let Some(stream) = legs.parties[index].stream_mut(slot) else {
+        let Some(stream) = legs.parties[party_id].stream_mut(slot) else {
             return;
         };
         match &status.phase {
             StreamPhase::Closed if stream.room.is_some() => {
-                legs.end_slot(index, slot, StreamEnd::RoomEnded);
+                legs.end_slot(party_id, slot, StreamEnd::RoomEnded);
             }
-            StreamPhase::Closed => legs.end_slot(index, slot, StreamEnd::Closed),
+            StreamPhase::Closed => legs.end_slot(party_id, slot, StreamEnd::Closed),
             StreamPhase::Failed(reason) if reason == ROOM_FULL => {
-                legs.end_slot(index, slot, StreamEnd::RoomFull);
+                legs.end_slot(party_id, slot, StreamEnd::RoomFull);
             }
-            StreamPhase::Failed(reason) => legs.end_slot(index, slot, StreamEnd::Failed(reason)),
+            StreamPhase::Failed(reason) => legs.end_slot(party_id, slot, StreamEnd::Failed(reason)),
             StreamPhase::Connecting => {}
             _ if slot == Slot::Ringing => {}
             phase => stream.is_waiting = *phase == StreamPhase::Waiting,

@@ -2,15 +2,15 @@
 //! that are tried for it, until its end has been delivered.
 //!
 //! A party is identified in three ways. The application uses its name, which may be reused. Stored
-//! references use its number, which is unique within the call. Functions take its index in
-//! [`Parties`], which is valid only until a party is removed.
+//! references use its number, which is unique within the call. Functions take its
+//! [`PartyId`], which is valid only until a party is removed.
 //!
 //! To *join* two parties is to bridge them, and each is then the other's *partner*. A *stream*
 //! carries the party's audio to a bot (a WebSocket server), a speech recogniser or a conference
 //! room.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::{Index, IndexMut, Range};
+use std::ops::{Index, IndexMut};
 
 use callring_app::{LegId, Method, RequestId};
 use serde::{Deserialize, Serialize};
@@ -70,8 +70,8 @@ pub(crate) enum PartyStage {
 #[derive(PartialEq, Eq)]
 pub(super) struct PartyOutline {
     stage: PartyStage,
-    /// The index of the party that it is bridged to.
-    bridged_to: Option<usize>,
+    /// The party that it is bridged to.
+    bridged_to: Option<PartyId>,
 }
 
 /// The method, header fields and body of an in-dialog request.
@@ -548,7 +548,17 @@ impl Party {
     }
 }
 
-/// The parties of a call. An index is valid until the next [`Parties::remove`].
+/// A party's position in [`Parties`]. It is valid until the next [`Parties::remove`], so it is never
+/// stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PartyId(usize);
+
+impl PartyId {
+    /// The oldest party, which is the caller when an incoming call begins.
+    pub(crate) const FIRST: Self = Self(0);
+}
+
+/// The parties of a call.
 #[derive(Clone, Default)]
 pub(crate) struct Parties {
     /// Oldest first. A party is removed only when its end is delivered.
@@ -557,17 +567,17 @@ pub(crate) struct Parties {
     names: VecDeque<String>,
 }
 
-impl Index<usize> for Parties {
+impl Index<PartyId> for Parties {
     type Output = Party;
 
-    fn index(&self, index: usize) -> &Party {
-        &self.all[index]
+    fn index(&self, party_id: PartyId) -> &Party {
+        &self.all[party_id.0]
     }
 }
 
-impl IndexMut<usize> for Parties {
-    fn index_mut(&mut self, index: usize) -> &mut Party {
-        &mut self.all[index]
+impl IndexMut<PartyId> for Parties {
+    fn index_mut(&mut self, party_id: PartyId) -> &mut Party {
+        &mut self.all[party_id.0]
     }
 }
 
@@ -581,8 +591,21 @@ impl Parties {
         &self.names
     }
 
-    pub(super) fn indexes(&self) -> Range<usize> {
-        0..self.all.len()
+    pub(super) fn ids(&self) -> impl DoubleEndedIterator<Item = PartyId> + Clone + use<> {
+        (0..self.all.len()).map(PartyId)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub(super) fn with_ids(&self) -> impl Iterator<Item = (PartyId, &Party)> {
+        self.ids().zip(&self.all)
+    }
+
+    /// Returns the oldest party that matches.
+    pub(super) fn find(&self, matches: impl FnMut(&Party) -> bool) -> Option<PartyId> {
+        self.iter().position(matches).map(PartyId)
     }
 
     pub(crate) fn iter(&self) -> std::slice::Iter<'_, Party> {
@@ -593,8 +616,8 @@ impl Parties {
         self.all.iter_mut()
     }
 
-    /// Adds a party and returns its index.
-    pub(crate) fn add(&mut self, party: Party) -> usize {
+    /// Adds a party and returns its ID.
+    pub(crate) fn add(&mut self, party: Party) -> PartyId {
         self.names.retain(|name| name != party.name());
         self.names.push_back(party.name().to_owned());
         if self.names.len() > NAMES_MAX {
@@ -603,12 +626,12 @@ impl Parties {
         }
 
         self.all.push(party);
-        self.all.len() - 1
+        PartyId(self.all.len() - 1)
     }
 
     /// Removes a party whose end has reached the front of the queue, and returns its last event.
     pub(super) fn remove(&mut self, number: PartyNumber, now: Ms) -> Option<StoredEvent> {
-        let party = self.all.remove(self.by_number(number)?);
+        let party = self.all.remove(self.by_number(number)?.0);
 
         let status = party.cdr.status;
         let cause = party.cdr.cause.as_str();
@@ -642,26 +665,31 @@ impl Parties {
     }
 
     /// Returns the party that this one is bridged to, or will be when a prompt has ended.
-    pub(super) fn bridged_to(&self, index: usize) -> Option<usize> {
-        let partner = self.partner_of(index)?;
+    pub(super) fn bridged_to(&self, party_id: PartyId) -> Option<PartyId> {
+        let partner = self.partner_of(party_id)?;
 
-        let is_mutual = self[partner].partner == Some(self[index].number);
-        let are_answered = !self[index].is_dialing() && !self[partner].is_dialing();
+        let is_mutual = self[partner].partner == Some(self[party_id].number);
+        let are_answered = !self[party_id].is_dialing() && !self[partner].is_dialing();
         (is_mutual && are_answered).then_some(partner)
     }
 
     /// Maps the name of each bridged party to the name of its partner.
     pub(super) fn bridged(&self) -> BTreeMap<&str, &str> {
-        let pair = |index| Some((self[index].name(), self[self.bridged_to(index)?].name()));
-        self.indexes().filter_map(pair).collect()
+        let pair = |party_id| {
+            Some((
+                self[party_id].name(),
+                self[self.bridged_to(party_id)?].name(),
+            ))
+        };
+        self.ids().filter_map(pair).collect()
     }
 
     pub(super) fn outline(&self) -> Vec<PartyOutline> {
-        let describe = |index: usize| PartyOutline {
-            stage: self[index].stage,
-            bridged_to: self.bridged_to(index),
+        let describe = |party_id: PartyId| PartyOutline {
+            stage: self[party_id].stage,
+            bridged_to: self.bridged_to(party_id),
         };
-        self.indexes().map(describe).collect()
+        self.ids().map(describe).collect()
     }
 
     /// Notes that the application is sent the current legs.
@@ -673,8 +701,8 @@ impl Parties {
 
     /// Returns whether the party has a partner, or is another party's partner. That includes a
     /// party that is still being dialled, and the party that it is dialled for.
-    pub(super) fn is_paired(&self, index: usize) -> bool {
-        self[index].partner.is_some() || !self.paired_with(index).is_empty()
+    pub(super) fn is_paired(&self, party_id: PartyId) -> bool {
+        self[party_id].partner.is_some() || !self.paired_with(party_id).is_empty()
     }
 
     /// Returns whether the call has or has had a party with this name.
@@ -682,42 +710,44 @@ impl Parties {
         self.by_name(name).is_some() || self.names.iter().any(|known| known == name)
     }
 
-    /// Returns the index of the latest party with this name.
-    pub(super) fn by_name(&self, name: &str) -> Option<usize> {
-        self.iter().rposition(|party| party.name() == name)
+    /// Returns the latest party with this name.
+    pub(super) fn by_name(&self, name: &str) -> Option<PartyId> {
+        self.iter()
+            .rposition(|party| party.name() == name)
+            .map(PartyId)
     }
 
-    /// Returns the index of the party with this number.
-    pub(super) fn by_number(&self, number: PartyNumber) -> Option<usize> {
-        self.iter().position(|party| party.number == number)
+    /// Returns the party with this number.
+    pub(super) fn by_number(&self, number: PartyNumber) -> Option<PartyId> {
+        self.find(|party| party.number == number)
     }
 
-    /// Returns the index of the party that has this SIP leg.
-    pub(super) fn by_leg(&self, leg: LegId) -> Option<usize> {
-        self.iter().position(|party| party.leg == Some(leg))
+    /// Returns the party that has this SIP leg.
+    pub(super) fn by_leg(&self, leg: LegId) -> Option<PartyId> {
+        self.find(|party| party.leg == Some(leg))
     }
 
-    /// Returns the index of the party that has this media line.
-    pub(super) fn by_line(&self, line: LineId) -> Option<usize> {
-        self.iter().position(|party| party.line == line)
+    /// Returns the party that has this media line.
+    pub(super) fn by_line(&self, line: LineId) -> Option<PartyId> {
+        self.find(|party| party.line == line)
     }
 
-    /// Returns the index of the party's partner.
-    pub(super) fn partner_of(&self, index: usize) -> Option<usize> {
-        self.by_number(self[index].partner?)
+    /// Returns the party's partner.
+    pub(super) fn partner_of(&self, party_id: PartyId) -> Option<PartyId> {
+        self.by_number(self[party_id].partner?)
     }
 
-    /// Returns the indexes of the parties whose partner is this one: those that are joined to it,
+    /// Returns the parties whose partner is this one: those that are joined to it,
     /// or are being dialled for it.
-    pub(super) fn paired_with(&self, index: usize) -> Vec<usize> {
-        let is_paired = |other: &usize| self[*other].partner == Some(self[index].number);
-        self.indexes().filter(is_paired).collect()
+    pub(super) fn paired_with(&self, party_id: PartyId) -> Vec<PartyId> {
+        let is_paired = |other: &PartyId| self[*other].partner == Some(self[party_id].number);
+        self.ids().filter(is_paired).collect()
     }
 
     /// Sets which of two parties stay when the other ends: those that `keep` names.
-    pub(super) fn set_kept(&mut self, first: usize, second: usize, keep: &[String]) {
-        for (index, partner) in [(first, self[second].number), (second, self[first].number)] {
-            let party = &mut self[index];
+    pub(super) fn set_kept(&mut self, first: PartyId, second: PartyId, keep: &[String]) {
+        for (party_id, partner) in [(first, self[second].number), (second, self[first].number)] {
+            let party = &mut self[party_id];
             if keep.iter().any(|name| name == party.name()) {
                 party.outlived_partners.insert(partner);
             } else {
@@ -727,24 +757,24 @@ impl Parties {
     }
 
     /// Separates a party from its partner.
-    pub(super) fn unjoin(&mut self, index: usize) {
-        let number = self[index].number;
-        let partner = self.partner_of(index);
-        self[index].partner = None;
+    pub(super) fn unjoin(&mut self, party_id: PartyId) {
+        let number = self[party_id].number;
+        let partner = self.partner_of(party_id);
+        self[party_id].partner = None;
 
         if let Some(partner) = partner
             && self[partner].partner == Some(number)
         {
             self[partner].partner = None;
-            self[index].sdp.mark_stale();
+            self[party_id].sdp.mark_stale();
             self[partner].sdp.mark_stale();
         }
     }
 
     /// Finds a fork (an outgoing INVITE without a final response), and returns it with its party's
-    /// index.
-    pub(super) fn find_fork(&self, matches: impl Fn(&&Fork) -> bool) -> Option<(usize, Fork)> {
-        let find = |index| Some((index, self[index].forks().find(&matches)?.clone()));
-        self.indexes().find_map(find)
+    /// ID.
+    pub(super) fn find_fork(&self, matches: impl Fn(&&Fork) -> bool) -> Option<(PartyId, Fork)> {
+        let find = |party_id| Some((party_id, self[party_id].forks().find(&matches)?.clone()));
+        self.ids().find_map(find)
     }
 }

@@ -5,6 +5,7 @@ use callring_app::{Event, LegId, Reply};
 
 use super::dialing::Fork;
 use super::legs::Legs;
+use super::party::PartyId;
 use crate::media::commands::MediaProfile;
 use crate::media::profile::Requirement;
 use crate::routing::dialler::internal::is_internal_leg;
@@ -18,9 +19,9 @@ pub(super) fn at_least(profile: MediaProfile, requires_srtp: bool) -> MediaProfi
     }
 }
 
-/// Returns whether a fork of the party at `index` goes to a peer that requires SRTP.
-pub(super) fn fork_requires_srtp(legs: &Legs<'_>, index: usize, fork: &Fork) -> bool {
-    let party = &legs.parties[index];
+/// Returns whether a fork of the party goes to a peer that requires SRTP.
+pub(super) fn fork_requires_srtp(legs: &Legs<'_>, party_id: PartyId, fork: &Fork) -> bool {
+    let party = &legs.parties[party_id];
     let Some(dialing) = &party.dialing else {
         return false;
     };
@@ -45,7 +46,10 @@ pub(super) fn leg_requires_srtp(legs: &mut Legs<'_>, leg: LegId) -> bool {
     }
 
     let call = legs.call.at(leg);
-    let party = legs.parties.by_leg(leg).map(|index| &legs.parties[index]);
+    let party = legs
+        .parties
+        .by_leg(leg)
+        .map(|party_id| &legs.parties[party_id]);
     let recorded = party.and_then(|party| party.cdr.peer.as_deref());
     let requirement = match (party, call.open_invite()) {
         _ if recorded.is_some() => of_peer(router, recorded),
@@ -72,7 +76,7 @@ pub(super) fn refuse_plain_rtp(legs: &mut Legs<'_>, event: &Event) -> bool {
     let dialled = legs.call.dialled();
     let fork = legs.parties.find_fork(|fork| fork.leg == Some(dialled));
     let requires_srtp = match &fork {
-        Some((index, fork)) => fork_requires_srtp(legs, *index, fork),
+        Some((party_id, fork)) => fork_requires_srtp(legs, *party_id, fork),
         None => leg_requires_srtp(legs, leg),
     };
     if !requires_srtp {
@@ -89,8 +93,8 @@ pub(super) fn refuse_plain_rtp(legs: &mut Legs<'_>, event: &Event) -> bool {
         legs.call.hang_up();
         legs.call.at(dialled).hang_up();
         legs.on_fork_failed(fork.line, Some(488));
-    } else if let Some(index) = legs.parties.by_leg(leg) {
-        legs.hang_up(index);
+    } else if let Some(party_id) = legs.parties.by_leg(leg) {
+        legs.hang_up(party_id);
     }
     true
 }

@@ -74,8 +74,8 @@ fn loaded_prompt(legs: &Legs<'_>, numbers: &[u32], outcome: TaskOutcome) -> Opti
 pub(super) fn on_outcome(legs: &mut Legs<'_>, numbers: &[u32], outcome: TaskOutcome) {
     let loaded = loaded_prompt(legs, numbers, outcome);
 
-    for index in legs.parties.indexes() {
-        let Some((number, name)) = loading_prompt(&legs.parties[index]) else {
+    for party_id in legs.parties.ids() {
+        let Some((number, name)) = loading_prompt(&legs.parties[party_id]) else {
             continue;
         };
 
@@ -85,9 +85,9 @@ pub(super) fn on_outcome(legs: &mut Legs<'_>, numbers: &[u32], outcome: TaskOutc
             }
             if let Err(reason) = &loaded.result {
                 legs.warn_in_log_only(reason, "a media operation failed");
-                legs.ivr().on_prompt_started(index, number, Err(reason));
+                legs.ivr().on_prompt_started(party_id, number, Err(reason));
             }
         }
-        legs.parties[index].loading_playback = None;
+        legs.parties[party_id].loading_playback = None;
     }
 }

@@ -15,6 +15,7 @@ use super::commands::Collect;
 use super::events::truncate;
 use super::inbox::InboxEntry;
 use super::legs::Legs;
+use super::party::PartyId;
 use super::setup::LegSetup;
 use super::speech_input::{Progress, RepeatablePrompts, SpeechInput, SpeechListener};
 use super::streams::NO_ENGINE;
@@ -24,12 +25,12 @@ use crate::media::speech::{NO_RECOGNISER, SpeechStage};
 /// Adds speech to the `collect` that the party has just started.
 pub(super) fn start(
     setup: &mut LegSetup<'_>,
-    index: usize,
+    party_id: PartyId,
     command: &Collect,
     has_recogniser: bool,
 ) {
     let legs = &mut setup.legs;
-    let party = &mut legs.parties[index];
+    let party = &mut legs.parties[party_id];
     // Prompts that ended more than a few seconds ago do not belong to this `collect`. They are
     // forgotten, so that they are not repeated.
     if !party.has_prompt() {
@@ -56,18 +57,18 @@ pub(super) fn start(
         return;
     };
     legs.warn(reason, "cannot collect speech");
-    legs.parties[index].continue_without_speech(reason);
+    legs.parties[party_id].continue_without_speech(reason);
 }
 
 /// Handles the status of the party's listener, for the `collect` with this number.
 pub(super) fn on_status(
     legs: &mut Legs<'_>,
-    index: usize,
+    party_id: PartyId,
     number: u32,
     phase: &StreamPhase,
     stage: SpeechStage,
 ) {
-    let party = &mut legs.parties[index];
+    let party = &mut legs.parties[party_id];
     let is_current = party
         .active_speech_input()
         .is_some_and(|input| input.options.number == number && !input.is_finished());
@@ -127,6 +128,6 @@ pub(super) fn on_status(
             input.may_barge_in = false;
         }
         let prompts = RepeatablePrompts::repetition(party.last_prompts.as_ref());
-        legs.ivr().play(index, prompts);
+        legs.ivr().play(party_id, prompts);
     }
 }

@@ -5,7 +5,7 @@
 //! is sent in the party's next *step*, the request that updates the party's stream at that host.
 
 use super::legs::Legs;
-use super::party::Party;
+use super::party::{Party, PartyId};
 use super::party_stream::Membership;
 use crate::media::conference::{RecordingChange, RoomChange};
 use crate::media::ivr::Recording;
@@ -18,10 +18,10 @@ pub(super) enum PauseAction {
 }
 
 /// Pauses or resumes the recordings with this name. Without a name, it applies to all recordings of
-/// the call, and to the recording of the room that the party at index `target` is in.
+/// the call, and to the recording of the room that the party `target` is in.
 pub(super) fn set_paused(
     legs: &mut Legs<'_>,
-    target: Option<usize>,
+    target: Option<PartyId>,
     name: Option<&str>,
     action: PauseAction,
 ) {
@@ -78,14 +78,14 @@ pub(super) fn stop(legs: &mut Legs<'_>, name: &str) {
 /// one party that has entered. If none has entered, each party that waits to enter gets the change.
 pub(super) fn change_room_recording(legs: &mut Legs<'_>, room: &str, change: RecordingChange) {
     let parties = &mut *legs.parties;
-    let is_member = |index: &usize| parties[*index].room().is_some_and(|own| own == room);
-    let members = parties.indexes().filter(is_member);
+    let is_member = |party_id: &PartyId| parties[*party_id].room().is_some_and(|own| own == room);
+    let members = parties.ids().filter(is_member);
     let (entered, mut waiting): (Vec<_>, Vec<_>) =
-        members.partition(|index| parties[*index].has_entered_room());
+        members.partition(|party_id| parties[*party_id].has_entered_room());
 
     // A party that still has unconfirmed changes is preferred, so that the new change arrives after
     // them.
-    let has_changes = |index: &&usize| parties[**index].first_room_change().is_some();
+    let has_changes = |party_id: &&PartyId| parties[**party_id].first_room_change().is_some();
     let sender = entered
         .iter()
         .find(has_changes)
@@ -95,14 +95,14 @@ pub(super) fn change_room_recording(legs: &mut Legs<'_>, room: &str, change: Rec
     // A party that will change the recording at its entry must repeat this change afterwards.
     // Otherwise its earlier change would undo this one.
     if sender.is_some() {
-        waiting.retain(|index| {
-            let membership = parties[*index].membership();
+        waiting.retain(|party_id| {
+            let membership = parties[*party_id].membership();
             membership.is_some_and(Membership::changes_recording)
         });
     }
 
-    for index in sender.into_iter().chain(waiting) {
-        if let Some(membership) = parties[index].membership_mut() {
+    for party_id in sender.into_iter().chain(waiting) {
+        if let Some(membership) = parties[party_id].membership_mut() {
             membership.request(legs.numbers.next(), RoomChange::Recording(change));
         }
     }

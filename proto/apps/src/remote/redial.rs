@@ -7,7 +7,7 @@ use callring_app::{EndedBy, Reason};
 use super::dialing::Dialing;
 use super::legs::Legs;
 use super::negotiation::Negotiation;
-use super::party::{LOST, PartyStage};
+use super::party::{LOST, PartyId, PartyStage};
 use crate::redial::RedialStep;
 
 /// Whether a party that needs a target can dial one now.
@@ -23,8 +23,8 @@ pub(super) enum NextTarget {
 
 /// Starts the redial of a party whose leg was lost. Returns false, so that the party ends, if it is
 /// being hung up, was dialled without `redial`, or has had too many redials.
-pub(super) fn try_start(legs: &mut Legs<'_>, index: usize) -> bool {
-    let party = &mut legs.parties[index];
+pub(super) fn try_start(legs: &mut Legs<'_>, party_id: PartyId) -> bool {
+    let party = &mut legs.parties[party_id];
     if party.is_hangup_pending {
         return false;
     }
@@ -50,10 +50,10 @@ pub(super) fn try_start(legs: &mut Legs<'_>, index: usize) -> bool {
     cdr.status = 0;
     cdr.call_id = None;
 
-    legs.ivr().end_recordings(index, "left", |_| true);
-    legs.complete_requests(index, None, |_| true);
+    legs.ivr().end_recordings(party_id, "left", |_| true);
+    legs.complete_requests(party_id, None, |_| true);
 
-    let party = &mut legs.parties[index];
+    let party = &mut legs.parties[party_id];
     // The application gets no `ringing` event, and the partner gets the hold prompt at once.
     party.stage = PartyStage::Dialing;
     party.leg = None;
@@ -63,8 +63,8 @@ pub(super) fn try_start(legs: &mut Legs<'_>, index: usize) -> bool {
 }
 
 /// Takes the next step of the party's redial, if one is running.
-pub(super) fn advance(legs: &mut Legs<'_>, index: usize) -> NextTarget {
-    let party = &mut legs.parties[index];
+pub(super) fn advance(legs: &mut Legs<'_>, party_id: PartyId) -> NextTarget {
+    let party = &mut legs.parties[party_id];
     let (Some(redial), Some(dialing)) = (&mut party.redial, &mut party.dialing) else {
         return NextTarget::Proceed;
     };
@@ -89,7 +89,7 @@ pub(super) fn advance(legs: &mut Legs<'_>, index: usize) -> NextTarget {
             party.cdr.status = dialing.status;
             legs.call
                 .explain_end(Reason::DialogLost.by(EndedBy::Callee));
-            legs.end_party(index, LOST);
+            legs.end_party(party_id, LOST);
             NextTarget::GaveUp
         }
     }

@@ -25,7 +25,7 @@ use super::commands::{Command, Dial, Verb};
 use super::context::EventContext;
 use super::events::{AppEvent, truncate};
 use super::inbox::InboxEntry;
-use super::party::{Party, PendingReferral, ReferralUris, Referrer};
+use super::party::{Party, PartyId, PendingReferral, ReferralUris, Referrer};
 use super::replacement;
 use crate::common::{Fields, Headers, header_uri, ms, retry_later};
 use crate::routing::dialler::internal::InternalTarget;
@@ -107,15 +107,15 @@ enum Reach {
 }
 
 impl EventContext<'_> {
-    /// Handles a REFER from the party at `index`. The response is delayed if the dialog in its
+    /// Handles a REFER from the party. The response is delayed if the dialog in its
     /// Replaces must be looked up.
-    pub(super) fn on_refer(&mut self, index: usize, id: RequestId, refer: &Message) {
-        if !self.may_refer(index) {
+    pub(super) fn on_refer(&mut self, party_id: PartyId, id: RequestId, refer: &Message) {
+        if !self.may_refer(party_id) {
             let reason = "the party is not a dialled agent, and `refer_from` does not allow it";
             self.legs().warn(reason, "REFER declined");
             return self.call.respond(id, Reply::new(603));
         }
-        if self.state.parties[index].pending_referral.is_some() {
+        if self.state.parties[party_id].pending_referral.is_some() {
             return self.call.respond(id, retry_later());
         }
 
@@ -123,20 +123,20 @@ impl EventContext<'_> {
         let lookup = if self.settings.dial_to.is_empty() {
             Lookup::NotNeeded
         } else {
-            self.start_lookup(index, id, refer)
+            self.start_lookup(party_id, id, refer)
         };
         if lookup == Lookup::NotNeeded {
-            let reply = self.transfer(index, refer, None);
+            let reply = self.transfer(party_id, refer, None);
             self.call.respond(id, reply);
         }
     }
 
     /// Queries the call that has the dialog which the REFER names, if that is in this cluster.
-    fn start_lookup(&mut self, index: usize, id: RequestId, refer: &Message) -> Lookup {
+    fn start_lookup(&mut self, party_id: PartyId, id: RequestId, refer: &Message) -> Lookup {
         let Some(name) = DialogRef::named_by(refer) else {
             return Lookup::NotNeeded;
         };
-        let Some(leg) = self.state.parties[index].leg else {
+        let Some(leg) = self.state.parties[party_id].leg else {
             return Lookup::NotNeeded;
         };
         let Some(other_call) = dialog_lookup::call_with_dialog(&self.call, &name) else {
@@ -145,7 +145,7 @@ impl EventContext<'_> {
 
         let mark = self.state.numbers.next();
         let until = self.now + ms(LOOKUP_TIMEOUT);
-        self.state.parties[index].pending_referral = Some(PendingReferral { id, mark, until });
+        self.state.parties[party_id].pending_referral = Some(PendingReferral { id, mark, until });
 
         // The other call checks this address, so that a UA can transfer only a call that it is in.
         let by = Some(Requester::Restricted(self.call.at(leg).source().address));
@@ -155,17 +155,17 @@ impl EventContext<'_> {
 
     /// Repeats the lookups after a takeover, because responses to the previous owner may be lost.
     pub(super) fn repeat_lookups(&mut self) {
-        for index in self.state.parties.indexes() {
-            if let Some((id, refer)) = self.take_pending_refer(index) {
-                self.start_lookup(index, id, &refer);
+        for party_id in self.state.parties.ids() {
+            if let Some((id, refer)) = self.take_pending_refer(party_id) {
+                self.start_lookup(party_id, id, &refer);
             }
         }
     }
 
     /// Continues the first REFER whose lookup has timed out.
     pub(super) fn on_referral_timer(&mut self) {
-        if let Some(index) = self.find_transferor(|referral| referral.until <= self.now) {
-            self.finish_lookup(index, None);
+        if let Some(party_id) = self.find_transferor(|referral| referral.until <= self.now) {
+            self.finish_lookup(party_id, None);
         }
     }
 
@@ -173,8 +173,8 @@ impl EventContext<'_> {
     pub(super) fn on_lookup_signal(&mut self, signal: LookupSignal) {
         match signal {
             LookupSignal::Response { found, mark } => {
-                if let Some(index) = self.find_transferor(|referral| referral.mark == mark) {
-                    self.finish_lookup(index, found);
+                if let Some(party_id) = self.find_transferor(|referral| referral.mark == mark) {
+                    self.finish_lookup(party_id, found);
                 }
             }
             LookupSignal::Request {
@@ -203,45 +203,50 @@ impl EventContext<'_> {
         Some(found)
     }
 
-    /// Returns the index of the first party whose pending REFER matches.
-    fn find_transferor(&self, matches: impl Fn(PendingReferral) -> bool) -> Option<usize> {
+    /// Returns the first party whose pending REFER matches.
+    fn find_transferor(&self, matches: impl Fn(PendingReferral) -> bool) -> Option<PartyId> {
         self.state
             .parties
-            .iter()
-            .position(|party| party.pending_referral.is_some_and(&matches))
+            .find(|party| party.pending_referral.is_some_and(&matches))
     }
 
     /// Ends the party's wait for a lookup. Returns its REFER, if that still needs a response.
-    fn take_pending_refer(&mut self, index: usize) -> Option<(RequestId, Message)> {
-        let referral = self.state.parties[index].pending_referral.take()?;
-        let refer = self.legs().leg(index)?.open_request(referral.id)?;
+    fn take_pending_refer(&mut self, party_id: PartyId) -> Option<(RequestId, Message)> {
+        let referral = self.state.parties[party_id].pending_referral.take()?;
+        let refer = self.legs().leg(party_id)?.open_request(referral.id)?;
         Some((referral.id, refer))
     }
 
     /// Executes the party's pending REFER with the result of its lookup, and responds to it.
-    fn finish_lookup(&mut self, index: usize, found: Option<FoundDialog>) {
-        if let Some(leg) = self.state.parties[index].leg
-            && let Some((id, refer)) = self.take_pending_refer(index)
+    fn finish_lookup(&mut self, party_id: PartyId, found: Option<FoundDialog>) {
+        if let Some(leg) = self.state.parties[party_id].leg
+            && let Some((id, refer)) = self.take_pending_refer(party_id)
         {
-            let reply = self.transfer(index, &refer, found);
+            let reply = self.transfer(party_id, &refer, found);
             self.call.at(leg).respond(id, reply);
         }
     }
 
     /// Dials the target of the party's REFER for the transferee, and returns the response to the
     /// REFER. `found` is the consulted party's dialog, if a lookup has found it.
-    fn transfer(&mut self, index: usize, refer: &Message, found: Option<FoundDialog>) -> Reply {
-        let reach = self.reach_of(index);
+    fn transfer(
+        &mut self,
+        party_id: PartyId,
+        refer: &Message,
+        found: Option<FoundDialog>,
+    ) -> Reply {
+        let reach = self.reach_of(party_id);
         let parties = &self.state.parties;
         let destination = self.destination(refer, found, reach);
-        let (Some(transferee), Some(destination)) = (parties.partner_of(index), destination) else {
+        let (Some(transferee), Some(destination)) = (parties.partner_of(party_id), destination)
+        else {
             let reason = "a transfer requires a bridged leg and a target that matches dial_to, \
                           and that of an outside party to a public number requires refer_from";
             self.legs().warn(reason, "REFER declined");
             return Reply::new(603);
         };
 
-        let transferor = &parties[index];
+        let transferor = &parties[party_id];
         let referrer = Referrer {
             party: transferor.number,
             cseq: refer.cseq_number(),
@@ -266,7 +271,7 @@ impl EventContext<'_> {
             return retry_later();
         }
 
-        self.state.parties.unjoin(index);
+        self.state.parties.unjoin(party_id);
         self.execute(commands, None);
 
         // The command has added the target as the last party.
@@ -282,10 +287,10 @@ impl EventContext<'_> {
         Reply::new(202)
     }
 
-    /// Returns which targets the party at `index` may transfer a call to. Anybody can be a caller,
+    /// Returns which targets the party may transfer a call to. Anybody can be a caller,
     /// or answer a public number, so such a party must not place a call that the operator pays for.
-    fn reach_of(&mut self, index: usize) -> Reach {
-        let party = &self.state.parties[index];
+    fn reach_of(&mut self, party_id: PartyId) -> Reach {
+        let party = &self.state.parties[party_id];
         let is_outside = match party.leg {
             Some(leg) if party.cdr.incoming => self.call.at(leg).source().user.is_none(),
             _ => is_public_number(&party.cdr.to),

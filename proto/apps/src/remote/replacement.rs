@@ -10,7 +10,7 @@ use callring_app::{Command, LegId, Message, Reply, RequestId};
 
 use super::legs::Legs;
 use super::negotiation::Negotiation;
-use super::party::{Parties, PartyStage};
+use super::party::{Parties, PartyId, PartyStage};
 use super::setup::LegSetup;
 use crate::media::commands::MediaProfile;
 use crate::routing::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, log_joined_call};
@@ -18,20 +18,20 @@ use crate::routing::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, log
 /// Returns the leg that is bridged to `leg`, or one that is being dialled for it. If the partner is
 /// being dialled and has no INVITE outstanding, returns `leg` itself. Without a partner, `None`.
 pub(super) fn other_leg(parties: &Parties, leg: LegId) -> Option<LegId> {
-    let index = parties.by_leg(leg)?;
-    let partner = &parties[*parties.paired_with(index).first()?];
+    let party_id = parties.by_leg(leg)?;
+    let partner = &parties[*parties.paired_with(party_id).first()?];
 
     let ringing_leg = partner.forks().find_map(|fork| fork.leg);
     Some(partner.leg.or(ringing_leg).unwrap_or(leg))
 }
 
-/// Returns the index and the leg of the party whose endpoint `invite` replaces, or else the status
+/// Returns the ID and the leg of the party whose endpoint `invite` replaces, or else the status
 /// with which to reject it.
-fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(usize, LegId), u16> {
+fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(PartyId, LegId), u16> {
     let request = ReplacementRequest::of(invite).ok_or(400_u16)?;
     let leg = request.leg(&legs.call).ok_or(NOT_REPLACEABLE)?;
-    let index = legs.parties.by_leg(leg).ok_or(NOT_REPLACEABLE)?;
-    let party = &legs.parties[index];
+    let party_id = legs.parties.by_leg(leg).ok_or(NOT_REPLACEABLE)?;
+    let party = &legs.parties[party_id];
     let partner_leg = other_leg(legs.parties, leg);
 
     if partner_leg.is_none()
@@ -45,23 +45,23 @@ fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(usize, LegId), u
     if request.is_early_only && party.is_up() {
         return Err(486);
     }
-    Ok((index, leg))
+    Ok((party_id, leg))
 }
 
 /// Handles the initial INVITE of the current leg, which is internal.
 pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Message) {
     let legs = &mut setup.legs;
-    let (index, old_leg) = match replaced_party(legs, invite) {
+    let (party_id, old_leg) = match replaced_party(legs, invite) {
         Ok(replaced) => replaced,
         Err(status) => return legs.call.respond(id, Reply::new(status)),
     };
 
     // The recordings of the replaced leg and its outstanding requests end with it.
     legs.ivr()
-        .end_recordings(index, "left", |recording| recording.leg.is_some());
-    legs.complete_requests(index, None, |_| true);
+        .end_recordings(party_id, "left", |recording| recording.leg.is_some());
+    legs.complete_requests(party_id, None, |_| true);
 
-    let party = &mut legs.parties[index];
+    let party = &mut legs.parties[party_id];
     let call = &mut legs.call;
     // The end of the replaced leg must not count as the end of the call.
     if party.cdr.incoming || setup.origin.is_none() {
@@ -96,5 +96,5 @@ pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Messag
     } else {
         call.respond(id, Reply::new(180));
     }
-    legs.remember_codecs(index);
+    legs.remember_codecs(party_id);
 }

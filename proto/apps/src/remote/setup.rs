@@ -26,7 +26,7 @@ use super::dialing::{Dialing, Fork, PartyRedial};
 use super::display_name::{display_name, with_display_name};
 use super::events::{AppEvent, LegCdr, truncate};
 use super::legs::Legs;
-use super::party::{FAILED, Party, PartyStage};
+use super::party::{FAILED, Party, PartyId, PartyStage};
 use super::redial::NextTarget;
 use super::{commands, redial, routed};
 use crate::common::{Ms, check_limits, header_uri, uri_of};
@@ -99,8 +99,8 @@ pub(super) struct LegSetup<'a> {
 }
 
 impl LegSetup<'_> {
-    /// Adds a party and assigns its number and media line. Returns its index.
-    fn add(&mut self, mut party: Party) -> usize {
+    /// Adds a party and assigns its number and media line. Returns its ID.
+    fn add(&mut self, mut party: Party) -> PartyId {
         party.number = self.legs.numbers.next();
         party.line = self.engine.new_line();
         self.legs.parties.add(party)
@@ -155,8 +155,7 @@ impl LegSetup<'_> {
             user: source.user,
             headers: headers_by_name(filter.filter_fields(HeaderPolicy::default().passed(invite))),
         };
-        // The caller is the first party, with index 0.
-        self.legs.queue_event(0, &event);
+        self.legs.queue_event(PartyId::FIRST, &event);
     }
 
     /// Adds the party of a `dial` command. [`Self::reconcile`] starts to dial it.
@@ -166,7 +165,7 @@ impl LegSetup<'_> {
             .join
             .take()
             .and_then(|name| self.legs.parties.by_name(&name.0))
-            .map(|index| &self.legs.parties[index])
+            .map(|party_id| &self.legs.parties[party_id])
             .filter(|party| party.is_live())
             .map(|party| party.number);
 
@@ -185,7 +184,7 @@ impl LegSetup<'_> {
 
         let name = dial.name.take();
         let keep = std::mem::take(&mut dial.keep);
-        let index = self.add(Party {
+        let party_id = self.add(Party {
             stage: PartyStage::Dialing,
             partner,
             redial: PartyRedial::of(&dial),
@@ -200,26 +199,26 @@ impl LegSetup<'_> {
             ..Party::default()
         });
 
-        if let Some(partner) = self.legs.parties.partner_of(index) {
-            self.legs.parties.set_kept(index, partner, &keep.0);
+        if let Some(partner) = self.legs.parties.partner_of(party_id) {
+            self.legs.parties.set_kept(party_id, partner, &keep.0);
         } else if has_join && partner.is_none() {
-            self.legs.hang_up(index); // The party to join has left.
+            self.legs.hang_up(party_id); // The party to join has left.
         }
     }
 
     /// Sends the INVITEs that need no media engine, and moves on from targets that have failed.
     pub(super) fn reconcile(&mut self) {
-        for index in self.legs.parties.indexes() {
-            while let Some(dialing) = &self.legs.parties[index].dialing {
+        for party_id in self.legs.parties.ids() {
+            while let Some(dialing) = &self.legs.parties[party_id].dialing {
                 let unsent = dialing.forks.iter().find(|fork| fork.leg.is_none());
                 if !self.legs.settings.media
                     && let Some(fork) = unsent
                 {
-                    self.invite(fork.line, self.legs.offer_without_engine(index));
+                    self.invite(fork.line, self.legs.offer_without_engine(party_id));
                 } else if dialing.needs_target()
-                    && redial::advance(&mut self.legs, index) == NextTarget::Proceed
+                    && redial::advance(&mut self.legs, party_id) == NextTarget::Proceed
                 {
-                    self.next_target(index);
+                    self.next_target(party_id);
                 } else {
                     break;
                 }
@@ -228,9 +227,9 @@ impl LegSetup<'_> {
     }
 
     /// Starts to dial the party's next target, or ends the party if none is left.
-    fn next_target(&mut self, index: usize) {
+    fn next_target(&mut self, party_id: PartyId) {
         let legs = &mut self.legs;
-        let party = &mut legs.parties[index];
+        let party = &mut legs.parties[party_id];
         let Some(dialing) = &mut party.dialing else {
             return;
         };
@@ -248,7 +247,7 @@ impl LegSetup<'_> {
 
         let Some(dialled) = dialing.next_target(&legs.call, legs.router) else {
             party.cdr.status = dialing.status;
-            return legs.end_party(index, FAILED);
+            return legs.end_party(party_id, FAILED);
         };
 
         let uri = dialing.target.clone();
@@ -263,26 +262,26 @@ impl LegSetup<'_> {
         }
 
         match party.target(&uri, legs.settings).check(legs.router) {
-            Ok(()) => legs.with_dialing(index, |dialing, cx| dialing.start(cx, self.engine)),
+            Ok(()) => legs.with_dialing(party_id, |dialing, cx| dialing.start(cx, self.engine)),
             Err(denial) => {
                 let reason = format!("{} {denial}", party.cdr.to);
-                legs.with_dialing(index, |dialing, _| dialing.status = 403);
+                legs.with_dialing(party_id, |dialing, _| dialing.status = 403);
                 legs.warn(&reason, "target skipped");
             }
         }
     }
 
     pub(super) fn on_bindings(&mut self, lookup: UserBindings<'_>) {
-        for index in self.legs.parties.indexes() {
-            self.legs.with_dialing(index, |dialing, cx| {
+        for party_id in self.legs.parties.ids() {
+            self.legs.with_dialing(party_id, |dialing, cx| {
                 dialing.on_bindings(cx, self.engine, lookup);
             });
         }
     }
 
     /// Returns the trust level of the first hop towards the party's current target.
-    fn trust_of(&self, index: usize, dialing: &Dialing) -> Trust {
-        let dialog = self.legs.parties[index].replaces.as_ref();
+    fn trust_of(&self, party_id: PartyId, dialing: &Dialing) -> Trust {
+        let dialog = self.legs.parties[party_id].replaces.as_ref();
         let route = dialog.and_then(|dialog| dialog.routes.first());
         Trust::of_target(
             self.legs.router,
@@ -291,9 +290,9 @@ impl LegSetup<'_> {
     }
 
     /// Returns the caller's leg, if the party is dialled for it.
-    fn caller_of(&self, index: usize) -> Option<LegId> {
+    fn caller_of(&self, party_id: PartyId) -> Option<LegId> {
         let parties = &*self.legs.parties;
-        let partner = &parties[parties.partner_of(index)?];
+        let partner = &parties[parties.partner_of(party_id)?];
         if partner.cdr.incoming {
             partner.leg
         } else {
@@ -303,17 +302,17 @@ impl LegSetup<'_> {
 
     /// Returns From and To. A party dialled for the caller sees the caller's identity, unless it is
     /// private (RFC 3323).
-    fn addresses(&mut self, index: usize, dialing: &Dialing, uri: &str) -> [String; 2] {
+    fn addresses(&mut self, party_id: PartyId, dialing: &Dialing, uri: &str) -> [String; 2] {
         let to = match Callee::of(&dialing.target) {
             Some(callee) => callring_sip::uri::user_address(callee.user),
             None => format!("<{uri}>"),
         };
 
-        let trust = self.trust_of(index, dialing);
+        let trust = self.trust_of(party_id, dialing);
         let from = if let Some(from) = &dialing.from {
             format!("<{from}>")
         } else if let Some(origin) = &*self.origin
-            && let Some(caller) = self.caller_of(index)
+            && let Some(caller) = self.caller_of(party_id)
         {
             let dialog = self.legs.call.at(caller).dialog();
             let filter = origin.filter_towards(trust);
@@ -332,11 +331,11 @@ impl LegSetup<'_> {
     }
 
     /// Returns the INVITE of a fork that leaves the cluster, without its body.
-    fn external_invite(&mut self, index: usize, dialing: &Dialing, fork: &Fork) -> Dial {
+    fn external_invite(&mut self, party_id: PartyId, dialing: &Dialing, fork: &Fork) -> Dial {
         let dial = dialing.invite(fork, peers::split(&dialing.target).0);
-        let [from, to] = self.addresses(index, dialing, &dial.target);
+        let [from, to] = self.addresses(party_id, dialing, &dial.target);
         let mut dial = Dial {
-            from: match &self.legs.parties[index].from_name {
+            from: match &self.legs.parties[party_id].from_name {
                 Some(name) => with_display_name(&from, name),
                 None => from,
             },
@@ -351,16 +350,16 @@ impl LegSetup<'_> {
         if let Some(origin) = &*self.origin {
             let presents_caller = match &dialing.from {
                 Some(from) => origin.identity.withholds(from),
-                None => self.caller_of(index).is_some(),
+                None => self.caller_of(party_id).is_some(),
             };
             if presents_caller {
-                let trust = self.trust_of(index, dialing);
+                let trust = self.trust_of(party_id, dialing);
                 let filter = origin.filter_towards(trust);
                 origin.identity.add_to_invite(&mut dial, filter, trust);
             }
         }
 
-        let replaced = self.legs.parties[index].replaces.as_ref();
+        let replaced = self.legs.parties[party_id].replaces.as_ref();
         if let Some(dialog) = replaced.filter(|dialog| !dialog.routes.is_empty()) {
             dial.routes.clone_from(&dialog.routes);
         }
@@ -368,10 +367,15 @@ impl LegSetup<'_> {
     }
 
     /// Returns the INVITE for another call, without its body, if that is the party's target.
-    fn internal_invite(&mut self, index: usize, dialing: &Dialing, fork: &Fork) -> Option<Dial> {
+    fn internal_invite(
+        &mut self,
+        party_id: PartyId,
+        dialing: &Dialing,
+        fork: &Fork,
+    ) -> Option<Dial> {
         let parties = &*self.legs.parties;
-        let internal = parties[index].internal_target.as_ref()?;
-        let partner = &parties[parties.partner_of(index)?];
+        let internal = parties[party_id].internal_target.as_ref()?;
+        let partner = &parties[parties.partner_of(party_id)?];
 
         let mut dial = internal.invite(
             &mut self.legs.call,
@@ -392,22 +396,22 @@ impl LegSetup<'_> {
 
     /// Sends the INVITE of the fork on `line`, whose offer is ready.
     pub(super) fn invite(&mut self, line: LineId, offer: Bytes) {
-        let Some((index, fork)) = self.legs.parties.find_fork(|fork| fork.line == line) else {
+        let Some((party_id, fork)) = self.legs.parties.find_fork(|fork| fork.line == line) else {
             return;
         };
         // The dialling state is detached meanwhile, because building the INVITE borrows the
         // parties.
-        let Some(mut dialing) = self.legs.parties[index].dialing.take() else {
+        let Some(mut dialing) = self.legs.parties[party_id].dialing.take() else {
             return;
         };
 
         let mut dial = self
-            .internal_invite(index, &dialing, &fork)
-            .unwrap_or_else(|| self.external_invite(index, &dialing, &fork))
+            .internal_invite(party_id, &dialing, &fork)
+            .unwrap_or_else(|| self.external_invite(party_id, &dialing, &fork))
             .offer(offer);
 
         let legs = &mut self.legs;
-        let party = &mut legs.parties[index];
+        let party = &mut legs.parties[party_id];
         party.cdr.from = truncate(uri_of(&dial.from)).to_owned();
         party.cdr.peer = legs.router.peer_of(&dialing.target).map(str::to_owned);
 
@@ -442,32 +446,33 @@ impl LegSetup<'_> {
     /// Handles a provisional response to an outgoing initial INVITE.
     pub(super) fn on_progress(&mut self, response: &Message) {
         let leg = Some(self.legs.call.dialled());
-        let Some((index, fork)) = self.legs.parties.find_fork(|fork| fork.leg == leg) else {
+        let Some((party_id, fork)) = self.legs.parties.find_fork(|fork| fork.leg == leg) else {
             return;
         };
 
-        if let Some(dialing) = &mut self.legs.parties[index].dialing {
+        if let Some(dialing) = &mut self.legs.parties[party_id].dialing {
             dialing.has_rung = true;
         }
 
         // Early media comes from this fork, so the party uses its line for now.
         if !response.sdp().is_empty() {
-            self.legs.parties[index].line = fork.line;
-            self.legs.on_sdp_answer(index, response.sdp());
+            self.legs.parties[party_id].line = fork.line;
+            self.legs.on_sdp_answer(party_id, response.sdp());
         }
 
-        if !std::mem::replace(&mut self.legs.parties[index].has_rung, true) {
+        if !std::mem::replace(&mut self.legs.parties[party_id].has_rung, true) {
             let status = response.status().unwrap_or(180);
-            self.legs.queue_event(index, &AppEvent::Ringing { status });
+            self.legs
+                .queue_event(party_id, &AppEvent::Ringing { status });
         }
-        self.legs.pass_progress(index, response.sdp());
+        self.legs.pass_progress(party_id, response.sdp());
     }
 
     /// Handles the final response to an outgoing initial INVITE. `None` means a timeout.
     pub(super) fn on_final_response(&mut self, response: Option<&Message>) {
         let legs = &mut self.legs;
         let leg = Some(legs.call.dialled());
-        let Some((index, fork)) = legs.parties.find_fork(|fork| fork.leg == leg) else {
+        let Some((party_id, fork)) = legs.parties.find_fork(|fork| fork.leg == leg) else {
             return;
         };
 
@@ -476,12 +481,12 @@ impl LegSetup<'_> {
             return legs.on_fork_failed(fork.line, status);
         };
 
-        legs.with_dialing(index, |dialing, _| drop(dialing.take_fork(fork.line)));
-        legs.cancel_forks(index, &HangupOptions::elsewhere());
+        legs.with_dialing(party_id, |dialing, _| drop(dialing.take_fork(fork.line)));
+        legs.cancel_forks(party_id, &HangupOptions::elsewhere());
 
         let dialog = legs.call.dialog();
-        let partner = legs.parties.partner_of(index);
-        let party = &mut legs.parties[index];
+        let partner = legs.parties.partner_of(party_id);
+        let party = &mut legs.parties[party_id];
         party.stage = PartyStage::Up;
         party.leg = Some(legs.call.leg());
         party.line = fork.line;
@@ -506,25 +511,25 @@ impl LegSetup<'_> {
             _ => AppEvent::Answered { status, to },
         };
 
-        legs.on_sdp_answer(index, &dialog.session.remote);
-        legs.queue_event(index, &event);
-        legs.end_referral(index);
+        legs.on_sdp_answer(party_id, &dialog.session.remote);
+        legs.queue_event(party_id, &event);
+        legs.end_referral(party_id);
         log_joined_call(&mut legs.call);
 
         if let Some(partner) = partner {
-            self.join_answered(index, partner);
+            self.join_answered(party_id, partner);
         }
     }
 
     /// Joins a party that has just answered to the partner that it was dialled for.
-    fn join_answered(&mut self, index: usize, partner: usize) {
+    fn join_answered(&mut self, party_id: PartyId, partner: PartyId) {
         let legs = &mut self.legs;
-        legs.join(index, partner);
-        legs.parties[index].has_unreported_bridge = legs.events.is_delivering();
+        legs.join(party_id, partner);
+        legs.parties[party_id].has_unreported_bridge = legs.events.is_delivering();
 
         // If several parties were dialled for one partner, the first to answer wins.
         for rival in legs.parties.paired_with(partner) {
-            if rival != index {
+            if rival != party_id {
                 legs.cancel_forks(rival, &HangupOptions::elsewhere());
                 legs.hang_up(rival);
             }
@@ -543,10 +548,10 @@ impl LegSetup<'_> {
     /// Handles the end of a leg that belongs to no party: a fork without a final response.
     pub(super) fn on_fork_ended(&mut self, cause: EndCause) {
         let leg = Some(self.legs.call.leg());
-        if let Some((index, fork)) = self.legs.parties.find_fork(|fork| fork.leg == leg)
+        if let Some((party_id, fork)) = self.legs.parties.find_fork(|fork| fork.leg == leg)
             && cause != EndCause::Elsewhere
         {
-            self.legs.with_dialing(index, |dialing, cx| {
+            self.legs.with_dialing(party_id, |dialing, cx| {
                 dialing.on_fork_ended(cx, fork.line, cause, self.engine);
             });
         }

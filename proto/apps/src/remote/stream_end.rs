@@ -12,6 +12,7 @@ use callring_app::Command;
 use super::events::AppEvent;
 use super::final_update::FinalUpdate;
 use super::legs::Legs;
+use super::party::PartyId;
 use super::party_stream::{Membership, Slot, Stream};
 use super::stream_end_cause::StreamEnd;
 use super::task_payloads::CONNECT_TASK;
@@ -19,28 +20,28 @@ use crate::media::conference::Exit;
 
 impl Legs<'_> {
     /// Ends the stream in one of the party's slots.
-    pub(super) fn end_slot(&mut self, index: usize, slot: Slot, end: StreamEnd<'_>) {
+    pub(super) fn end_slot(&mut self, party_id: PartyId, slot: Slot, end: StreamEnd<'_>) {
         match slot {
-            Slot::Main => self.end_main_stream(index, end),
+            Slot::Main => self.end_main_stream(party_id, end),
             Slot::RoomBot => {
-                self.end_room_bot(index, end);
+                self.end_room_bot(party_id, end);
             }
             Slot::Listener(position) => {
-                let listener = self.parties[index].listeners.remove(position);
-                self.report_end(index, &listener, end);
+                let listener = self.parties[party_id].listeners.remove(position);
+                self.report_end(party_id, &listener, end);
             }
             Slot::Speech => {
                 let reason = end.error().unwrap_or(end.as_str());
-                self.parties[index].continue_without_speech(reason);
+                self.parties[party_id].continue_without_speech(reason);
             }
             Slot::Ringing if end == StreamEnd::RoomEnded => {
-                self.end_main_stream(index, end);
-                self.hang_up(index);
+                self.end_main_stream(party_id, end);
+                self.hang_up(party_id);
             }
             // Only the stream for the time of ringing ends. The party can still enter the room when
             // it answers.
             Slot::Ringing => {
-                if let Some(membership) = self.parties[index].membership_mut() {
+                if let Some(membership) = self.parties[party_id].membership_mut() {
                     membership.ringing = None;
                 }
             }
@@ -50,23 +51,23 @@ impl Legs<'_> {
     /// Ends the party's listener with this name, or all of them. Returns whether it had any.
     pub(super) fn end_listeners(
         &mut self,
-        index: usize,
+        party_id: PartyId,
         name: Option<&str>,
         end: StreamEnd<'_>,
     ) -> bool {
         let matches = |listener: &mut Stream| name.is_none() || listener.name.as_deref() == name;
-        let ended = Vec::from_iter(self.parties[index].listeners.extract_if(.., matches));
+        let ended = Vec::from_iter(self.parties[party_id].listeners.extract_if(.., matches));
 
         for listener in &ended {
-            self.report_end(index, listener, end);
+            self.report_end(party_id, listener, end);
         }
         !ended.is_empty()
     }
 
     /// Ends the party's main stream, if it has one, and with it the party's bot in a room.
-    pub(super) fn end_main_stream(&mut self, index: usize, end: StreamEnd<'_>) {
-        self.end_room_bot(index, StreamEnd::Stopped);
-        let Some(stream) = self.parties[index].main_stream.take() else {
+    pub(super) fn end_main_stream(&mut self, party_id: PartyId, end: StreamEnd<'_>) {
+        self.end_room_bot(party_id, StreamEnd::Stopped);
+        let Some(stream) = self.parties[party_id].main_stream.take() else {
             return;
         };
 
@@ -74,7 +75,7 @@ impl Legs<'_> {
             self.call.cancel_task(CONNECT_TASK);
         }
 
-        self.report_end(index, &stream, end);
+        self.report_end(party_id, &stream, end);
         // A room that has ended, rejected the party or failed takes no further changes from it.
         if !matches!(
             end,
@@ -84,7 +85,7 @@ impl Legs<'_> {
         }
 
         if let Some(membership) = stream.room {
-            self.parties[index].is_held = false;
+            self.parties[party_id].is_held = false;
             if stream.began.is_some() && end != StreamEnd::RoomFull {
                 self.leave_room(*membership);
             }
@@ -93,9 +94,9 @@ impl Legs<'_> {
 
     /// Removes the party's bot from its room, and queues the `streamed` event. Returns false if the
     /// party has no such bot.
-    pub(super) fn end_room_bot(&mut self, index: usize, end: StreamEnd<'_>) -> bool {
-        let following = self.parties[index].room_bot.take();
-        let Some(membership) = self.parties[index].membership_mut() else {
+    pub(super) fn end_room_bot(&mut self, party_id: PartyId, end: StreamEnd<'_>) -> bool {
+        let following = self.parties[party_id].room_bot.take();
+        let Some(membership) = self.parties[party_id].membership_mut() else {
             return false;
         };
 
@@ -114,12 +115,12 @@ impl Legs<'_> {
             reason: end.as_str(),
             error: end.error(),
         };
-        self.queue_event(index, &event);
+        self.queue_event(party_id, &event);
         true
     }
 
     /// Queues `streamed` or `conference_left`, and adds the cause to `callring why`.
-    fn report_end(&mut self, index: usize, stream: &Stream, end: StreamEnd<'_>) {
+    fn report_end(&mut self, party_id: PartyId, stream: &Stream, end: StreamEnd<'_>) {
         let ms = stream.duration(self.now);
         let reason = end.as_str();
         let error = end.error();
@@ -137,9 +138,9 @@ impl Legs<'_> {
                 error,
             },
         };
-        self.queue_event(index, &event);
+        self.queue_event(party_id, &event);
 
-        let label = stream.label(self.parties[index].name());
+        let label = stream.label(self.parties[party_id].name());
         let text = format!("ended {label}: {}", end.description());
         self.call.push_command(Command::StreamChanged(text));
     }

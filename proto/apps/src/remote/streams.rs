@@ -12,7 +12,7 @@ use callring_sip::uri::{Uri, unescape};
 use super::arguments;
 use super::commands::Activity;
 use super::legs::Legs;
-use super::party::Party;
+use super::party::{Party, PartyId};
 use super::party_stream::{Slot, Stream};
 use super::setup::LegSetup;
 use super::stream_end_cause::StreamEnd;
@@ -36,28 +36,33 @@ pub(super) fn number_of(uri: &str) -> String {
 }
 
 /// Executes a `stream` command. Without a name, it replaces the party's main stream.
-pub(super) fn start(setup: &mut LegSetup<'_>, index: usize, command: arguments::Stream) {
+pub(super) fn start(setup: &mut LegSetup<'_>, party_id: PartyId, command: arguments::Stream) {
     if command.name.is_some() {
-        return add_listener(setup, index, command);
+        return add_listener(setup, party_id, command);
     }
 
     let legs = &mut setup.legs;
     let connects_first = command.connect_first == Some(true);
-    let party = &mut legs.parties[index];
+    let party = &mut legs.parties[party_id];
     let following = party.room_bot.take_if(|bot| bot.is_to_bot(&command));
     let stream =
         following.unwrap_or_else(|| Stream::new(legs.numbers.next(), command, party.name()));
-    replace(legs, index, stream, connects_first);
+    replace(legs, party_id, stream, connects_first);
 }
 
 /// Makes `stream` the party's main stream. If it `connects_first`, an unanswered call is answered
 /// only once a bot has accepted the connection.
-pub(super) fn replace(legs: &mut Legs<'_>, index: usize, mut stream: Stream, connects_first: bool) {
-    legs.end_main_stream(index, StreamEnd::Stopped);
+pub(super) fn replace(
+    legs: &mut Legs<'_>,
+    party_id: PartyId,
+    mut stream: Stream,
+    connects_first: bool,
+) {
+    legs.end_main_stream(party_id, StreamEnd::Stopped);
 
     let is_source = stream.is_two_way() && legs.settings.media;
-    let is_unanswered =
-        legs.parties[index].is_unanswered_caller() && legs.parties[index].sdp.request.is_none();
+    let is_unanswered = legs.parties[party_id].is_unanswered_caller()
+        && legs.parties[party_id].sdp.request.is_none();
     stream.is_connecting = is_source && is_unanswered && connects_first;
     if stream.is_connecting {
         let payload = postcard::to_stdvec(&(legs.settings.name, &stream.spec.urls));
@@ -65,28 +70,28 @@ pub(super) fn replace(legs: &mut Legs<'_>, index: usize, mut stream: Stream, con
         let task = Task::new(CONNECT_BOT, payload.unwrap_or_default()).timeout(limit);
         legs.call.run_task(CONNECT_TASK, task);
     } else if is_source {
-        legs.schedule_answer(index);
+        legs.schedule_answer(party_id);
     }
 
     if is_source {
-        legs.parties.unjoin(index);
-        legs.parties[index].is_held = false;
+        legs.parties.unjoin(party_id);
+        legs.parties[party_id].is_held = false;
     }
 
-    legs.parties[index].main_stream = Some(stream);
+    legs.parties[party_id].main_stream = Some(stream);
     if !legs.settings.media {
-        legs.end_main_stream(index, StreamEnd::Failed(NO_ENGINE));
+        legs.end_main_stream(party_id, StreamEnd::Failed(NO_ENGINE));
     }
 }
 
 /// Adds a listener to the party, in place of one with the same name.
-fn add_listener(setup: &mut LegSetup<'_>, index: usize, command: arguments::Stream) {
+fn add_listener(setup: &mut LegSetup<'_>, party_id: PartyId, command: arguments::Stream) {
     let legs = &mut setup.legs;
-    let mut listener = Stream::new(legs.numbers.next(), command, legs.parties[index].name());
+    let mut listener = Stream::new(legs.numbers.next(), command, legs.parties[party_id].name());
     listener.id = Some(setup.engine.new_line());
-    legs.end_listeners(index, listener.name.as_deref(), StreamEnd::Stopped);
+    legs.end_listeners(party_id, listener.name.as_deref(), StreamEnd::Stopped);
 
-    let listeners = &mut legs.parties[index].listeners;
+    let listeners = &mut legs.parties[party_id].listeners;
     let position = listeners.len();
     // The listener is added before it is checked, so that its failure is reported like any other.
     listeners.push(listener);
@@ -98,7 +103,7 @@ fn add_listener(setup: &mut LegSetup<'_>, index: usize, command: arguments::Stre
     } else {
         return;
     };
-    legs.end_slot(index, Slot::Listener(position), StreamEnd::Failed(error));
+    legs.end_slot(party_id, Slot::Listener(position), StreamEnd::Failed(error));
 }
 
 /// Removes and returns the party's bot, if it is the one that `command` names.
@@ -109,26 +114,26 @@ pub(super) fn take_bot(party: &mut Party, command: &arguments::Stream) -> Option
 }
 
 /// Executes a `stop` command without a name. In a room, `stream` means the party's bot.
-pub(super) fn stop(legs: &mut Legs<'_>, index: usize, activity: Option<Activity>) {
+pub(super) fn stop(legs: &mut Legs<'_>, party_id: PartyId, activity: Option<Activity>) {
     if activity.is_none() {
-        legs.end_listeners(index, None, StreamEnd::Stopped);
+        legs.end_listeners(party_id, None, StreamEnd::Stopped);
     }
 
-    let main_activity = match legs.parties[index].room() {
+    let main_activity = match legs.parties[party_id].room() {
         Some(_) => Activity::Conference,
         None => Activity::Stream,
     };
     if activity.is_none_or(|activity| activity == main_activity) {
-        legs.end_main_stream(index, StreamEnd::Stopped);
+        legs.end_main_stream(party_id, StreamEnd::Stopped);
     } else if activity == Some(Activity::Stream) {
-        legs.end_room_bot(index, StreamEnd::Stopped);
+        legs.end_room_bot(party_id, StreamEnd::Stopped);
     }
 }
 
 /// Executes a `stop` command that names a listener.
-pub(super) fn stop_listener(legs: &mut Legs<'_>, index: usize, name: &str) {
-    if !legs.end_listeners(index, Some(name), StreamEnd::Stopped) {
-        let leg = legs.parties[index].name();
+pub(super) fn stop_listener(legs: &mut Legs<'_>, party_id: PartyId, name: &str) {
+    if !legs.end_listeners(party_id, Some(name), StreamEnd::Stopped) {
+        let leg = legs.parties[party_id].name();
         let reason = format!("the leg {leg:?} has no stream {name:?}");
         legs.warn(&reason, "cannot stop a stream");
     }
@@ -142,10 +147,10 @@ pub(super) fn on_connected(legs: &mut Legs<'_>, outcome: TaskOutcome) {
             .as_ref()
             .is_some_and(|stream| stream.is_connecting)
     };
-    let Some(index) = legs.parties.iter().position(is_connecting) else {
+    let Some(party_id) = legs.parties.find(is_connecting) else {
         return;
     };
-    if let Some(stream) = &mut legs.parties[index].main_stream {
+    if let Some(stream) = &mut legs.parties[party_id].main_stream {
         stream.is_connecting = false;
     }
 
@@ -157,9 +162,9 @@ pub(super) fn on_connected(legs: &mut Legs<'_>, outcome: TaskOutcome) {
     match result {
         // A failure ends the stream only while the call is unanswered. If another command has
         // answered the call meanwhile, the stream keeps trying to connect.
-        Err(reason) if legs.parties[index].is_unanswered_caller() => {
-            legs.end_main_stream(index, StreamEnd::Failed(&reason));
+        Err(reason) if legs.parties[party_id].is_unanswered_caller() => {
+            legs.end_main_stream(party_id, StreamEnd::Failed(&reason));
         }
-        _ => legs.schedule_answer(index),
+        _ => legs.schedule_answer(party_id),
     }
 }

@@ -18,6 +18,7 @@ use super::callbacks::{CallbackQueue, Dropped};
 use super::commands::{Command, Dial, Transfer, TwimlOutput, Verb};
 use super::context::EventContext;
 use super::delivery::start_delivery;
+use super::party::PartyId;
 use super::passwords::hide_passwords;
 use super::settings::TargetAuthor;
 use super::state::State;
@@ -93,11 +94,11 @@ impl EventContext<'_> {
         }
 
         let state = &mut self.state;
-        if let Some(index) = output
+        if let Some(party_id) = output
             .early_media
             .and_then(|leg| state.parties.by_name(&leg))
         {
-            state.parties[index].passes_early_media = true;
+            state.parties[party_id].passes_early_media = true;
         }
 
         // A recording that is paused with `PauseBehavior=skip` continues without the silence.
@@ -153,7 +154,7 @@ impl EventContext<'_> {
         };
 
         let parties = &self.state.parties;
-        let party = parties.by_name(leg).map(|index| &parties[index]);
+        let party = parties.by_name(leg).map(|party_id| &parties[party_id]);
         party.is_none_or(|party| !party.is_live() || party.is_hangup_pending)
     }
 
@@ -183,13 +184,13 @@ impl EventContext<'_> {
     /// `refer_from` has `*`, only two kinds of party may therefore transfer: those at a peer in
     /// `refer_from`, and *agents*. An agent is a registered user or a SIP URI that the application
     /// has dialled, and that is not a peer. docs/twiml.md has the table.
-    pub(super) fn may_refer(&mut self, index: usize) -> bool {
+    pub(super) fn may_refer(&mut self, party_id: PartyId) -> bool {
         let is_listed = |name: &str| self.refer_from.iter().any(|listed| listed == name);
         if !self.is_twiml || is_listed("*") {
             return true;
         }
 
-        let party = &self.state.parties[index];
+        let party = &self.state.parties[party_id];
         if party
             .leg
             .is_some_and(|leg| is_internal_leg(&self.call, leg))

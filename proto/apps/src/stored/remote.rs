@@ -281,7 +281,7 @@ mod tests {
     use postcard::{from_bytes, to_stdvec};
 
     use super::*;
-    use crate::remote::party::Party;
+    use crate::remote::party::{Party, PartyId};
 
     #[test]
     fn extension_follows_the_positional_layout_and_is_optional() {
@@ -293,14 +293,14 @@ mod tests {
         let loaded: State = from_bytes(original).unwrap();
         assert_eq!(to_stdvec(&loaded).unwrap(), plain);
 
-        state.parties[0].outlived_partners.insert(7);
+        state.parties[PartyId::FIRST].outlived_partners.insert(7);
         state.open_recordings.all = vec![OpenRecording::new("message")];
         let extended = to_stdvec(&state).unwrap();
         assert!(extended.starts_with(original));
         let loaded: State = from_bytes(&extended).unwrap();
         assert_eq!(
-            PartyExtension::of(&loaded.parties[0]),
-            PartyExtension::of(&state.parties[0])
+            PartyExtension::of(&loaded.parties[PartyId::FIRST]),
+            PartyExtension::of(&state.parties[PartyId::FIRST])
         );
         assert_eq!(loaded.open_recordings.all, state.open_recordings.all);
     }
@@ -311,7 +311,7 @@ mod tests {
         let mut state = State::default();
         state.parties.add(Party::default());
         let original = to_stdvec(&state).unwrap().len() - 1;
-        state.parties[0].outlived_partners.insert(7);
+        state.parties[PartyId::FIRST].outlived_partners.insert(7);
         state.open_recordings.all = vec![OpenRecording::new("message")];
         assert_eq!(to_stdvec(&state).unwrap(), golden);
         let loaded: State = from_bytes(golden).unwrap();
