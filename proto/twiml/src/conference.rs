@@ -358,6 +358,7 @@ impl Interpreter<'_> {
             return;
         };
 
+        // The value is `null` if no participant has stored callbacks.
         let stored = RoomCallbacks::deserialize(&self.event["value"]).unwrap_or_default();
         room.callbacks.status = stored.status.or(room.callbacks.status.take());
         room.callbacks.recording = stored.recording.or(room.callbacks.recording.take());
@@ -444,6 +445,7 @@ impl Interpreter<'_> {
         room.update(form);
         self.command_for(leg_name, "conference", room.options(self.settings));
 
+        // The REST API has rejected an invalid URL, with `check_update`.
         let announcement = form.target("AnnounceUrl", "AnnounceMethod");
         match announcement.unwrap_or_default() {
             Some(_) if self.leg(leg_name).answered_at.is_none() => {

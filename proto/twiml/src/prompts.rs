@@ -198,6 +198,7 @@ impl Interpreter<'_> {
         } else {
             cursor
         };
+        // An element that cannot be played was reported when its verb started.
         let PromptList {
             prompts,
             voice,

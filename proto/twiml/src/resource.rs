@@ -130,7 +130,7 @@ pub struct CallState {
 }
 
 impl CallState {
-    /// Reads the state of the call with this key.
+    /// Reads the state of the call with this key. A state that is not a TwiML session has no legs.
     #[must_use]
     pub fn new(account_sid: &str, key: &str, state: &Value) -> Self {
         Self {

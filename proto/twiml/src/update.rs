@@ -126,6 +126,7 @@ impl Interpreter<'_> {
 
         let mut warnings =
             form.unsupported_warnings(&format!("{UPDATE_CALL} {UPDATE_PARTICIPANT}"));
+        // The REST API has rejected an invalid form, with `check_update`.
         let verbs = form.verbs(&mut warnings).unwrap_or_default();
         for warning in warnings {
             self.warn(warning);

@@ -103,7 +103,8 @@ impl Target {
         (url.into(), Some(login).filter(|login| login != ":"))
     }
 
-    /// Returns the URL without its credentials and its query, which may be secret.
+    /// Returns the URL without its credentials and its query, which may be secret. It is empty if
+    /// the URL is invalid.
     #[must_use]
     pub fn shown(&self) -> String {
         Url::parse(&self.url)

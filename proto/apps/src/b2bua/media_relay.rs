@@ -244,7 +244,7 @@ impl Relay {
     /// Returns the targets that the B2BUA would try for this INVITE.
     fn targets_of(&self, call: &Call<'_, Relayed>, invite: &Message) -> Vec<String> {
         let plan = self.router().route(invite, call.source());
-        plan.map(|plan| plan.targets).unwrap_or_default()
+        plan.map_or_else(|_rejection| Vec::new(), |plan| plan.targets)
     }
 
     /// Delivers the deferred event once the rewritten offer is ready, so that dialling can start.

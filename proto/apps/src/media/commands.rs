@@ -212,6 +212,7 @@ impl MediaEvent {
             Self::Key(..) => &[],
             Self::Lost {} => Signal::WITH_MAJORITY,
         };
-        [prefix, &serde_json::to_vec(self).unwrap_or_default()].concat()
+        let json = serde_json::to_vec(self).expect("all keys are strings");
+        [prefix, &json].concat()
     }
 }

@@ -62,7 +62,8 @@ pub fn signal_body(signal: StreamSignal, is_urgent: bool) -> Vec<u8> {
     } else {
         Signal::WITH_MAJORITY
     };
-    [prefix, &serde_json::to_vec(&signal).unwrap_or_default()].concat()
+    let json = serde_json::to_vec(&signal).expect("all keys are strings");
+    [prefix, &json].concat()
 }
 
 /// A signal whose outcome is not known yet.

@@ -90,6 +90,7 @@ impl<'de> Deserialize<'de> for StringList {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let texts = match Value::deserialize(deserializer)? {
             Value::String(text) => vec![text],
+            // Any other type yields an empty list, which is rejected below.
             list => serde_json::from_value(list).unwrap_or_default(),
         };
 
@@ -139,7 +140,8 @@ impl Stream {
             "parameters: names that begin with callring_ are reserved",
         )?;
 
-        let json = serde_json::to_vec(&(&self.url.0, &self.parameters)).unwrap_or_default();
+        let json =
+            serde_json::to_vec(&(&self.url.0, &self.parameters)).expect("all keys are strings");
         ensure(
             json.len() <= BODY_MAX,
             "url and parameters: more than 4 KiB",

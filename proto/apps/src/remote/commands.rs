@@ -675,7 +675,10 @@ impl AppResponse {
         let update = AppState::take(&mut fields, is_twiml)?;
 
         let twiml = if is_twiml && let Some(json) = fields.remove("twiml") {
-            serde_json::from_str(json.get()).unwrap_or_default()
+            serde_json::from_str(json.get()).unwrap_or_else(|error| {
+                tracing::error!(%error, "ignoring invalid output of the TwiML interpreter");
+                TwimlOutput::default()
+            })
         } else {
             TwimlOutput::default()
         };

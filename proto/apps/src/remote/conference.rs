@@ -445,7 +445,12 @@ pub(super) fn on_exit(legs: &mut Legs<'_>, uploads: &mut Outbox, outcome: &TaskO
 
     // If this exit has ended the room, the result has the IDs of all conferences that have merged
     // into the room. The lowest ID is the oldest, and is the one that events report.
-    let ids: Vec<u64> = postcard::from_bytes(result).unwrap_or_default();
+    let ids: Vec<u64> = match postcard::from_bytes(result) {
+        Ok(ids) => ids,
+        Err(error) => {
+            return tracing::error!(key = ?legs.call.id(), %error, "invalid result of a conference exit");
+        }
+    };
     let Some(id) = ids.iter().min() else {
         return;
     };

@@ -533,7 +533,7 @@ impl EventContext<'_> {
             events = state.events.inbox.len() + state.events.in_flight.iter().len(),
             recordings = state.uploads.len(),
             callbacks = state.callbacks.len(),
-            cdr = %serde_json::to_string(&state.final_cdr()).unwrap_or_default(),
+            cdr = %serde_json::to_string(&state.final_cdr()).expect("all keys are strings"),
             "the application did not accept all events and recordings of an ended call within \
              legless_s; logging its CDR here"
         );

@@ -160,8 +160,7 @@ pub(super) struct StoredEvent {
 impl AppEvent<'_> {
     /// Serialises this as an event of the whole call.
     pub(super) fn to_stored(&self) -> StoredEvent {
-        // Cannot fail: all keys are strings.
-        let json = serde_json::to_string(self).unwrap_or_default();
+        let json = serde_json::to_string(self).expect("all keys are strings");
         let without_braces = json.get(1..json.len().saturating_sub(1));
 
         StoredEvent {
@@ -199,8 +198,7 @@ pub(crate) struct PromptFailure {
 impl StoredEvent {
     pub(super) fn with_prompt_failure(mut self, failure: Option<PromptFailure>) -> Self {
         if let Some(failure) = failure {
-            // Cannot fail: all keys are strings.
-            let json = serde_json::to_string(&failure).unwrap_or_default();
+            let json = serde_json::to_string(&failure).expect("all keys are strings");
             self.fields.extend([r#","prompt_failed":"#, &json]);
         }
         self

@@ -489,8 +489,7 @@ impl EventContext<'_> {
             body,
         };
 
-        // Cannot fail: all keys are strings.
-        let json = serde_json::to_string(&signal).unwrap_or_default();
+        let json = serde_json::to_string(&signal).expect("all keys are strings");
         self.state
             .signals
             .push(&CallToCallSignal { to, body: json });

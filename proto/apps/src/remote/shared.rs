@@ -169,6 +169,7 @@ impl SharedQueue {
 
         let event = AppEvent::Shared {
             name: &operation.name,
+            // A record without a value, or with one that is not JSON, is reported as `null`.
             value: serde_json::from_slice(&bytes).unwrap_or_default(),
             version: record.version.map(|version| format!("{:016x}", version.0)),
             written: record.written || (was_absent && error.is_none()),

@@ -38,7 +38,8 @@ fn free_name(taken: &BTreeSet<String>) -> Name {
         1 => "callee".to_owned(),
         _ => format!("callee{count}"),
     });
-    Name(names.find(|name| !taken.contains(name)).unwrap_or_default())
+    let free = names.find(|name| !taken.contains(name));
+    Name(free.expect("the names do not run out"))
 }
 
 /// Why a call has a new owner.
