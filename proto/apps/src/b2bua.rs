@@ -4,10 +4,8 @@
 //! UPDATEs, INFOs and REFERs between the legs, or executes a REFER itself, and ends each leg when
 //! the other ends. Both legs are stored in one replicated record.
 //!
-//! Three terms recur in the submodules. The *current leg* is the one to which a `Call` handle
-//! refers: at first the leg of the event, and another after `call.at(leg)`. A *mark* is a number
-//! that the B2BUA attaches to a request, and that the core returns with the response. A *target* is
-//! a URI to which a route sends a call.
+//! The *current leg* is the one to which a `Call` handle refers: at first the leg of the event, and
+//! another after `call.at(leg)`. A *target* is a URI to which a route sends a call.
 //!
 //! The modules form layers, and each imports only from its own layer and those below it:
 //!

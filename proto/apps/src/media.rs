@@ -3,7 +3,7 @@
 //! [`relay_session`], and `remote::media_control` drives a [`line_session`] and the [`ivr`] state.
 //!
 //! A relay session passes the media between two bridged legs. In a line session, each leg has its
-//! own connection to the engine, called a *line*.
+//! own line.
 
 mod bundle;
 pub(crate) mod codecs;

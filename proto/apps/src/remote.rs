@@ -7,12 +7,9 @@
 //! call over therefore needs no history. HTTP, the media engine and the wall clock are reached only
 //! through tasks.
 //!
-//! Terms that the submodules share:
-//!
-//! - A *party* is what the application calls a leg. It keeps its name while several SIP dialogs are
-//!   tried for it. A parameter named `index` is a party's position in `Parties`.
-//! - A *line* is a party's connection to the media engine, and a *step* is one request to the
-//!   engine.
+//! The submodules work on each `Party` and its streams. A party has a
+//! [line](crate::media_commands::LineId) to the media engine, which the call changes in
+//! [steps](crate::media_commands::MediaStep).
 
 mod arguments;
 pub(crate) mod callbacks;

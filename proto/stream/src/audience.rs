@@ -1,5 +1,4 @@
-//! Selects the channels of a conference room that receive some audio. A *channel* is the RTP of one
-//! participant.
+//! Selects the channels of a conference room that receive some audio.
 
 /// The channels that receive a prompt or a channel's audio. A channel never receives its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

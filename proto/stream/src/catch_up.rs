@@ -1,11 +1,10 @@
 //! Decides which of a bot's audio is dropped to remove the delay that a pause has caused.
 //!
-//! A *bot* is the WebSocket server that sends audio for a call. A *pause* is a time in which the
-//! bot's audio stays queued, as during an application's prompt. A bot that sends in real time never
-//! lets its queue drain, so each pause would delay its audio permanently. Silence and continuous
-//! background noise are therefore dropped from the end of the queue as they arrive, until the queue
-//! is as long as it would be without pauses. That length is the bot's *lead*: how far it has sent
-//! ahead of real time.
+//! A *pause* is a time in which the bot's audio stays queued, as during an application's prompt. A
+//! bot that sends in real time never lets its queue drain, so each pause would delay its audio
+//! permanently. Silence and continuous background noise are therefore dropped from the end of the
+//! queue as they arrive, until the queue is as long as it would be without pauses. That length is
+//! the bot's *lead*: how far it has sent ahead of real time.
 //!
 //! A *gap* in the caller's audio causes the same delay if the bot returns a frame for each that it
 //! gets. Its audio runs out, and the frames that make up for the gap then come back at once. Those

@@ -4,8 +4,8 @@
 //! slot. In the other direction, the channel encodes the participant's mix, or sends a queued DTMF
 //! digit in its place. It sends to the address from which its audio arrives.
 //!
-//! The RTP is exchanged with a *media engine*, the relay between callring and the participant's
-//! endpoint. A [`Route`] has the engine's address and payload types.
+//! The RTP is exchanged with a media engine. A [`Route`] has the engine's address and payload
+//! types.
 
 use std::net::SocketAddr;
 

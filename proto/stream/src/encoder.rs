@@ -1,5 +1,5 @@
-//! Builds and numbers the messages of one WebSocket connection to a *bot*, the server that receives
-//! a call's audio, in Twilio's Media Streams format.
+//! Builds and numbers the messages of one WebSocket connection to a bot in Twilio's Media Streams
+//! format.
 //!
 //! A `media` message is sent for every frame, so messages are written directly into a string.
 

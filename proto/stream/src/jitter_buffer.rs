@@ -1,5 +1,4 @@
-//! Delays the audio of one participant just enough that a frame is ready for each *slot*, which is
-//! the 20 ms interval in which the mixer takes one frame.
+//! Delays the audio of one participant just enough that a frame is ready for each slot.
 //!
 //! Samples are stored in a ring at their RTP timestamps, so the order of arrival does not matter,
 //! and a gap is concealed. The *headroom* of a packet is how far ahead of the playback cursor it

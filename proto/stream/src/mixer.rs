@@ -3,10 +3,9 @@
 //! A participant's RTP is its *channel*. Audio is *public* if it is for the whole room, and
 //! *private* if it is for one or two channels, as a coach's is.
 //!
-//! To keep the cost linear, the public audio is summed once per *slot*, the 20 ms interval of one
-//! frame. Each participant then gets that sum plus a correction of its own, which subtracts its own
-//! voice and adds any private audio for it. A noise gate keeps idle participants out of the sum,
-//! and a limiter prevents clipping.
+//! To keep the cost linear, the public audio is summed once per slot. Each participant then gets
+//! that sum plus a correction of its own, which subtracts its own voice and adds any private audio
+//! for it. A noise gate keeps idle participants out of the sum, and a limiter prevents clipping.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

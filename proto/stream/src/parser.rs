@@ -1,5 +1,5 @@
-//! Parses the Twilio Media Streams messages from a *bot*, the WebSocket server at the other end of
-//! an audio stream. Unknown fields are ignored, and each error names its field.
+//! Parses the Twilio Media Streams messages from a bot. Unknown fields are ignored, and each error
+//! names its field.
 //!
 //! A message with one frame of audio needs no allocation, unless it escapes characters.
 

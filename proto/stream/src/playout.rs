@@ -1,7 +1,7 @@
 //! Queues a bot's audio and marks, and releases one frame per 20 ms slot.
 //!
-//! A *bot* is the WebSocket server that sends audio for a call. A *mark* is a name that the bot
-//! places in its audio. It is returned to the bot once the audio before it has been played.
+//! A *mark* is a name that the bot places in its audio. It is returned to the bot once the audio
+//! before it has been played.
 //!
 //! Silence in place of a late frame would delay all audio behind it. A frame may therefore be sent
 //! a few slots late, which the endpoint's jitter buffer absorbs.

@@ -1,5 +1,4 @@
-//! Puts the RTP packets of one *track* (one direction of an endpoint's audio) in order, and
-//! extracts their audio and DTMF digits.
+//! Puts the RTP packets of one track in order, and extracts their audio and DTMF digits.
 //!
 //! A packet that follows a gap in the sequence numbers is held briefly, in case the missing one is
 //! only late. Audio then goes to the [`Timeline`] as PCMU. A digit is reported without that wait,

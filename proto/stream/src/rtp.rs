@@ -1,8 +1,7 @@
-//! Parses and builds the RTP packets (RFC 3550) that are exchanged with a media *engine*, the relay
-//! between callring and an endpoint.
+//! Parses and builds the RTP packets (RFC 3550) that are exchanged with a media engine.
 //!
 //! An outgoing packet has one frame of G.711 or a telephone event (RFC 4733). Its timestamp is
-//! derived from its *slot*, the number of the 20 ms interval that it belongs to.
+//! derived from its slot.
 
 use std::net::SocketAddr;
 

@@ -1,8 +1,7 @@
 //! The audio of one stream, across all its connections to bots.
 //!
-//! A *stream* connects a call's audio to a *bot*, a WebSocket server that implements Twilio's Media
-//! Streams protocol. The RTP comes from the call's media *engine*, the relay between callring and
-//! the endpoint.
+//! A *stream* connects a call's audio to a bot that implements Twilio's Media Streams protocol. The
+//! RTP comes from the call's media engine.
 //!
 //! Towards the bot, the RTP of each track (direction of the endpoint's audio) is put in order, cut
 //! into frames and encoded as messages. What the endpoint sends before the first bot connects is

@@ -1,5 +1,4 @@
-//! Turns the RTP packets of one *track* (one direction of an endpoint's audio) into a continuous
-//! series of 20 ms frames.
+//! Turns the RTP packets of one track into a continuous series of 20 ms frames.
 //!
 //! The consumer, such as a voice bot, needs audio without gaps, because it detects the end of
 //! speech by silence. Each packet is therefore placed in time by its RTP timestamp, and a gap in

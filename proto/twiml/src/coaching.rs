@@ -1,11 +1,10 @@
 //! Finds the participant that a coach's `CallSid` refers to. A *coach* is a conference participant
 //! whose audio reaches only one other participant.
 //!
-//! The `conference` command identifies the coached participant by leg name and *call key*, which is
-//! callring's identifier for a call. TwiML gives only a `CallSid`. The SID of a call's first leg
-//! contains the call key unchanged. The SID of any other leg has the leg's number mixed in, so that
-//! leg writes its call key and name into a *shared record*, a named value that all calls of the
-//! application can read. The coach reads that record.
+//! The `conference` command identifies the coached participant by leg name and call key. TwiML
+//! gives only a `CallSid`. The SID of a call's first leg contains the call key unchanged. The SID
+//! of any other leg has the leg's number mixed in, so that leg writes its call key and name into a
+//! shared record. The coach reads that record.
 
 use serde_json::{Value, json};
 

@@ -1,12 +1,10 @@
 //! Runs `Conference`: a participant's entry, its options and its exit.
 //!
-//! The `conference` command puts the leg into a *room*, which is callring's conference
-//! (docs/conferences.md). The participants belong to different calls, so they coordinate through
-//! *shared records*, which are named values that all calls of the application can read and write.
-//! The record `room ID` has the callback URLs that all participants use, and `start ID` selects the
-//! one participant that sends the callback for the start. A write with `"if_version": null`
-//! succeeds only if the record does not exist yet. The methods named `report_*` send callbacks to
-//! the application.
+//! The `conference` command puts the leg into a room (docs/conferences.md). The participants belong
+//! to different calls, so they coordinate through shared records. The record `room ID` has the
+//! callback URLs that all participants use, and `start ID` selects the one participant that sends
+//! the callback for the start. A write with `"if_version": null` succeeds only if the record does
+//! not exist yet. The methods named `report_*` send callbacks to the application.
 //!
 //! While it is in the room, a participant can run a *side document*: the TwiML from `waitUrl`,
 //! `HoldUrl` or `AnnounceUrl`. The remaining verbs of its own document are kept in

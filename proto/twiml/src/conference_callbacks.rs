@@ -1,10 +1,10 @@
 //! Sends the status callbacks of a conference, and numbers them.
 //!
 //! Each callback has a `SequenceNumber` that counts across the whole conference. The participants
-//! belong to different calls, so the last number is kept in a *shared record*, a named value that
-//! all calls of the application can read and write. A call queues its callbacks, and takes a number
-//! for the oldest with a conditional write (compare-and-swap). After a first conflict it retries at
-//! once. After further conflicts it waits for a random time, reads the record and writes again.
+//! belong to different calls, so the last number is kept in a shared record. A call queues its
+//! callbacks, and takes a number for the oldest with a conditional write (compare-and-swap). After
+//! a first conflict it retries at once. After further conflicts it waits for a random time, reads
+//! the record and writes again.
 //!
 //! If the queue overflows or the record keeps failing, the callback is sent with a guessed number,
 //! which another call may use too.

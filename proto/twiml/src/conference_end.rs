@@ -3,9 +3,8 @@
 //! The call of the last participant gets the event `conference_ended` and sends the callback. If
 //! that participant left by itself, its own exit is the reason. If it was removed because the
 //! conference ended, only another call knows the reason. A participant with `endConferenceOnExit`
-//! therefore writes the reason into a *shared record*, a named value that all calls of the
-//! application can read. The last participant's call reads that record after a short wait. If the
-//! record does not exist, the REST API has ended the conference.
+//! therefore writes the reason into a shared record. The last participant's call reads that record
+//! after a short wait. If the record does not exist, the REST API has ended the conference.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;

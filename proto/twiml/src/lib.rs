@@ -8,6 +8,9 @@
 //! documents from the event's state. It does no IO and has no clock: its caller sends at most one
 //! [`Request`] per event, so the call's replicated record has the result of each request before the
 //! next is sent.
+//!
+//! A *room* is callring's conference, and a *call key* is its 128-bit identifier for a call. A
+//! *shared record* is a named value that all calls of the application can read and write.
 
 mod announcement;
 mod coaching;

@@ -169,9 +169,8 @@ pub(crate) struct Stream {
     pub(crate) callback: Option<Target>,
 }
 
-/// The callback URLs of a conference. The first participant that has any stores them in a *shared
-/// record*, a named value that all calls of the application can read. All later participants use
-/// the stored URLs.
+/// The callback URLs of a conference. The first participant that has any stores them in a shared
+/// record. All later participants use the stored URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RoomCallbacks {
     pub(crate) status: Option<Callback>,
@@ -197,8 +196,7 @@ pub(crate) struct Room {
     pub(crate) wait_url: Option<Target>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) hold_url: Option<Target>,
-    /// The leg's own document, while a *side document* runs: that of `waitUrl`, `HoldUrl` or
-    /// `AnnounceUrl`.
+    /// The leg's own document, while a side document runs.
     pub(crate) suspended: Option<Program>,
     /// Whether the running side document came from `AnnounceUrl`. When it ends, the document from
     /// `waitUrl` or `HoldUrl` starts again.

@@ -1,8 +1,6 @@
 //! Twilio's identifiers (SIDs), which are two letters and 32 hexadecimal digits.
 //!
-//! No table maps SIDs to objects. The digits encode the object, so any node can resolve a SID. In
-//! the table, the *call key* is callring's 128-bit identifier for a call, and a *room* is
-//! callring's conference.
+//! No table maps SIDs to objects. The digits encode the object, so any node can resolve a SID.
 //!
 //! | Prefix | Digits |
 //! |---|---|

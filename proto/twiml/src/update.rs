@@ -1,8 +1,7 @@
 //! Applies the REST API's updates to a running call.
 //!
-//! The API sends an [`Update`] to the call as a *signal*, which is a message from outside to a
-//! call's application. An update hangs a leg up, replaces its verbs, changes its options as a
-//! conference participant, or controls one of its recordings.
+//! The API sends an [`Update`] to the call as a signal. An update hangs a leg up, replaces its
+//! verbs, changes its options as a conference participant, or controls one of its recordings.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -33,8 +32,8 @@ pub struct Update {
     /// queue reads this field as soon as the signal arrives, before the interpreter gets it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub interrupts: Vec<String>,
-    /// An update of a recording. It has a separate form, because a node of release 0.1.1 would
-    /// interpret a `Status` in `form` as a request to hang up.
+    /// An update of a recording. It has a separate form, because a `Status` in `form` is a request
+    /// to hang up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recording: Option<RecordingUpdate>,
     /// Whether it has come through a listener that other machines can reach. Its documents then

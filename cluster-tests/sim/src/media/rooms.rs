@@ -111,7 +111,7 @@ impl RoomHosts {
         seat: &Seat,
         token: u64,
         kept: Option<u64>,
-    ) -> Result<(Process, u64), JoinError> {
+    ) -> Result<(Process, u64), &'static str> {
         self.note_request(env, seat);
         let name = &seat.participant.room;
         let hosts = candidates(env, owner.node, name);
@@ -129,7 +129,9 @@ impl RoomHosts {
             return Ok((host, kept));
         }
 
-        rooms.join(APP, token, seat.clone(), token, true, ms(env))?;
+        rooms
+            .join(APP, token, seat.clone(), token, true, ms(env))
+            .map_err(JoinError::as_str)?;
         Ok((host, token))
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use callring_apps::conference::{JoinError, Seat};
+use callring_apps::conference::Seat;
 use callring_apps::media_commands::{
     LineId, Release, StreamReport, StreamSignal, StreamSpec, StreamStatus, signal_body,
 };
@@ -280,7 +280,7 @@ impl StreamHosts for Client<'_> {
         self.drop_stream(token, true);
     }
 
-    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Result<u64, JoinError> {
+    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Result<u64, &'static str> {
         let streams = &mut *self.streams;
         let call = self.call;
         let line = seat.line;

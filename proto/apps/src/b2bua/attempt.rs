@@ -11,8 +11,6 @@
 //!
 //! If the INVITE replaces a dialog of another call of this cluster, that call can be dialled before
 //! the targets, over an *internal leg* (see `replacement`).
-//!
-//! The *current leg* is the one to which the `Call` handle refers.
 
 use callring_app::{
     Callee, Command, Dial, EndCause, HangupOptions, Message, Reason, Reliability, Reply, RequestId,

@@ -1,7 +1,5 @@
 //! A call whose INVITE has no SDP. The callee makes the offer, in a reliable provisional response
 //! or the 2xx, and its PRACK or ACK waits for the caller's answer (RFC 3261 13.2.1, RFC 3262 5).
-//!
-//! The *current leg* is the one to which the `Call` handle refers.
 
 use callring_app::Message;
 use callring_sip::HeaderName;

@@ -5,8 +5,6 @@
 //! carries a mark, a number by which the response finds that entry. Some requests are answered here
 //! instead: session refreshes, offers that have no leg to go to, and requests that would cause
 //! glare. A non-INVITE request gets 504 if the other UA is too slow.
-//!
-//! The *current leg* is the one to which the `Call` handle refers.
 
 use std::time::Duration;
 

@@ -1,8 +1,5 @@
 //! Queries about the legs of a call: which are bridged, which users are at their ends, and which
 //! requests are outstanding.
-//!
-//! The *current leg* is the one to which the `Call` handle refers. A *mark* is a number that the
-//! B2BUA attaches to a request, and that the core returns with the response.
 
 use callring_app::{Callee, Leg, LegId, Message, RequestId, Source};
 

@@ -8,8 +8,7 @@
 //! The functions that need the engine return `Err(NeededOp)`. That is not a failure: it names the
 //! request to send, and the same function runs again once the response is recorded.
 //!
-//! A call has up to two engine sessions, because one offer cannot suit every callee. A session that
-//! is no longer used is *retired* until it has been deleted on the engine.
+//! A call has up to two engine sessions, because one offer cannot suit every callee.
 
 use std::fmt;
 use std::time::Duration;

@@ -59,8 +59,7 @@ pub(super) enum OfferOutcome {
 /// The progress of bringing two legs' SDP in sync.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SdpSync {
-    /// The *mark* of our outstanding offer: the number by which its response is recognised. It is
-    /// [`NO_MARK`] if there is none.
+    /// The mark of our outstanding offer, or [`NO_MARK`] if there is none.
     pub mark: u32,
     /// The number of offers sent since a UA last changed the session.
     offers: u8,

@@ -4,9 +4,6 @@
 //! both, and identifies each by the CSeq number of its REFER. This module pairs them in a
 //! [`ForwardedRefer`], and repeats the status line of each NOTIFY on the leg from which the REFER
 //! came.
-//!
-//! A `Call` handle refers to one leg, the *current leg*, which `call.leg()` returns. At first that
-//! is the leg of the event. `call.at(leg)` returns a handle for another leg.
 
 use callring_app::{LegId, Message, Reply, RequestId};
 use callring_sip::HeaderName;

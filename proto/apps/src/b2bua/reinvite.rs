@@ -5,9 +5,6 @@
 //! If that does not converge, or a signal requests it, a full renegotiation follows. An offerless
 //! re-INVITE gets the callee's offer, a re-INVITE carries it to the caller, and the answer returns
 //! in the ACK (RFC 3725 4.1). A failed attempt is repeated after a random delay.
-//!
-//! A *mark* is a number that the B2BUA attaches to a request, and that the core returns with the
-//! response.
 
 use std::time::Duration;
 

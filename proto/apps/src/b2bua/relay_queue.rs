@@ -7,8 +7,6 @@
 //!
 //! A *session* is the engine's state for the caller and one kind of callee. An error of type
 //! [`NeededOp`] or [`RelayStep`] is no failure: it names the engine request that must come first.
-//!
-//! The *current leg*, or "this leg", is the one to which the `Call` handle refers.
 
 use std::collections::VecDeque;
 
@@ -260,7 +258,7 @@ enum QueuedContent {
 }
 
 impl QueuedMessage {
-    /// Returns the mark if this is a request: the number that the core returns with its response.
+    /// Returns the mark if this is a request.
     const fn mark(&self) -> Option<u32> {
         match self.content {
             QueuedContent::Request { mark, .. } => Some(mark),

@@ -12,9 +12,6 @@
 //! still have to agree on a session, so [`advance`] sends the offer of the INVITE that waits in a
 //! re-INVITE, and [`complete`] returns the answer. If that fails, a replaced party that had
 //! answered gets its role back.
-//!
-//! The *current leg* is the one to which the `Call` handle refers. A *mark* is a number that is
-//! attached to a request and returned with its response.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Translates dialog IDs in Replaces and Join (RFC 3891, 3911), including those inside a Refer-To.
 //!
 //! A UA knows only its own dialog with the B2BUA, but the recipient knows the dialog of that call's
-//! other leg. Our tag identifies the call, and a *signal* (a message between calls) to that call,
-//! on whichever member owns it, returns the other dialog.
+//! other leg. Our tag identifies the call, and a signal to that call, on whichever member owns it,
+//! returns the other dialog.
 //!
 //! | our tag is in | the ID is meant for | it becomes |
 //! |---|---|---|

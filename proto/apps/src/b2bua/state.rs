@@ -1,9 +1,5 @@
-//! The replicated state of a B2BUA call. `stored::b2bua` defines its encoding, in which the order of
-//! the fields and variants of the other types here is fixed.
-//!
-//! A *mark* is a number that is attached to a request and returned with its response. callring
-//! *executes* a REFER or a redirect if it dials the new target itself, instead of forwarding the
-//! message. A *replacement* is another call taking the place of one of this call's parties.
+//! The replicated state of a B2BUA call. `stored::b2bua` defines its encoding, in which the order
+//! of the fields and variants of the other types here is fixed.
 
 use callring_app::{EndedBy, LegId, Message, Reason, Reply, RequestId};
 use callring_base::cdr::CdrTransfer;
@@ -93,7 +89,8 @@ pub struct State {
     pub(crate) rings_again: bool,
     /// Whether the route is for emergency calls.
     pub(crate) is_emergency: bool,
-    /// Whether the route executes the REFERs and redirects of both parties.
+    /// Whether the route *executes* the REFERs and redirects of both parties: callring dials the
+    /// new target itself, instead of forwarding the message.
     pub(crate) executes_transfers: bool,
     /// Whether the route has `transfers = "pass"`, so that only a peer's setting executes them.
     pub(crate) passes_transfers: bool,

@@ -18,9 +18,6 @@
 //!
 //! In an attended transfer, the transferor already has a second call with the target, who is then
 //! called the *consulted party*.
-//!
-//! The *current leg* is the one to which the `Call` handle refers. An *internal leg* leads to
-//! another call of this cluster.
 
 mod policy;
 

@@ -22,7 +22,7 @@ use crate::common::is_default;
 /// The task that announces an [`Exit`] to the room's host, and returns the room's IDs as a
 /// `Vec<u64>` if it has ended with that exit. Both are in postcard.
 pub const LEAVE_ROOM: &str = "media-leave";
-/// The prefix of a room's name in place of a bot's URL. An earlier release fails such a stream.
+/// The prefix of a room's name in place of a bot's URL.
 pub const ROOM_SCHEME: &str = "conference:";
 /// The reason with which a host rejects a participant for lack of space.
 pub const ROOM_FULL: &str = "the room is full";

@@ -2,8 +2,7 @@
 //! Each leg keeps its profile, the order and identification of its streams, and its payload types.
 //! All of that is derived from the legs' SDP, so it survives takeovers and engine failures.
 //!
-//! The *engine* is the media relay, which rewrites the addresses and keys in SDP. A *profile* is a
-//! leg's RTP protocol with its method of exchanging SRTP keys.
+//! A *profile* is a leg's RTP protocol with its method of exchanging SRTP keys.
 //!
 //! [`offer`], [`exchange`] and [`answer`] have three phases. They normalise the SDP for the engine,
 //! take the engine's result from the session, and restore what the recipient expects. If the

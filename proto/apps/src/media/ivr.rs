@@ -2,9 +2,7 @@
 //! recording.
 //!
 //! These types perform no I/O. They record what is due and when, and `remote::ivr` turns that into
-//! events. A *line* is one leg's connection to the media engine, and a *step* is one request to the
-//! engine. A recording is uploaded in numbered *parts*. Times are in ms since the start of the
-//! call.
+//! events. Times are in ms since the start of the call.
 
 use serde::{Deserialize, Serialize};
 
@@ -42,8 +40,8 @@ pub(crate) struct Playback {
     /// The total length of the prompts that have started, less what an interruption has cut off.
     #[serde(rename = "ms")]
     played_ms: Ms,
-    /// Whether it is a *filler*, which repeats until other audio replaces it: the `hold` prompt
-    /// (hold music), a ringback tone or silence.
+    /// Whether it is a filler, which repeats until other audio replaces it: the `hold` prompt (hold
+    /// music), a ringback tone or silence.
     is_hold: bool,
 }
 
@@ -249,7 +247,7 @@ impl DigitCollector {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Recording {
     pub(crate) name: String,
-    /// The number of the party (a leg as the application sees it) that it belongs to.
+    /// The number of the party that it belongs to.
     pub(crate) party: u32,
     /// `None` if it records the whole call.
     pub(crate) leg: Option<LegAudio>,

@@ -1,10 +1,9 @@
-//! A call's session on a media engine, in which each leg has its own connection, called a *line*.
+//! A call's session on a media engine, in which each leg has its own line.
 //!
 //! The session does not queue operations. It keeps an [`EngineState`], which
 //! `remote::media_control` compares with what the parties need, and each difference yields one
-//! *step*, a request to the engine. Only one step runs at a time. If it finds the engine lost, the
-//! earlier state is restored. A new engine starts empty, so the same comparison rebuilds everything
-//! after a move.
+//! step. Only one step runs at a time. If it finds the engine lost, the earlier state is restored.
+//! A new engine starts empty, so the same comparison rebuilds everything after a move.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +18,7 @@ use super::commands::{
 use super::ivr::{Playback, Recording};
 use crate::common::Ms;
 
-/// Long enough for a step that has to fetch a prompt, as it does at a member of an earlier release.
+/// Long enough for a step that has to fetch a prompt.
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The delay after a step that made no progress.
 const RETRY_DELAY: Ms = 250;
@@ -39,7 +38,7 @@ pub(crate) enum StepPurpose {
     Unused,
     /// The SDP is for the response to this request of the line's UA.
     Request(LineId, RequestId),
-    /// The SDP is the offer for the outgoing INVITE (the *fork*) that uses this line.
+    /// The SDP is the offer for the fork that uses this line.
     ForkOffer(LineId),
     /// The SDP is an offer for a re-INVITE to the line's UA.
     Reoffer(LineId),

@@ -1,9 +1,9 @@
 //! The messages for speech recognition and transcription (SIP.md S12.1).
 //!
 //! To recognise live speech, a call opens a listen-only stream with [`SpeechOptions`]. The stream's
-//! *host*, the member that has its sockets, finds an utterance, sends it to the recogniser and
-//! reports each [`SpeechStage`]. To transcribe a recording, the call runs a task with a
-//! [`TranscriptionJob`] for each piece, and gets a [`TranscribedPart`].
+//! host finds an utterance, sends it to the recogniser and reports each [`SpeechStage`]. To
+//! transcribe a recording, the call runs a task with a [`TranscriptionJob`] for each piece, and
+//! gets a [`TranscribedPart`].
 
 use serde::{Deserialize, Serialize};
 

@@ -1,10 +1,9 @@
 //! Decides when the host of an audio stream signals its call, and when it drops the stream (SIP.md
 //! S12).
 //!
-//! A *stream* carries a leg's audio between the media engine and a bot or a conference room. Its
-//! *host* is the member that has its sockets, and need not be the call's owner. The host cannot
-//! rely on being notified when the call ends, or when the call replaces the stream with one at
-//! another host. It therefore watches for two kinds of evidence that the stream is still in use:
+//! A stream's host need not be the call's owner. The host cannot rely on being notified when the
+//! call ends, or when the call replaces the stream with one at another host. It therefore watches
+//! for two kinds of evidence that the stream is still in use:
 //!
 //! - RTP arrives from the engine, which sends a leg's audio only to the current stream.
 //! - The call accepts a *signal*, a message with the stream's token that is routed to the call's

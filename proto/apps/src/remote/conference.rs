@@ -1,9 +1,8 @@
 //! A leg's membership of a conference room (SIP.md S15).
 //!
-//! A *party* is a leg as the application sees it. It is connected to a room by a two-way audio
-//! stream, in the same way as to a *bot* (a WebSocket server). `streams` attaches that stream. The
-//! stream's host is the member that mixes the room. This module executes the `conference` command,
-//! and turns the host's reports into events.
+//! A party is connected to a room by a two-way audio stream, in the same way as to a bot. `streams`
+//! attaches that stream. The stream's host is the member that mixes the room. This module executes
+//! the `conference` command, and turns the host's reports into events.
 //!
 //! A participant may bring a bot. If the leg is already connected to that bot, the bot keeps its
 //! stream and follows the leg into the room. Otherwise the room's host connects to the bot.
@@ -199,7 +198,6 @@ fn set_recorded(legs: &mut Legs<'_>, party_id: PartyId, records: bool, is_entry:
     let Some(membership) = legs.parties[party_id].membership_mut() else {
         return;
     };
-    // A host of release 0.1.1 reads only this flag.
     membership.participant.state.is_recorded |= records;
 
     let room = membership.participant.room.clone();

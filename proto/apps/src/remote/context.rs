@@ -2,9 +2,7 @@
 //! accepts or rejects the application's responses, and then reconciles every part.
 //!
 //! To *reconcile* is to compare what the state requests with what has been done, and to take the
-//! next step. Events for the application wait in an inbox, and only one at a time is in flight. A
-//! *party* is a leg as the application sees it. The *fallback* is a configured list of commands
-//! that runs if the application fails.
+//! next step. Events for the application wait in an inbox, and only one at a time is in flight.
 //!
 //! The core keeps a call without legs alive while it has a timer or a task. This module ensures
 //! that the call has a timer or a task exactly as long as work is outstanding. Normally the call

@@ -1,12 +1,10 @@
 //! The `dial` command: tries targets in order, and forks to all bindings of a registered user,
-//! until one answers. Each INVITE has its own *line* (a connection to the media engine), so a
-//! WebRTC client and a desk phone can ring together.
+//! until one answers. Each INVITE has its own line, so a WebRTC client and a desk phone can ring
+//! together.
 //!
 //! A [`Fork`] is one INVITE, also when the target is a server and there is only one. It is created
 //! without a leg, because the media engine must first write its offer. `setup` then sends the
 //! INVITE. A target has failed once it has no fork left and no lookup of bindings is running.
-//!
-//! The leg that the application sees, and that outlasts all forks and targets, is called a *party*.
 
 use std::time::Duration;
 
@@ -32,7 +30,7 @@ const RING_DEFAULT: Ms = 60_000;
 /// How often a server is dialled again because the call's owner failed while it was ringing.
 const TAKEOVER_RETRIES_MAX: u8 = 8;
 
-/// One outgoing INVITE.
+/// An outgoing INVITE that has no final response yet. It has a line of its own.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Fork {
     pub(crate) line: LineId,
@@ -43,8 +41,8 @@ pub(crate) struct Fork {
     pub(crate) binding: Option<Binding>,
 }
 
-/// The deadlines while a registered user is dialled. The three lists are part of the stored layout,
-/// but only earlier releases act on them.
+/// The deadlines while a registered user is dialled. The three lists are only stored, because the
+/// layout has them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct BindingLookup {
     /// The devices that were dialled.

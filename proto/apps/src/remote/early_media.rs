@@ -2,9 +2,6 @@
 //!
 //! The 200 must repeat the SDP of the 183 (RFC 3261 13.2.1). If that SDP is outdated by then,
 //! because another target answered or the engine failed, a re-INVITE follows.
-//!
-//! A *party* is a leg as the application sees it, and its *partner* is the party that it will be
-//! bridged to. The *engine* is the media engine, if one is configured.
 
 use callring_app::{Message, Reply, RequestId};
 

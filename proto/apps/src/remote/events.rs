@@ -12,8 +12,7 @@ use serde_json::{Number, Value};
 
 use crate::common::Ms;
 
-/// Identifies a *party* (a leg as the application sees it) for the whole call. The party's index in
-/// `Parties` can change.
+/// Identifies a party for the whole call. Its `PartyId` can change.
 pub(super) type PartyNumber = u32;
 
 /// An event, without the fields that all events share.
@@ -264,7 +263,7 @@ impl Cdr {
         }
     }
 
-    /// Returns when the last leg ended. An earlier release did not keep `ms` up to date.
+    /// Returns when the last leg ended. In a stored state, `ms` can be earlier than that.
     pub(super) fn ended_ms(&self) -> Ms {
         let ends = self.legs.iter().map(|leg| leg.ended_ms);
         ends.fold(self.ms, Ms::max)

@@ -1,7 +1,5 @@
 //! Executes the commands of a response, or of the fallback that runs when the application fails.
 //!
-//! A *party* is a leg as the application sees it, and `party_id` is its position in `Parties`.
-//!
 //! A list of commands can be out of date. A dialled party may have answered while the application
 //! was handling the event, and the fallback is written without knowledge of the call. The parties
 //! in such conversations are [`Protected`]: a command that would end or interrupt their

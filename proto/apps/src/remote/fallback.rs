@@ -1,9 +1,8 @@
 //! Decides what happens to a call whose application has failed to handle an event.
 //!
-//! The *fallback* is a configured list of commands. It runs once per outage, for the first party (a
-//! leg as the application sees it) that waits for the application. With or without it, no party is
-//! left in silence: one that is *idle*, because nothing runs that would lead to a command for it,
-//! is hung up.
+//! The *fallback* is a configured list of commands. It runs once per outage, for the first party
+//! that waits for the application. With or without it, no party is left in silence: one that is
+//! *idle*, because nothing runs that would lead to a command for it, is hung up.
 
 use super::arguments::Name;
 use super::commands::{Command, Verb, parse_commands};

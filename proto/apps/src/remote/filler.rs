@@ -4,9 +4,6 @@
 //! That audio is called the *filler*. It is hold music or a ringback tone if the party waits for
 //! something, and otherwise silence, which keeps RTP flowing. The choice is derived from the state
 //! after each event, so nothing has to start or stop it.
-//!
-//! A *party* is a leg as the application sees it, and its *partner* is the party that it is bridged
-//! to, or will be once it answers. A *bot* is a WebSocket server that exchanges audio with a party.
 
 use super::legs::Legs;
 use super::party::{Party, PartyId};

@@ -1,10 +1,9 @@
 //! The last update that a party sends to a conference room which it has left.
 //!
-//! A *party* is a leg as the application sees it. Its changes of the room, such as pausing the
-//! recording, are sent in *steps*, the requests that update its audio stream at the member that
-//! hosts the room. If the party leaves before that host has confirmed the changes, one more step
-//! delivers them, without audio. Otherwise a response that pauses the recording and then hangs up
-//! would leave the recording running.
+//! A party's changes of the room, such as pausing the recording, are sent in the media steps that
+//! update its audio stream at the member that hosts the room. If the party leaves before that host
+//! has confirmed the changes, one more step delivers them, without audio. Otherwise a response that
+//! pauses the recording and then hangs up would leave the recording running.
 
 use serde::{Deserialize, Serialize};
 

@@ -37,7 +37,7 @@ pub(super) enum InboxEntry {
     CollectEnded(PartyNumber),
     /// The application's timer with this name has fired.
     Timer(String),
-    /// The party, which is a leg as the application sees it, has ended.
+    /// The party has ended.
     PartyEnded(PartyNumber),
 }
 

@@ -2,12 +2,9 @@
 //! Whether a queued digit is collected is decided here, when it reaches the front of the inbox.
 //!
 //! Nothing here sends to the media engine. The commands only change the party's playback, digit
-//! collector and recordings, from which `media_control` derives the requests to the engine, called
-//! *steps*. A `collect` or a recording that follows a prompt starts when the prompt has ended. The
-//! application then gets the event of the `collect` or the recording, and no `played`.
-//!
-//! A *party* is a leg as the application sees it. Its *filler* is the hold music, ringback tone or
-//! silence that it gets while it has no other audio. A recording is uploaded in numbered *parts*.
+//! collector and recordings, from which `media_control` derives the steps for the engine. A
+//! `collect` or a recording that follows a prompt starts when the prompt has ended. The application
+//! then gets the event of the `collect` or the recording, and no `played`.
 
 use super::arguments::DIGITS_MAX;
 use super::commands::{Activity, Collect, Record};

@@ -1,16 +1,11 @@
 //! SIP signalling on the parties' legs: responses to the caller, in-dialog requests, bridging,
 //! offer/answer and teardown.
 //!
-//! A *party* is a leg as the application sees it. To *join* two parties is to bridge them, and each
-//! is then the other's *partner*.
-//!
-//! With media engines (`settings.media`), each UA negotiates with its own connection to the engine,
-//! called a *line*. Without them, joined UAs receive each other's SDP (RFC 3725), and a lone UA
-//! receives SDP for the discard port.
+//! With media engines (`settings.media`), each UA negotiates with its own line. Without them,
+//! joined UAs receive each other's SDP (RFC 3725), and a lone UA receives SDP for the discard port.
 //!
 //! An operation mostly records what is wanted in the [`Party`], and `reconcile_sdp` and
-//! `reconcile_requests` send the messages afterwards. A *mark* is a number attached to a request,
-//! by which its response is recognised.
+//! `reconcile_requests` send the messages afterwards.
 
 use bytes::Bytes;
 use callring_app::{

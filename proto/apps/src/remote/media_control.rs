@@ -1,14 +1,10 @@
 //! Derives from the parties what the call's media engine must have, starts the next step towards
 //! it, and applies each step's result to the parties.
 //!
-//! A *step* is one request to the engine, and only one runs at a time. After each event,
-//! `next_step` picks the most urgent: recovery from a takeover or an engine failure, removals, SDP
-//! that a party waits for, streams, additions such as prompts and bridges, and measurements of
-//! silence. Nothing is queued, so neither a member that takes the call over nor a new engine needs
-//! any history.
-//!
-//! A *party* is a leg as the application sees it. A *line* is one leg's connection to the engine,
-//! and a *join* is a bridge between two lines.
+//! Only one step runs at a time. After each event, `next_step` picks the most urgent: recovery from
+//! a takeover or an engine failure, removals, SDP that a party waits for, streams, additions such
+//! as prompts and bridges, and measurements of silence. Nothing is queued, so neither a member that
+//! takes the call over nor a new engine needs any history.
 
 use std::collections::BTreeSet;
 
@@ -40,8 +36,7 @@ pub(super) struct MediaControl<'a> {
     pub(super) streams: &'a mut OpenStreams,
 }
 
-/// The engine's SDP offer for a fork, whose INVITE can now be sent. A *fork* is an outgoing INVITE
-/// that has no final response yet, and has a line of its own.
+/// The engine's SDP offer for a fork, whose INVITE can now be sent.
 pub(super) struct ForkOffer {
     pub(super) line: LineId,
     pub(super) sdp: String,

@@ -1,13 +1,9 @@
 //! Keeps the streams that are open at their hosts in line with those that the parties request
 //! (SIP.md S12).
 //!
-//! A *party* is a leg as the application sees it. A *stream* carries the party's audio to a bot (a
-//! WebSocket server), a speech recogniser or a conference room. A [`Slot`] selects one of a party's
-//! streams.
-//!
-//! A stream's *host* is the member that has its sockets. The call reaches the host in *steps*, the
-//! media requests that `media_control` runs one at a time. A `Stream` step opens or updates a
-//! stream, and returns its status. An [`OpenStream`] records what the host was last sent.
+//! The call reaches a stream's host in the media steps that `media_control` runs one at a time. A
+//! `Stream` step opens or updates a stream, and returns its status. An [`OpenStream`] records what
+//! the host was last sent.
 //!
 //! A step is due when the party's request differs from that record, or when the record may be out
 //! of date: after a takeover, a move to another engine, or a signal from the host. A stream that no

@@ -1,13 +1,4 @@
-//! A party is a leg as the application sees it. It keeps one name through all targets and forks
-//! that are tried for it, until its end has been delivered.
-//!
-//! A party is identified in three ways. The application uses its name, which may be reused. Stored
-//! references use its number, which is unique within the call. Functions take its
-//! [`PartyId`], which is valid only until a party is removed.
-//!
-//! To *join* two parties is to bridge them, and each is then the other's *partner*. A *stream*
-//! carries the party's audio to a bot (a WebSocket server), a speech recogniser or a conference
-//! room.
+//! The parties of a webhook application's call, and their lookup.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut};
@@ -116,7 +107,12 @@ pub(crate) struct ReferralUris {
     pub(crate) to: String,
 }
 
-/// A named leg of a webhook application's call. `stored::remote` defines how it is stored.
+/// A leg as the application sees it. It keeps one name through all targets and forks that are tried
+/// for it, until its end has been delivered. To *join* two parties is to bridge them, and each is
+/// then the other's *partner*.
+///
+/// A party is identified in three ways. The application uses its name, which may be reused. Stored
+/// references use its number, which is unique within the call. Functions take its [`PartyId`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Party {
     // Identity and stage
@@ -158,7 +154,7 @@ pub(crate) struct Party {
     pub(crate) target_author: TargetAuthor,
 
     // Media negotiation
-    /// Its *line*, which is its connection to the media engine.
+    /// Its connection to the media engine.
     pub(crate) line: LineId,
     pub(crate) profile: MediaProfile,
     pub(crate) sdp: Negotiation,
@@ -193,8 +189,7 @@ pub(crate) struct Party {
     pub(crate) digits_hidden_until: Option<Ms>,
     /// Set if its `collect` takes speech.
     pub(crate) speech_input: Option<Box<SpeechInput>>,
-    /// The listen-only stream whose *host*, the member that has the stream's sockets, recognises
-    /// its speech.
+    /// The listen-only stream whose host recognises its speech.
     pub(crate) speech_listener: Option<Box<SpeechListener>>,
     /// Its latest prompts, if the application has a recogniser.
     pub(crate) last_prompts: Option<RepeatablePrompts>,
@@ -548,8 +543,8 @@ impl Party {
     }
 }
 
-/// A party's position in [`Parties`]. It is valid until the next [`Parties::remove`], so it is never
-/// stored.
+/// A party's position in [`Parties`]. It is valid until the next [`Parties::remove`], so it is
+/// never stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PartyId(usize);
 

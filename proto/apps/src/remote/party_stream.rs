@@ -1,9 +1,5 @@
 //! The streams that the application has requested for a party, and its membership of a room.
 //!
-//! A *party* is a leg as the application sees it. A *stream* carries its audio to a bot (a
-//! WebSocket server), a speech recogniser or a conference room. The stream's *host* is the member
-//! that has its sockets.
-//!
 //! A party can have several streams at once: one main stream, a bot that has followed it into a
 //! room, named *listeners* that only receive audio, and one for speech recognition. A [`Slot`]
 //! selects one of them. `open_streams` compares them with what their hosts have.
@@ -19,7 +15,7 @@ use crate::media::conference::{Participant, RoomChange, RoomState};
 
 /// The parameter that gives a bot the name of its leg.
 pub(super) const LEG_PARAMETER: &str = "callring_leg";
-/// How many changes of a room may wait for its host. A host of release 0.1.1 confirms none.
+/// How many changes of a room may wait for its host.
 const CHANGES_MAX: usize = 16;
 /// How many lists of prompts for a room may wait behind the one that its host is sent, and their
 /// total size.
@@ -41,7 +37,8 @@ pub(super) enum Slot {
     Speech,
 }
 
-/// A stream that the application has requested for a party.
+/// A stream that the application has requested for a party. It carries the party's audio to a bot,
+/// a speech recogniser or a conference room.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stream {
     /// Identifies this request for a stream within the call. A replacement gets a new number.
@@ -169,7 +166,7 @@ pub(super) struct Membership {
     pub(super) later_prompts: VecDeque<(u32, Vec<String>)>,
 }
 
-/// The entry (*seat*) that a party has at its room's host while it is still being dialled.
+/// The seat that a party has at its room's host while it is still being dialled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct RingingSeat {

@@ -1,5 +1,5 @@
 //! Waits for the prompts that are slow to load. One task waits for all of them, so that the call's
-//! requests to the media engine, called *steps*, continue meanwhile.
+//! media steps continue meanwhile.
 //!
 //! A `Play` step does not wait for such a prompt, and the leg's `Party::loading_playback` is set.
 //! The task returns when one of the prompts is ready or has failed. That field is then cleared. The

@@ -1,10 +1,9 @@
 //! Runs the speech part of a `collect`: starts its listener, and acts on what its host reports
 //! (SIP.md S12.1).
 //!
-//! The *listener* is a listen-only stream of the leg's audio. Its *host* is the member that has its
-//! sockets and runs the recogniser. If the caller speaks during the prompt, the prompt stops
-//! (barge-in). If that speech turns out to be blank, or audio was lost, the prompt is repeated so
-//! that the caller speaks again.
+//! The *listener* is a listen-only stream of the leg's audio. Its host runs the recogniser. If the
+//! caller speaks during the prompt, the prompt stops (barge-in). If that speech turns out to be
+//! blank, or audio was lost, the prompt is repeated so that the caller speaks again.
 //!
 //! Each report of the host has a [`SpeechStage`], from which the call derives the [`Progress`] of
 //! its `collect`. A transcript counts only once the stream is reported as closed. The host does not

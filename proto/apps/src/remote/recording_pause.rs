@@ -1,8 +1,8 @@
 //! Pauses, resumes and stops the recordings of a call and of its rooms.
 //!
 //! The call's own recordings change at once. A room's recording belongs to the member that hosts
-//! the room, so a change is queued at a *party* (a leg as the application sees it) in that room. It
-//! is sent in the party's next *step*, the request that updates the party's stream at that host.
+//! the room, so a change is queued at a party in that room. It is sent in the party's next media
+//! step, which updates the party's stream at that host.
 
 use super::legs::Legs;
 use super::party::{Party, PartyId};

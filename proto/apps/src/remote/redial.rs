@@ -1,6 +1,5 @@
-//! Dials a party again after its server was lost (SIP.md S11). A *party* is a leg as the
-//! application sees it. It keeps its name, and stays paired with its *partner*, the party that it
-//! was bridged to.
+//! Dials a party again after its server was lost (SIP.md S11). The party keeps its name, and stays
+//! paired with its partner.
 
 use callring_app::{EndedBy, Reason};
 

@@ -1,10 +1,9 @@
 //! Executes a REFER that a bridged UA sends to a webhook application's call (RFC 3515, RFC 5589).
 //!
-//! A *party* is a leg as the application sees it. The sender of the REFER is the *transferor*, and
-//! the party that it is bridged to is the *transferee*. callring does not forward the REFER. It
-//! ends the bridge, and dials the target for the transferee with an ordinary `dial` command.
-//! `Legs::end_referral` later sends the NOTIFY with the outcome, and restores the bridge if the
-//! target has not answered.
+//! The sender of the REFER is the *transferor*, and the party that it is bridged to is the
+//! *transferee*. callring does not forward the REFER. It ends the bridge, and dials the target for
+//! the transferee with an ordinary `dial` command. `Legs::end_referral` later sends the NOTIFY with
+//! the outcome, and restores the bridge if the target has not answered.
 //!
 //! In an attended transfer, the transferor has a second call, with the *consulted party*, and names
 //! that call's dialog in Replaces. If the dialog is one of this cluster's, there are three steps

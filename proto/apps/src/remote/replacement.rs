@@ -1,10 +1,9 @@
-//! Lets another call take the place of a party's endpoint (SIP.md S7.2). A *party* is a leg as the
-//! application sees it, and its *partner* is the party that it is bridged to.
+//! Lets another call take the place of a party's endpoint (SIP.md S7.2).
 //!
 //! This is the receiving side of an attended transfer or a call pickup. The other call sends an
-//! INVITE over an *internal dialog*, whose messages stay inside the cluster, and names one of this
-//! call's dialogs. That dialog ends, and the new leg becomes the leg of its party. The party keeps
-//! its name and its partner, so the application continues unchanged.
+//! INVITE over an internal dialog, and names one of this call's dialogs. That dialog ends, and the
+//! new leg becomes the leg of its party. The party keeps its name and its partner, so the
+//! application continues unchanged.
 
 use callring_app::{Command, LegId, Message, Reply, RequestId};
 

@@ -1,9 +1,7 @@
 //! Sets up the call's legs: admits the incoming INVITE, and sends the outgoing INVITEs of `dial`
 //! commands and handles their responses.
 //!
-//! A *party* is a leg as the application sees it, and its *partner* is the party that it is to be
-//! bridged to. A *fork* is one outgoing INVITE, and a *line* is a connection to the media engine. A
-//! dialled party passes through four steps:
+//! A dialled party passes through four steps:
 //!
 //! 1. `dial` creates the party.
 //! 2. `next_target` adds the forks of one target. It runs again when all of them have failed.

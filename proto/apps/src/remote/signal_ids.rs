@@ -1,10 +1,9 @@
 //! Remembers the IDs of a call's older signals as short hashes, so that a call can accept many
 //! signals while its record stays small.
 //!
-//! A *signal* is a message to the call from outside, and its ID serves to detect a duplicate. The
-//! call's event queue (`Inbox`) keeps the latest IDs in full, and moves older ones here. Each entry
-//! is one `u64`, with a 48-bit hash of the ID and a 16-bit time of arrival. The list is stored in
-//! base64.
+//! A signal's ID serves to detect a duplicate. The call's event queue (`Inbox`) keeps the latest
+//! IDs in full, and moves older ones here. Each entry is one `u64`, with a 48-bit hash of the ID
+//! and a 16-bit time of arrival. The list is stored in base64.
 
 use std::collections::VecDeque;
 

@@ -1,11 +1,10 @@
 //! The state of a `collect` command that takes speech. `recognition` changes it.
 //!
-//! A *party*, which is a leg as the application sees it, has up to three pieces of this state. They
-//! live for different times:
+//! A party has up to three pieces of this state. They live for different times:
 //!
 //! - [`SpeechInput`] has the options and the progress of one `collect`, and ends with it.
-//! - [`SpeechListener`] is the listen-only stream to the member that runs the recogniser, which is
-//!   called the stream's *host*. The party's next `collect` reuses it.
+//! - [`SpeechListener`] is the listen-only stream to the member that runs the recogniser. The
+//!   party's next `collect` reuses it.
 //! - [`RepeatablePrompts`] has the party's latest prompts, which are played again if the caller's
 //!   speech was missed.
 
@@ -19,7 +18,7 @@ use crate::media::commands::{BEEP, DTMF_PREFIX, LineId, Tracks};
 use crate::media::speech::{SpeechOptions, Transcript};
 
 const PAUSE_DEFAULT: Ms = 800;
-/// A host of an earlier release rejects this URL, so that it never connects the stream to a bot.
+/// Stands in place of a bot's URL in a stream to the recogniser.
 const RECOGNISER_URL: &str = "speech:";
 /// For how long a listener waits for the next `collect`.
 const IDLE_MAX: Ms = 120_000;

@@ -2,8 +2,6 @@
 //!
 //! Records hold the state in postcard, so the order of the fields in its parts is fixed. New fields
 //! go into the extension, which `stored::remote` encodes.
-//!
-//! A *party* is a leg as the application sees it. A *listener* is a listen-only audio stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

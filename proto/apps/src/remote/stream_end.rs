@@ -1,9 +1,5 @@
 //! Ends the streams of a party, and queues the events that report it.
 //!
-//! A *party* is a leg as the application sees it. A *stream* carries its audio to a bot (a
-//! WebSocket server), a speech recogniser or a conference room, and a *listener* is a named
-//! listen-only stream. The stream's *host* is the member that has its sockets.
-//!
 //! A stream is only removed from its party here. `open_streams` then finds that no party wants it,
 //! and closes it at its host. Leaving a conference room also queues an exit for that room's host.
 

@@ -1,5 +1,5 @@
 //! Why a leg's audio stream to a bot or a conference room ends, and how events and `callring why`
-//! report that. A *party* is a leg as the application sees it.
+//! report that.
 
 use super::events::truncate;
 use crate::media::conference::ROOM_FULL;

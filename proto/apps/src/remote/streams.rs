@@ -1,10 +1,8 @@
 //! Executes the commands that start and stop a leg's audio streams (SIP.md S12).
 //!
-//! A *stream* carries a leg's audio to a bot (a WebSocket server) or a conference room. A *party*,
-//! which is a leg as the application sees it, has one *main* stream, which is two-way or only
-//! listens, and up to four named *listeners*. A two-way stream is the party's source of audio, so
-//! starting one answers the call and ends a bridge. The commands change only the party, and
-//! `open_streams` opens the streams.
+//! A party has one *main* stream, which is two-way or only listens, and up to four named
+//! *listeners*. A two-way stream is the party's source of audio, so starting one answers the call
+//! and ends a bridge. The commands change only the party, and `open_streams` opens the streams.
 
 use callring_app::{Task, TaskOutcome};
 use callring_sip::uri::{Uri, unescape};

@@ -24,8 +24,7 @@ pub(super) const STORAGE_TASK: TaskId = 12;
 /// The number of blocks of task IDs for push notifications.
 const PUSH_BLOCKS: usize = 2_048;
 
-/// Returns the first of the task IDs for the push notifications of the party (a leg as the
-/// application sees it) with this number.
+/// Returns the first of the task IDs for the push notifications of the party with this number.
 pub(super) fn push_task(party: u32) -> TaskId {
     // Each party has a block of `FORKS_MAX` IDs above the fixed ones. Parties 1 to 2048 get the
     // blocks 1 to 2048, and later ones wrap around.

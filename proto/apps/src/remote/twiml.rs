@@ -4,9 +4,6 @@
 //! A TwiML application runs as a webhook application whose events go to an interpreter inside the
 //! node. An *update* is a change to a live call through Twilio's REST API. It arrives as a signal,
 //! and may have to interrupt the interpreter's HTTP request for that leg.
-//!
-//! A *party* is a leg as the application sees it. A *callback* is an HTTP request that the
-//! interpreter leaves to the call to send.
 
 use std::borrow::Cow;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use callring_apps::conference::Seat;
+use callring_apps::conference::{JoinError, Seat};
 use callring_apps::media_commands::{
     Attachment, LineId, MediaRequest, MediaResponse, MediaStep, SILENCE, StepOptions, StepResult,
     StreamPhase, StreamRequest, StreamRole, StreamStatus,
@@ -381,9 +381,9 @@ impl StepRun<'_> {
                 };
                 let token = match self.hosts.join(seat, known.filter(|_| !reclaims)) {
                     Ok(token) => token,
-                    Err(error) => {
+                    Err(reason) => {
                         return Some(StreamStatus {
-                            phase: error.phase(),
+                            phase: JoinError::parse(reason)?.phase(),
                             ..StreamStatus::default()
                         });
                     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use callring_apps::b2bua::media_relay;
-use callring_apps::conference::{JoinError, Seat};
+use callring_apps::conference::Seat;
 use callring_apps::media_commands::{LineId, MEDIA_STEP, MediaResponse, StreamSpec, StreamStatus};
 use callring_proto::app::TaskRun;
 use callring_proto::base::ids::CallId;
@@ -84,7 +84,7 @@ pub trait StreamHosts {
     ///
     /// # Errors
     /// The reason with which the room rejects it.
-    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Result<u64, JoinError>;
+    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Result<u64, &'static str>;
     /// Drops a seat whose participant has moved.
     fn release(&mut self, token: u64);
 }

@@ -1,7 +1,4 @@
 //! The further arguments and results of media requests and uploads. `stored::media` encodes them.
-//!
-//! A *step* is one request to the media engine, and a *line* is a leg's connection to the engine. A
-//! *stream* carries a line's audio to a bot (a WebSocket server) or a conference room.
 
 use serde::{Deserialize, Serialize};
 
@@ -91,8 +88,7 @@ pub struct StepOptions {
     pub attachment: Option<Attachment>,
     /// For `Play`: whether a recording includes the prompt.
     pub is_recorded: bool,
-    /// For `Stream`: set if its host (the member that has its sockets) recognises speech, in place
-    /// of connecting to a bot.
+    /// For `Stream`: set if its host recognises speech, in place of connecting to a bot.
     pub speech: Option<SpeechOptions>,
 }
 
@@ -178,12 +174,13 @@ pub struct LegAudio {
     pub is_stereo: bool,
 }
 
-/// The audio of a [`RecordingDelivery`](super::RecordingDelivery). Recordings that run at the same time share their files.
+/// The audio of a [`RecordingDelivery`](super::RecordingDelivery). Recordings that run at the same
+/// time share their files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecordingSource {
-    /// The locations of the files that precede the file at [`RecordingDelivery::place`](super::RecordingDelivery::place), oldest
-    /// first.
+    /// The locations of the files that precede the file at
+    /// [`RecordingDelivery::place`](super::RecordingDelivery::place), oldest first.
     pub earlier: Vec<String>,
     /// The number of files, from the last, that later uploads need.
     pub kept: usize,

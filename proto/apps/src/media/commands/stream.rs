@@ -2,8 +2,7 @@
 //!
 //! A *bot* is a WebSocket server that receives a leg's audio, and may send audio back. The member
 //! that has the stream's sockets is its *host*, which need not own the call. The call requests a
-//! stream in a media *step* (one `MediaRequest`) for a *line* (a leg's connection to the media
-//! engine), and the host signals the call when the status changes.
+//! stream in a media step for a line, and the host signals the call when the status changes.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +71,7 @@ pub enum StreamPhase {
     Failed(String),
 }
 
-/// A stream's state at its host, which is the member that has its sockets.
+/// A stream's state at its host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamStatus {
     /// Identifies the stream at its host. It changes when another host resumes the stream.

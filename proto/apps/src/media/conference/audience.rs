@@ -1,7 +1,6 @@
 //! The receivers of one source of audio in a room.
 
-/// A sender and receiver of audio in a room. The number is the token that identifies a
-/// participant's entry (its *seat*) at the room's host.
+/// A sender and receiver of audio in a room. The number is the token of a participant's seat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RoomChannel {
     /// The seat's leg.

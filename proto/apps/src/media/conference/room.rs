@@ -9,7 +9,7 @@
 //! meanwhile take the last place. A participant that has moved from the failed host takes
 //! precedence, so the newest participant is then *evicted*: it is rejected after all.
 //!
-//! A participant may bring a *bot*, a WebSocket server that exchanges audio with the room.
+//! A participant may bring a bot, which exchanges audio with the room.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -83,8 +83,7 @@ pub struct RoomEffects {
     pub tone: Option<bool>,
     /// Lists of prompts to play, each with the call to which a failure is reported.
     pub prompts: Vec<(CallId, Vec<String>)>,
-    /// The same as `tone` for coaches, each with its audience. A *coach* is a participant whose
-    /// audio goes to one other participant, and not to the room.
+    /// The same as `tone` for coaches, each with its audience.
     pub private_tones: Vec<(bool, RoomAudience)>,
     /// The same as `prompts` for coaches, each with its audience.
     pub private_prompts: Vec<(CallId, Vec<String>, RoomAudience)>,

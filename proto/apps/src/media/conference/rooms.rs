@@ -1,9 +1,9 @@
-//! The conference rooms at one *host*, the member that mixes them: which room a seat enters, and
-//! when a room ends (SIP.md S15). The runtime and the simulator both drive it. Times are in ms.
+//! The conference rooms at one host: which room a seat enters, and when a room ends (SIP.md S15).
+//! The runtime and the simulator both drive it. Times are in ms.
 //!
 //! One name can stand for several rooms, because an ended room is kept for a while and a new one
 //! may start meanwhile. A serial number tells them apart at this host, and a room's ID across
-//! hosts. A *seat* is the entry of one participant, and a *token* identifies it.
+//! hosts.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,4 +1,4 @@
-//! The stored form of a call's parties, which are its legs as the application sees them.
+//! The stored form of a call's parties.
 //!
 //! A [`Party`] and its [`Dialing`] are each stored in two places. The `Stored` types are part of
 //! the state's positional layout, so the order and the types of their fields are frozen. The
@@ -323,7 +323,8 @@ impl<'a> StoredDialing<'a> {
     }
 }
 
-/// Rebuilds `forking` if the state has only a `lookup`. Its writer has dialled all bindings at once.
+/// Rebuilds `forking` if the state has only a `lookup`. Its writer has dialled all bindings at
+/// once.
 fn resume_forking(dialing: &mut Dialing) {
     if dialing.lookup.is_some()
         && dialing.forking.is_none()

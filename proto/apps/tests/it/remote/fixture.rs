@@ -104,11 +104,13 @@ impl StreamHosts for Host {
         self.streams.remove(&token);
     }
 
-    fn join(&mut self, seat: Seat, _: Option<u64>) -> Result<u64, JoinError> {
+    fn join(&mut self, seat: Seat, _: Option<u64>) -> Result<u64, &'static str> {
         let token = seat.line.into();
         let updated = self.rooms.update(token, seat.version, &seat.participant);
         if updated.is_none() {
-            self.rooms.join("menu", token, seat, ROOM_ID, true, 0)?;
+            self.rooms
+                .join("menu", token, seat, ROOM_ID, true, 0)
+                .map_err(JoinError::as_str)?;
         }
         Ok(token)
     }

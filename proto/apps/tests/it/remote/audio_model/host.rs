@@ -139,7 +139,7 @@ impl StreamHosts for Host {
         self.streams.remove(&token);
     }
 
-    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Result<u64, JoinError> {
+    fn join(&mut self, seat: Seat, kept: Option<u64>) -> Result<u64, &'static str> {
         if let Some(token) = kept
             && (self.rooms.update(token, seat.version, &seat.participant)).is_some()
         {
@@ -149,7 +149,10 @@ impl StreamHosts for Host {
 
         // The token is also a unique ID for a new room.
         let token = self.new_token(seat.line);
-        let key = self.rooms.join(APP, token, seat, token, true, 0)?;
+        let key = self
+            .rooms
+            .join(APP, token, seat, token, true, 0)
+            .map_err(JoinError::as_str)?;
         self.seats.insert(token, key);
         self.collect_prompts(token);
         Ok(token)
