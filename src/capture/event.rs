@@ -148,9 +148,9 @@ impl CaptureEventKind {
         // `function` is the name of a completed task's function, and empty for any other input.
         let (input, function) = match recorded {
             RecordedEvent::Sent(flow, bytes) => return Some(sip(true, flow, bytes)),
-            RecordedEvent::Ends => return Some(Self::Ends),
-            RecordedEvent::Taken(input) => (input, String::new()),
-            RecordedEvent::Done(function, input) => (input, function),
+            RecordedEvent::Stopping => return Some(Self::Ends),
+            RecordedEvent::Input(input) => (input, String::new()),
+            RecordedEvent::TaskDone(function, input) => (input, function),
         };
 
         Some(match input {

@@ -207,7 +207,7 @@ pub(super) fn rotate(RotateArgs { keys, dir }: &RotateArgs) -> Outcome {
         let rotates_cluster = keys.contains(&Key::Cluster);
         // The locator key, which protects SIP tags and Via branches, is part of the cluster key.
         let rotates_locator = keys.contains(&Key::Locator) || rotates_cluster;
-        Rotation::ask(dir, [rotates_ca, rotates_locator, rotates_cluster])?;
+        Rotation::request(dir, [rotates_ca, rotates_locator, rotates_cluster])?;
     }
 
     output::note("the node with the CA runs the rotation; it continues if you stop this command");

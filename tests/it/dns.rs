@@ -13,7 +13,9 @@ fn lookup(dns: &Dns, name: &str, kind: RecordType) -> Reply {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    runtime.unwrap().block_on(dns.ask(&Question { name, kind }))
+    runtime
+        .unwrap()
+        .block_on(dns.query(&Question { name, kind }))
 }
 
 /// Returns the number of records, or `None` if the query failed.

@@ -163,7 +163,7 @@ async fn check_recording(lines: &mut Lines<'_>) -> Result<(), Problem> {
     let started = RecordingFile::start(lines).await;
     let file = started.map_err(|error| warning(&format!("calls cannot be recorded: {error}")))?;
 
-    lines.session.ask("stop recording", json!({})).await?;
+    lines.session.request("stop recording", json!({})).await?;
     let pcap = file.path(lines.session.engine).unwrap_or_default();
     recording::remove(&pcap).map_err(|error| {
         let pcap = pcap.display();

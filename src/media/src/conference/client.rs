@@ -137,7 +137,7 @@ async fn preferred_index(
 
 /// Sends a request to all live members, and returns each member's name with its reply. A reply is
 /// `None` if its member has not responded.
-pub(super) async fn ask_all(
+pub(super) async fn request_all(
     streams: &Arc<Streams>,
     message: RoomRequest,
 ) -> Vec<(String, Option<HostReply>)> {
@@ -350,7 +350,7 @@ pub(crate) async fn leave(streams: Arc<Streams>, run: TaskRun) -> Result<Vec<u8>
 
     // This leg's exit ends the room for all participants.
     if exit.ends {
-        ask_all(&streams, RoomRequest::End(name.clone(), exit.state.id)).await;
+        request_all(&streams, RoomRequest::End(name.clone(), exit.state.id)).await;
     }
 
     // If no member knows the outcome, the room may be moving, so its next host is awaited.
@@ -370,7 +370,7 @@ pub(crate) async fn leave(streams: Arc<Streams>, run: TaskRun) -> Result<Vec<u8>
     }
 
     // No member has a participant of the room any more.
-    ask_all(&streams, RoomRequest::EndRinging(name, exit.state.id)).await;
+    request_all(&streams, RoomRequest::EndRinging(name, exit.state.id)).await;
     let ids = match exit.state.id {
         0 => Vec::new(),
         id => vec![id],

@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::client::ask_all;
+use super::client::request_all;
 use super::host::{RoomReply, RoomRequest};
 use crate::stream::Streams;
 use crate::stream::host::HostReply;
@@ -187,7 +187,7 @@ async fn query_hosts(streams: &Arc<Streams>, query: &RoomQuery) -> ConferencesRe
     } else {
         RoomRequest::List(app, name)
     };
-    let replies = ask_all(streams, request).await;
+    let replies = request_all(streams, request).await;
 
     let mut response = ConferencesResponse::default();
     for (member, reply) in replies {
@@ -442,7 +442,7 @@ impl Control {
 pub async fn end(streams: &Arc<Streams>, room: &Conference) {
     if let Ok(id) = u64::from_str_radix(&room.id, 16) {
         let name = (room.app.clone(), room.name.clone());
-        ask_all(streams, RoomRequest::End(name, id)).await;
+        request_all(streams, RoomRequest::End(name, id)).await;
     }
 }
 
@@ -466,7 +466,7 @@ pub async fn change_recording(
         return Err(conflict("recording requires `recordings` in [app.NAME]"));
     }
 
-    let replies = ask_all(streams, RoomRequest::Record((app, name), change)).await;
+    let replies = request_all(streams, RoomRequest::Record((app, name), change)).await;
     let hosts = Vec::from_iter(parts.iter().map(|part| &*part.member));
     recording_outcome(change, &hosts, replies)
 }
@@ -559,7 +559,7 @@ pub async fn queue_prompts(
     name: String,
     prompts: Vec<String>,
 ) -> Result<(), HttpError> {
-    let replies = ask_all(streams, RoomRequest::Play((app, name), prompts)).await;
+    let replies = request_all(streams, RoomRequest::Play((app, name), prompts)).await;
     let is_queued = replies
         .iter()
         .any(|(_, reply)| matches!(reply, Some(HostReply::Room(RoomReply::Done(true)))));

@@ -71,7 +71,7 @@ async fn probe(engine: &Engine) -> Capacity {
     let mut session = EngineSession::for_test_call(engine);
     let offer = json!({"from-tag": "probe", "sdp": build_sdp(DISCARD_ADDR, "RTP/AVP", "0\r\n")});
 
-    match session.ask("offer", offer).await {
+    match session.request("offer", offer).await {
         Err(MediaError::Full(reason))
             if reason == SESSION_LIMIT && has_no_sessions(engine).await =>
         {

@@ -127,7 +127,7 @@ impl<'a> EngineSession<'a> {
     ///
     /// # Errors
     /// [`MediaError`], if the engine rejects the command or has lost the call.
-    pub async fn ask(&mut self, command: &str, fields: Value) -> Result<Value, MediaError> {
+    pub async fn request(&mut self, command: &str, fields: Value) -> Result<Value, MediaError> {
         let (cookie, fields) = self.prepare(command, fields);
         self.engine.request(&cookie, &fields).await
     }
@@ -169,7 +169,7 @@ impl<'a> EngineSession<'a> {
     /// # Errors
     /// [`MediaError`], if the command fails or returns no SDP.
     pub async fn describe(&mut self, command: &str, fields: Value) -> Result<String, MediaError> {
-        match self.ask(command, fields).await?["sdp"].as_str() {
+        match self.request(command, fields).await?["sdp"].as_str() {
             Some(description) => Ok(description.to_owned()),
             None => Err(MediaError::Refused(
                 "the media engine returned no SDP".into(),
@@ -180,6 +180,8 @@ impl<'a> EngineSession<'a> {
     /// Deletes the call on the engine after `after_s` seconds. Errors are ignored.
     pub async fn free(mut self, after_s: u32) {
         locked(&self.engine.tracked_calls).remove(&self.key);
-        let _ = self.ask("delete", json!({"delete-delay": after_s})).await;
+        let _ = self
+            .request("delete", json!({"delete-delay": after_s}))
+            .await;
     }
 }

@@ -139,13 +139,13 @@ impl Hop {
             offer["sdp"] = inner_sdp(targets[0], law, &payload_types, "a=sendrecv").into();
             offer["codec"] = json!({"mask": ["all"], "transcode": [law.name(), "telephone-event"]});
         }
-        session.ask("offer", offer).await?;
+        session.request("offer", offer).await?;
 
         let answer = json!({
             "from-tag": self.tag(0), "to-tag": self.tag(1), "flags": INNER_FLAGS,
             "sdp": inner_sdp(targets[1], law, &payload_types[1..], "a=sendrecv"),
         });
-        session.ask("answer", answer).await.map(drop)
+        session.request("answer", answer).await.map(drop)
     }
 
     /// Creates a tag for each tap, which receives a copy of what its side sends.
@@ -170,7 +170,7 @@ impl Hop {
 
             answer["sdp"] = inner_sdp(tap.target, law, &events, "a=recvonly").into();
             answer["flags"] = json!(INNER_FLAGS);
-            session.ask("subscribe answer", answer).await?;
+            session.request("subscribe answer", answer).await?;
         }
 
         Ok(())
@@ -179,13 +179,13 @@ impl Hop {
     async fn delete(self, session: &mut EngineSession<'_>) -> Result<(), MediaError> {
         for (tap, index) in self.plan.taps.iter().zip(SIDES..) {
             let tags = json!({"from-tag": self.tag(self.side_of(tap)), "to-tag": self.tag(index)});
-            session.ask("unsubscribe", tags).await?;
+            session.request("unsubscribe", tags).await?;
             let tap_tag = json!({"from-tag": self.tag(index), "delete-delay": 0});
-            session.ask("delete", tap_tag).await?;
+            session.request("delete", tap_tag).await?;
         }
 
         let tags = json!({"from-tag": self.tag(0), "to-tag": self.tag(1), "delete-delay": 0});
-        session.ask("delete", tags).await.map(drop)
+        session.request("delete", tags).await.map(drop)
     }
 }
 

@@ -84,7 +84,7 @@ impl Lines<'_> {
         let command = format!("{}{filter}", if is_open { "un" } else { "" });
         // Without the flag, rtpengine 12.5 and later ignore the tag and filter the whole call.
         let fields = json!({"from-tag": tag, "flags": ["directional"]});
-        self.session.ask(&command, fields).await.map(drop)
+        self.session.request(&command, fields).await.map(drop)
     }
 
     /// Returns whether the engine has each line of the table, at the recorded address. The engine
@@ -232,7 +232,7 @@ impl Lines<'_> {
             "sdp": inner_sdp(to, law, &[dtmf_payload_type], mode.answer()),
             "flags": INNER_FLAGS, "replace": OWN_ADDRESS,
         });
-        self.session.ask("answer", answer).await
+        self.session.request("answer", answer).await
     }
 
     /// Makes the inner end send to its current destination, and returns the engine's response. If
@@ -585,7 +585,7 @@ impl Lines<'_> {
                 "from-tag": inner_tag(line), "to-tag": ua_tag(line), "sdp": sdp.text,
                 "flags": [SAME_PORTS],
             });
-            self.session.ask("answer", answer).await?;
+            self.session.request("answer", answer).await?;
         }
 
         self.answer(line, sdp).await.map(drop)
@@ -750,14 +750,14 @@ impl Lines<'_> {
             self.table.hops.set_payload_type(line, DEFAULT_PAYLOAD_TYPE);
             // The engine may not know the tag of a UA that has not answered.
             let tag = json!({"from-tag": inner_tag(line), "delete-delay": 0});
-            self.session.ask("delete", tag).await?;
+            self.session.request("delete", tag).await?;
         }
         Ok(())
     }
 
     /// Starts a recording and returns the path of its file.
     pub(crate) async fn record(&mut self) -> Result<String, MediaError> {
-        self.session.ask("start recording", json!({})).await?;
+        self.session.request("start recording", json!({})).await?;
         self.table.is_recording = true;
 
         // The engine records only what it receives, so the audio for a stream must now pass a hop.
@@ -775,7 +775,7 @@ impl Lines<'_> {
             }
         }
 
-        self.session.ask("stop recording", json!({})).await?;
+        self.session.request("stop recording", json!({})).await?;
         let reason = "the media engine needs --recording-dir and --recording-method=pcap";
         Err(MediaError::Refused(reason.into()))
     }

@@ -44,16 +44,16 @@ impl PromptCopy {
         let mut fields = json!({
             "from-tag": peer_tag(line), "sdp": sdp(DISCARD_ADDR), "flags": INNER_FLAGS,
         });
-        session.ask("offer", fields.clone()).await?;
+        session.request("offer", fields.clone()).await?;
         fields["to-tag"] = tag(line).into();
-        session.ask("answer", fields.clone()).await?;
+        session.request("answer", fields.clone()).await?;
 
         let block = json!({"from-tag": tag(line), "flags": ["directional"]});
-        session.ask("block media", block).await?;
+        session.request("block media", block).await?;
 
         let address = session.local_address(&tag(line)).await?;
         fields["sdp"] = sdp(address).into();
-        session.ask("answer", fields).await?;
+        session.request("answer", fields).await?;
 
         Ok(Self {
             address,
@@ -66,6 +66,6 @@ impl PromptCopy {
         line: LineId,
     ) -> Result<(), MediaError> {
         let tags = json!({"from-tag": peer_tag(line), "to-tag": tag(line), "delete-delay": 0});
-        session.ask("delete", tags).await.map(drop)
+        session.request("delete", tags).await.map(drop)
     }
 }

@@ -44,7 +44,7 @@ pub(crate) async fn stop(session: &mut EngineSession<'_>, tag: &str) -> Result<(
     session.engine.feeds.end(session.key, tag).await;
 
     let fields = json!({"from-tag": tag, "set-label": "stopped"});
-    session.ask("stop media", fields).await.map(drop)
+    session.request("stop media", fields).await.map(drop)
 }
 
 /// How a prompt that has started continues.

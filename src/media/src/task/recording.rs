@@ -186,7 +186,7 @@ impl RecordingFile {
             return Ok(recording);
         };
 
-        lines.session.ask("stop recording", json!({})).await?;
+        lines.session.request("stop recording", json!({})).await?;
         Err(MediaError::Refused(format!(
             "cannot read {}: {error}; recording_dir in [[media]] must be the engine's \
              --recording-dir",
@@ -198,7 +198,7 @@ impl RecordingFile {
     /// 12.5 writes all recordings of a call to one path. A member that takes the call over may
     /// repeat the task.
     pub(crate) async fn stop(self, mut session: EngineSession<'_>, task: u32) -> Self {
-        let is_stopped = session.ask("stop recording", json!({})).await.is_ok();
+        let is_stopped = session.request("stop recording", json!({})).await.is_ok();
 
         let renamed = Self {
             file: format!("{}-{task}.pcap", self.file.trim_end_matches(".pcap")),

@@ -63,7 +63,7 @@ impl Dns {
     }
 
     /// Resolves one query. Gives up when the sans-IO resolver's own query timeout has passed.
-    pub async fn ask(&self, query: &Question) -> Reply {
+    pub async fn query(&self, query: &Question) -> Reply {
         let mut search = SearchList::default();
         if self.servers.is_empty() {
             if let Some(reply) = system_config::lookup_hosts(query) {

@@ -34,7 +34,7 @@ pub async fn resolve_uri(
         while let Some(query) = resolver.poll_question() {
             let dns = dns.clone();
             queries.spawn(async move {
-                let reply = dns.ask(&query).await;
+                let reply = dns.query(&query).await;
                 (query, reply)
             });
         }

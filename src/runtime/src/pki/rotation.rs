@@ -83,7 +83,7 @@ impl Rotation {
     ///
     /// # Errors
     /// If a rotation is in progress, or the files cannot be read or written.
-    pub fn ask(dir: &Path, selected: [bool; 3]) -> Result<(), PkiError> {
+    pub fn request(dir: &Path, selected: [bool; 3]) -> Result<(), PkiError> {
         let [ca, locator, stateless] = selected;
         let secrets = secrets(dir)?;
         if locator && secrets.seals.len() > 1 {

@@ -44,7 +44,7 @@ pub struct SealKey {
 impl ClusterSecrets {
     /// Converts the secrets to `SealKeys`. Fails unless there are one or two keys with distinct
     /// IDs, one of them current. The error is a single line and contains no secret.
-    #[doc(hidden)] // public in earlier releases
+    #[doc(hidden)]
     pub fn seal_keys(&self) -> Result<SealKeys, String> {
         let key = |seal: &SealKey| locator::SealKey {
             id: seal.id,

@@ -42,7 +42,7 @@ impl DnsRunner {
         let local = inbox.local.clone();
         self.runtime.spawn_boxed(async move {
             let reply = match permit {
-                Ok(_permit) => runner.dns.ask(&query).await,
+                Ok(_permit) => runner.dns.query(&query).await,
                 Err(_) => Reply::Failed,
             };
 

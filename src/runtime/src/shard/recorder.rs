@@ -34,13 +34,13 @@ const FETCH_TIMEOUT: Duration = Duration::from_millis(300);
 #[derive(Debug)]
 pub enum RecordedEvent {
     /// An input was passed to a shard.
-    Taken(Input),
+    Input(Input),
     /// A task completed: the name of its function, and the resulting input.
-    Done(String, Input),
+    TaskDone(String, Input),
     /// A SIP message was sent.
     Sent(Flow, Bytes),
     /// The node is about to stop, and waits briefly for [`Recording::close`].
-    Ends,
+    Stopping,
 }
 
 /// An event, its wall-clock time, and its share of the queue's capacity.
@@ -106,7 +106,7 @@ impl ShardRecorder {
         self.sink = Some(sink);
         for (query, reply) in self.dns_results.clone() {
             self.record(0, || {
-                RecordedEvent::Taken(Input::Resolved {
+                RecordedEvent::Input(Input::Resolved {
                     question: query,
                     reply,
                 })
@@ -121,7 +121,7 @@ impl ShardRecorder {
             // A message from a connection may be a slice of a much larger buffer.
             Input::Sip { flow, bytes } => {
                 return self.record(bytes.len(), || {
-                    RecordedEvent::Taken(Input::Sip {
+                    RecordedEvent::Input(Input::Sip {
                         flow: flow.clone(),
                         bytes: Bytes::copy_from_slice(bytes),
                     })
@@ -145,7 +145,7 @@ impl ShardRecorder {
                 if let Some(function) = self.running_task_functions.remove(&(*key, *number, *epoch))
                 {
                     let bytes = outcome.as_ref().map_or(0, Bytes::len);
-                    self.record(bytes, || RecordedEvent::Done(function, input.clone()));
+                    self.record(bytes, || RecordedEvent::TaskDone(function, input.clone()));
                 }
                 return;
             }
@@ -159,7 +159,7 @@ impl ShardRecorder {
             _ => return,
         };
 
-        self.record(bytes, || RecordedEvent::Taken(input.clone()));
+        self.record(bytes, || RecordedEvent::Input(input.clone()));
     }
 
     /// Notes the function of a task, for the event of its completion. Two kinds of task are not
@@ -207,7 +207,7 @@ impl CaptureSink {
             sink: Some(self),
             ..ShardRecorder::default()
         };
-        recorder.record(0, || RecordedEvent::Ends);
+        recorder.record(0, || RecordedEvent::Stopping);
         if let Some(sink) = recorder.sink {
             let _ = tokio::time::timeout(FETCH_TIMEOUT, sink.to.closed()).await;
         }

@@ -19,7 +19,7 @@ use crate::http::{Client, SharedHttpSettings};
 use crate::service_errors::{Service, ServiceErrors, ServiceKind};
 
 /// The result of a run: bytes for [`callring_proto::app::Event::Task`], or an error message.
-#[doc(hidden)] // public in earlier releases
+#[doc(hidden)]
 pub type TaskResult = Result<Bytes, String>;
 
 type Function = dyn Fn(TaskRun) -> Pin<Box<dyn Future<Output = TaskResult> + Send>> + Send + Sync;

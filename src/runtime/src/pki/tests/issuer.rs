@@ -110,8 +110,8 @@ fn adjacent_rotation_stages_are_compatible() {
             one.secrets.seals.iter().any(opens),
         ]
     };
-    Rotation::ask(&dir.0, [true; 3]).unwrap();
-    assert!(Rotation::ask(&dir.0, [true; 3]).is_err());
+    Rotation::request(&dir.0, [true; 3]).unwrap();
+    assert!(Rotation::request(&dir.0, [true; 3]).is_err());
     let (mut before, now) = (first.clone(), SystemTime::now());
     while let Some(rotation) = Rotation::read(&dir.0) {
         rotation.write(&dir.0).unwrap();
