@@ -61,7 +61,7 @@ struct MediaRunner {
 
 /// Adds the tasks of [`callring_apps::media_commands`] to `tasks`.
 #[must_use]
-pub fn with_media_tasks(tasks: Tasks, engines: &Engines, apps: &Arc<RemoteApps>) -> Tasks {
+pub(crate) fn with_media_tasks(tasks: Tasks, engines: &Engines, apps: &Arc<RemoteApps>) -> Tasks {
     add_media_tasks(tasks, engines, &Streams::new(apps, engines))
 }
 
