@@ -2,8 +2,8 @@
 //! accessible.
 //!
 //! Each engine gets a test call without SIP, made with the code that real calls use. It bridges two
-//! *lines* (the audio connections to two UAs), records them if an application needs recordings, and
-//! sends a digit over RTP to see whether the engine reports it.
+//! lines, records them if an application needs recordings, and sends a digit over RTP to see
+//! whether the engine reports it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

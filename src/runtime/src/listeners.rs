@@ -1,10 +1,9 @@
 //! Binds the configured SIP listeners. This happens first at startup, so that a port conflict is
 //! reported immediately.
 //!
-//! A UDP listener gets one socket per shard (worker thread), so that each shard reads its own
-//! datagrams. A TCP, TLS or WebSocket listener has one socket, whose connections are spread over
-//! the shards later. An address that this host does not have yet, such as a virtual IP, is bound
-//! all the same.
+//! A UDP listener gets one socket per shard, so that each shard reads its own datagrams. A TCP, TLS
+//! or WebSocket listener has one socket, whose connections are spread over the shards later. An
+//! address that this host does not have yet, such as a virtual IP, is bound all the same.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};

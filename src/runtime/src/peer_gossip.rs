@@ -1,7 +1,6 @@
 //! Exchanges reports on SIP peers (call counts, rates and reachability) among shards and members. A
-//! *peer* is a configured trunk or other SIP endpoint, and never another node. A *shard* is one of
-//! a node's worker threads. This module only aggregates and encodes the reports; the shards act on
-//! them.
+//! *peer* is a configured trunk or other SIP endpoint, and never another node. This module only
+//! aggregates and encodes the reports; the shards act on them.
 //!
 //! Each shard stores its latest reports in [`PeerReports`]. The control task uses [`ReportTracker`]
 //! to publish the sum of this node's shards, and to send each shard the sum of all the other shards

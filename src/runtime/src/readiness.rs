@@ -1,10 +1,10 @@
 //! Tracks whether this node is *cut off*: it has lost the majority of a cluster of three or more,
 //! and does not continue without it (`minority`).
 //!
-//! Each shard (worker thread) decides that for itself, and the node is cut off while any shard is.
-//! It then reports that it is not ready and serves no SIP, so that endpoints move to the other
-//! members (PROTOCOL.md rule 39). This module also counts how long that has lasted, so that the
-//! listeners and connections are closed only after a delay.
+//! Each shard decides that for itself, and the node is cut off while any shard is. It then reports
+//! that it is not ready and serves no SIP, so that endpoints move to the other members (PROTOCOL.md
+//! rule 39). This module also counts how long that has lasted, so that the listeners and
+//! connections are closed only after a delay.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

@@ -3,8 +3,8 @@
 //! They are shared atomics with relaxed ordering. The shards, the node's worker threads, keep
 //! further statistics on calls themselves.
 //!
-//! [`NodeStats`] covers the shards' threads. [`FabricTotals`] and [`FabricStats`] cover the
-//! *fabric*, which is the set of QUIC connections (*links*) to other nodes.
+//! [`NodeStats`] covers the shards' threads. [`FabricTotals`] and [`FabricStats`] cover the links
+//! to other nodes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -127,8 +127,7 @@ counters! {
 counters! {
     /// Counters of the links to other nodes.
     FabricCounters =>
-    /// Monotonic counters of the links to other nodes. A *frame* is a message between the shards of
-    /// two nodes.
+    /// Monotonic counters of the links to other nodes.
     FabricTotals {
         /// Links that came up.
         links_up,

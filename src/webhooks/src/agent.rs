@@ -1,10 +1,10 @@
 //! The built-in *agent*, which responds to the events of an application that has `stream` or
 //! `conference`, and no `url`.
 //!
-//! With `stream`, it connects each call's audio to a *bot* (an external WebSocket server), and
-//! hangs up when the bot closes the stream. With `conference`, the module `conference` gets each
-//! event first. The responses are the JSON that a webhook would send. A failure is returned as
-//! [`DeliveryOutcome::Bug`], which makes the call run its `fallback`.
+//! With `stream`, it connects each call's audio to a bot, and hangs up when the bot closes the
+//! stream. With `conference`, the module `conference` gets each event first. The responses are the
+//! JSON that a webhook would send. A failure is returned as [`DeliveryOutcome::Bug`], which makes
+//! the call run its `fallback`.
 
 use std::sync::Weak;
 

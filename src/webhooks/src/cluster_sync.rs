@@ -1,9 +1,6 @@
 //! Shares workers and event watchers between members, by one-way messages that are sent in order
 //! and in batches over the links between nodes.
 //!
-//! A *worker* is a process of an application that connects to one member by WebSocket, and handles
-//! the events of any member's calls. A *watcher* is a client that only observes those events.
-//!
 //! Any message may be lost: events are retried, and each member re-advertises its workers and
 //! watchers periodically. Gossip is not used because it would take seconds to report a lost worker.
 
@@ -34,8 +31,8 @@ const ADVERTISE_INTERVAL: Duration = Duration::from_millis(300);
 const ADVERTISEMENT_TTL: Duration = Duration::from_secs(1);
 /// A short delay that batches changes, and lets a departed worker's last responses be sent first.
 const DEBOUNCE: Duration = Duration::from_millis(2);
-/// How long an event from another member waits for a local worker to have a free *slot* (capacity
-/// for one event). That member then tries another worker.
+/// How long an event from another member waits for a local worker to have a free slot. That member
+/// then tries another worker.
 pub(crate) const SLOT_WAIT: Duration = Duration::from_millis(100);
 /// The queue length per member, and the size at which a batch is closed.
 const QUEUE_MAX: usize = 2_048;

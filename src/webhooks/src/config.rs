@@ -1,6 +1,5 @@
 //! Parses and validates the `[app.NAME]` tables of remote applications, without opening the files
-//! that they name. A *remote application* gets a call's events by webhook, or through *workers*
-//! that connect to a node by WebSocket.
+//! that they name. A *remote application* gets a call's events by webhook, or through workers.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,10 +1,8 @@
 //! The runtime tasks of webhook applications: delivering one event with retries, and sending a
-//! *signal* (a message) to another call. They keep no durable state, because the call's record
-//! holds the event.
+//! signal to another call. They keep no durable state, because the call's record holds the event.
 //!
-//! A *run* of the delivery task makes attempts for a limited time, by HTTP or to *workers*, which
-//! are processes of the application that are connected by WebSocket. It ends with the application's
-//! response, with a permanent failure ([`DeliveryOutcome::Bug`]), or with
+//! A run of the delivery task makes attempts for a limited time, by HTTP or to workers. It ends
+//! with the application's response, with a permanent failure ([`DeliveryOutcome::Bug`]), or with
 //! [`DeliveryOutcome::Later`], after which the call starts another run.
 
 use std::fmt::Display;

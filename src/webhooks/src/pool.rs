@@ -1,9 +1,8 @@
 //! One application's pool of WebSocket workers on all members: their free slots, the events that
 //! wait for one, and the jobs in flight.
 //!
-//! A *worker* is a process of the application that is connected to one member. It advertises its
-//! *slots*, which is the number of events that it handles at once. An event takes a [`Lease`] on
-//! one slot, and is then sent as a *job*.
+//! Each worker advertises its *slots*, which is the number of events that it handles at once. An
+//! event takes a [`Lease`] on one slot, and is then sent as a *job*.
 //!
 //! Each member counts only its own leases, so several may lease the same slot of a remote worker.
 //! The member to which that worker is connected decides: it takes a lease of its own for each

@@ -28,7 +28,7 @@ pub struct SpeechCounters {
     pub time: Duration,
 }
 
-/// The WebSocket connections of audio streams to their external servers (*bots*), by cause.
+/// The WebSocket connections of audio streams to their bots, by cause.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionCounters {
     /// The first connections of streams.

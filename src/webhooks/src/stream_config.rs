@@ -1,5 +1,4 @@
-//! Parses and validates the settings of audio streams in `[app.NAME]`. A stream exchanges a call's
-//! audio with a *bot*, which is an external WebSocket server.
+//! Parses and validates the settings of audio streams in `[app.NAME]`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! Streams an application's events and its responses to *watchers*, which are API clients that only
-//! observe, as server-sent events. A slow watcher misses events, and never delays a call.
-//! Application state, transcripts and secret digits are never included.
+//! Streams an application's events and its responses to watchers, as server-sent events. A slow
+//! watcher misses events, and never delays a call. Application state, transcripts and secret digits
+//! are never included.
 
 use std::sync::{Mutex, MutexGuard};
 

@@ -1,7 +1,5 @@
-//! The WebSocket connection of one *worker*, after the handshake. A worker is a process of an
-//! application that connects to a node to handle call events. The node sends events, and receives
-//! the responses. The worker also advertises its *slots*, the number of events that it handles at
-//! once.
+//! The WebSocket connection of one worker, after the handshake. The node sends events, and receives
+//! the responses. The worker also advertises its slots.
 //!
 //! The WebSocket library is synchronous, so it works on memory buffers, and
 //! `WorkerConnection::run` moves the bytes between those and the socket. While the worker does not

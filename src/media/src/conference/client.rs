@@ -1,10 +1,8 @@
-//! Finds the *host* of a conference room, which is the member that mixes it, for the calls that
-//! enter or leave the room.
+//! Finds the host of a conference room, for the calls that enter or leave the room.
 //!
 //! No member keeps a directory of rooms. Instead, all members rank the possible hosts of a room
 //! alike, and the host is the first that *serves* it, which means that calls have lately used its
-//! seats there. A *seat* is one leg's place in a room. A room that no member serves goes to the
-//! first that accepts it.
+//! seats there. A room that no member serves goes to the first that accepts it.
 //!
 //! A room can end up at two members, as after a partition. [`rebalance`] then moves the
 //! participants to the member that ranks first.

@@ -1,12 +1,12 @@
 //! Lists and controls the conference rooms of the whole cluster, for the API and the admin
-//! interface. A room's *host* is the member that mixes it.
+//! interface.
 //!
 //! No member keeps a directory of rooms, so each request asks all members. A room that is moving
 //! has participants at two hosts, and each host reports a [`Conference`] with its own *part* of
 //! them. A room whose host has just failed is at no member until its participants have reached the
 //! next, and [`list_complete`] waits for that.
 //!
-//! An action on one participant is sent to its call, as a *signal*. An action on a room goes to its
+//! An action on one participant is sent to its call, as a signal. An action on a room goes to its
 //! hosts.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,7 +3,7 @@
 //! The rules of a room are in [`Rooms`], which does no IO. This file keeps that state behind a
 //! lock, applies the requests of all members to it, and starts one [`RoomTask`] for each room. A
 //! *seat* is one leg's place in a room. It is also an audio stream with an RTP socket at this
-//! member, and is identified by that stream's random *token*.
+//! member, and is identified by that stream's token.
 
 use std::collections::BTreeMap;
 use std::io;

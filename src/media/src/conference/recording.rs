@@ -1,9 +1,8 @@
 //! Records a conference room in `recording_dir`.
 //!
-//! The member that mixes a room is its *host*, and a room can move between hosts. Each host appends
-//! PCMU to a file of its own, whose name has the time of its first sample. The files of a room that
-//! has moved can therefore be combined into one recording. A pause is written as silence. A
-//! recording that is started after a stop has the next index.
+//! Each host appends PCMU to a file of its own, whose name has the time of its first sample. The
+//! files of a room that has moved can therefore be combined into one recording. A pause is written
+//! as silence. A recording that is started after a stop has the next index.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -1,9 +1,8 @@
 //! A snapshot of a conference room for the task that mixes it. With the snapshot, the task need not
 //! hold the lock on the member's table of rooms while it mixes.
 //!
-//! A *seat* is one leg's place in a room, and is identified by a token. Each seat has a channel in
-//! the mixer, and a second one if its leg has a *bot* (an external WebSocket server that exchanges
-//! audio with the room). A channel's *audience* is the set of channels that receive its audio.
+//! Each seat has a channel in the mixer, and a second one if its leg has a bot. A channel's
+//! *audience* is the set of channels that receive its audio.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,8 @@
 //! The IO of one seat in the task that mixes a conference room: its socket, its bot and its signals
 //! (notifications) to the call.
 //!
-//! A *seat* is one leg's place in a room. It has one channel in the mixer for the leg, and a second
-//! if the leg has a *bot*, an external WebSocket server that exchanges audio with the room. There
-//! are two kinds of bots:
+//! A seat has one channel in the mixer for the leg, and a second if the leg has a bot. There are
+//! two kinds of bots:
 //! - A *following* bot was connected before the leg entered. Its RTP comes from the call's media
 //!   engine (rtpengine), to the seat's socket.
 //! - A *hosted* bot is connected by the room's *host*, the member that mixes the room, and

@@ -1,9 +1,9 @@
-//! Runs one conference room at its *host*, the member that mixes it. At each *tick*, every 20 ms,
-//! it reads the participants' sockets, mixes a frame and sends it.
+//! Runs one conference room at its host. At each tick, every 20 ms, it reads the participants'
+//! sockets, mixes a frame and sends it.
 //!
 //! The room's state is in the host's table, where requests change it. At each tick, the task takes
-//! those changes under the table's lock, and then works on its own copy. A *seat* is one leg's
-//! place in the room, and a *slot* is the number of a 20 ms frame.
+//! those changes under the table's lock, and then works on its own copy. A *slot* is the number of
+//! a 20 ms frame.
 //!
 //! Each seat has its own socket, so a flood fills only its own buffer. The sockets are read at the
 //! tick, which needs no wake-up per packet.

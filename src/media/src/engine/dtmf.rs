@@ -1,9 +1,8 @@
 //! Forwards DTMF digits from the media engine to calls.
 //!
-//! The engine (rtpengine) reports each digit to every cluster member over TCP. The call's *owner*,
-//! which is the member that runs it, passes the digit to the call at once as a *signal*. A member
-//! with a replica of the call does so a moment later, which makes it take the call over if the
-//! owner has failed.
+//! The engine reports each digit to every cluster member over TCP. The call's owner passes the
+//! digit to the call at once as a signal. A member with a replica of the call does so a moment
+//! later, which makes it take the call over if the owner has failed.
 //!
 //! A call may thus get one digit from several members. Each digit therefore has a *mark*, a hash of
 //! the engine's report that all members compute alike. All members send the digits in order, and
@@ -29,8 +28,7 @@ use super::dtmf_receipt::Receipt;
 use super::health::{CallRole, is_call_gone, role_for};
 use super::{Engine, bencode, hash};
 
-/// The prefix of a UA's *tag*, which is its name at the engine. The number of its *line*, the audio
-/// connection to that UA, follows. Digits from other tags are ignored.
+/// The prefix of a UA's tag. The number of its line follows. Digits from other tags are ignored.
 pub(crate) const UA_TAG: &str = "phone";
 /// How long a digit is kept.
 const DIGIT_TTL: Duration = Duration::from_secs(10);

@@ -1,9 +1,8 @@
 //! Keeps a member without the majority from acting on a DTMF digit that the majority handles.
 //!
-//! The engine (rtpengine) reports each digit to all members, also to those that a partition has cut
-//! off. If such a member passed the digit to the call as a *signal*, it could take over a call that
-//! still runs on the majority's side. The two sides cannot ask each other, but both reach the
-//! engine.
+//! The engine reports each digit to all members, also to those that a partition has cut off. If
+//! such a member passed the digit to the call as a signal, it could take over a call that still
+//! runs on the majority's side. The two sides cannot ask each other, but both reach the engine.
 //!
 //! A member with the majority therefore leaves a *receipt* at the engine: it sends a `ping` whose
 //! cookie (transaction ID) names the digit. The engine caches responses by cookie, so it replays

@@ -1,5 +1,5 @@
-//! The configured media engines (rtpengine) as this member sees them, and the selection of an
-//! engine for a call.
+//! The configured media engines as this member sees them, and the selection of an engine for a
+//! call.
 //!
 //! An [`Engine`] has the connections to one engine, and the state that its background tasks share
 //! with the calls. [`Engines::watch`] starts those tasks.

@@ -1,6 +1,5 @@
-//! Checks that a media engine (rtpengine) is up and still has its calls, and signals the calls that
-//! it has lost. A *signal* is a message to a call. It is delivered to the call's *owner*, which is
-//! the member that runs the call.
+//! Checks that a media engine is up and still has its calls, and signals the calls that it has
+//! lost.
 //!
 //! [`ping_loop`] decides whether the engine is up. [`monitor_calls`] signals [`MediaEvent::Lost`]
 //! to all calls of an engine that has failed, is draining or may have restarted. Otherwise it

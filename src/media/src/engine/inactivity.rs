@@ -1,6 +1,5 @@
-//! Detects that the callee of a call has stopped sending RTP through the engine (rtpengine). The
-//! call is then notified by a *signal*, and probes the callee's server to find out whether it has
-//! failed.
+//! Detects that the callee of a call has stopped sending RTP through the engine. The call is then
+//! notified by a signal, and probes the callee's server to find out whether it has failed.
 //!
 //! This task queries the engine for the time of each side's last packet. It compares the two sides
 //! with each other, so the engine's clock need not agree with this node's.

@@ -1,4 +1,4 @@
-//! Deletes orphaned sessions from a media engine (rtpengine). One cluster member scans each engine.
+//! Deletes orphaned sessions from a media engine. One cluster member scans each engine.
 //!
 //! Calls delete their own sessions, so this covers calls that were lost with all their replicas.
 //! Other clusters' sessions are left alone.

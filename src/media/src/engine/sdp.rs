@@ -1,11 +1,8 @@
-//! Translates SDP between a UA and its line on the media engine (rtpengine). The engine sees one
-//! audio stream with one codec. The UA's other streams are restored, as rejected, in the SDP that
-//! it receives.
+//! Translates SDP between a UA and its line on the media engine. The engine sees one audio stream
+//! with one codec. The UA's other streams are restored, as rejected, in the SDP that it receives.
 //!
-//! A *line* is the audio connection to one UA, and its *inner end* is the side that uses plain
-//! G.711 (see [`lines`](crate::line::lines)). [`EndpointSdp::parse`] reduces a UA's SDP for the engine,
-//! and keeps what it has removed in an [`SdpLayout`]. That layout later converts the engine's SDP
-//! back.
+//! [`EndpointSdp::parse`] reduces a UA's SDP for the engine, and keeps what it has removed in an
+//! [`SdpLayout`]. That layout later converts the engine's SDP back.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,5 +1,5 @@
-//! Sends the segments of prompts to one media engine (rtpengine). A *segment* is the part of a
-//! prompt that fits into one `play media` command.
+//! Sends the segments of prompts to one media engine. A *segment* is the part of a prompt that fits
+//! into one `play media` command.
 //!
 //! A full segment is a datagram of almost 64 kB, which causes two problems:
 //! - An engine's socket buffers only a few of them, so [`send`] paces the segments of all calls.

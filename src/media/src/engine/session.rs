@@ -1,8 +1,7 @@
-//! Sends the commands of one step of one call to its engine (rtpengine). A *step* is one media
-//! operation, such as an answer or a prompt.
+//! Sends the commands of one step of one call to its engine.
 //!
 //! A member that takes a call over repeats the step that the previous owner has not completed. Each
-//! command has a *cookie*, which is its transaction ID. The cookies are derived from the call, the
+//! command has a cookie, which is its transaction ID. The cookies are derived from the call, the
 //! step and the command's position in it. The engine replays its response to a cookie that it has
 //! seen, so nothing is executed twice.
 
@@ -86,8 +85,8 @@ impl<'a> EngineSession<'a> {
         }
     }
 
-    /// Queries the state of the RTP stream of a *tag*, which is rtpengine's name for one party of a
-    /// call. The result is null if the engine does not know the tag.
+    /// Queries the state of the RTP stream of a tag. The result is null if the engine does not know
+    /// the tag.
     pub(crate) async fn query_stream(&self, tag: &str) -> Result<Value, MediaError> {
         let query = json!({"command": "query", "from-tag": tag});
         let response = self.engine.request_uncached(self.key, query).await?;

@@ -1,6 +1,5 @@
-//! Sends one DTMF digit to the engine (rtpengine) as RFC 4733 packets. The engine passes it on to
-//! the UA, as events or as tones. A *line* is the audio connection to one UA, and the packets go to
-//! its *inner end*, the G.711 side that faces away from the UA.
+//! Sends one DTMF digit to the engine as RFC 4733 packets. The engine passes it on to the UA, as
+//! events or as tones. The packets go to the inner end of the UA's line.
 //!
 //! rtpengine's `play DTMF` is not used. It needs audio from the other side, which an unbridged line
 //! does not have, and it makes the engine transcode the whole call.

@@ -1,11 +1,6 @@
 //! Creates and deletes *hops*: extra pairs of tags on the engine, through which a line's inner end
 //! exchanges its media.
 //!
-//! A *tag* is rtpengine's name for one party of a call. A *line* is the audio connection to one UA,
-//! and its *inner end* is the tag that faces away from the UA and always uses G.711 (see
-//! [`lines`](super::lines)). A *stream* is an RTP socket at a cluster member, which leads to a bot,
-//! a speech recogniser or a conference room.
-//!
 //! A line gets such a hop in these cases:
 //! - It is bridged to a line with another payload type for telephone-event, which the hop converts.
 //!   rtpengine 10.5 lets all inner ends use the same one, but 26.0 keeps the UA's payload type.
@@ -53,8 +48,7 @@ pub(crate) const STREAM_SIDE: LineId = 0;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HopPlan {
     /// The two lines, the lower first. A hop to a stream has the same line twice. A hop between a
-    /// bot and a room has twice the ID of the line's *seat*, which is its stream at the member that
-    /// mixes the room.
+    /// bot and a room has twice the ID of the line's seat.
     pub(crate) lines: [LineId; 2],
     /// The address to which each side sends.
     pub(crate) targets: [SocketAddr; 2],

@@ -1,16 +1,11 @@
 //! The state of a call's lines on its engine, and where the audio of each must go.
 //!
 //! This file sends no commands. It derives the wanted destinations, hops and routes from the table,
-//! and [`lines`](super::lines) applies them to the engine (rtpengine).
+//! and [`lines`](super::lines) applies them to the engine.
 //!
-//! A *line* is the audio connection to one UA. Its *inner end* is the side that faces away from the
-//! UA and always uses G.711. The table is stored in the call's replicated record.
+//! The table is stored in the call's replicated record.
 //!
-//! A *stream* is an RTP socket at some member, which leads to a bot, a speech recogniser or a
-//! conference room. A line has at most one main stream, and can have listen-only ones beside it.
-//!
-//! A *hop* is an extra relay inside the engine, between an inner end and its destination (see
-//! [`hop`](super::hop)).
+//! A line has at most one main stream, and can have listen-only ones beside it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -327,8 +322,7 @@ impl LineTable {
     }
 
     /// Returns the hop that lets a line's bot take part in the line's conference room. It connects
-    /// the bot's stream to the line's *seat*, which is its stream at the member that mixes the
-    /// room. The hop is stored under the seat's ID.
+    /// the bot's stream to the line's seat. The hop is stored under the seat's ID.
     pub(crate) fn wanted_bot_hop(&self, line: LineId) -> Option<HopPlan> {
         let (_, bot) = self.stream_with_role(line, StreamRole::RoomBot)?;
         let (seat_id, seat) = self.stream_with_role(line, StreamRole::Main)?;

@@ -3,10 +3,9 @@
 //! A *line* is the audio connection to one UA. rtpengine names each party of a session by a *tag*,
 //! and each line is a pair of tags: the UA, and an *inner end* that uses plain G.711 with
 //! telephone-event, whatever the UA's codec. An inner end sends to the inner end of its partner,
-//! the line that it is bridged to. Without a partner it sends to its *stream* (an RTP socket at a
-//! cluster member, for a bot, a speech recogniser or a conference room), or else to itself, where
-//! the media is blocked. Bridging thus changes only where inner ends send, and a recording contains
-//! every UA in G.711.
+//! the line that it is bridged to. Without a partner it sends to its [stream](crate::stream), or
+//! else to itself, where the media is blocked. Bridging thus changes only where inner ends send,
+//! and a recording contains every UA in G.711.
 //!
 //! The methods change the [`LineTable`], and then send the commands that make the engine match it.
 
@@ -49,7 +48,7 @@ fn uses_default_payload_type(sdp: &EndpointSdp) -> bool {
     sdp.payload_types.contains(&DEFAULT_PAYLOAD_TYPE)
 }
 
-/// Operates on a call's lines during one *step*, which is one media operation of the call.
+/// Operates on a call's lines during one step.
 pub(crate) struct Lines<'a> {
     pub(crate) session: EngineSession<'a>,
     pub(crate) table: &'a mut LineTable,
@@ -306,8 +305,7 @@ impl Lines<'_> {
         Ok(offered)
     }
 
-    /// Creates, replaces or deletes the line's *hop*, as the table requires. A hop is a further
-    /// pair of tags between the inner end and its destination (see [`hop`](super::hop)).
+    /// Creates, replaces or deletes the line's hop, as the table requires.
     async fn update_hop(&mut self, line: LineId) -> Result<HopUpdate, MediaError> {
         let lines = [line, self.line_mut(line)?.partner.unwrap_or(line)];
         self.set_hop(lines, self.table.wanted_hop(line)).await

@@ -1,9 +1,8 @@
-//! Lets a recording include the prompts of a *line*, which is the audio connection to one UA.
+//! Lets a recording include the prompts of a line.
 //!
-//! An engine (rtpengine) records only the packets that it receives, and a prompt is only sent. A
-//! prompt that must be recorded is therefore also played to a further *tag* (a party of the call on
-//! the engine). That tag's address is the engine's own port, where the packets are recorded and
-//! then blocked.
+//! An engine records only the packets that it receives, and a prompt is only sent. A prompt that
+//! must be recorded is therefore also played to a further tag. That tag's address is the engine's
+//! own port, where the packets are recorded and then blocked.
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,5 @@
-//! Converts a WAV or MP3 file to G.711, which every tested version of the media engine (rtpengine)
-//! plays at an even pace.
+//! Converts a WAV or MP3 file to G.711, which every tested version of the media engine plays at an
+//! even pace.
 //!
 //! rtpengine 10.5 sends a WAV file in bursts, 12.5 cannot decode MP3, and 26.0 plays MP3 at the
 //! wrong speed. Passing a file on unconverted would also be unsafe: an engine accepts a playlist,

@@ -1,5 +1,4 @@
-//! Loads prompts in the background, so that no *step* (media operation of a call) waits for a slow
-//! server.
+//! Loads prompts in the background, so that no step waits for a slow server.
 //!
 //! A step waits only [`STEP_WAIT`] for its prompt. If that is not enough, the load continues and
 //! the call waits for it in a separate task, [`await_any`]. A step also starts loading the prompts

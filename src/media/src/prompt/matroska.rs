@@ -1,6 +1,5 @@
 //! Writes G.711 as a Matroska file (RFC 9559). In this container the writer sets the size and the
-//! duration of each block, and thereby the time at which the media engine (rtpengine) sends each
-//! packet.
+//! duration of each block, and thereby the time at which the media engine sends each packet.
 
 use callring_webhooks::audio::pcm::RATE;
 

@@ -1,6 +1,6 @@
 //! Prompts: loaded from a file, a URL or a speech server, converted to G.711, and sent to the media
-//! engines (rtpengine) inside commands. An engine is never given a URL, because all its calls stall
-//! while it waits for a server.
+//! engines inside commands. An engine is never given a URL, because all its calls stall while it
+//! waits for a server.
 
 mod audio_file;
 mod cache;

@@ -1,14 +1,13 @@
-//! Plays a prompt on a media engine (rtpengine).
+//! Plays a prompt on a media engine.
 //!
 //! The audio is sent inside `play media` commands, so a long prompt is cut into [`Segment`]s of one
 //! datagram each. The task that starts the prompt sends the first. A background task, called a
 //! *feed*, sends each of the others when the engine is about to need it.
 //!
-//! A *tag* is the engine's name for one party of a call. Each start or stop of a prompt gives the
-//! endpoint's tag a new *label* on the engine, and a feed ends when it finds another label there. A
-//! member that has lost the call while it was cut off or paused therefore stops when the new owner
-//! plays or stops a prompt. The check needs only the engine, so the last surviving member can still
-//! continue its prompts.
+//! Each start or stop of a prompt gives the endpoint's tag a new *label* on the engine, and a feed
+//! ends when it finds another label there. A member that has lost the call while it was cut off or
+//! paused therefore stops when the new owner plays or stops a prompt. The check needs only the
+//! engine, so the last surviving member can still continue its prompts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,8 +34,8 @@ const CHECK_LEAD: Duration = Duration::from_millis(100);
 const CHECK_VALIDITY: Duration = Duration::from_secs(1);
 /// The interval of checks while the engine is down or the endpoint has the call on hold.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The most delay that a late feed recovers at one *boundary*, where one segment replaces the
-/// previous one. Recovering a whole frame would cut off a packet.
+/// The most delay that a late feed recovers at one boundary between segments. Recovering a whole
+/// frame would cut off a packet.
 const CATCH_UP: Duration = Duration::from_millis(5);
 
 /// Stops the prompt of a tag. The engine returns an error if nothing has played there.

@@ -1,5 +1,5 @@
 //! Cuts a prompt into overlapping segments, each of which fits into one command datagram for the
-//! media engine (rtpengine).
+//! media engine.
 //!
 //! An engine has no queue of prompts, so each segment replaces the previous one at a *boundary*.
 //! The audio after the boundary is played only if no replacement arrives, as during a takeover.

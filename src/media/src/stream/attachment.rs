@@ -1,9 +1,9 @@
-//! Asks the media engines (rtpengine) whether they still send to an audio stream. The stream's
-//! *host*, which is the member that has its RTP socket, does so when it cannot reach the call.
+//! Asks the media engines whether they still send to an audio stream. The stream's host does so
+//! when it cannot reach the call.
 //!
 //! In a partition, the call's new owner may have connected its leg to a stream at another host. The
 //! old host cannot learn that from the call, but it can learn it from the engine, whose session
-//! lists the port to which each of its parties (*tags*) sends.
+//! lists the port to which each of its tags sends.
 
 use std::time::Duration;
 

@@ -1,12 +1,11 @@
-//! The side of an audio stream at the call's *owner*, the member that runs the call. It selects the
-//! stream's host, sends requests to that host and detects its failure.
+//! The side of an audio stream at the call's owner. It selects the stream's host, sends requests to
+//! that host and detects its failure.
 //!
-//! The *host* is the member that has the stream's sockets. It is usually the call's owner, but the
-//! stream stays there when the call moves. A random *token* identifies the stream at its host.
+//! The host is usually the call's owner, but the stream stays there when the call moves.
 //!
 //! [`HostMonitor`] polls each host that has streams of this member's calls. A host has failed if it
 //! replies to no request for [`SILENT_INTERVALS`], or if its port is closed. The calls of its
-//! streams then get a *signal* (a message to a call), which makes them open new streams.
+//! streams then get a signal, which makes them open new streams.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};

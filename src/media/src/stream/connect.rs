@@ -1,5 +1,5 @@
-//! Connects an audio stream to a *bot*, an external WebSocket server that exchanges audio with the
-//! call. A stream can have several bot URLs, and uses the first that accepts the connection.
+//! Connects an audio stream to a bot. A stream can have several bot URLs, and uses the first that
+//! accepts the connection.
 //!
 //! A call can connect to its bot before it is answered. That *early* connection waits here until
 //! the call's stream takes it. The streams of a node also share which URLs have just failed, and

@@ -1,9 +1,8 @@
-//! One WebSocket connection to a bot: the upgrade, pings, and the limits on both directions. A
-//! *bot* is an external server that exchanges audio with a call, in Twilio's Media Streams
-//! protocol.
+//! One WebSocket connection to a bot: the upgrade, pings, and the limits on both directions. It
+//! uses Twilio's Media Streams protocol.
 //!
 //! The WebSocket library is synchronous, so it works on memory buffers, and this file moves the
-//! bytes between those and the socket. Time is counted in the stream's *ticks* of 20 ms. Each tick
+//! bytes between those and the socket. Time is counted in the stream's ticks of 20 ms. Each tick
 //! adds to the budget of bytes that may be read, which keeps one bot from occupying the thread.
 
 use std::future::poll_fn;

@@ -1,9 +1,5 @@
 //! The audio streams that this member hosts, and the requests with which their calls control them.
 //!
-//! A *stream* exchanges RTP with a call's media engine (rtpengine). It leads to a bot (an external
-//! WebSocket server), to a speech recogniser or to a conference room. The member that has its
-//! sockets is its *host*.
-//!
 //! A stream stays at its host when its call moves to another owner, so the owner addresses it by a
 //! random *token* in a [`HostRequest`]. A request never waits for the stream's task. It changes the
 //! stream's [`SharedState`], which the task reads at its next tick, every 20 ms.
@@ -66,7 +62,7 @@ pub(crate) struct NewStream {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct StreamUpdate {
     /// The owner's epoch, which increases with each change of owner, and the number of the call's
-    /// media operation (*step*). An update with a lower pair is ignored.
+    /// step. An update with a lower pair is ignored.
     pub(crate) version: (u32, u32),
     pub(crate) route: Route,
     pub(crate) digits: String,
@@ -244,8 +240,7 @@ impl HostedStream {
         async move { is_attached && has_detached(&engines, call, port).await }
     }
 
-    /// Applies an update to a conference participant. Returns `None` if it has lost its *seat*,
-    /// which is its place in the room.
+    /// Applies an update to a conference participant. Returns `None` if it has lost its seat.
     fn update_seat(
         &self,
         rooms: &RoomHost,

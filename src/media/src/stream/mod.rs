@@ -1,10 +1,11 @@
 //! Audio streams between calls and bots (SIP.md S12), or conference rooms (S15).
 //!
-//! A *bot* is an external WebSocket server that receives a call's audio and may send audio back. A
-//! stream's *host* is the cluster member that has its RTP socket and its WebSocket. The module
-//! `host` holds the streams of this member, and runs one `task` for each on the `threads`. The
-//! call's *owner*, which is the member that runs the call, uses `client` to reach the host and to
-//! detect its failure. The host may be another member.
+//! A *stream* is an RTP socket that exchanges a call's audio with its engine, for a bot, a speech
+//! recogniser or a conference room. A *bot* is an external WebSocket server that receives a call's
+//! audio and may send audio back. A stream's *host* is the cluster member that has its RTP socket
+//! and its WebSocket. The module `host` holds the streams of this member, and runs one `task` for
+//! each on the `threads`. The call's owner uses `client` to reach the host and to detect its
+//! failure. The host may be another member.
 
 mod attachment;
 pub(crate) mod client;

@@ -1,8 +1,7 @@
 //! Sends the signals by which a stream's host keeps in touch with the stream's call (SIP.md S12).
 //!
-//! The *host* is the member that has the stream's sockets, and a *signal* is a message to the
-//! call's current owner. A signal makes the call fetch a changed status. Its outcome also shows the
-//! host whether the call still uses the stream. If not, the host *releases* (drops) the stream.
+//! A signal makes the call fetch a changed status. Its outcome also shows the host whether the call
+//! still uses the stream. If not, the host *releases* (drops) the stream.
 //!
 //! [`StreamReporter`] decides when to signal and when to release, and does no IO. [`Reporter`]
 //! sends its signals in the background, so that the audio never waits. A host that can reach no

@@ -1,9 +1,4 @@
-//! Opens, attaches and closes a call's audio streams, within one *step* (media operation) of the
-//! call.
-//!
-//! A *stream* is an RTP socket that leads to a bot, a speech recogniser or a conference room. Its
-//! *host* is the member that has that socket. A *line* is the audio connection of the engine
-//! (rtpengine) to one UA.
+//! Opens, attaches and closes a call's audio streams, within one step of the call.
 //!
 //! A stream has two ends that fail independently: its socket at the host, and its line on the
 //! engine. [`StreamSteps::ensure`] therefore repairs whichever is missing.

@@ -1,6 +1,5 @@
-//! Runs one audio stream at its *host*, the member that has its sockets. It moves audio between the
-//! RTP socket and a *bot* (an external WebSocket server), and connects to the next bot URL when
-//! that bot fails.
+//! Runs one audio stream at its host. It moves audio between the RTP socket and a bot, and connects
+//! to the next bot URL when that bot fails.
 //!
 //! The bot protocol and the audio queue are in [`Session`], which does no IO. The task must serve
 //! the RTP socket and its 20 ms ticks in every phase, also while it has no bot, so each wait goes

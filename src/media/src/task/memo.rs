@@ -14,8 +14,7 @@ use crate::stream::steps::StoredStreams;
 /// next step. A step has no state of its own, so a member that takes the call over can repeat it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Memo {
-    /// The engine (rtpengine) that has the call's *lines*, which are the audio connections to its
-    /// UAs.
+    /// The engine that has the call's lines.
     pub(crate) engine: Option<EngineId>,
     pub(crate) table: LineTable,
     /// The recording in progress.

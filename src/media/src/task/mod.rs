@@ -7,9 +7,6 @@
 //!
 //! If the engine has failed or is full, the step's changes are discarded and the call gets
 //! [`StepResult::Lost`]. It then requests a *move*, which rebuilds its lines on another engine.
-//!
-//! An *engine* is an rtpengine instance, and a *line* is its audio connection to one UA. A *stream*
-//! is an RTP socket that leads to a bot, a speech recogniser or a conference room.
 
 mod memo;
 pub(crate) mod recording;

@@ -1,10 +1,8 @@
 //! Starts, stops and delivers recordings.
 //!
-//! An engine (rtpengine) writes a call's packets to a pcap file, which members read through
-//! `recording_dir`. A [`RecordingFile`] locates that file and lists the addresses of the streams in
-//! it. After the recording has stopped, the call keeps that information as a JSON string, called
-//! its *place*. A *line* is the audio connection to one UA, and its *inner end* is the side that
-//! carries the UA's audio in G.711 (see [`lines`](crate::line::lines)).
+//! An engine writes a call's packets to a pcap file, which members read through `recording_dir`. A
+//! [`RecordingFile`] locates that file and lists the addresses of the streams in it. After the
+//! recording has stopped, the call keeps that information as a JSON string, called its *place*.
 //!
 //! When a recording ends, [`RecordingUploader`] mixes its pcaps into a WAV file, posts that to the
 //! application, and deletes the pcaps that no other recording needs. A member that takes the call

@@ -1,12 +1,12 @@
-//! The task of relayed calls: passes one UA's SDP through the engine (rtpengine) and returns the
-//! SDP for the other. Codecs are not changed.
+//! The task of relayed calls: passes one UA's SDP through the engine and returns the SDP for the
+//! other. Codecs are not changed.
 //!
 //! A relay *session* is a pair of tags on an engine, one for the caller and one for a callee. A
 //! call has several when it forks or is transferred. The task has no state of its own: the call
 //! keeps a [`RelayMemo`] for each session, and passes it with each request.
 //!
-//! A *tag* is rtpengine's name for one party of a call. A session's *sibling* is the other session
-//! that its call currently has, for callees that need another kind of offer.
+//! A session's *sibling* is the other session that its call currently has, for callees that need
+//! another kind of offer.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

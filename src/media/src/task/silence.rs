@@ -1,5 +1,5 @@
-//! Measures the silence at the end of a recording, by reading what the engine (rtpengine) appends
-//! to the recording's pcap file.
+//! Measures the silence at the end of a recording, by reading what the engine appends to the
+//! recording's pcap file.
 //!
 //! Each measurement reads only the packets since the previous one. If none of them has sound, the
 //! silence grows by the time that has passed on this node, so it also grows while no packet

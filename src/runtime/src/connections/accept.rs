@@ -6,7 +6,7 @@
 //! source and performs the handshakes. [`run_connection`] then runs it in a new task, so that the
 //! memory of the handshakes is freed.
 //!
-//! Once the node has been *cut off* from the cluster for some seconds, the listener refuses
+//! Once the node has been cut off from the cluster for some seconds, the listener refuses
 //! connections. The module `readiness` defines that state.
 
 use std::io;

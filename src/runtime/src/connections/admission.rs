@@ -1,9 +1,10 @@
 //! Admission control for SIP connections (FLOWS.md F9).
 //!
-//! A connection is *known* once it has carried a registration or a call, and then counts only
-//! towards the total limit. Any other connection is *unknown*. Each source has a limit on the
-//! unknown connections that are *served*, meaning that the node reads from them. Further ones are
-//! accepted, but wait unread. At the total limit, the oldest unknown connection is evicted.
+//! A connection is *known* if it is outbound, or once a call was accepted or a REGISTER was
+//! answered with 200 on it. It then counts only towards the total limit. Any other connection is
+//! *unknown*. Each source has a limit on the unknown connections that are *served*, meaning that
+//! the node reads from them. Further ones are accepted, but wait unread. At the total limit, the
+//! oldest unknown connection is evicted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -86,7 +87,6 @@ impl Admission {
         let limits = state.limits;
         if state.open >= limits.connections {
             let (_, oldest) = state.unknown.pop_first()?;
-            // `Ours` means that this node has closed the connection.
             oldest.request_close(FlowEnd::ClosedLocally);
         }
 

@@ -5,9 +5,8 @@
 //! buffers, and rarely awaited futures are boxed.
 //!
 //! Reading and writing are two futures of one task, and the connection ends when either does.
-//! Reading pauses while the shard has too many of this connection's messages queued. A connection
-//! is *known* once it has carried a registration or a call, and then has higher limits (see
-//! [`super::admission`]).
+//! Reading pauses while the shard has too many of this connection's messages queued. A known
+//! connection has higher limits (see [`super::admission`]).
 //!
 //! The reason for the end is a [`FlowEnd`], in which `Ours` means that this node has closed the
 //! connection for reasons of its own.

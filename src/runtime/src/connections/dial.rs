@@ -6,9 +6,8 @@
 //! A shard cannot wait for a connection, so [`Dialer::dial`] returns a write queue at once and
 //! connects in a background task.
 //!
-//! The shard describes the connection in a [`Flow`]. An outbound connection is always *known*. That
-//! is the status that an inbound one gets once a call or a REGISTER was accepted on it: it cannot
-//! be evicted, and does not count towards the limit per source.
+//! The shard describes the connection in a [`Flow`]. An outbound connection is always known: it
+//! cannot be evicted, and does not count towards the limit per source.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,7 +1,7 @@
 //! SIP connections over TCP, TLS and WebSocket (FLOWS.md F1, F9).
 //!
-//! Each connection is a task that runs off the threads of the *shards*, which process SIP. Shards
-//! see only complete messages, each with the [`Flow`] that describes its connection.
+//! Each connection is a task that runs off the threads of the shards. Shards see only complete
+//! messages, each with the [`Flow`] that describes its connection.
 //!
 //! `accept` and `dial` establish connections, and `connection` runs them. Each connection belongs
 //! to one shard, which receives its [`StreamInput`] and writes through a [`ConnectionWriter`].

@@ -6,10 +6,9 @@
 //! to close that can no longer work. In the other direction, [`watch_arrival`] notifies the shards
 //! when a listener's virtual IP has moved to this host.
 //!
-//! A connection cannot work if its local address has left this host, or if the node is *cut off*
-//! from the cluster, so that it serves no SIP (PROTOCOL.md rule 39). A node that is cut off may
-//! lose its virtual IP and get it back when it is ready again, so it postpones closing the
-//! connections at that address.
+//! A connection cannot work if its local address has left this host, or if the node is cut off from
+//! the cluster (PROTOCOL.md rule 39). A node that is cut off may lose its virtual IP and get it
+//! back when it is ready again, so it postpones closing the connections at that address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -183,7 +182,6 @@ impl ConnectionRegistry {
             }
 
             if cut_off.seconds >= disconnect_after_s {
-                // `Ours` means that this node has closed the connection.
                 entry.close_signal.request_close(FlowEnd::ClosedLocally);
             }
         }

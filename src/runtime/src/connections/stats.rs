@@ -1,8 +1,7 @@
 //! Statistics on SIP connections. They are updated when a connection opens, becomes known or
 //! closes, and never per message.
 //!
-//! A connection is *known* if it is outbound, or once a call was accepted or a REGISTER was
-//! answered with 200 on it. The snapshot calls that `proven`.
+//! The snapshot counts known connections as `proven`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -28,8 +28,7 @@ pub(super) enum WriteCommand {
     Message(Bytes),
     /// Write these bytes without framing, such as a keep-alive response.
     Raw(Bytes),
-    /// Mark the connection as *known*: a call was accepted on it, or a REGISTER was answered with
-    /// 200. This protects it from eviction.
+    /// Mark the connection as known, which protects it from eviction.
     MarkKnown,
     /// Shut down after writing, without a WebSocket close frame. The read side has already ended.
     CloseAfterReadEnd,

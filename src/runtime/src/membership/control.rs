@@ -3,10 +3,9 @@
 //! It feeds datagrams and gossiped metadata to the sans-IO `Membership`, and publishes the
 //! resulting views to the shards, the fabric and the node handle. It waits only on its own queues.
 //!
-//! Three mechanisms meet here. The *fabric* is the set of QUIC links to other nodes. `Membership`
-//! decides which members are alive, and a *view* is its current list of them. *Metadata*, such as a
-//! member's load and listeners, is spread by a separate gossip protocol. A node that the others
-//! have declared down rejoins as a new incarnation.
+//! Three mechanisms meet here. `Membership` decides which members are alive, and a *view* is its
+//! current list of them. *Metadata*, such as a member's load and listeners, is spread by a separate
+//! gossip protocol. A node that the others have declared down rejoins as a new incarnation.
 //!
 //! All periodic work runs from one tick, and slower jobs run at every n-th tick.
 

@@ -1,8 +1,8 @@
 //! Detects two running nodes with the same name, as after cloning a machine with its certificate.
 //!
-//! An *incarnation* is one numbered run of a node, and a higher one supersedes a lower one. Each of
-//! the two nodes repeatedly takes a higher incarnation and displaces the other. Other members see
-//! the name alternate between two addresses; the nodes themselves are superseded again and again.
+//! Each of the two nodes repeatedly takes a higher incarnation and displaces the other. Other
+//! members see the name alternate between two addresses; the nodes themselves are superseded again
+//! and again.
 //!
 //! One change of address is an ordinary move. A duplicate is reported only if a name returns to its
 //! previous address within [`WINDOW`], and the process at the other address has not stopped. For

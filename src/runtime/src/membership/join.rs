@@ -3,8 +3,7 @@
 //! The number is one above the highest that other members know for this name, so that this run
 //! supersedes all earlier ones. It never comes from the wall clock (PROTOCOL.md rule 1).
 //!
-//! An *incarnation* is one run of a node, and a *seed* is a configured address of another node. All
-//! seeds are queried at once and repeatedly, through the node's QUIC endpoint (the [`Fabric`]),
+//! All seeds are queried at once and repeatedly, through the node's QUIC endpoint (the [`Fabric`]),
 //! because nodes may start in any order.
 
 use std::net::SocketAddr;

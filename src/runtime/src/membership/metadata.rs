@@ -3,7 +3,7 @@
 //!
 //! chitchat has its own clock and tasks, so it cannot be part of the sans-IO core. Its failure
 //! detector is ignored: every node's *state* (its set of keys) is read, and matched to a member of
-//! the membership protocol by name and incarnation, which identifies one run of a node.
+//! the membership protocol by name and incarnation.
 //!
 //! Any member can write any key in chitchat, so each signs its own keys, and the `verified` module
 //! checks the signatures. chitchat gossips only once a second. After a change, this module starts

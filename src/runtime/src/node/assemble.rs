@@ -1,8 +1,7 @@
 //! Builds a node's components from its configuration: shard threads, fabric, keys and metadata.
 //!
-//! The *fabric* is the node's QUIC endpoint with its links to other nodes. It is started here,
-//! because the seeds (the configured addresses of other nodes) must first be queried for this
-//! node's incarnation number, which identifies this run of the node.
+//! The fabric is started here, because the seeds must first be queried for this node's incarnation
+//! number.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -3,8 +3,8 @@
 //!
 //! A list of calls or users is merged from the responses of all members. If one member has failed,
 //! the replicas on the others make up for it. If it only did not respond, or if several are
-//! missing, entries may be absent. This node's shards (worker threads) monitor the other members,
-//! so they are queried for which is the case.
+//! missing, entries may be absent. This node's shards monitor the other members, so they are
+//! queried for which is the case.
 
 use std::time::Duration;
 

@@ -2,11 +2,9 @@
 //!
 //! Configuration files, the environment and the command line are handled by the server program.
 //!
-//! A node divides its calls among *shards*, each of which has a thread. The *fabric* is the set of
-//! QUIC links to the other members, which a standalone node does not have. The *sealer* holds the
-//! secrets that the members share. It encrypts a call's *key*, its cluster-wide [`CallId`], into
-//! SIP tags and decrypts it again, and computes the keyed hashes by which members agree on the key
-//! of a user or call.
+//! The *sealer* holds the secrets that the members share. It encrypts a call's *key*, its
+//! cluster-wide [`CallId`], into SIP tags and decrypts it again, and computes the keyed hashes by
+//! which members agree on the key of a user or call.
 
 pub(crate) mod assemble;
 #[cfg(feature = "server")]

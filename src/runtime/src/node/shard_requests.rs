@@ -1,5 +1,5 @@
-//! Sends control requests to this node's shards (its worker threads) and collects their responses,
-//! and applies new keys, users, applications and trace rules to them.
+//! Sends control requests to this node's shards and collects their responses, and applies new keys,
+//! users, applications and trace rules to them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,5 +1,4 @@
-//! Node shutdown: leaves the cluster, then stops the shards, then closes the links to other nodes
-//! (the *fabric*).
+//! Node shutdown: leaves the cluster, then stops the shards, then closes the fabric.
 //!
 //! Each step has a timeout, as does the whole sequence. Anything still running after that is
 //! abandoned.

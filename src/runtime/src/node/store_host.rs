@@ -1,5 +1,5 @@
-//! Connects the store's recovery and writer to the rest of the node: its shards (worker threads),
-//! its links to other nodes (the [`Fabric`]) and the control task, which gossips its metadata.
+//! Connects the store's recovery and writer to the rest of the node: its shards, its links to other
+//! nodes (the [`Fabric`]) and the control task, which gossips its metadata.
 
 use std::sync::{Arc, Weak};
 

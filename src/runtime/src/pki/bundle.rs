@@ -1,4 +1,4 @@
-//! The credential bundle that the *issuer*, the node with the CA's key, sends to a member.
+//! The credential bundle that the issuer sends to a member.
 //!
 //! A running member accepts a bundle only with the CA's signature, so a stolen member key cannot be
 //! used to install another CA.

@@ -1,6 +1,5 @@
-//! Enrolment by join token, over HTTPS on the TCP port of the issuer's cluster address. The
-//! *issuer* is the node with the CA's key. The QUIC links between nodes (the *fabric*) cannot be
-//! used for this, because they never accept a node without a certificate.
+//! Enrolment by join token, over HTTPS on the TCP port of the issuer's cluster address. The fabric
+//! cannot be used for this, because it never accepts a node without a certificate.
 //!
 //! The new node sends its token only to a server that authenticates as the token's issuer under the
 //! token's CA.

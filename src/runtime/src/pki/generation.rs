@@ -3,8 +3,8 @@
 //! It is the last line of `cluster.key`: a comment with the number and the CA's signature. A file
 //! without the line has generation 0.
 //!
-//! The generation protects against an *issuer* (the node with the CA's key) that was restored from
-//! an old backup. Members reject its keys as outdated, and the issuer then adopts a member's file.
+//! The generation protects against an issuer that was restored from an old backup. Members reject
+//! its keys as outdated, and the issuer then adopts a member's file.
 
 use std::path::Path;
 

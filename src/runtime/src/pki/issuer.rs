@@ -5,8 +5,7 @@
 //!
 //! Every member has a [`Keyring`], which installs the bundles that it receives. The issuer also
 //! runs a maintenance round once a second. Each round starts from the files in its directory, so
-//! that it picks up what the command line has changed there. A *locator key* is the key that
-//! protects the call key in tags and Via branches.
+//! that it picks up what the command line has changed there.
 //!
 //! A round has three steps:
 //!

@@ -1,8 +1,8 @@
 //! Key rotation: after the request, all members trust the new key, then use it, then drop the old
 //! key.
 //!
-//! The stage is saved in the file `rotation` and each step is idempotent, so the *issuer* (the node
-//! with the CA's key) resumes after a restart. The issuer decides when to advance.
+//! The stage is saved in the file `rotation` and each step is idempotent, so the issuer resumes
+//! after a restart. The issuer decides when to advance.
 //!
 //! A request only creates that file, at [`Stage::Asked`]. The new keys become trusted in
 //! [`Stage::Known`], are put to use in [`Stage::Used`], and are the only ones left in

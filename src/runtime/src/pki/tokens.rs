@@ -1,8 +1,8 @@
 //! Join tokens, with which new nodes enrol in a cluster.
 //!
-//! The *issuer* is the node with the CA's key. A token gives the new node the issuer's address and
-//! the CA's fingerprint, and proves to the issuer that the node may join. The issuer stores a hash
-//! of each token's secret in a file under `tokens/`.
+//! A token gives the new node the issuer's address and the CA's fingerprint, and proves to the
+//! issuer that the node may join. The issuer stores a hash of each token's secret in a file under
+//! `tokens/`.
 //!
 //! The new node trusts only the CA with that fingerprint, so it needs no files in advance. It
 //! generates its own private key, and sends the token's secret with a certificate request. The

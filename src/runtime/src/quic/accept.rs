@@ -1,5 +1,4 @@
-//! Accepts incoming links: the QUIC handshake and the server side of the hello exchange. A *link*
-//! is the QUIC connection between two nodes, and the [`Fabric`] holds all links of this node.
+//! Accepts incoming links: the QUIC handshake and the server side of the hello exchange.
 //!
 //! A client without a valid certificate fails in the handshake, which logs one line.
 //!

@@ -1,6 +1,5 @@
 //! Dials outgoing links in the background: the QUIC handshake and the client side of the hello
-//! exchange. A *link* is the QUIC connection between two nodes, and the [`Fabric`] holds all links
-//! of this node.
+//! exchange.
 //!
 //! The remote node is identified by its certificate, never by the dialled address.
 //!

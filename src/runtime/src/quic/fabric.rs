@@ -1,7 +1,6 @@
 //! The QUIC endpoint, and the fabric's API for the control task and the node handle.
 //!
-//! The *fabric* is the set of links from this node to the others, one QUIC connection each. The
-//! control task, which runs the membership protocol, sets the members to link to, and calls the
+//! The control task, which runs the membership protocol, sets the members to link to, and calls the
 //! periodic methods here. Dialled and accepted connections both end in [`Fabric::run_link`], which
 //! keeps one link per node.
 //!

@@ -1,10 +1,9 @@
 //! The hello exchange on a connection's first stream, which identifies each node's incarnation and
 //! decides whether a link is established.
 //!
-//! An *incarnation* is one run of a node. A hello is rejected if the receiver knows a later
-//! incarnation of the sender, if the two share no version of the wire protocol, or if its name is
-//! not the name in the sender's certificate. Each message is a fixed-size head, which gives the
-//! length, and a body.
+//! A hello is rejected if the receiver knows a later incarnation of the sender, if the two share no
+//! version of the wire protocol, or if its name is not the name in the sender's certificate. Each
+//! message is a fixed-size head, which gives the length, and a body.
 
 use std::time::Duration;
 

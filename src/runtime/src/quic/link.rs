@@ -1,7 +1,7 @@
 //! One link, which is the QUIC connection between two nodes: its send queues and its reader and
 //! writer tasks. The [`Fabric`] holds all links of this node.
 //!
-//! A link carries *frames*, the messages between the two nodes' shards (worker threads):
+//! A link carries *frames*, the messages between the two nodes' shards:
 //!
 //! ```text
 //!  shards --replication queue--> writer ==bidirectional stream==> reader --> shard (waits)

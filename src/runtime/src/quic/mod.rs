@@ -1,9 +1,9 @@
 //! The *fabric*, which is the network between the nodes: one QUIC endpoint per node, and one
 //! connection, called a *link*, per pair of members.
 //!
-//! It carries messages between the nodes' shards (worker threads), membership datagrams, metadata
-//! gossip and requests between members. The control task, which runs the membership protocol,
-//! determines which nodes to link to.
+//! It carries messages between the nodes' shards, membership datagrams, metadata gossip and
+//! requests between members. The control task, which runs the membership protocol, determines which
+//! nodes to link to.
 
 mod accept;
 mod congestion;

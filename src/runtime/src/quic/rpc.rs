@@ -1,5 +1,5 @@
-//! Request and response RPC between members, with one bidirectional stream of their QUIC connection
-//! (their *link*) per request.
+//! Request and response RPC between members, with one bidirectional stream of their link per
+//! request.
 //!
 //! A request is all the bytes of its stream, so it needs no framing. The response begins with one
 //! byte that says whether the node has a handler. The [`Fabric`], which holds the links, itself

@@ -1,5 +1,4 @@
-//! TLS and QUIC transport configuration of the *fabric*, the links between nodes: mutual TLS 1.3
-//! under the cluster's CA.
+//! TLS and QUIC transport configuration of the fabric: mutual TLS 1.3 under the cluster's CA.
 //!
 //! A member is identified solely by the first DNS name of its certificate. The cluster ID is part
 //! of the ALPN, so that different clusters never connect.

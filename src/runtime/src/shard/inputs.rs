@@ -1,10 +1,9 @@
 //! The input side of a shard's loop: datagrams, SIP connections, messages from within the node, and
-//! *frames*, which are the messages that arrive over the links to other nodes (the *fabric*).
+//! frames from other nodes.
 //!
-//! In each *turn* (one pass of the loop), each `process_*` method passes one source's batch to the
-//! shard. On the way, SIP messages go through admission control, tracing and the capture. A full
-//! batch suggests that more input is waiting, and a shard that stays behind in this way is
-//! overloaded.
+//! In each turn, each `process_*` method passes one source's batch to the shard. On the way, SIP
+//! messages go through admission control, tracing and the capture. A full batch suggests that more
+//! input is waiting, and a shard that stays behind in this way is overloaded.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -199,7 +198,6 @@ impl<M: ShardMachine> ShardLoop<M> {
                         wire,
                     }
                 }
-                // The shard's name for a closed cluster port is `Refused`.
                 FabricInput::PortClosed(member) => Input::PortClosed(member),
                 FabricInput::Down { member, session } => {
                     if is_current_link(&self.links, member, session) {

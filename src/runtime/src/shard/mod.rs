@@ -3,8 +3,7 @@
 //! or deadline.
 //!
 //! Every queue is bounded, and every output path has a policy for a full queue, so the loop does
-//! not block on sending. It parses neither SIP messages nor the bodies of *frames*, the messages
-//! between nodes.
+//! not block on sending. It parses neither SIP messages nor the bodies of frames.
 //!
 //! One pass of the loop is a *turn*. It takes a limited batch from each source: the node's other
 //! tasks, the links to other members, SIP connections and UDP sockets. The `inputs` and `outputs`
@@ -481,7 +480,6 @@ impl<M: ShardMachine> ShardLoop<M> {
         self.process_timers(now);
 
         if let Some(headroom) = self.memory.sample_headroom(now) {
-            // `Room` is the memory that the node has left for new calls.
             self.machine.handle(now, Input::FreeMemory(headroom));
         }
 

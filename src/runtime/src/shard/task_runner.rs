@@ -1,7 +1,5 @@
-//! Runs durable tasks off the shards' threads, with a timeout and a concurrency limit. A *durable
-//! task* is an operation, such as an HTTP request, that the node performs at least once for an
-//! application, and a *run* is one execution of it. The outcome is sent to the requesting shard,
-//! unless that shard has revoked the run's lease.
+//! Runs durable tasks off the shards' threads, with a timeout and a concurrency limit. The outcome
+//! is sent to the requesting shard, unless that shard has revoked the run's lease.
 //!
 //! A run starts only once its shard has granted a lease, which shows that this node may still act
 //! for the call (see [`super::task_lease`]). A function that is registered with [`Tasks::fenced`]

@@ -1,8 +1,7 @@
 //! A shard's thread and its single-threaded tokio runtime, which outlives the shard.
 //!
-//! A *shard* processes SIP for a part of the node's calls. On a node with one shard, the *fabric*
-//! (the QUIC endpoint and its links to other nodes) runs on the same thread. Sending to other
-//! members then wakes no other thread, which halves the cost of replication.
+//! On a node with one shard, the fabric runs on the same thread. Sending to other members then
+//! wakes no other thread, which halves the cost of replication.
 //!
 //! A thread starts idle and receives its shard later. The fabric needs the thread's runtime to
 //! query other nodes for this node's incarnation number, without which the shard cannot be built.

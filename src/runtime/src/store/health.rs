@@ -1,8 +1,8 @@
 //! The state of a store, shared by its writer, the shards and the admin interface.
 //!
 //! A store can be degraded in two ways. Without `may_hold_outputs`, it still receives changes, but
-//! *outputs* (the outgoing messages of calls) do not wait until those are written. Without
-//! `accepts_changes`, changes are dropped, and the writer later writes all records again.
+//! the outgoing messages of calls do not wait until those are written. Without `accepts_changes`,
+//! changes are dropped, and the writer later writes all records again.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

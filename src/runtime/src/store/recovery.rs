@@ -2,11 +2,9 @@
 //! and passes the records to the shards (PROTOCOL.md rule 31). Afterwards it keeps the store's head
 //! up to date. The logic that assesses records is in [`callring_proto::cluster::recovery`].
 //!
-//! A *record* is the replicated state of a call, or of a user's registrations or similar. A stored
-//! record may be stale, because its call may have gone on at other members while this node was
-//! down. Each member therefore reports when it last saw each node serve, and these reports are the
-//! *evidence* by which each record is assessed. The *head* is the store's entry about the cluster
-//! and its last members.
+//! A stored record may be stale, because its call may have gone on at other members while this node
+//! was down. Each member therefore reports when it last saw each node serve, and these reports are
+//! the *evidence* by which each record is assessed.
 //!
 //! The node advertises its progress as a [`ColdStartState`]:
 //!

@@ -3,9 +3,8 @@
 //! records are kept, and after [`BACKLOG_MAX`] not even those.
 //!
 //! Most changes are collected for [`BATCH_DELAY`] and sent without waiting. With `ack = "disk"`,
-//! the shard also holds its *outputs* (outgoing messages) until their changes are durable, and
-//! requests one such write at a time. If that takes longer than [`WRITE_TIMEOUT`], outputs stop
-//! waiting for the store.
+//! the shard also holds its outputs until their changes are durable, and requests one such write at
+//! a time. If that takes longer than [`WRITE_TIMEOUT`], outputs stop waiting for the store.
 //!
 //! In a *resynchronisation*, the writer has the shard send all of its records again.
 //!

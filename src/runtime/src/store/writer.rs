@@ -6,8 +6,8 @@
 //! and the head is not marked as current until every shard has finished.
 //!
 //! Otherwise, it combines the batches that are waiting into one write, so that the shards share a
-//! flush. The *head* is the store's entry about the cluster. It has the members and the time up to
-//! which the records are current, and is rewritten every few seconds.
+//! flush. The store's head has the members and the time up to which the records are current, and is
+//! rewritten every few seconds.
 //!
 //! The writer shares two flags with the shards, in [`Health`](super::Health):
 //!

@@ -1,5 +1,4 @@
-//! SIP over UDP: one socket per listener and shard (worker thread), with all of a listener's
-//! sockets on one port.
+//! SIP over UDP: one socket per listener and shard, with all of a listener's sockets on one port.
 //!
 //! A wildcard socket learns each datagram's local address and responds from it (SIP.md S1.3).
 //!

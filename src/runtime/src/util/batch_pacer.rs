@@ -1,5 +1,5 @@
-//! Paces a task that takes entries, such as log lines, from a queue that the shards (worker
-//! threads) fill. Waking the task costs more than processing one entry.
+//! Paces a task that takes entries, such as log lines, from a queue that the shards fill. Waking
+//! the task costs more than processing one entry.
 //!
 //! After each batch, the task sleeps for the pause that [`BatchPacer`] returns. The entries that
 //! arrive meanwhile then share one wake-up.

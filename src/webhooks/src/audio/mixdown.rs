@@ -4,10 +4,10 @@
 //! and does so twice: once to measure it, because a WAV header needs the length, and once to read
 //! it.
 //!
-//! The pcap file of a media engine (rtpengine) has several RTP streams with unrelated timestamps.
-//! [`PcapMixer`] anchors each stream at the arrival time of its first packet, places later packets
-//! by their timestamps, and adds up the samples that overlap. A *position* counts samples from the
-//! start of the recording.
+//! The pcap file of a media engine has several RTP streams with unrelated timestamps. [`PcapMixer`]
+//! anchors each stream at the arrival time of its first packet, places later packets by their
+//! timestamps, and adds up the samples that overlap. A *position* counts samples from the start of
+//! the recording.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;

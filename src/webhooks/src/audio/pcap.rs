@@ -1,9 +1,8 @@
-//! Reads the G.711 packets of the pcap file that a media engine (rtpengine) writes, which may still
-//! be growing or be cut short.
+//! Reads the G.711 packets of the pcap file that a media engine writes, which may still be growing
+//! or be cut short.
 //!
 //! The file has every packet that the engine has received for a call, in any codec. A [`Selection`]
-//! picks the streams of one recording by their addresses. A *line* is the engine's audio connection
-//! to one UA, and its *inner end* is the side on which that audio is in G.711 (see `media::lines`).
+//! picks the streams of one recording by their addresses.
 
 use std::io::{self, ErrorKind, Read};
 use std::net::{IpAddr, SocketAddr};

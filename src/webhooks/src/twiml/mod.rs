@@ -5,8 +5,7 @@
 //!
 //! TwiML is Twilio's XML language for call control. The interpreter, in `callring_twiml`, does no
 //! IO. For each event, [`Twiml::respond`] fetches the document that it requests, if any, and
-//! returns its commands as a webhook's response. A *SID* is Twilio's ID of a call, a recording or
-//! another resource.
+//! returns its commands as a webhook's response.
 
 pub mod announcements;
 pub mod archive;

@@ -1,8 +1,7 @@
 //! Verifies the signatures on gossiped metadata.
 //!
-//! In chitchat, the gossip library, each node has a *state*: a set of keys and values. Any member
-//! can write to any state, so each member signs its own. Once a link has supplied a member's
-//! certificate, only states with a valid signature are accepted.
+//! Any member can write to any state, so each member signs its own. Once a link has supplied a
+//! member's certificate, only states with a valid signature are accepted.
 //!
 //! Until then, a state is accepted unverified. One node can have several states, from its earlier
 //! incarnations (runs) or from restarts of chitchat. The later incarnation wins, then a verified

@@ -1,6 +1,6 @@
-//! Stores the *resources* of ended calls and conferences, which are their JSON objects in Twilio's
-//! REST API. A resource stays in its call's record until it is stored, so during an outage many
-//! calls retry. This module keeps their attempts from piling up at the storage.
+//! Stores the resources of ended calls and conferences. A resource stays in its call's record until
+//! it is stored, so during an outage many calls retry. This module keeps their attempts from piling
+//! up at the storage.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -1,5 +1,5 @@
-//! Lists an account's *resources* (the JSON objects of Twilio's REST API), newest first. It needs
-//! one listing of the storage for each 1,000 resources.
+//! Lists an account's resources, newest first. It needs one listing of the storage for each 1,000
+//! resources.
 //!
 //! A storage can list keys only in ascending order, and reading each resource would take one
 //! request each. The index therefore has the order and the listed fields in the keys themselves.

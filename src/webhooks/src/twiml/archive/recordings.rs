@@ -2,8 +2,7 @@
 //!
 //! A recording can be uploaded in several *parts*. All but the last are stored below `parts/SID/`.
 //! The upload of the last part joins them into one WAV file, writes the resource and deletes the
-//! parts. The *resource* is the recording's JSON object in Twilio's REST API, and the *SID* is its
-//! ID.
+//! parts.
 //!
 //! The resource is written after the audio. A repeated upload that finds the resource therefore
 //! only has to index it and delete the parts.
