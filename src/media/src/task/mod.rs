@@ -56,14 +56,8 @@ struct MediaRunner {
     silence: SilenceDetector,
 }
 
-/// Adds the tasks of [`callring_apps::media_commands`] to `tasks`.
-#[must_use]
-pub(crate) fn with_media_tasks(tasks: Tasks, engines: &Engines, apps: &Arc<RemoteApps>) -> Tasks {
-    add_media_tasks(tasks, engines, &Streams::new(apps, engines))
-}
-
-/// Like [`with_media_tasks`], but uses the given `streams` instead of creating its own. The caller
-/// can then pass other members' requests to [`Streams::serve`].
+/// Adds the tasks of [`callring_apps::media_commands`] to `tasks`. The caller must pass other
+/// members' requests to [`Streams::serve`].
 pub fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Streams>) -> Tasks {
     let apps = &streams.apps;
     let uploader = Arc::new(RecordingUploader::new(engines.clone(), apps.clone()));
