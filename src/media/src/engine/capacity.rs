@@ -43,7 +43,11 @@ pub(crate) fn mark_full(engine: &Engine, reason: &str) {
         if was_available {
             *capacity = Capacity::Full;
             let address = engine.config.name();
-            tracing::warn!(%address, reason, "media engine is full; new calls go to other engines, if any");
+            tracing::warn!(
+                %address,
+                reason,
+                "media engine is full; new calls go to other engines, if any"
+            );
         }
         was_available
     });

@@ -127,7 +127,10 @@ pub(crate) async fn ping_loop(engine: Arc<Engine>) {
                 tracing::info!(%address, "media engine is up again");
             } else {
                 engine.deaths.fetch_add(1, Relaxed);
-                tracing::warn!(%address, "media engine is down; its calls move to other engines, if any");
+                tracing::warn!(
+                    %address,
+                    "media engine is down; its calls move to other engines, if any"
+                );
             }
         }
 

@@ -59,7 +59,11 @@ pub(crate) async fn refresh_loop(engine: Arc<Engine>) {
                 }
                 Err(error) if !has_warned => {
                     has_warned = true;
-                    tracing::warn!(engine = name, %error, "cannot find the address of a media engine");
+                    tracing::warn!(
+                        engine = name,
+                        %error,
+                        "cannot find the address of a media engine"
+                    );
                 }
                 Err(_) => {}
             }

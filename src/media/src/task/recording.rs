@@ -360,7 +360,11 @@ impl RecordingUploader {
                 opened.map_err(|error| format!("cannot read {}: {error}", pcap.display()))?;
             let PcapLookup::Opened(file) = opened else {
                 let file = pcap.display();
-                tracing::warn!(key = %run.key, %file, "the recording was already delivered or deleted");
+                tracing::warn!(
+                    key = %run.key,
+                    %file,
+                    "the recording was already delivered or deleted"
+                );
                 return Ok(postcard::to_stdvec(&0_u32)?);
             };
 

@@ -236,7 +236,12 @@ impl Dialer {
     async fn fail(&self, flow: Flow, outcome: &'static str, reason: &str) {
         let remote = flow.remote;
         let transport = flow.transport().uri_name();
-        tracing::warn!(%remote, transport, why = %Escaped(reason), "outgoing SIP connection failed");
+        tracing::warn!(
+            %remote,
+            transport,
+            why = %Escaped(reason),
+            "outgoing SIP connection failed"
+        );
         self.context.counters.count_failed(outcome);
 
         if let Some(inbox) = self.context.shard_inbox(&flow) {

@@ -370,7 +370,10 @@ impl Issuer {
             return blocking(move || Rotation { waits, ..rotation }.write(&dir)).await;
         }
 
-        tracing::info!(stage = ?rotation.stage, "all members have the keys for this rotation stage");
+        tracing::info!(
+            stage = ?rotation.stage,
+            "all members have the keys for this rotation stage"
+        );
         self.new_key_used_since = None;
         self.was_last_scan_empty = false;
         blocking(move || rotation.advance(&dir, SystemTime::now())).await

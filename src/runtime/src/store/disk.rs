@@ -345,7 +345,10 @@ impl Disk {
         for number in 1..=ARCHIVES {
             let path = self.archive_path(Archive::Previous, number);
             if fs::remove_file(&path).is_ok() {
-                tracing::warn!(path = %path.display(), "the disk is full, so this archive was deleted");
+                tracing::warn!(
+                    path = %path.display(),
+                    "the disk is full, so this archive was deleted"
+                );
             }
         }
     }
@@ -388,7 +391,11 @@ impl Disk {
             let bytes = contents.damaged;
             match self.compact(Some(Archive::Unreadable)) {
                 Ok(()) => {
-                    tracing::warn!(%archive, bytes, "the store's file is damaged; a copy was archived");
+                    tracing::warn!(
+                        %archive,
+                        bytes,
+                        "the store's file is damaged; a copy was archived"
+                    );
                 }
                 Err(error) => {
                     tracing::warn!(%error, bytes, "the store's file is damaged; no copy was made");
@@ -425,7 +432,10 @@ impl Store for Disk {
             // This applies only if the compaction fails. Otherwise the log is replaced.
             log.compact_at = log.index.end + SLACK_BYTES;
             if let Err(error) = self.compact(None) {
-                tracing::warn!(error = %self.with_path(&error), "the store's file cannot be compacted");
+                tracing::warn!(
+                    error = %self.with_path(&error),
+                    "the store's file cannot be compacted"
+                );
             }
         }
         Ok(())

@@ -468,7 +468,11 @@ impl RecoveryContext {
     fn warn_of_clock(&self, node: NodeId, ahead_s: f64) {
         let member = self.view().name(node);
         let ahead_s = ahead_s.round();
-        tracing::warn!(%member, ahead_s, "a member's clock differs from this node's; check NTP on both");
+        tracing::warn!(
+            %member,
+            ahead_s,
+            "a member's clock differs from this node's; check NTP on both"
+        );
     }
 
     /// Passes records to their shards, and waits until each shard has taken them.

@@ -258,7 +258,10 @@ impl StoreWriter {
 
         let problem = format!("records can't be stored: {error}");
         if health.set_problem(Some(problem)).is_none() {
-            tracing::warn!(%error, "records can't be stored; calls go on, but would not survive a power cut");
+            tracing::warn!(
+                %error,
+                "records can't be stored; calls go on, but would not survive a power cut"
+            );
         }
     }
 
