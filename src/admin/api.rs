@@ -213,7 +213,8 @@ pub enum PeerState {
     /// None of its addresses responds.
     Down,
     /// The peer is not monitored.
-    Unasked,
+    #[serde(rename = "unasked")]
+    Unmonitored,
 }
 
 impl PeerState {
@@ -224,7 +225,7 @@ impl PeerState {
             Self::Up => "up",
             Self::Partly => "partly",
             Self::Down => "down",
-            Self::Unasked => "unasked",
+            Self::Unmonitored => "unasked",
         }
     }
 }
@@ -345,7 +346,8 @@ pub struct CallsResponse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsResponse {
     /// The name of the responding member.
-    pub asked: String,
+    #[serde(rename = "asked")]
+    pub responding_member: String,
     /// The effective settings of each member, by member name, without secrets.
     pub members: BTreeMap<String, Vec<Setting>>,
     /// Live members that did not respond in time.
@@ -586,7 +588,6 @@ pub struct Reloaded {
 
 /// The response to `POST /v1/members/reload`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ClusterReloaded {
     /// The members that have reloaded, sorted by name.
     pub reloaded: Vec<Reloaded>,
@@ -598,7 +599,6 @@ pub struct ClusterReloaded {
 
 /// A status, with the fields that `GET /v1/status` has beyond [`Status`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DetailedStatus {
     /// The status.
     #[serde(flatten)]
@@ -623,7 +623,6 @@ pub struct DetailedStatus {
 
 /// A peer, with the fields that `GET /v1/peers` has beyond [`Peer`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DetailedPeer {
     /// The peer.
     #[serde(flatten)]

@@ -38,7 +38,7 @@ pub enum ClientError {
         "no response from {url}: {reason}; check that the node is running and that --admin is \
          correct"
     )]
-    NoAnswer {
+    NoResponse {
         /// The node's URL.
         url: String,
         /// The underlying error.
@@ -46,7 +46,7 @@ pub enum ClientError {
     },
     /// The node responded with an error status.
     #[error("{text}")]
-    Refused {
+    Rejected {
         /// The HTTP status.
         status: u16,
         /// The node's error message.
@@ -273,7 +273,7 @@ impl Client {
     }
 
     fn no_response(&self, reason: String) -> ClientError {
-        ClientError::NoAnswer {
+        ClientError::NoResponse {
             url: self.url(),
             reason,
         }
@@ -300,7 +300,7 @@ fn status_error(status: StatusCode, body: &[u8]) -> ClientError {
         Err(_) => format!("the node responded with {status}"),
     };
 
-    ClientError::Refused {
+    ClientError::Rejected {
         status: status.as_u16(),
         text,
     }

@@ -14,7 +14,7 @@ pub(super) fn peer_row(peer: PeerSummary) -> Peer {
     let (up, down): (Vec<_>, Vec<_>) = peer.addresses.into_iter().partition(|(_, up)| *up);
 
     let state = if up.is_empty() && down.is_empty() {
-        PeerState::Unasked // No address is monitored with OPTIONS.
+        PeerState::Unmonitored // No address is monitored with OPTIONS.
     } else if down.is_empty() {
         PeerState::Up
     } else if up.is_empty() {

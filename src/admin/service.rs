@@ -363,7 +363,7 @@ impl AdminHandler {
             .into_iter()
             .map(|(node, settings)| (view.name(node).to_string(), settings));
         SettingsResponse {
-            asked: view.name(view.me.node).to_string(),
+            responding_member: view.name(view.me.node).to_string(),
             members: members.collect(),
             unreachable: replies.unreachable,
         }

@@ -11,7 +11,6 @@ const DEFAULT_FILE: &str = "cdr.jsonl";
 
 /// `[cdr]`, validated.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct CdrConfig {
     /// The file to which CDRs are appended as JSON Lines.
     pub file: Option<PathBuf>,

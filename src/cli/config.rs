@@ -93,13 +93,16 @@ fn show_running(query: &Query, env: &Env) -> Outcome {
             ))
         })?;
     // `asked` is the name of the node that was queried.
-    let settings = response.members.remove(&response.asked).unwrap_or_default();
+    let settings = response
+        .members
+        .remove(&response.responding_member)
+        .unwrap_or_default();
 
     if query.json {
         return output::json(&settings);
     }
 
-    let node = &response.asked;
+    let node = &response.responding_member;
     output::result(&format!(
         "{}\n# effective settings of the running node {node}\n",
         render(&settings)

@@ -131,7 +131,7 @@ pub(super) fn leave(LeaveArgs { hang_up, query }: &LeaveArgs, env: &Env) -> Outc
 fn poll(client: &Client) -> Result<Option<Draining>, ClientError> {
     match client.get("/v1/drain") {
         Ok(state) => Ok(Some(state)),
-        Err(ClientError::NoAnswer { .. }) => Ok(None),
+        Err(ClientError::NoResponse { .. }) => Ok(None),
         Err(error) => Err(error),
     }
 }

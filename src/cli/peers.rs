@@ -162,7 +162,7 @@ fn render(peers: &[DetailedPeer]) -> String {
         table.row([
             peer.name.clone(),
             match peer.state {
-                PeerState::Unasked => "unmonitored".to_owned(),
+                PeerState::Unmonitored => "unmonitored".to_owned(),
                 state => state.as_str().to_owned(),
             },
             peer.calls.to_string(),

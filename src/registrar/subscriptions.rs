@@ -10,7 +10,6 @@ use super::listing::{MergedUsers, RegistrarCluster, USERS_MAX, merge};
 
 /// A subscription that callring has passed to a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Subscription {
     /// The subscriber: `sip:alice@example.com`.
     pub aor: String,
@@ -28,7 +27,6 @@ pub struct Subscription {
 
 /// The response to `GET /v1/subscriptions`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SubscriptionsResponse {
     /// The subscriptions, sorted by subscriber.
     pub subscriptions: Vec<Subscription>,

@@ -10,7 +10,6 @@ use super::entry::{Entry, EntryKind};
 
 /// The response to `GET /v1/failures`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct FailuresResponse {
     /// The failures, latest first.
     pub failures: Vec<Failure>,
@@ -20,7 +19,6 @@ pub struct FailuresResponse {
 
 /// A call that failed, or a request that was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Failure {
     /// The call key, for `callring why` and `callring trace`.
     pub key: String,

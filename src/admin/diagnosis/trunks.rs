@@ -85,7 +85,7 @@ fn reachability(peer: &Peer, error: Option<&String>) -> Option<(&'static str, St
             ),
         )),
         // A peer whose host name does not resolve has no address to ping.
-        PeerState::Unasked => {
+        PeerState::Unmonitored => {
             let text = format!("is unreachable: {}; check its `address`", error?);
             Some(("peer_unresolved", text))
         }
@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn unreachable_trunk_is_named() {
         check(PeerState::Up, &[], "");
-        check(PeerState::Unasked, &[], "");
+        check(PeerState::Unmonitored, &[], "");
         check(
             PeerState::Down,
             &[],
@@ -165,7 +165,7 @@ mod tests {
         check(PeerState::Partly, &[], "trunk t is partly down");
         let duties = [failed(DutyKind::Options, "no address")];
         check(
-            PeerState::Unasked,
+            PeerState::Unmonitored,
             &duties,
             "trunk t is unreachable: no address",
         );

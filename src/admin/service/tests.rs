@@ -280,7 +280,7 @@ async fn http_requests_get_the_expected_status() {
     let taken: Value = client.post_async(&signal(1), "[1]".into()).await.unwrap();
     assert_eq!(taken["key"], key(1).to_string());
     let refused = |text: &str, status| {
-        Err(ClientError::Refused {
+        Err(ClientError::Rejected {
             status,
             text: text.into(),
         })
@@ -295,7 +295,7 @@ async fn http_requests_get_the_expected_status() {
     let large = format!("\"{}\"", "x".repeat(17_000)).into_bytes();
     assert!(matches!(
         post(1, large).await,
-        Err(ClientError::Refused { status: 413, .. })
+        Err(ClientError::Rejected { status: 413, .. })
     ));
 
     let _ = stop.send(());

@@ -208,13 +208,13 @@ async fn tls_with_the_clusters_certificates() {
     for token in [None, Some("wrong-0123456789abcdef")] {
         let error = ask(&ca, token).await.unwrap_err();
         assert!(
-            matches!(error, ClientError::Refused { status: 401, .. }),
+            matches!(error, ClientError::Rejected { status: 401, .. }),
             "{error}"
         );
     }
     let untrusted = ask(&cert, Some(ALL)).await.unwrap_err();
     assert!(
-        matches!(untrusted, ClientError::NoAnswer { .. }),
+        matches!(untrusted, ClientError::NoResponse { .. }),
         "{untrusted}"
     );
     let plain = Client::new(&format!("http://127.0.0.1:{port}")).unwrap();

@@ -49,7 +49,7 @@ async fn other_user_gets_only_the_health_checks() {
 
     for path in ["/v1/status", "/v1/trace?from=a", "/metrics"] {
         let error = client.get_async::<Value>(path).await.unwrap_err();
-        assert!(matches!(error, ClientError::Refused { status: 401, .. }));
+        assert!(matches!(error, ClientError::Rejected { status: 401, .. }));
     }
     for path in ["/healthz", "/readyz"] {
         let client = client.clone();
@@ -138,7 +138,7 @@ async fn other_user_gets_the_metrics_and_the_way_to_a_read_only_token() {
     for result in [trace, drain(&reader).await] {
         assert!(matches!(
             result,
-            Err(ClientError::Refused { status: 403, .. })
+            Err(ClientError::Rejected { status: 403, .. })
         ));
     }
 }
