@@ -75,7 +75,7 @@ impl Timeline {
 }
 
 fn unix_ms() -> u64 {
-    u64::try_from(wall().as_millis()).unwrap_or_default()
+    u64::try_from(wall().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Updates the timeline and sends snapshots to the watchers, until the future is dropped.

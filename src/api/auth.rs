@@ -52,6 +52,7 @@ pub(super) async fn guard(
     mut request: Request,
     next: Next,
 ) -> Response {
+    // A query that cannot be parsed supplies neither a token nor an application.
     let Query(Parameters { token, app }) = Query::try_from_uri(request.uri()).unwrap_or_default();
     let admitted = authenticate(&access, remote, &request, token);
 

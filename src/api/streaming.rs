@@ -46,7 +46,8 @@ pub(super) async fn worker(
         .headers()
         .get_all(SEC_WEBSOCKET_PROTOCOL)
         .iter()
-        .flat_map(|list| list.to_str().unwrap_or_default().split(','))
+        .filter_map(|list| list.to_str().ok())
+        .flat_map(|list| list.split(','))
         .any(|protocol| protocol.trim() == PROTOCOL);
     if !offers_protocol {
         return Err(bad_request(format!(

@@ -478,7 +478,7 @@ fn masked_escape(text: &[u8]) -> Option<[u8; 3]> {
 fn permute(mut item: u8, count: u8, mut random: u128) -> u8 {
     for last in (1..count).rev() {
         let choices = u128::from(last) + 1;
-        let other = u8::try_from(random % choices).unwrap_or_default();
+        let other = u8::try_from(random % choices).expect("the remainder is at most `last`");
         random /= choices;
         if item == last {
             item = other;

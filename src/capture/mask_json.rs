@@ -85,7 +85,7 @@ fn mask_delivery(mask: &mut Mask, delivery: &mut DeliveryResult) {
 }
 
 /// Masks the result of a command to a media server. Of the report on an audio stream, only the
-/// progress of speech recognition is kept, without the transcript.
+/// progress of speech recognition is kept, without the transcript. Undecodable input is dropped.
 fn mask_media_result(payload: &mut Text) {
     let masked = MediaResponse::decode(&payload.bytes()).map(|(mut response, report)| {
         mask_media_response(&mut response);

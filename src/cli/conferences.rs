@@ -77,7 +77,7 @@ pub(super) fn run(args: &ConferencesArgs, env: &Env) -> Outcome {
 }
 
 fn control(args: &ConferencesArgs, action: Action, env: &Env) -> Outcome {
-    let value = action.to_possible_value().unwrap_or_default();
+    let value = action.to_possible_value().expect("no action is skipped");
     let name = value.get_name();
     if action.concerns_participant() && args.call.is_none() {
         return Err(format!("{name} needs the key of a call").into());

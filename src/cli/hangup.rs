@@ -3,8 +3,9 @@
 
 use std::io::{BufRead as _, IsTerminal as _};
 
-use callring::admin::Client;
+use callring::SignalError;
 use callring::admin::api::{Call, CallsResponse};
+use callring::admin::{Client, ClientError};
 use callring::config::Env;
 use callring_proto::base::ids::CallId;
 use callring_proto::io::CallState;
@@ -143,6 +144,8 @@ async fn hang_up_all(client: Client, keys: Vec<String>) -> Hangups {
     let mut hangups = Hangups::default();
     let mut requests = JoinSet::new();
     let mut keys = keys.into_iter();
+    // The admin API reports every `SignalError` as 409, with its text.
+    let ended = SignalError::Ended.to_string();
 
     loop {
         while requests.len() < CONCURRENCY
@@ -160,7 +163,7 @@ async fn hang_up_all(client: Client, keys: Vec<String>) -> Hangups {
             None => return hangups,
             Some(Ok((key, Ok(())))) => hangups.accepted.push(key),
             // The call has already ended, which counts as success.
-            Some(Ok((key, Err(error)))) if error.to_string().ends_with("has ended") => {
+            Some(Ok((key, Err(ClientError::Rejected { text, .. })))) if text == ended => {
                 hangups.accepted.push(key);
             }
             Some(Ok((key, Err(error)))) => hangups.failed.push((key, error.to_string())),

@@ -304,7 +304,10 @@ async fn watch(reloader: Arc<Reloader>, admin_handler: AdminHandler, mut hangup:
             }
             last_seen
         });
-        last_seen = checked.await.unwrap_or_default();
+        last_seen = checked.await.unwrap_or_else(|error| {
+            tracing::error!(%error, "the check for changed files did not complete");
+            Default::default()
+        });
 
         let requested = async {
             match &mut hangup {

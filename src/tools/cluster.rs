@@ -246,6 +246,32 @@ impl Cluster {
         Ok(response.calls)
     }
 
+    /// Returns the first result of `find` among the `limit` newest calls of a cluster of three. The
+    /// nodes are queried in turn, because a list omits the members that respond slowly. Fails with
+    /// the last error if no node has responded.
+    pub(super) fn find_in_calls<T>(
+        &self,
+        limit: usize,
+        find: impl Fn(Call) -> Option<T>,
+    ) -> Result<Option<T>, ClientError> {
+        let mut last_error = None;
+        let mut has_listed = false;
+        for attempt in 0..9 {
+            match self.calls(attempt % 3, limit) {
+                Ok(calls) => match calls.into_iter().find_map(&find) {
+                    Some(found) => return Ok(Some(found)),
+                    None => has_listed = true,
+                },
+                Err(error) => last_error = Some(error),
+            }
+        }
+
+        match last_error {
+            Some(error) if !has_listed => Err(error),
+            _ => Ok(None),
+        }
+    }
+
     /// Queries a node like `callring registrations --limit`.
     ///
     /// # Errors

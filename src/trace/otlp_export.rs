@@ -166,7 +166,10 @@ impl ExportTask {
 
 /// Returns an error if a 2xx response rejects spans. Logs its warning otherwise, if it has one.
 fn partial_success(body: &[u8]) -> Result<(), String> {
-    let response: Value = serde_json::from_slice(body).unwrap_or_default();
+    // The body of a full success may be empty.
+    let Ok(response) = serde_json::from_slice::<Value>(body) else {
+        return Ok(());
+    };
     let partial = &response["partialSuccess"];
     let message = partial["errorMessage"].as_str().unwrap_or_default();
 
@@ -186,6 +189,7 @@ fn partial_success(body: &[u8]) -> Result<(), String> {
 
 /// Returns a random delay between half of `delay` and all of it.
 fn with_jitter(delay: Duration) -> Duration {
+    // Without randomness, the delay is the shortest.
     let fraction = f64::from(getrandom::u32().unwrap_or_default()) / f64::from(u32::MAX);
     delay.mul_f64(f64::midpoint(fraction, 1.0))
 }

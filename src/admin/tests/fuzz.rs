@@ -91,7 +91,7 @@ fn mutate(text: &str, rng: &mut Rng) -> Vec<u8> {
                 bytes.truncate(at);
             }
             1 if at < bytes.len() => {
-                bytes[at] = u8::try_from(draw(rng, 256)).unwrap_or_default();
+                bytes[at] = u8::try_from(draw(rng, 256)).unwrap();
             }
             2 => {
                 let again: Vec<u8> = bytes[at..].repeat(1 + draw(rng, 3));
@@ -116,7 +116,7 @@ fn draw(rng: &mut Rng, below: usize) -> usize {
     rng.0 = rng.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mixed = (rng.0 ^ (rng.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    usize::try_from((mixed ^ (mixed >> 31)) % below as u64).unwrap_or_default()
+    usize::try_from((mixed ^ (mixed >> 31)) % below as u64).unwrap()
 }
 
 /// Generates a request as hyper would deliver it, or `None` if hyper would reject it.

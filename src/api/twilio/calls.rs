@@ -74,7 +74,7 @@ impl LiveCall {
     /// Reads the JSON of a `CallSnapshot`, in which a member reports the call with this key.
     /// Returns `None` if the call has ended, or if the snapshot omits the TwiML session.
     fn from_snapshot(account_sid: &str, key: &str, snapshot: &str) -> Option<Self> {
-        let snapshot: Value = serde_json::from_str(snapshot).unwrap_or_default();
+        let snapshot: Value = serde_json::from_str(snapshot).ok()?;
 
         // A member still reports a call for a while after its end, but without legs and without
         // state.

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use super::steps;
+use crate::admin::api::Call as ListedCall;
 use crate::tools::ToolError;
 use crate::tools::cluster::Cluster;
 use crate::tools::output::Printer;
@@ -80,12 +81,12 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, ToolE
 impl AgentCluster {
     /// Returns the index of the node that has the WebSocket.
     fn stream_host(&self) -> Result<usize, ToolError> {
-        // The three nodes are queried in turn, because a list omits the streams of members that
-        // respond slowly.
-        (0..9)
-            .flat_map(|attempt| self.cluster.calls(attempt % 3, 1).unwrap_or_default())
-            .flat_map(|call| call.streams)
-            .find_map(|stream| self.cluster.by_name(&stream.member))
+        let host = |call: ListedCall| {
+            let mut streams = call.streams.iter();
+            streams.find_map(|stream| self.cluster.by_name(&stream.member))
+        };
+        self.cluster
+            .find_in_calls(1, host)?
             .ok_or_else(|| ToolError("the cluster lists no stream".into()))
     }
 }

@@ -20,6 +20,7 @@ fn echo(stream: TcpStream) -> Result<(), Box<dyn Error>> {
     let mut socket = tungstenite::accept(stream)?;
 
     loop {
+        // A frame without JSON, such as a ping, is ignored.
         let message: Value =
             serde_json::from_slice(&socket.read()?.into_data()).unwrap_or_default();
         if message["event"] == "media" {

@@ -73,11 +73,8 @@ impl LocalCluster {
     fn owner(&self, rehearsal: &Rehearsal<'_>) -> Result<usize, ToolError> {
         let id = rehearsal.callers[0].phone().call(CALL).call_id;
 
-        // The three nodes are queried in turn, because a list omits the calls of members that
-        // respond slowly.
-        (0..9)
-            .flat_map(|attempt| self.cluster.calls(attempt % 3, 1_000).unwrap_or_default())
-            .find(|call| call.call_id == id)
+        self.cluster
+            .find_in_calls(1_000, |call| (call.call_id == id).then_some(call))?
             .and_then(|call| self.cluster.by_name(&call.owner))
             .ok_or_else(|| ToolError("the cluster does not list the call".into()))
     }

@@ -334,6 +334,7 @@ impl<'a> CallAttempt<'a> {
             .first()
             .and_then(|route| NameAddr::parse(route).ok());
         let uri = route.map_or(call.target.as_str(), |route| route.uri.as_str());
+        // A URI that does not resolve has no targets, and the fallback below applies.
         let mut targets = addressing::resolve(uri).unwrap_or_default();
         targets.retain(|target| {
             target.transport == invite_target.transport
