@@ -196,7 +196,7 @@ impl AdminHandler {
 
     /// Returns the handler with `GET /v1/routes/test` enabled.
     #[must_use]
-    pub fn testing_routes(mut self, tester: RouteTester) -> Self {
+    pub(crate) fn testing_routes(mut self, tester: RouteTester) -> Self {
         self.route_tester = Some(tester);
         self
     }
@@ -225,7 +225,7 @@ impl AdminHandler {
 
     /// Monitors and reports on the media servers until the returned set is dropped.
     #[must_use]
-    pub fn watch_media(&self, engines: Engines, node: &Node) -> JoinSet<()> {
+    pub(crate) fn watch_media(&self, engines: Engines, node: &Node) -> JoinSet<()> {
         let mut tasks = self.fan_out.media.get_or_init(|| engines).watch(node);
         tasks.spawn_boxed(callring_media::admin::gossip(self.clone()));
         tasks
@@ -571,13 +571,13 @@ impl AdminHandler {
     }
 
     /// Starts or cancels a drain of this node. Does not wait for the handover.
-    pub async fn set_draining(&self, draining: bool) -> Draining {
+    pub(crate) async fn set_draining(&self, draining: bool) -> Draining {
         self.fan_out.node_api.set_draining(draining).await;
         self.drain_state().await
     }
 
     /// Returns this node's drain progress.
-    pub async fn drain_state(&self) -> Draining {
+    pub(crate) async fn drain_state(&self) -> Draining {
         let view = self.fan_out.node_api.view();
         let own = self.fan_out.local_summary().await;
         Draining {

@@ -313,7 +313,7 @@ impl Cluster {
     }
 
     /// Keeps the directory after the drop, so that the logs can be read. Returns its path.
-    pub fn keep_dir(&mut self) -> PathBuf {
+    pub(crate) fn keep_dir(&mut self) -> PathBuf {
         self.dir.keep()
     }
 

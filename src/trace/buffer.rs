@@ -78,7 +78,7 @@ impl TraceFilter {
 
     /// Whether any of `from`, `to` and `call_id` is set.
     #[must_use]
-    pub fn names_any(&self) -> bool {
+    pub(crate) fn names_any(&self) -> bool {
         self.criteria().into_iter().any(Option::is_some)
     }
 
