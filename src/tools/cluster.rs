@@ -110,7 +110,7 @@ impl Cluster {
             cluster.add()?;
         }
 
-        cluster.meet()?;
+        cluster.await_membership()?;
         Ok(cluster)
     }
 
@@ -165,7 +165,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If they do not in time.
-    pub fn meet(&self) -> io::Result<()> {
+    pub fn await_membership(&self) -> io::Result<()> {
         let nodes: Vec<ReadyLine> = self
             .running()
             .into_iter()

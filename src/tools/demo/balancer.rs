@@ -30,7 +30,7 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, ToolE
     cluster.listen(vec![BALANCER.into()]);
     let edge = cluster.add()?;
     // Wait until the cluster has formed.
-    cluster.meet()?;
+    cluster.await_membership()?;
 
     let balancer = cluster.node(edge).sip();
     let took = ms(start.elapsed());

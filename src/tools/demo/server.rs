@@ -69,7 +69,7 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, ToolE
         cluster.add()?;
     }
     // Wait until the cluster has formed.
-    cluster.meet()?;
+    cluster.await_membership()?;
 
     printer.print(
         "cluster",

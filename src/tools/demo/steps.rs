@@ -41,7 +41,7 @@ pub(super) fn start_cluster(
     }
 
     printer.progress("waiting for the cluster to form");
-    cluster.meet()?;
+    cluster.await_membership()?;
 
     let names: Vec<&str> = cluster.nodes().iter().map(NodeProcess::name).collect();
     let text = format!(

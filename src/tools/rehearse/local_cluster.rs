@@ -44,7 +44,7 @@ impl LocalCluster {
             cluster.add()?;
         }
         // Wait until the cluster has formed.
-        cluster.meet()?;
+        cluster.await_membership()?;
 
         let took = ms(start.elapsed());
         printer.print(

@@ -74,7 +74,7 @@ impl DocsCluster {
         for _ in 0..3 {
             cluster.add().unwrap();
         }
-        cluster.meet().unwrap();
+        cluster.await_membership().unwrap();
         write_example_config(&cluster);
 
         let tcp = cluster.node(REGISTRAR).ready().sip[1];
