@@ -217,7 +217,7 @@ mod tests {
             (name.to_owned(), settings)
         };
         let response = SettingsResponse {
-            asked: "a".into(),
+            responding_member: "a".into(),
             members: [member("a", 3), member("b", 2), member("c", 3)].into(),
             unreachable: Vec::new(),
         };

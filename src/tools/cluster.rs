@@ -312,11 +312,6 @@ impl Cluster {
         self.dir.path()
     }
 
-    /// Keeps the directory after the drop, so that the logs can be read. Returns its path.
-    pub(crate) fn keep_dir(&mut self) -> PathBuf {
-        self.dir.keep()
-    }
-
     /// Returns a handle with which another thread can stop the cluster at any time.
     #[must_use]
     pub fn emergency(&self) -> EmergencyStop {
