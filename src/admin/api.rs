@@ -2,10 +2,7 @@
 //! which may change only with a `/v2`.
 //!
 //! Most responses cover the whole cluster. The *responding member* is the one that received the
-//! request. It queries the others, and lists those whose data is missing as `unreachable`. A call's
-//! *record* is its replicated state. One member owns it, and others hold replicas.
-//!
-//! A *peer* is a trunk or another SIP endpoint that a `[[peer]]` table names, and never a node.
+//! request. It queries the others, and lists those whose data is missing as `unreachable`.
 
 use std::collections::BTreeMap;
 
@@ -230,7 +227,7 @@ impl PeerState {
     }
 }
 
-/// One row of `callring peers`.
+/// One row of `callring peers`: a trunk or another SIP endpoint that a `[[peer]]` table names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// The peer's name.
@@ -269,7 +266,7 @@ pub struct PeerServersResponse {
     pub unreachable: Vec<String>,
 }
 
-/// One address of a peer.
+/// A *server*: one address of a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerServer {
     /// The peer's name.
@@ -471,7 +468,7 @@ pub struct Draining {
     /// The audio streams that it hosts. They are not handed over.
     #[serde(default)]
     pub streams_left: usize,
-    /// Unresponsive shards (worker threads), whose calls are not counted.
+    /// Unresponsive shards, whose calls are not counted.
     pub shards_unresponsive: usize,
     /// The longest time that the node spends on handover when it leaves, in seconds.
     pub stop_timeout_s: u64,
@@ -533,7 +530,7 @@ pub struct SafeToStop {
     pub notes: Vec<String>,
 }
 
-/// A cluster singleton: a job that one member runs for the whole cluster.
+/// A job that one member runs for the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Duty {
     /// `task:NAME`, `register:PEER` or `options:PEER`.
@@ -613,7 +610,7 @@ pub struct DetailedStatus {
     #[serde(default)]
     pub subscriptions: u64,
     /// The users that a running server of their PBX has no registration for, up to 100 for each
-    /// shard (worker thread).
+    /// shard.
     #[serde(default)]
     pub missing_registrations: Vec<MissingRegistration>,
     /// Whether the totals may be wrong, because members are missing or records are changing owners.

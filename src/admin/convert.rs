@@ -1,6 +1,4 @@
 //! Converts the internal summaries of calls, peers and members to the JSON types in `api`.
-//!
-//! A *duty* is a job that one member runs for the whole cluster, such as registering with a trunk.
 
 use std::collections::BTreeMap;
 

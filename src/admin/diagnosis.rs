@@ -3,11 +3,6 @@
 //! The admin handler gathers the members' replies into [`Observations`]. Each check reads them and
 //! adds a [`Finding`] for every problem, with a verdict and advice for the operator. The worst
 //! verdict is that of the cluster. The checks do no I/O.
-//!
-//! A *shard* is a worker thread of a node. A *store* is the disk or Redis storage from which a
-//! member restores its calls. The *issuer* is the node that has the CA's private key and
-//! distributes new keys. A member's `role` is `member` if it can own calls, and `edge` if it only
-//! forwards SIP.
 
 mod nodes;
 mod report;

@@ -1,5 +1,5 @@
-//! `GET /v1/duties`: lists the *duties*, which are the jobs that one member runs for the whole
-//! cluster: periodic tasks, trunk registrations and OPTIONS pings.
+//! `GET /v1/duties`: lists the periodic tasks, trunk registrations and OPTIONS pings, each with the
+//! member that runs it.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,5 +1,5 @@
-//! Sends an admin query to this node's shards (worker threads) and to all live members
-//! concurrently, and serves the queries of other members.
+//! Sends an admin query to this node's shards and to all live members concurrently, and serves the
+//! queries of other members.
 //!
 //! [`FanOut::query_all`] sends a [`MemberQuery`] over the cluster links. Each member, including
 //! this one, executes it in [`FanOut::query_local`] and returns a [`MemberReply`]. Another member
@@ -7,10 +7,6 @@
 //!
 //! Queries and replies between members are JSON, so that mixed versions interoperate: an unknown
 //! query gets an error reply and does not break the link.
-//!
-//! A *record* is the replicated state of a call, a registration or the like, which one member owns.
-//! A call's *ring position* is the part of its key that is a hash of its first Call-ID. The
-//! *issuer* is the node that has the CA's private key and distributes new keys.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

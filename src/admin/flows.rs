@@ -1,5 +1,4 @@
-//! Selects a member's *flows* for `GET /v1/flows`. These are its TCP, TLS and WebSocket
-//! connections, both inbound and outbound.
+//! Selects a member's inbound and outbound connections for `GET /v1/flows`.
 
 use callring_proto::base::sort::DynSort as _;
 use callring_runtime::connections::ConnectionInfo;

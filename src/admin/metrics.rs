@@ -1,10 +1,7 @@
 //! Renders this node's `/metrics` in the Prometheus exposition format 0.0.4. Values use base units,
 //! and counter names end in `_total`.
 //!
-//! The released metric names use some terms of callring's own, which docs/glossary.md lists. The
-//! *gate* is the queue in which outgoing messages wait for replication, the *fabric* is the set of
-//! links between nodes, a *flow* is a TCP, TLS or WebSocket connection, and a *duty* is a job that
-//! one member runs for the whole cluster.
+//! docs/glossary.md defines the terms in the names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,7 +27,7 @@ pub(crate) struct MetricsSnapshot {
     pub(crate) version: String,
     /// Seconds since the start.
     pub(crate) uptime_s: u64,
-    /// The sum over the shards, which are the node's worker threads.
+    /// The sum over the shards.
     pub(crate) summary: Summary,
     /// Shards that did not respond.
     pub(crate) unresponsive_shards: usize,
@@ -281,8 +278,7 @@ fn render_peers(text: &mut MetricsWriter, summary: &Summary) {
 /// Renders the metrics of call setup, before a call is replicated.
 ///
 /// A retransmitted INVITE may arrive at another node. A call's owner therefore announces each new
-/// INVITE to a few members, which keep that *reservation* to detect the duplicate (SIP.md S3.1).
-/// The counters' fields call a reservation a "birth".
+/// INVITE to a few members, which keep that reservation to detect the duplicate (SIP.md S3.1).
 fn render_setup(text: &mut MetricsWriter, summary: &Summary) {
     let help = "INVITE reservations held to detect duplicates during call setup.";
     text.single("invite_reservations", help, summary.invite_reservations);

@@ -16,7 +16,7 @@ use callring_runtime::stats::FabricStats;
 pub(crate) trait NodeApi: Send + Sync + 'static {
     /// Returns the current membership view.
     fn view(&self) -> Arc<View>;
-    /// Sends a control request to this node's shards (worker threads), and returns their responses.
+    /// Sends a control request to this node's shards, and returns their responses.
     async fn query_shards(&self, request: ControlRequest) -> Vec<ControlResponse>;
     /// Removes a user's binding for `uri`, or all of the user's bindings.
     async fn unregister(&self, user: &str, uri: Option<&str>) -> Result<(), SignalError>;
@@ -26,7 +26,7 @@ pub(crate) trait NodeApi: Send + Sync + 'static {
     async fn set_draining(&self, draining: bool);
     /// Requests that the process stop the node.
     fn request_stop(&self);
-    /// Returns the counters of the *fabric*, which is the set of links to the other nodes.
+    /// Returns the counters of the links to the other nodes.
     fn fabric_stats(&self) -> FabricStats;
     /// Returns the real node, for operations that tests do not fake.
     fn node(&self) -> Option<&Node> {

@@ -1,9 +1,8 @@
 //! Collects a list of calls or users from all members, also while its records change owners.
 //!
-//! A *record* is the replicated state of a call or a user. One member owns it, and others hold
-//! replicas. Normally each member lists only the records that it owns. That misses a record whose
-//! owner does not reply. It also misses a record that moves during the query, if its new owner has
-//! already replied and its old owner has not.
+//! Normally each member lists only the records that it owns. That misses a record whose owner does
+//! not reply. It also misses a record that moves during the query, if its new owner has already
+//! replied and its old owner has not.
 //!
 //! A query therefore names its `listing_owners`: the members that are relied on to list their own
 //! records. Each member also lists the replicas that it holds for any other owner. The first round

@@ -1,11 +1,9 @@
 //! Decides whether stopping a node, even by SIGKILL, would lose an answered call, or registrations
 //! that another member could hold.
 //!
-//! A *record* is the replicated state of a call, of a user's registrations, or of a value that
-//! calls share (a *shared record*). It is *uncovered* if no other live member has its latest state.
-//! An uncovered answered call always makes stopping unsafe. Uncovered registrations and shared
-//! records do so only if they can still get a replica. Other losses, such as calls in setup, are
-//! only listed as notes.
+//! A record is *uncovered* if no other live member has its latest state. An uncovered answered call
+//! always makes stopping unsafe. Uncovered registrations and shared records do so only if they can
+//! still get a replica. Other losses, such as calls in setup, are only listed as notes.
 
 use super::diagnosis::pluralize;
 

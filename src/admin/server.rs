@@ -154,7 +154,7 @@ pub(super) fn router(handler: AdminHandler, access: Arc<Access>) -> Router {
         .with_state(handler)
 }
 
-/// The liveness probe, which fails if a shard (worker thread) does not respond.
+/// The liveness probe, which fails if a shard does not respond.
 async fn healthz(handler: Handler) -> Response {
     match handler.unresponsive_shards().await {
         0 => "ok\n".into_response(),

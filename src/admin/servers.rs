@@ -1,8 +1,8 @@
 //! Lists and drains the individual servers of peers, and retries a registration with a peer. The
 //! drain settings spread by gossip.
 //!
-//! A *server* is one address of a `[[peer]]`. A drained server gets no new calls. With `move`, its
-//! calls are also redialled at other servers, if their route allows that.
+//! A drained server gets no new calls. With `move`, its calls are also redialled at other servers,
+//! if their route allows that.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

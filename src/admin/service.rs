@@ -6,10 +6,6 @@
 //! member as `unreachable`. Several members may report the same call, as its owner or as replicas,
 //! and the copy with the highest epoch and version is used. Drains and `safe_to_stop` concern only
 //! this node, and query only its own shards.
-//!
-//! A *shard* is a worker thread of a node. A *record* is the replicated state of a call or a
-//! registration. Its *epoch* rises with each change of owner, and its *version* with each change of
-//! state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -237,9 +233,8 @@ impl AdminHandler {
         trace::admin::spawn(self.clone(), node.clone(), tracer)
     }
 
-    /// Accepts new certificates and keys from the *issuer*, the node that has the CA's private key.
-    /// If this node's PKI directory has that key, it also acts as the issuer until the returned set
-    /// is dropped.
+    /// Accepts new certificates and keys from the issuer. If this node's PKI directory has the CA's
+    /// private key, it also acts as the issuer until the returned set is dropped.
     pub(crate) fn spawn_key_tasks(&self, node: &Node, keyring: Keyring) -> JoinSet<()> {
         let keyring = self.fan_out.keyring.get_or_init(|| Arc::new(keyring));
         let addresses = node.cluster_bound().zip(node.cluster_addr());

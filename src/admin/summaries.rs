@@ -21,7 +21,7 @@ use super::aggregate::total;
 use super::api::Peer;
 use super::convert::peer_row;
 
-/// One node's counters, summed over its shards (worker threads), and its problems.
+/// One node's counters, summed over its shards, and its problems.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct NodeSummary {
     pub(super) summary: Summary,
@@ -57,8 +57,7 @@ pub(super) struct NodeSummary {
     /// The audio streams that it hosts.
     #[serde(default)]
     pub(super) streams: usize,
-    /// The reason why it rejected new keys, if it did. They come from the *issuer*, the node that
-    /// has the CA's private key.
+    /// The reason why it rejected new keys from the issuer, if it did.
     #[serde(default)]
     pub(super) keys_problem: Option<String>,
     /// What the key rotation waits for, if it is the issuer and one is in progress.

@@ -1,6 +1,5 @@
-//! `GET /v1/watch`: streams a snapshot of the cluster every second as server-sent events. A
-//! *watcher* is a client with an open stream. Members are queried once for all watchers, and not at
-//! all if there are none.
+//! `GET /v1/watch`: streams a snapshot of the cluster every second as server-sent events. Members
+//! are queried once for all clients, and not at all if there are none.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

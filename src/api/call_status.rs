@@ -48,7 +48,7 @@ impl CallStatus {
 }
 
 /// Returns an admin handler that is used only to look up calls. A lookup needs only the number of
-/// shards (worker threads), so the other fields of its `NodeInfo` are empty.
+/// shards, so the other fields of its `NodeInfo` are empty.
 pub(super) fn call_finder(node: &Node) -> AdminHandler {
     let info = NodeInfo {
         cluster: String::new(),

@@ -1,6 +1,6 @@
 //! The API routes that list and control an application's conference rooms.
 //!
-//! Each member reports the *part* of a room that it hosts. A room that is moving to another member
+//! Each member reports the part of a room that it hosts. A room that is moving to another member
 //! has two parts, which are merged for the response.
 
 use axum::extract::{Path, State};

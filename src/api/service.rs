@@ -1,8 +1,8 @@
 //! Sets up support for remote applications: event delivery, the `[api]` listener, and their secret
 //! files.
 //!
-//! A *remote application* runs in another program. It receives the events of its calls at a URL, or
-//! through *workers*, which are WebSocket clients of the `[api]` listener.
+//! A remote application receives the events of its calls at a URL, or through workers that connect
+//! to the `[api]` listener.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The long-lived API requests: worker WebSockets and event streams. Each ends when its token is
 //! revoked.
 //!
-//! A *worker* is a process of a remote application that receives events and returns commands over a
-//! WebSocket. An event stream is read-only, and uses server-sent events (SSE).
+//! A worker receives events and returns commands over a WebSocket. An event stream is read-only,
+//! and uses server-sent events (SSE).
 
 use std::time::Duration;
 

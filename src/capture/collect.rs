@@ -1,6 +1,5 @@
 //! Merges the members' batches into one capture: corrects clock offsets, applies the size limit,
-//! and *masks* the result, which replaces personal data with pseudonyms. Does no I/O and reads no
-//! clock.
+//! and masks the result. Does no I/O and reads no clock.
 //!
 //! The members' clocks differ, but a member reads its clock between the sending of a poll and the
 //! arrival of the response. Whenever its time lies outside that interval, its offset is corrected

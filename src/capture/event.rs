@@ -1,8 +1,7 @@
 //! The events of a capture, as members send them to the collector and as they are written, masked,
 //! to the file.
 //!
-//! A call is identified by its *ring position*, the part of its call key that all messages of all
-//! its legs share. The variant names are part of the file format.
+//! A call is identified by its ring position. The variant names are part of the file format.
 
 use bytes::Bytes;
 use callring_proto::app::{Message, TaskError};
@@ -133,8 +132,8 @@ pub fn position_of(sealer: &Sealer, message: &Message) -> u64 {
 }
 
 impl CaptureEventKind {
-    /// Converts an event that a shard (worker thread) has recorded. Returns `None` if the event is
-    /// not needed to replay the capture in the simulator.
+    /// Converts an event that a shard has recorded. Returns `None` if the event is not needed to
+    /// replay the capture in the simulator.
     pub(super) fn from_recorded(recorded: RecordedEvent, sealer: &Sealer) -> Option<Self> {
         let sip = |sent, flow, bytes: Bytes| Self::Sip {
             sent,

@@ -1,9 +1,8 @@
 //! Turns a member's settings into a configuration for replay. Settings that affect calls are kept,
 //! users are masked as they are in messages, and all paths and URLs are replaced.
 //!
-//! A *replay* runs a capture in the simulator. It reads none of the member's files and contacts no
-//! server, because the recorded responses stand in for them. In the lists below, spaces separate
-//! the names.
+//! A replay reads none of the member's files and contacts no server, because the recorded responses
+//! stand in for them. In the lists below, spaces separate the names.
 
 use callring_proto::base::sort::DynSort as _;
 use callring_runtime::config_reader::Setting;

@@ -1,7 +1,6 @@
 //! Removes personal data from the JSON payloads and task results in a capture, so that the file can
 //! be shared. The payloads are the responses of webhooks, applications and media servers, the
-//! requests that originate calls, and *signals*. A signal is a JSON value that is sent to a call,
-//! for example by an API client, or by callring itself to report a DTMF digit.
+//! requests that originate calls, and signals.
 //!
 //! The simulator must still be able to replay the capture. Command names, durations and statuses
 //! are therefore kept, because callring acts on them. Application state is removed, because a

@@ -1,9 +1,9 @@
 //! The member's side of a capture.
 //!
 //! The collector (`callring capture`) polls all members repeatedly. The first poll starts a
-//! session, in which the shards (worker threads) record their inputs and outgoing SIP. A response
-//! may be lost, so the member resends its batch until a poll acknowledges that batch's number, and
-//! only then builds the next.
+//! session, in which the shards record their inputs and outgoing SIP. A response may be lost, so
+//! the member resends its batch until a poll acknowledges that batch's number, and only then builds
+//! the next.
 //!
 //! A member records for one capture at a time. The collector may vanish without a final poll, so a
 //! session that is not polled can be replaced after 3 s, and ends after 60 s.

@@ -1,5 +1,4 @@
-//! Renders the metrics of why calls ended, and of the delivery of CDRs to each *sink* (the file or
-//! the URL).
+//! Renders the metrics of why calls ended, and of the delivery of CDRs to each sink.
 
 use callring_proto::io::{CdrSinkSummary, OutcomeSummary};
 use callring_runtime::util::metrics::MetricsWriter;

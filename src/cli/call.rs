@@ -1,6 +1,5 @@
 //! `callring call KEY`: shows the details of one call, as reported by its owner.
 //!
-//! A call's *epoch* rises with each change of owner, and its *version* with each change of state.
 //! The "outputs held" are outgoing messages and tasks that wait for replication.
 
 use std::time::Duration;

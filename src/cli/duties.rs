@@ -1,5 +1,5 @@
-//! `callring duties`: lists the *duties*, which are the jobs that one member runs for the whole
-//! cluster: periodic tasks, trunk registrations and OPTIONS pings.
+//! `callring duties`: lists the periodic tasks, trunk registrations and OPTIONS pings, each with
+//! the member that runs it.
 
 use callring::admin::api::{DutiesResponse, Duty};
 use callring::config::Env;

@@ -1,8 +1,8 @@
 //! `callring init`, `token` and `pki rotate`. These commands only write to the CA directory; the
 //! node that runs with that directory does the rest.
 //!
-//! That node is the *issuer*: it has the CA's private key, signs the certificates of nodes that
-//! join with a token, and runs the stages of a key rotation.
+//! That node is the issuer. It signs the certificates of nodes that join with a token, and runs the
+//! stages of a key rotation.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -54,8 +54,7 @@ use clap::{Args, Parser, Subcommand};
 use serde::de::DeserializeOwned;
 use watch::WatchArgs;
 
-/// The timeout of a query. A node waits up to 1 s for other members and 1.5 s for its own shards
-/// (worker threads).
+/// The timeout of a query. A node waits up to 1 s for other members and 1.5 s for its own shards.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout of a search, for which members may have to scan a million calls.

@@ -1,8 +1,5 @@
 //! `callring peers`: lists trunks and other configured peers with their cluster-wide state, and
 //! drains their servers.
-//!
-//! A peer is an endpoint that a `[[peer]]` table names, and never a node. A *server* is one address
-//! of a peer. A drained server gets no new calls.
 
 use callring::admin::Client;
 use callring::admin::api::{DetailedPeer, PeerServer, PeerServersResponse, PeerState};

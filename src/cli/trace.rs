@@ -1,10 +1,10 @@
 //! `callring trace`: a ladder diagram of a call across all members. `callring why`: an explanation
 //! of how a call ended.
 //!
-//! Both print the *trace entries* that the members have buffered: SIP messages, processing steps
-//! and the end of a call. `why` omits the messages, and adds the errors of the call's webhooks and
+//! Both print the trace entries that the members have buffered: SIP messages, processing steps and
+//! the end of a call. `why` omits the messages, and adds the errors of the call's webhooks and
 //! other services. Messages are recorded only for traced calls, so `trace --follow` requests a
-//! *lease*, a temporary rule that traces the selected calls, and then polls for new entries.
+//! lease for the selected calls, and then polls for new entries.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
@@ -256,7 +256,7 @@ struct Ladder<'a> {
     /// The pcap file and its path.
     file: Option<(File, &'a Path)>,
     /// The Call-ID of each call's first leg, which is drawn on the left. A call is identified by
-    /// its *ring position*, the part of its key that all its legs share.
+    /// its ring position.
     callers: HashMap<u64, String>,
     /// The ring position of the call that was printed last.
     last_position: Option<u64>,

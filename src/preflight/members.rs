@@ -1,6 +1,5 @@
-//! Checks the *seeds*, which are the addresses that a starting node contacts to find its cluster.
-//! Each must respond as a member of this cluster, and the path to it must carry the largest packets
-//! that nodes exchange.
+//! Checks the seeds. Each must respond as a member of this cluster, and the path to it must carry
+//! the largest packets that nodes exchange.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;

@@ -68,8 +68,8 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
     findings
 }
 
-/// Checks a cluster node's certificates, and its *seeds*, the members that it contacts to join.
-/// Returns the `Sealer` with the cluster's keys, which the check of the store needs.
+/// Checks a cluster node's certificates and seeds. Returns the `Sealer` with the cluster's keys,
+/// which the check of the store needs.
 async fn check_cluster(config: &Config, findings: &mut Vec<Finding>) -> Option<Sealer> {
     let cluster = config.cluster.as_ref()?;
     let identity = match pki::load(&cluster.pki, &config.name, SystemTime::now()) {

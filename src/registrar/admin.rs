@@ -48,7 +48,7 @@ pub struct Contact {
 pub struct Registration {
     /// The address of record: `sip:alice@example.com`.
     pub aor: String,
-    /// The member that owns the user's bindings, which are replicated together as one *record*.
+    /// The member that owns the user's bindings, which are replicated together as one record.
     pub owner: String,
     /// Members that hold replicas.
     pub replicas: Vec<String>,

@@ -3,8 +3,7 @@
 use callring_proto::io::Summary;
 use callring_runtime::util::metrics::MetricsWriter;
 
-/// Renders the metrics of registrations, subscriptions and *shared records*, which are the values
-/// that applications share between calls.
+/// Renders the metrics of registrations, subscriptions and shared records.
 pub(crate) fn render(text: &mut MetricsWriter, summary: &Summary) {
     let help = "Users whose registrations this node owns.";
     text.single("registrations_owned", help, summary.registrations);

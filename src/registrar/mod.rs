@@ -1,5 +1,4 @@
-//! The registrar's settings, admin routes and metrics. The registrar itself runs in the shards
-//! (worker threads).
+//! The registrar's settings, admin routes and metrics. The registrar itself runs in the shards.
 
 pub(crate) mod admin;
 pub(crate) mod config;

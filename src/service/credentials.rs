@@ -1,8 +1,8 @@
 //! Loads a node's cluster credentials from its PKI directory: at startup, after joining by token,
 //! and when the issuer sends new certificates or keys.
 //!
-//! The *issuer* is the node that has the CA's private key. It signs the certificate of a node that
-//! joins with a token, and distributes new keys during a rotation.
+//! The issuer signs the certificate of a node that joins with a token, and distributes new keys
+//! during a rotation.
 
 use std::sync::Arc;
 use std::time::SystemTime;

@@ -229,7 +229,7 @@ async fn run_node(
     let _rotations =
         credentials::accept_rotations(&node, &admin_handler, config, &source.env, &access);
     let _tracing = admin_handler.spawn_tracer(&node, source.tracer.clone());
-    // The shards (worker threads) need their trace rules before the node is reported as ready.
+    // The shards need their trace rules before the node is reported as ready.
     source.tracer.started.notified().await;
 
     let hangup = signals.hangup.take();

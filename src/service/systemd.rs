@@ -35,7 +35,7 @@ pub(super) async fn extend_start(store: Option<&Health>) -> Infallible {
 static HAS_STATUS: AtomicBool = AtomicBool::new(false);
 
 /// Reports that the node is ready. If the watchdog is enabled, feeds it for as long as every shard
-/// (worker thread) responds.
+/// responds.
 pub(super) fn ready(node: &Node) {
     notify(&[NotifyState::Ready]);
     if HAS_STATUS.load(Ordering::Relaxed) {

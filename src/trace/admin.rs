@@ -2,9 +2,7 @@
 //!
 //! A call's messages may pass through several members, and each buffers only its own entries. A
 //! request first finds the ring positions of the matching calls, and then fetches the entries at
-//! those positions from every member. A *ring position* is the part of a call key that all messages
-//! of all legs share. The other part is a random *nonce*. The entries' times are converted to this
-//! member's clock.
+//! those positions from every member. The entries' times are converted to this member's clock.
 //!
 //! Each member also copies the entries of traced calls to one other member, so that they survive
 //! its failure. The merge removes the resulting duplicates.
@@ -94,8 +92,8 @@ pub(crate) trait TraceCluster: Clone + Send + Sync + 'static {
     /// Returns the service errors of the calls at these ring positions, each with its position.
     async fn call_errors(&self, positions: Vec<u64>) -> Replies<Vec<(u64, CallError)>>;
     async fn failures(&self, limit: usize) -> Replies<Vec<Failure>>;
-    /// Makes every member trace the calls that `rules` selects for a limited time, which is called
-    /// a *lease*. A member's reply is true if it has accepted the lease.
+    /// Makes every member trace the calls that `rules` selects for a limited time, as a lease. A
+    /// member's reply is true if it has accepted the lease.
     async fn lease(&self, filter: TraceFilter, rules: TraceRules) -> Replies<bool>;
     /// Sends copies of entries to one other member, which stores them.
     async fn send_copies(&self, member: NodeId, entries: Vec<Entry>, time_limit: Duration);

@@ -1,5 +1,5 @@
 //! A size-limited buffer of the latest trace entries, and searches in it. A call is identified by
-//! its *ring position*, the part of its key that all messages of all its legs share.
+//! its ring position.
 
 use std::collections::{BTreeMap, VecDeque};
 

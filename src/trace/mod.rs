@@ -1,10 +1,10 @@
 //! Call tracing: buffers the events of recent calls on a node, and exports them by HEP and OTLP.
 //!
-//! The shards (worker threads) send their events to the node's [`Tracer`] through a bounded queue,
-//! and drop them if it is full, so tracing never delays or affects a call. Rules select the
-//! *traced* calls, of which the SIP messages and processing steps are recorded. Of other calls,
-//! only the end and rare steps such as a takeover are. The rules come from `[trace]`, and from
-//! *leases*: temporary rules that a client renews for as long as it follows a trace.
+//! The shards send their events to the node's [`Tracer`] through a bounded queue, and drop them if
+//! it is full, so tracing never delays or affects a call. Rules select the *traced* calls, of which
+//! the SIP messages and processing steps are recorded. Of other calls, only the end and rare steps
+//! such as a takeover are. The rules come from `[trace]`, and from *leases*: temporary rules that a
+//! client renews for as long as it follows a trace.
 //!
 //! Each member buffers only what it has observed. The `admin` module merges the members' entries.
 
@@ -194,7 +194,7 @@ impl Tracer {
     }
 
     /// Returns the latest matching calls, each as its ring position and its start time in
-    /// microseconds. The *ring position* is the part of a call's key that all its legs share.
+    /// microseconds.
     #[must_use]
     pub fn find(&self, filter: &TraceFilter) -> Vec<(u64, u64)> {
         let state = locked(&self.state);

@@ -1,8 +1,7 @@
 //! The findings about trunks. They are never critical, because the cluster itself is intact and
 //! scripts for rolling restarts wait for a verdict that is not critical.
 //!
-//! Two *duties* provide the data: the OPTIONS pings of a peer, and the registration with it. A duty
-//! is a job that one member runs for the whole cluster.
+//! Two duties provide the data: the OPTIONS pings of a peer, and the registration with it.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
 //! The resource `Calls`.
 //!
-//! What Twilio names a Call is one *leg* in callring, so a callring call with two legs appears as
-//! two resources. In this file, "call" is the whole call, which has a key, and "leg" is the part
-//! that has a `CallSid`. A "resource" is the JSON object that the API returns for a leg.
+//! What Twilio names a Call is one leg in callring, so a callring call with two legs appears as two
+//! resources. In this file, "call" is the whole call, which has a key, and "leg" is the part that
+//! has a `CallSid`. A "resource" is the JSON object that the API returns for a leg.
 //!
 //! While a call exists, its resources are derived from its TwiML session ([`CallState`]), which is
 //! queried from the members. [`CallState::calls`] returns one resource for each leg. After the

@@ -1,9 +1,9 @@
 //! The resource `Conferences`.
 //!
-//! A running conference is a *room* of the media layer. Each member reports the *part* of a room
-//! that it hosts, and a room that is moving has parts at two hosts, which are merged here. A room
-//! has a name, which later conferences reuse, and an ID that begins with its creation time. A
-//! conference that has ended is only in the storage.
+//! A running conference is a room of the media layer. Each member reports the part of a room that
+//! it hosts, and a room that is moving has parts at two hosts, which are merged here. A room has a
+//! name, which later conferences reuse, and an ID that begins with its creation time. A conference
+//! that has ended is only in the storage.
 
 use std::time::Duration;
 

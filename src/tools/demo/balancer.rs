@@ -1,7 +1,7 @@
 //! `demo --balancer`: the failover scenario of JAIN SIP HA, with a caller, a load balancer and two
 //! nodes. The call's owner is killed at the ACK, and the other node answers the BYE.
 //!
-//! The balancer is an *edge node*, which forwards SIP to the other nodes and owns no calls.
+//! The balancer is an edge node.
 
 use std::time::{Duration, Instant};
 

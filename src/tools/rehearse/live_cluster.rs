@@ -1,6 +1,5 @@
-//! The arguments of `callring rehearse`, and rehearsals on an operator's running cluster. A
-//! *rehearsal* kills components during test calls, and checks the callers' audio. In a running
-//! cluster, only the operator's own commands kill anything.
+//! The arguments of `callring rehearse`, and rehearsals on an operator's running cluster. There,
+//! only the operator's own commands kill anything.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
