@@ -21,20 +21,6 @@ pub struct LastMembership {
     pub lives: Vec<MemberId>,
 }
 
-/// The result of [`LastMembership::judge`].
-#[doc(hidden)]
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RecoveryDecision {
-    /// Wait for the nodes of these incarnations, up to a timeout.
-    Wait(Vec<MemberId>),
-    /// Restore the records.
-    Restore,
-    /// Drop the records, because the cluster was never down.
-    LivedOn,
-    /// Drop the records, because the cluster went down later than this member.
-    Outlived,
-}
-
 /// Returns whether the member's metadata has arrived, and shows that it has a store.
 fn has_store(info: &&MemberInfo) -> bool {
     info.known && *info.meta.cold_start() != ColdStartState::None
@@ -75,64 +61,7 @@ impl LastMembership {
             lives: members,
         }
     }
-
-    /// Decides whether to restore or drop a whole store, as releases without per-record recovery
-    /// do.
-    #[doc(hidden)]
-    #[deprecated(note = "use `recovery::Evidence`, which decides per record")]
-    #[must_use]
-    pub fn judge(&self, view: &View) -> RecoveryDecision {
-        let others: Vec<&MemberInfo> = view
-            .live()
-            .filter(has_store)
-            .filter(|other| other.id != view.me)
-            .collect();
-        let has_survived = |other: &&MemberInfo| {
-            *other.meta.cold_start() == ColdStartState::Over || self.lives.contains(&other.id)
-        };
-        if others.iter().any(has_survived) {
-            return RecoveryDecision::LivedOn;
-        }
-
-        let mut has_begun = false;
-        for other in &others {
-            let (ColdStartState::Waits(members) | ColdStartState::Woke(members)) =
-                other.meta.cold_start()
-            else {
-                continue;
-            };
-
-            // Two members that each dropped the other were partitioned, and both have served.
-            let was_there = self.lives.iter().any(|former| former.node == other.id.node);
-            if was_there && !members.is_empty() && !members.contains(&self.me) {
-                return RecoveryDecision::Outlived;
-            }
-            has_begun |= !other.meta.cold_start().waits() && members.contains(&self.me);
-        }
-
-        let is_back = |incarnation: &MemberId| {
-            incarnation.node == view.me.node
-                || view
-                    .live()
-                    .any(|info| info.known && info.id.node == incarnation.node)
-        };
-        let missing: Vec<MemberId> = self
-            .lives
-            .iter()
-            .filter(|incarnation| !is_back(incarnation))
-            .copied()
-            .collect();
-        if missing.is_empty() || has_begun {
-            RecoveryDecision::Restore
-        } else {
-            RecoveryDecision::Wait(missing)
-        }
-    }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{ColdStartState as Night, LastMembership as Evening, RecoveryDecision as Verdict};
 
 #[cfg(test)]
 mod tests {
@@ -170,50 +99,6 @@ mod tests {
     fn last_membership() -> LastMembership {
         let (me, members) = (member_id(11), member_ids(&[11, 21, 31]).to_vec());
         LastMembership { me, lives: members }
-    }
-
-    #[test]
-    #[expect(deprecated, reason = "members of release 3bb3eee still judge this way")]
-    fn store_is_restored_only_after_a_full_outage() {
-        let waits = |all: &[u32]| ColdStartState::Waits(member_ids(all));
-        let (all, wait) = ([11, 21, 31], |all| {
-            RecoveryDecision::Wait(member_ids(all).to_vec())
-        });
-        for (others, expected) in [
-            (vec![], wait(&[21, 31][..])),
-            (vec![(22, waits(&all))], wait(&[31])),
-            (
-                vec![(22, waits(&all)), (32, waits(&all))],
-                RecoveryDecision::Restore,
-            ),
-            (
-                vec![(22, ColdStartState::Woke(member_ids(&all)))],
-                RecoveryDecision::Restore,
-            ),
-            // One member has lost its store, and another is an edge.
-            (
-                vec![
-                    (22, ColdStartState::Woke(member_ids(&[]))),
-                    (41, ColdStartState::None),
-                ],
-                wait(&[31]),
-            ),
-            (
-                vec![(21, ColdStartState::Woke(member_ids(&[])))],
-                RecoveryDecision::LivedOn,
-            ),
-            (vec![(51, ColdStartState::Over)], RecoveryDecision::LivedOn),
-            (vec![(22, waits(&[21, 31]))], RecoveryDecision::Outlived),
-            // That node is not in this member's list, and never knew this incarnation.
-            (vec![(42, waits(&[10, 41]))], wait(&[21, 31])),
-        ] {
-            let all = [vec![(12, waits(&all))], others].concat();
-            assert_eq!(
-                last_membership().judge(&view(&all, false)),
-                expected,
-                "{all:?}"
-            );
-        }
     }
 
     #[test]

@@ -37,7 +37,6 @@ pub mod cold_start;
 mod context;
 mod dispatch;
 pub mod effect;
-mod legacy;
 mod lineage;
 mod lookups;
 mod maintenance;
@@ -65,18 +64,7 @@ mod work_queue;
 
 pub use api::{Gauges, RecordStatus, TableSizes};
 pub use dispatch::Cluster;
-#[doc(hidden)]
-pub use legacy::{gate, lane, liveness};
-#[doc(hidden)]
 pub use owner::{Fork, Reconciled};
-#[doc(hidden)]
 pub use sabotage::Revert;
 pub use sabotage::{Break, Sabotage};
 pub use setup::{AUTHENTICATED, PlacementConstraint};
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    AUTHENTICATED as PROVEN, PlacementConstraint as Wanted, RecordStatus as Holding,
-    TableSizes as Kept, cold_start as night, named_record as names,
-};

@@ -159,7 +159,6 @@ impl Membership {
     }
 
     /// Reverts a protocol rule on purpose, to check that the tests detect it.
-    #[doc(hidden)]
     pub fn sabotage(&mut self, sabotage: Sabotage) {
         self.sabotage = sabotage;
     }

@@ -111,7 +111,3 @@ impl RecordKinds {
 fn kind(key: CallId) -> u8 {
     key.kind().unwrap_or_default()
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{AgedState as Aged, NamedRecordMerge as Kinds};

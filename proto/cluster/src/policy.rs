@@ -77,7 +77,3 @@ impl Default for Replication {
         }
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::ReplicateFrom as When;

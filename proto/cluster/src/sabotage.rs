@@ -111,7 +111,6 @@ macro_rules! reverts {
     ($($(#[$doc:meta])* $variant:ident = ($rules:literal, $name:literal),)+) => {
         /// Like [`Break`], for the rules that only the checks from outside can verify. It is a
         /// separate type because `Break` is public and exhaustive, and so cannot gain variants.
-        #[doc(hidden)]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
         pub enum Revert {
@@ -181,7 +180,6 @@ impl Sabotage {
     }
 
     /// Reverts `rule`.
-    #[doc(hidden)]
     #[cfg(any(test, debug_assertions, feature = "sabotage"))]
     #[must_use]
     pub const fn reverting(rule: Revert) -> Self {
@@ -192,7 +190,6 @@ impl Sabotage {
     }
 
     /// Returns whether `rule` is reverted.
-    #[doc(hidden)]
     #[cfg(any(test, debug_assertions, feature = "sabotage"))]
     #[must_use]
     pub fn reverts(self, rule: Revert) -> bool {
@@ -200,7 +197,6 @@ impl Sabotage {
     }
 
     /// Always returns `false`: this build cannot revert a rule.
-    #[doc(hidden)]
     #[cfg(not(any(test, debug_assertions, feature = "sabotage")))]
     #[must_use]
     pub const fn reverts(self, _: Revert) -> bool {

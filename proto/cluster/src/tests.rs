@@ -13,7 +13,6 @@ mod fuzz;
 mod handover;
 mod heartbeats;
 mod lazy_records;
-mod legacy;
 mod mutations;
 mod named_record;
 mod net;

@@ -353,7 +353,6 @@ impl View {
 
     /// Returns whether this view lacks a node that the other members have reported as Down, or that
     /// is awaited.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_absentee(&self, node: NodeId) -> bool {
         self.absentees.contains(&node) || self.awaited.iter().any(|member| member.id.node == node)
@@ -393,7 +392,6 @@ impl View {
 
     /// Returns whether a member is gone and cannot return in this incarnation, so that its link can
     /// be discarded (PROTOCOL.md rule 37).
-    #[doc(hidden)]
     #[must_use]
     pub fn is_finally_gone(&self, id: MemberId) -> bool {
         self.is_gone(id) && !self.revocable.contains(&id)

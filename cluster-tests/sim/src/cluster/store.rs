@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant, millis};
-use callring_proto::cluster::cold_start::RecoveryDecision;
+use callring_proto::cluster::cold_start::{ColdStartState, LastMembership};
 use callring_proto::cluster::recovery::{
     Activity, AssessedRecord, Change, Contents, Evidence, Head, Key, encode_change,
 };
+use callring_proto::cluster::view::{MemberInfo, View};
 use rand::RngExt as _;
 
 use crate::node::NodeInstance;
@@ -112,7 +113,6 @@ impl Store {
     }
 
     /// Loads the records that were read. Returns for each one whether it is outdated.
-    #[expect(deprecated, reason = "a mutation judges as release 3bb3eee does")]
     pub(super) fn load(
         &mut self,
         instance: &mut NodeInstance,
@@ -127,11 +127,9 @@ impl Store {
         }
 
         let view = instance.membership.view().clone();
-        let verdict = contents.head.map(|head| head.members.judge(&view));
-        let is_dropped = matches!(
-            verdict,
-            None | Some(RecoveryDecision::LivedOn | RecoveryDecision::Outlived)
-        );
+        let is_dropped = contents
+            .head
+            .is_none_or(|head| is_whole_store_outdated(&head.members, &view));
         let mut pins = Vec::new();
         let mut outdated = Vec::new();
         let local = instance.local(now);
@@ -291,4 +289,26 @@ impl Store {
             self.apply([head]);
         }
     }
+}
+
+/// The decision of [`Mutation::PerStore`]: all records are dropped if the cluster was never down, or
+/// went down later than this member.
+fn is_whole_store_outdated(last: &LastMembership, view: &View) -> bool {
+    let others = || {
+        view.live().filter(|info| {
+            info.id != view.me && info.known && info.meta.night != ColdStartState::None
+        })
+    };
+    let has_survived = |other: &MemberInfo| {
+        other.meta.night == ColdStartState::Over || last.lives.contains(&other.id)
+    };
+    let has_served_longer = |other: &MemberInfo| match &other.meta.night {
+        ColdStartState::Waits(members) | ColdStartState::Woke(members) => {
+            // Two members that each dropped the other were partitioned, and both have served.
+            let was_listed = last.lives.iter().any(|former| former.node == other.id.node);
+            was_listed && !members.is_empty() && !members.contains(&last.me)
+        }
+        ColdStartState::None | ColdStartState::Over => false,
+    };
+    others().any(|other| has_survived(other) || has_served_longer(other))
 }

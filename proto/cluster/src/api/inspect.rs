@@ -352,7 +352,6 @@ impl<HeldOutput> Cluster<HeldOutput> {
 
     /// Returns whether this member has just resumed after a stall so long that other members may
     /// have responded to the requests in its buffers (PROTOCOL.md rule 26).
-    #[doc(hidden)]
     #[must_use]
     pub fn may_have_stale_requests(&self, now: Instant) -> bool {
         self.setup.has_resumed_within(RECONNECT_TIME, now) && self.cx.view().members().len() > 1

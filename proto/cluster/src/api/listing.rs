@@ -15,7 +15,6 @@ use callring_base::time::{Instant, millis};
 impl<HeldOutput> Cluster<HeldOutput> {
     /// Returns whether this member has a replica of a running call that may be missing from the
     /// listings of `owners`, the members that have listed their calls.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_unlisted_by(&self, key: CallId, owners: &[MemberId]) -> bool {
         let Some(entry) = self.records.get(key) else {
@@ -42,14 +41,12 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Returns the milliseconds since this shard last yielded a record to another owner.
-    #[doc(hidden)]
     #[must_use]
     pub fn yielded_ms(&self, now: Instant) -> Option<u32> {
         self.records.yielded_at.map(|at| millis(now.since(at)))
     }
 
     /// Returns the members that are down, but may be the majority on the other side of a partition.
-    #[doc(hidden)]
     #[must_use]
     pub fn separated_members(&self) -> Vec<NodeId> {
         // With the majority, the calls of members that are down are taken over on this side, and

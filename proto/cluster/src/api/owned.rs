@@ -112,7 +112,6 @@ impl<HeldOutput> Cluster<HeldOutput> {
     /// Returns whether an output that needs no commit may be sent at once. It must not overtake a
     /// held output. Under `ack = disk`, it must also wait until the call's version is in the store
     /// (rule 31h).
-    #[doc(hidden)]
     #[must_use]
     pub fn may_bypass_gate(&self, key: CallId) -> bool {
         let waits =

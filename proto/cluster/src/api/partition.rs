@@ -23,7 +23,6 @@ use callring_base::limits::T1;
 use callring_base::minority::MinorityPolicy;
 use callring_base::time::Instant;
 
-#[doc(hidden)]
 impl<HeldOutput> Cluster<HeldOutput> {
     /// Returns whether this member may act for a call without a message from an endpoint.
     pub fn may_act(&mut self, key: CallId, now: Instant) -> bool {
@@ -110,7 +109,6 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Returns whether any node that this member knows of is unreachable but may be running.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_any_run_unseen(&self, key: CallId) -> bool {
         let view = self.cx.view();
@@ -130,7 +128,6 @@ impl<HeldOutput> Cluster<HeldOutput> {
     /// Returns whether a live member has owed a reply for T1/2. That member may be taking calls
     /// over already, although this one has not found it silent yet, because false alarms lengthen
     /// this member's timeout.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_overdue_member(&self, key: CallId, now: Instant) -> bool {
         let topology = &self.cx.topology;
@@ -148,7 +145,6 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Notes that no other member was found at the start.
-    #[doc(hidden)]
     pub fn start_without_seeds(&mut self) {
         self.cx.start_without_seeds();
     }

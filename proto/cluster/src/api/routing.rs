@@ -39,7 +39,6 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Returns how long the message of the delivery that was just polled has waited at this member.
-    #[doc(hidden)]
     #[must_use]
     pub fn delivery_wait(&self, now: Instant) -> Duration {
         now.since(self.cx.effects.received_at.unwrap_or(now))

@@ -34,14 +34,12 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Reports a retransmission of the initial INVITE of an owned call.
-    #[doc(hidden)]
     pub fn on_invite_retransmitted(&mut self, key: CallId, now: Instant) {
         self.setup().on_invite_retransmitted(key, now);
     }
 
     /// Reports an ACK in the INVITE transaction of an owned call that has sent no final response.
     /// In a partition, an arbiter on the other side may have rejected the INVITE.
-    #[doc(hidden)]
     pub fn on_early_ack(&mut self, key: CallId, now: Instant) {
         if self.is_early(key) {
             self.setup().on_failure_acknowledged(key, now);

@@ -9,9 +9,9 @@ use crate::dispatch::Cluster;
 use crate::owner::OwnedCall;
 use crate::records::StoreTracker;
 use crate::recovery::{AssessedRecord, ProbeEvent, RecoveryCounts};
-use crate::wire::Record;
+use crate::wire::{Address, Frame, Ping, Record};
 use crate::work_queue::Work;
-use callring_base::ids::CallId;
+use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 
 impl<HeldOutput> Cluster<HeldOutput> {
@@ -72,7 +72,6 @@ impl<HeldOutput> Cluster<HeldOutput> {
 
     /// Sets whether commits and acks wait for durable writes (rule 31h). If not, all that have
     /// waited proceed.
-    #[doc(hidden)]
     pub fn wait_for_store(&mut self, waits: bool, now: Instant) {
         let was_enabled = std::mem::replace(&mut self.cx.writes.is_enabled, waits);
         if was_enabled && !waits {
@@ -85,7 +84,6 @@ impl<HeldOutput> Cluster<HeldOutput> {
 
     /// Returns the changes that commits or acks wait for, unless a write is under way. Call
     /// [`Cluster::end_durable_write`] once they and all earlier changes are durable.
-    #[doc(hidden)]
     pub fn begin_durable_write(&mut self, now: Instant) -> Option<Vec<(CallId, Option<Record>)>> {
         if !self.cx.writes.is_due() {
             return None;
@@ -107,7 +105,6 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Continues the commits and acks that have waited for the write under way.
-    #[doc(hidden)]
     pub fn end_durable_write(&mut self, now: Instant) {
         let write = self.cx.writes.current.take().unwrap_or_default();
         for (to, ack) in write.acks {
@@ -127,6 +124,25 @@ impl<HeldOutput> Cluster<HeldOutput> {
         }
 
         self.run_pending(now);
+    }
+
+    /// Returns frames that show other members that this shard runs, for a caller that stops it
+    /// during a write. They change no state, and may overtake other frames.
+    pub fn keep_alives(&self) -> impl Iterator<Item = (MemberId, Address, Frame)> + '_ {
+        // A keep-alive is a ping of another session, which its receiver counts as a sign of life
+        // and otherwise ignores. An isolated member sends none.
+        let is_isolated = self.cx.detector.is_isolated();
+        self.cx
+            .streams
+            .linked()
+            .filter(move |_| !is_isolated)
+            .map(|(to, session)| {
+                let ping = Frame::Ping(Ping {
+                    session: !session,
+                    stamp: 0,
+                });
+                (to.member, self.cx.effects.address(to), ping)
+            })
     }
 
     /// Makes the record a replica whose owner is gone, unless the call is known here. Prefer

@@ -96,7 +96,6 @@ impl Divergence {
 }
 
 /// How a discarded record of a call differs from the owner's, which does not contain it.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct Fork {
     /// The version of the owner's last served step, if the other record lacks that step.
@@ -108,7 +107,6 @@ pub struct Fork {
 }
 
 /// The state with which a call continues after a fork.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Reconciled {
     /// The state.

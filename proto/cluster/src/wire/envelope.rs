@@ -25,7 +25,6 @@ fn open(state: &[u8]) -> Result<(Extensions, &[u8]), ExtensionError> {
 ///
 /// # Errors
 /// [`ExtensionError`] if the envelope is damaged.
-#[doc(hidden)]
 pub fn strip_envelope(state: &[u8]) -> Result<&[u8], ExtensionError> {
     open(state).map(|(_, bare)| bare)
 }
@@ -39,7 +38,6 @@ impl Record {
     ///
     /// # Errors
     /// [`ExtensionError`] if the envelope is damaged.
-    #[doc(hidden)]
     pub fn extensions(&self) -> Result<Extensions, ExtensionError> {
         if !self.has_envelope() {
             return Ok(Extensions::default());
@@ -50,7 +48,6 @@ impl Record {
 
     /// Returns the state without its envelope, and copies nothing. A damaged envelope is left in
     /// place, so that the reader of the state reports it.
-    #[doc(hidden)]
     #[must_use]
     pub fn bare_state(&self) -> Bytes {
         if self.has_envelope()
@@ -63,7 +60,6 @@ impl Record {
     }
 
     /// Replaces the record's extension fields. A named record cannot have any, and is not changed.
-    #[doc(hidden)]
     pub fn set_extensions(&mut self, fields: &Extensions) {
         let bare = self.bare_state();
         self.state = if fields.is_empty() || self.key.is_name() {

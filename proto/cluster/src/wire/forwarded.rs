@@ -24,7 +24,6 @@ pub(crate) struct Forwarded {
 
 impl Frame {
     /// Returns the frame that `sender` has put into this one for a witness, if it has.
-    #[doc(hidden)]
     #[must_use]
     pub fn forwarded_from(&self, sender: MemberId) -> Option<Self> {
         let Self::Relay(relay) = self else {

@@ -16,7 +16,6 @@ mod relay;
 mod setup;
 
 pub use codec::{Address, DecodeError, HEADER_BYTES, Header, decode, encode, peek, split};
-#[doc(hidden)]
 pub use envelope::strip_envelope;
 pub(crate) use forwarded::Forwarded;
 pub use frame::{
@@ -44,17 +43,4 @@ pub const VERSION_MIN: u8 = 2;
 /// The first version whose frames can refer to connections.
 pub const NAMES_FLOWS: u8 = 3;
 /// The first version whose records can have extension fields. Older members receive them bare.
-#[doc(hidden)]
 pub const EXTENSIONS: u8 = 4;
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    Abandoned as Deserted, Abstention as Defer, AntiEntropySummary as Digest,
-    ClaimRejection as Refuse, HandoverRequest as Invite, InviteOutcome as Outcome,
-    Isolated as Deaf, LocateResult as Standing, MergeAck as Taken, MergeRequest as Offer,
-    OutcomeBatch as Settled, RejectedRecord as Refused, RejectionReason as Refusal,
-    RelayPayload as Message, ReplicaMark as Mark, ReplicationAck as Ack, Reservation as Birth,
-    ReservationBatch as Births, ReservationResult as Judgement, SilenceQuery as Vouch,
-    SilenceReply as Vouched, TransactionQuery as Seek, TransactionReply as Sought,
-};

@@ -55,7 +55,6 @@ impl RelayPayload {
     /// The prefix of a signal that changes a shared record, and creates it if necessary.
     pub const SHARED_CHANGE: &'static [u8] = b"\0shared!";
     /// The prefix of a signal that creates a user's or a subscription's record if necessary.
-    #[doc(hidden)]
     pub const CREATE: &'static [u8] = b"\0create";
 
     /// Returns the body if this signal originates its call.
