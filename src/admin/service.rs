@@ -580,9 +580,9 @@ impl AdminHandler {
             draining: self.is_draining(),
             calls_owned: own.summary.calls_owned,
             in_setup: own.summary.in_setup,
-            // `leads_elsewhere` is true if another live member is not draining. Otherwise UAs have
+            // `has_other_serving_member` is true if another live member is not draining. Otherwise UAs have
             // no node to reconnect to, and their connections stay open until shutdown.
-            connections_left: if view.leads_elsewhere() {
+            connections_left: if view.has_other_serving_member() {
                 own.summary.connections_left
             } else {
                 0
@@ -752,7 +752,7 @@ impl AdminHandler {
                     zone: member.meta.zone.to_string(),
                     site: member.meta.site.to_string(),
                     labels: member.meta.labels.iter().map(ToString::to_string).collect(),
-                    intake: Some(member.meta.intake),
+                    intake: Some(member.meta.admission_weight),
                     weight: member.meta.weight,
                     incarnation: member.id.incarnation.number,
                     cluster_addr: clustered.then(|| member.cluster_addr.to_string()),

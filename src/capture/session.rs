@@ -173,7 +173,8 @@ impl CaptureSession {
     fn should_record(&self, kind: &CaptureEventKind) -> bool {
         match kind {
             CaptureEventKind::Says(meta) => {
-                meta.draining != self.meta.draining || meta.intake != self.meta.intake
+                meta.draining != self.meta.draining
+                    || meta.admission_weight != self.meta.admission_weight
             }
             _ => true,
         }

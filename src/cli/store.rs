@@ -117,8 +117,7 @@ fn read(path: &Path) -> Result<Report, Failure> {
         damaged_bytes: disk.damaged,
         undecodable_entries: contents.undecodable,
         current_at: Some(head.current_at.as_secs()).filter(|seconds| *seconds > 0),
-        // `lives` has one entry for each member that had a store.
-        members: head.members.lives.len(),
+        members: head.members.incarnations.len(),
         records: contents.records.iter().map(Record::from).collect(),
     })
 }

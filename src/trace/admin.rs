@@ -440,7 +440,7 @@ async fn copy_entries(cluster: impl TraceCluster, mut waiting: mpsc::Receiver<En
         // Choose the next member in id order, wrapping around. A member in another site (data
         // centre) is preferred, so that the entries survive the loss of this site.
         let next = others.min_by_key(|id| {
-            let is_in_own_site = !view.is_abroad(*id);
+            let is_in_own_site = !view.is_off_site(*id);
             let wraps_around = *id < view.me;
             (is_in_own_site, wraps_around, *id)
         });

@@ -95,11 +95,11 @@ impl Exercise {
                     self.changes += u64::from(!record.old.is_empty());
                 }
             }
-            Frame::Ack(ack) => self.fences += ack.refused.len() as u64,
+            Frame::Ack(ack) => self.fences += ack.rejected.len() as u64,
             Frame::Release(_) => self.releases += 1,
             Frame::Claim(_) => self.claims += 1,
             Frame::Promise(_) => self.promises += 1,
-            Frame::Refuse(refuse) => match refuse.refusal {
+            Frame::ClaimRejection(refuse) => match refuse.refusal {
                 RejectionReason::Alive { .. } => self.refused_alive += 1,
                 RejectionReason::Promised { .. } => self.refused_promised += 1,
                 RejectionReason::Owner { .. } => self.refused_owner += 1,

@@ -168,7 +168,7 @@ impl NodeInstance {
         match inbound {
             Inbound::Shard(shard, input) => {
                 if let Input::Frame { from, .. } = &input {
-                    self.membership.set_heard(from.node, now);
+                    self.membership.on_frame_from_node(from.node, now);
                 }
                 if let Some(shard) = self.shards.get_mut(usize::from(shard)) {
                     // Unlike in the runtime, admission control also counts messages that another

@@ -82,9 +82,9 @@ impl<HeldOutput> ClaimHandler<'_, HeldOutput> {
             let rejection = ClaimRejection {
                 key,
                 ballot: take_over.ballot,
-                refusal: reason,
+                reason,
             };
-            self.cx.send_shard(shard, Frame::Refuse(rejection));
+            self.cx.send_shard(shard, Frame::ClaimRejection(rejection));
         }
     }
 
@@ -259,7 +259,7 @@ impl<HeldOutput> ClaimHandler<'_, HeldOutput> {
         }
 
         self.cx.stats.claims_refused += 1;
-        let ballot = match rejection.refusal {
+        let ballot = match rejection.reason {
             RejectionReason::Alive { ballot }
             | RejectionReason::Owner { ballot }
             | RejectionReason::Promised { ballot } => ballot,
@@ -272,7 +272,7 @@ impl<HeldOutput> ClaimHandler<'_, HeldOutput> {
             // one with the higher ballot therefore skips an epoch (rule 15).
             let wins_tie = ballot.epoch == rejection.ballot.epoch
                 && ballot < rejection.ballot
-                && matches!(rejection.refusal, RejectionReason::Promised { .. });
+                && matches!(rejection.reason, RejectionReason::Promised { .. });
             let epoch = if wins_tie {
                 ballot.epoch.saturating_add(1)
             } else {
@@ -286,7 +286,7 @@ impl<HeldOutput> ClaimHandler<'_, HeldOutput> {
             self.cx.work.add(Work::RequestMerge(key, ballot.owner));
         }
 
-        let is_owner_alive = matches!(rejection.refusal, RejectionReason::Alive { .. });
+        let is_owner_alive = matches!(rejection.reason, RejectionReason::Alive { .. });
         if is_owner_alive && self.cx.is_unreachable(ballot.owner, key) {
             // Rule 11: the sender can reach the owner, so relay messages through it.
             self.cx.work.add(Work::RelayVia(key, from));

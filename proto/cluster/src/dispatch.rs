@@ -4,10 +4,6 @@
 //! the handler may use. `run_pending` then runs the work that handlers have queued for each other.
 //! Rule numbers refer to PROTOCOL.md.
 //!
-//! The variants of [`Frame`] keep their released names, and several of those are not the usual
-//! term. `Deaf` reports that its sender receives from no member, `Invite` requests a handover, and
-//! `Offer` and `Taken` request and acknowledge the merge of a named record.
-//!
 //! A member is *silent* if its reply to this member is overdue. A member *claims* a call to become
 //! its owner, under a *ballot*: a higher epoch and its own ID.
 //!
@@ -313,7 +309,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         if self.cx.view().is_finally_gone(from) {
             return;
         }
-        if let Frame::Deaf(isolated) = frame {
+        if let Frame::Isolated(isolated) = frame {
             return self.cx.links().on_isolated(shard, isolated.session, now);
         }
 
@@ -393,12 +389,12 @@ impl<HeldOutput> Cluster<HeldOutput> {
             Frame::Ack(_)
             | Frame::Ping(_)
             | Frame::Pong(_)
-            | Frame::Digest(_)
+            | Frame::AntiEntropySummary(_)
             | Frame::Gaps(_)
             | Frame::Missed(_) => self.on_session_frame(shard, session, frame, now),
-            Frame::Deserted(abandoned) => {
+            Frame::FailureHint(hint) => {
                 self.maintenance()
-                    .on_failure_hint(abandoned.member, Some(from), now);
+                    .on_failure_hint(hint.member, Some(from), now);
             }
             Frame::Release(release) => self.replicas().on_release(shard, release, now),
             Frame::Locate(locate) => self.replicas().on_locate(shard, locate.key, now),
@@ -411,7 +407,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
                 self.lookups().on_unknown(from, unknown, now);
             }
             Frame::Located(located) => {
-                let reply = RecoveryReply::from(&located.standing);
+                let reply = RecoveryReply::from(&located.result);
                 self.recovery().on_reply(from, located.key, reply, now);
                 self.replicas().on_located(from, &located, now);
                 self.lookups().on_located(from, located, now);
@@ -423,20 +419,22 @@ impl<HeldOutput> Cluster<HeldOutput> {
             }
             Frame::Claim(claim) => self.replicas().on_claim(from, &claim, now),
             Frame::Promise(promise) => self.on_promise(from, promise, now),
-            Frame::Refuse(rejection) => {
+            Frame::ClaimRejection(rejection) => {
                 // A rejection that matches no claim responds to a takeover request.
                 if !self.claimant().on_rejection(from, &rejection, now) {
                     self.lookups().on_takeover_rejected(from, &rejection, now);
                 }
             }
-            Frame::Invite(request) => self.maintenance().on_handover_request(from, &request),
+            Frame::HandoverRequest(request) => {
+                self.maintenance().on_handover_request(from, &request)
+            }
             Frame::Relay(relay) if relay.key == Forwarded::KEY => {
                 self.on_forwarded(shard, session, &relay, now);
             }
             Frame::Relay(relay) => self.lookups().on_relay(from, relay, now),
             Frame::NotOwner(not_owner) => self.on_not_owner(from, &not_owner, now),
-            Frame::Offer(request) => self.replicas().on_merge_request(shard, &request, now),
-            Frame::Taken(ack) => {
+            Frame::MergeRequest(request) => self.replicas().on_merge_request(shard, &request, now),
+            Frame::MergeAck(ack) => {
                 self.recovery().on_merge_ack(&ack, now);
                 self.replicas().on_merge_ack(&ack, now);
             }
@@ -474,7 +472,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     fn on_setup_frame(&mut self, from: MemberShard, frame: Frame, now: Instant) {
         // Maintenance sends the same queries about silent members, to decide when to take their
         // calls over.
-        if let Frame::Vouched(reply) = frame {
+        if let Frame::SilenceReply(reply) = frame {
             self.maintenance().on_silence_reply(from.member, reply, now);
         }
 
@@ -483,7 +481,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         if let Frame::Verdicts(verdicts) = &frame {
             for verdict in &verdicts.verdicts {
                 let owned = self.records.owned(verdict.key);
-                if verdict.judgement != ReservationResult::First
+                if verdict.result != ReservationResult::Granted
                     && owned.is_some_and(|owned| owned.is_first_record_overdue(&self.cx, now))
                 {
                     self.setup.mark_tentative(verdict.key);
@@ -526,7 +524,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
                 self.cx.on_pong(shard, now);
                 self.wake_on_echo(shard, now);
             }
-            Frame::Digest(summary) if summary.session == session => {
+            Frame::AntiEntropySummary(summary) if summary.session == session => {
                 self.maintenance().on_summary(shard, &summary);
             }
             Frame::Gaps(gaps) if gaps.session == session => {

@@ -1,7 +1,6 @@
 //! The outputs of the cluster layer.
 //!
-//! The variant names are part of the released API. Where one is not the usual term, its comment
-//! begins with that term. An *output* is an externally visible action of a call, which the *gate*
+//! An *output* is an externally visible action of a call, which the *gate*
 //! holds until the state behind it is replicated.
 //!
 //! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
@@ -63,7 +62,7 @@ pub enum Effect<HeldOutput> {
         /// The highest local CSeq number that earlier owners may have used.
         cseq_floor: u32,
         /// When the first message arrived that has waited for this takeover, if any did.
-        asked: Option<Instant>,
+        first_message_at: Option<Instant>,
         /// The previous owner, if it was silent. [`MemberId::DARK`] means that the call was
         /// restored from a store, and that its endpoints went unserved for a while (rule 31).
         taken_from: Option<MemberId>,
@@ -83,9 +82,9 @@ pub enum Effect<HeldOutput> {
         /// The higher ballot.
         ballot: Ballot,
     },
-    /// Record superseded: a local record has lost to one of a higher ballot that may not derive
+    /// A local record has lost to one of a higher ballot that may not derive
     /// from it (rule 29). Emitted only after [`super::Cluster::report_superseded`] has been called.
-    Outbid {
+    Superseded {
         /// The superseded record.
         former: Box<Record>,
         /// The higher ballot.
@@ -104,56 +103,56 @@ pub enum Effect<HeldOutput> {
     Egress(Egress),
     /// The result of a signal sent from this member.
     SignalAnswer(SignalAnswer),
-    /// Record merged: a named record owned here, such as a user's registrations, has gained state
+    /// A named record owned here, such as a user's registrations, has gained state
     /// from another member (NAMES.md N4).
-    Grown {
+    RecordMerged {
         /// The named record.
         key: CallId,
     },
-    /// Reservation decided: the arbiters have granted or denied this member an INVITE (SIP.md
+    /// The arbiters have granted or denied this member an INVITE (SIP.md
     /// S3.1).
-    Judged {
+    ReservationDecided {
         /// The call.
         key: CallId,
         /// The result.
-        judgement: ReservationResult,
+        result: ReservationResult,
     },
-    /// Reservation reopened, as when this member stalled while the call rang. The call's outputs
-    /// must wait for another [`Effect::Judged`].
-    Unsure {
+    /// A reservation is undecided again, for example because this member stalled while the call rang. The call's outputs
+    /// must wait for another [`Effect::ReservationDecided`].
+    ReservationReopened {
         /// The call.
         key: CallId,
     },
-    /// Fallback response: the owner of a call died before it had a record, so send the response
+    /// The owner of a call died before it had a record, so send the response
     /// that it prepared (SIP.md S3.3). For a call owned here, its INVITE is given up, and
-    /// [`Effect::Judged`] follows (S3.8).
-    End {
+    /// [`Effect::ReservationDecided`] follows (S3.8).
+    FallbackResponse {
         /// The call.
         key: CallId,
         /// The fallback response from the reservation.
-        end: Bytes,
+        response: Bytes,
     },
-    /// Record needed: write the record of a call that has none, because it is to be handed over or
+    /// Write the record of a call that has none, because it is to be handed over or
     /// a replica has become available.
-    Expose {
+    RecordNeeded {
         /// The call.
         key: CallId,
     },
-    /// Unroutable request: it has no local tag, and no member that can be reached knows its
+    /// A request has no local tag, and no member that can be reached knows its
     /// transaction. Also emitted for a request that this member gives up after holding it in a
     /// partition (SIP.md S3.8).
-    Nowhere {
+    Unroutable {
         /// The request.
         message: RelayPayload,
     },
-    /// Failed member: a silent member's clients or address have moved to other members. Calls owned
+    /// A silent member's clients or address have moved to other members. Calls owned
     /// here may have had connections on it (FLOWS.md F4.6).
-    Deserted,
+    MemberFailed,
     /// This member was chosen to serve a request.
     Submitted(Submit),
-    /// Resubmission: the member chosen to serve a request is silent. Handle the request as if it
+    /// The member chosen to serve a request is silent. Handle the request as if it
     /// had just arrived (SIP.md S3.6).
-    Again {
+    Resubmit {
         /// The flow on which it arrived.
         flow: Flow,
         /// The request.

@@ -24,7 +24,7 @@
 //! | `lookups` | routing to a call's owner | 9 |
 //! | `setup` | which member answers an initial INVITE | 27, SIP.md S3 |
 //! | `maintenance` | handover, repair, anti-entropy | 16, 17, 19, 21 |
-//! | `recovery`, `cold_start` | restoring records from persistent storage | 31 |
+//! | `recovery` | restoring records from persistent storage | 31 |
 //! | `records` | the record table, and this member's role for each call | 4, 8, 13 |
 //! | `owner` | an owned call and its held outputs (output commit) | 5 to 8, 14, 17, 20, 23 |
 //! | `lineage` | what a record descends from | 20, 22 |
@@ -33,7 +33,6 @@
 
 mod api;
 mod claim;
-pub mod cold_start;
 mod context;
 mod dispatch;
 pub mod effect;

@@ -73,11 +73,11 @@ pub struct MembershipCounts {
     /// Datagrams that were malformed or had a false sender.
     pub refused: u64,
     /// Gossip about incarnations that was ignored as implausible.
-    pub disbelieved: u64,
+    pub implausible: u64,
     /// Names rejected because another name has the same ID.
     pub collisions: u64,
     /// Times that Down was postponed, for example because the member was responding on the fabric.
-    pub put_off: u64,
+    pub postponed: u64,
     /// Times that this node had to take a new incarnation number.
     pub renamed: u64,
     /// Errors from foca that its documentation describes as impossible.
@@ -284,7 +284,7 @@ impl Membership {
     }
 
     /// Notes a frame from `node` on the fabric, which postpones declaring it Down.
-    pub fn set_heard(&mut self, node: NodeId, at: Instant) {
+    pub fn on_frame_from_node(&mut self, node: NodeId, at: Instant) {
         self.roster.set_received(node, at);
         self.revoke_if_marked_down(node, at);
     }
@@ -335,7 +335,7 @@ impl Membership {
             }
 
             if self.may_be_alive(member_id, now) || self.has_just_revoked(now) {
-                self.counts.put_off += 1;
+                self.counts.postponed += 1;
                 return self.postpone_down(timer, now);
             }
             // Without a majority, this node may be the one that is cut off. The member is then Down

@@ -63,7 +63,7 @@ impl RoutedMessage {
 
     /// Returns whether it is a signal that expects no reply, and so is sent only once.
     pub(super) const fn is_sent_once(&self) -> bool {
-        matches!(self.message, RelayPayload::Signal { ask: 0, .. })
+        matches!(self.message, RelayPayload::Signal { request_id: 0, .. })
     }
 }
 
@@ -73,7 +73,7 @@ pub(super) const fn is_sip(message: &RelayPayload) -> bool {
 
 /// Returns whether a message is a member's report of a superseded record (rules 22 and 29).
 fn is_report(message: &RelayPayload) -> bool {
-    matches!(message, RelayPayload::Signal { body, .. } if body.starts_with(RelayPayload::OUTBID))
+    matches!(message, RelayPayload::Signal { body, .. } if body.starts_with(RelayPayload::SUPERSEDED))
 }
 
 /// Identifies a report across its copies.
@@ -88,11 +88,14 @@ struct ReportId {
 fn report_id(message: &RelayPayload) -> Option<ReportId> {
     match *message {
         RelayPayload::Signal {
-            asker, shard, ask, ..
-        } if ask != 0 && is_report(message) => Some(ReportId {
-            sender: asker,
+            requester,
             shard,
-            request_id: ask,
+            request_id,
+            ..
+        } if request_id != 0 && is_report(message) => Some(ReportId {
+            sender: requester,
+            shard,
+            request_id,
         }),
         _ => None,
     }
@@ -104,7 +107,7 @@ fn report_id(message: &RelayPayload) -> Option<ReportId> {
 pub(super) fn is_record_response(message: &RelayPayload) -> bool {
     // The start of the JSON object in which a user's record returns its bindings.
     const BINDINGS: &[u8] = br#"{"phones":""#;
-    matches!(message, RelayPayload::Signal { body, ask: 0, .. }
+    matches!(message, RelayPayload::Signal { body, request_id: 0, .. }
         if body.starts_with(BINDINGS) || body.starts_with(RelayPayload::SHARED))
 }
 

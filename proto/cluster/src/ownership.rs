@@ -31,7 +31,10 @@ impl<HeldOutput> OwnerHandler<'_, HeldOutput> {
     /// Handles a replication ack, which may reject some records.
     pub(crate) fn on_ack(&mut self, shard: MemberShard, ack: &ReplicationAck, now: Instant) {
         for sent in self.cx.streams.acked(shard, ack) {
-            let rejected = ack.refused.iter().find(|rejected| rejected.key == sent.key);
+            let rejected = ack
+                .rejected
+                .iter()
+                .find(|rejected| rejected.key == sent.key);
             if let Some(rejected) = rejected
                 && !self.cx.breaks(Break::NoFencing)
             {

@@ -25,7 +25,7 @@ pub enum Break {
     /// Rule 8: held outputs are released when the owner yields.
     YieldKeepsHeld,
     /// Rule 11: a replica trusts the claimant that the owner is silent.
-    PromiseOnHearsay,
+    PromiseUnverified,
     /// Rule 13: a claim succeeds from a replica that a release mark has made obsolete.
     ClaimObsolete,
     /// Rule 18: a record at or below the release mark is stored again.
@@ -64,7 +64,7 @@ impl Break {
         Self::StaleAckCounts,
         Self::YieldKeepsHeld,
         Self::EpochOfTheCopy,
-        Self::PromiseOnHearsay,
+        Self::PromiseUnverified,
         Self::FirstPromiseWins,
         Self::ClaimObsolete,
         Self::ActivateWithoutAcks,
@@ -91,7 +91,7 @@ impl Break {
             Self::ActivateWithoutAcks => ("14", "activate-without-acks"),
             Self::PurgeEarly => ("20", "purge-early"),
             Self::YieldKeepsHeld => ("8", "yield-keeps-held"),
-            Self::PromiseOnHearsay => ("11", "promise-on-hearsay"),
+            Self::PromiseUnverified => ("11", "promise-unverified"),
             Self::ClaimObsolete => ("13", "claim-obsolete"),
             Self::LateRecordRecreates => ("18", "late-record-recreates"),
             Self::ResumeFenced => ("15", "resume-fenced"),

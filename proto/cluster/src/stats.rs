@@ -68,7 +68,7 @@ pub struct Stats {
     /// Calls taken over.
     pub takeovers: u64,
     /// Handover requests sent to successors (rule 16).
-    pub invited: u64,
+    pub handover_requests: u64,
     /// Calls given to another member in a planned handover.
     pub handed_over: u64,
     /// Calls claimed because their owner was gone, without a message for them.
@@ -93,7 +93,7 @@ pub struct Stats {
     pub resubmitted: u64,
     /// Calls whose owner died before they had a record, and whose caller got a failure response
     /// from this member.
-    pub births_ended: u64,
+    pub setups_lost: u64,
     /// Merges that added another member's state to a named record, such as a user's registrations.
     pub names_merged: u64,
     /// How long outputs were held, in microseconds.
@@ -108,7 +108,7 @@ impl Default for Stats {
             degraded: 0,
             released: 0,
             takeovers: 0,
-            invited: 0,
+            handover_requests: 0,
             handed_over: 0,
             adopted: 0,
             gaps: 0,
@@ -120,7 +120,7 @@ impl Default for Stats {
             dropped: 0,
             submitted: 0,
             resubmitted: 0,
-            births_ended: 0,
+            setups_lost: 0,
             names_merged: 0,
             gate_hold: Buckets::new(MICROS),
             batch_records: Buckets::new(RECORDS),

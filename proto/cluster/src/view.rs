@@ -52,38 +52,42 @@ pub enum Role {
 }
 
 /// The state of a member's store, as gossiped. The lists are
-/// [`LastMembership::lives`](crate::cold_start::LastMembership::lives), empty if the store held
+/// [`LastMembership::incarnations`](crate::recovery::LastMembership::incarnations), empty if the store held
 /// none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ColdStartState {
+pub enum RecoveryState {
     /// The member has no store.
     #[default]
-    None,
+    #[serde(rename = "None")]
+    NoStore,
     /// The member has just started, and waits for the others before it loads its records.
-    Waits(Arc<[MemberId]>),
+    #[serde(rename = "Waits")]
+    Waiting(Arc<[MemberId]>),
     /// The member has recently loaded its records and is serving.
-    Woke(Arc<[MemberId]>),
+    #[serde(rename = "Woke")]
+    Recovered(Arc<[MemberId]>),
     /// The cluster has been serving for a long time, so any stored records are old.
-    Over,
+    #[serde(rename = "Over")]
+    Established,
 }
 
-impl ColdStartState {
+impl RecoveryState {
     /// Returns whether the member has yet to load its records.
     #[must_use]
-    pub const fn waits(&self) -> bool {
-        matches!(self, Self::Waits(_))
+    pub const fn is_waiting(&self) -> bool {
+        matches!(self, Self::Waiting(_))
     }
 
     /// The state of a member that serves although it could not read its store.
     #[must_use]
     pub fn store_unread() -> Self {
-        Self::Woke([MemberId::DARK].into())
+        Self::Recovered([MemberId::DARK].into())
     }
 
-    /// Whether this is [`ColdStartState::store_unread`].
+    /// Whether this is [`RecoveryState::store_unread`].
     #[must_use]
     pub fn is_store_unread(&self) -> bool {
-        matches!(self, Self::Woke(members) if **members == [MemberId::DARK])
+        matches!(self, Self::Recovered(members) if **members == [MemberId::DARK])
     }
 }
 
@@ -122,7 +126,8 @@ pub struct Metadata {
     /// The admission weight: the percentage of its share of placed calls that it accepts. It is
     /// lower after a start or while failing. A standby member has 0, and gets calls only if no
     /// other accepts them.
-    pub intake: u8,
+    #[serde(rename = "intake")]
+    pub admission_weight: u8,
     /// Its share of the ring. 100 is the default, and 0 holds no replicas.
     pub weight: u16,
     /// Its role.
@@ -142,9 +147,11 @@ pub struct Metadata {
     /// The approximate number of calls that it owns.
     pub load: u32,
     /// It has taken over calls from a draining member, and has yet to notify their endpoints.
-    pub telling: bool,
+    #[serde(rename = "telling")]
+    pub is_notifying_endpoints: bool,
     /// The state of its persistent store after a start.
-    pub night: ColdStartState,
+    #[serde(rename = "night")]
+    pub recovery: RecoveryState,
     /// The addresses of cluster scope that it is bound to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shared_ips: Vec<SharedIp>,
@@ -159,7 +166,7 @@ impl Default for Metadata {
             zone: "".into(),
             site: "".into(),
             labels: Vec::new(),
-            intake: 100,
+            admission_weight: 100,
             weight: WEIGHT_DEFAULT,
             role: Role::Member,
             draining: false,
@@ -169,8 +176,8 @@ impl Default for Metadata {
             shards: 1,
             config_hash: 0,
             load: 0,
-            telling: false,
-            night: ColdStartState::None,
+            is_notifying_endpoints: false,
+            recovery: RecoveryState::NoStore,
             shared_ips: Vec::new(),
             cdr_sinks: None,
         }
@@ -185,16 +192,6 @@ impl Metadata {
             weight: 0,
             ..Self::default()
         }
-    }
-
-    /// Returns the percentage of its share of placed calls that the member accepts.
-    pub(crate) const fn admission_weight(&self) -> u8 {
-        self.intake
-    }
-
-    /// Returns the state of the member's store.
-    pub(crate) const fn cold_start(&self) -> &ColdStartState {
-        &self.night
     }
 }
 
@@ -429,7 +426,7 @@ impl View {
     /// Returns whether another live member exists that is not draining, and so can take this one's
     /// traffic.
     #[must_use]
-    pub fn leads_elsewhere(&self) -> bool {
+    pub fn has_other_serving_member(&self) -> bool {
         self.live()
             .any(|info| info.id != self.me && !info.meta.draining)
     }
@@ -442,12 +439,7 @@ impl View {
 
     /// Returns whether a member is known to be in another site than this node.
     #[must_use]
-    pub fn is_abroad(&self, member: MemberId) -> bool {
-        self.is_off_site(member)
-    }
-
-    /// The same as [`View::is_abroad`], whose name is part of the released API.
-    pub(crate) fn is_off_site(&self, member: MemberId) -> bool {
+    pub fn is_off_site(&self, member: MemberId) -> bool {
         let site = |id: MemberId| self.node(id.node).map(|info| &info.meta.site);
         self.has_sites && site(member).is_some_and(|theirs| Some(theirs) != site(self.me))
     }

@@ -303,9 +303,9 @@ impl ShardContext {
     /// Builds a signal whose response returns to this shard under the given request id.
     pub(crate) fn signal_message(&self, request_id: u64, body: Bytes) -> wire::RelayPayload {
         wire::RelayPayload::Signal {
-            asker: self.node.me(),
+            requester: self.node.me(),
             shard: self.node.shard,
-            ask: request_id,
+            request_id,
             body,
         }
     }

@@ -110,7 +110,7 @@ pub(crate) fn create(
     }
     cx.cluster.register_call(key, now);
     let reservation = Reservation {
-        end: fallback,
+        fallback_response: fallback,
         ..reservation
     };
     cx.cluster.reserve_invite(reservation, now);
@@ -169,7 +169,7 @@ fn reservation_for(
         attempt: nonce_hash.unwrap_or(low_bits(attempt)),
         target: nonce_hash.map_or_else(|| low_bits(sealer.fingerprint(&target)), |_| AUTHENTICATED),
         // The lost call that this one replaces, if any.
-        instead: initial.replaces,
+        replaces: initial.replaces,
         // The fallback response, which `create` adds.
         end: Bytes::new(),
     }
@@ -343,7 +343,7 @@ pub(crate) fn forward_to_winner(
                 reject_duplicate(cx, &invite, &flow, setup.authenticated);
             }
         }
-        ReservationResult::Ended | ReservationResult::First => {}
+        ReservationResult::Ended | ReservationResult::Granted => {}
     }
 }
 

@@ -67,8 +67,11 @@ impl PendingRequests {
             let requester = (cx.node.me(), cx.node.shard, request_id);
             cx.cluster.drop_answered(key, |routed| match routed {
                 RelayPayload::Signal {
-                    asker, shard, ask, ..
-                } => (*asker, *shard, *ask) == requester,
+                    requester: member,
+                    shard,
+                    request_id,
+                    ..
+                } => (*member, *shard, *request_id) == requester,
                 RelayPayload::Sip { .. } => false,
             });
         }
@@ -77,17 +80,17 @@ impl PendingRequests {
 
     /// Handles the outcome of a signal that this shard sent.
     pub(crate) fn on_signal_answer(&mut self, cx: &mut ShardContext, answer: SignalAnswer) {
-        let op = self.0.get(&answer.ask).map(|request| request.op);
+        let op = self.0.get(&answer.request_id).map(|request| request.op);
         if let Some(PendingOp::OriginateOnce(key)) = op {
             let begun = originate::outcome(answer.refusal).map(|is_new| (key, is_new));
-            return self.respond(cx, answer.ask, ControlResponse::OriginatedOnce(begun));
+            return self.respond(cx, answer.request_id, ControlResponse::OriginatedOnce(begun));
         }
 
         let accepted = match answer.refusal {
             Some(text) => Err(SignalError::said(text)),
             None => Ok(()),
         };
-        self.respond(cx, answer.ask, ControlResponse::Signal(accepted));
+        self.respond(cx, answer.request_id, ControlResponse::Signal(accepted));
     }
 
     /// Fails the requests that have timed out.
@@ -123,7 +126,7 @@ impl PendingRequests {
             request_id,
         } = requester;
         let answer = SignalAnswer {
-            ask: request_id,
+            request_id,
             refusal,
         };
         if member == cx.node.me() && shard == cx.node.shard {

@@ -4,7 +4,7 @@
 
 use super::context::ShardContext;
 use callring_base::time::{Duration, Instant};
-use callring_cluster::cold_start::ColdStartState;
+use callring_cluster::recovery::RecoveryState;
 
 /// While a restarted member waits for the others before it restores calls from its store, the hold
 /// is extended by this much at a time.
@@ -25,7 +25,12 @@ impl StartupHold {
         };
 
         // `night` is the member's cold start state.
-        if cx.node.view.live().any(|member| member.meta.night.waits()) {
+        if cx
+            .node
+            .view
+            .live()
+            .any(|member| member.meta.recovery.is_waiting())
+        {
             // A message could belong to a call that the waiting member has yet to restore from its
             // store, and that no running member knows (PROTOCOL.md rule 31).
             self.until = Some(until.max(now + COLD_START_EXTENSION));
@@ -57,7 +62,7 @@ fn has_joined(cx: &ShardContext) -> bool {
 
     // A node with a store has already waited for the others.
     let own = cx.node.view.member(me);
-    let has_waited = own.is_some_and(|own| own.meta.night != ColdStartState::None);
+    let has_waited = own.is_some_and(|own| own.meta.recovery != RecoveryState::NoStore);
     (has_waited || others.peek().is_some())
         && others.all(|member| member.known && cx.node.has_had_link_to(member.id))
 }

@@ -38,7 +38,7 @@ fn reserving(name: &str, other: &str) -> (Shard, ReservationBatch) {
     let frames = frames_of(&mut owner);
     assert!(!has_record(&frames), "no arbiter has granted it");
     let reservations = frames.into_iter().find_map(|frame| match frame {
-        Frame::Births(reservations) => Some(reservations),
+        Frame::Reservations(reservations) => Some(reservations),
         _ => None,
     });
     (owner, reservations.expect("a reservation"))
@@ -58,14 +58,17 @@ fn first_arbiter_does_not_overrule_its_witness() {
     // One of the two is the first arbiter.
     for (name, other) in [("sip-1", "sip-2"), ("sip-2", "sip-1")] {
         let (mut owner, mut rival) = reserving(name, other);
-        let key = rival.notices[0].key;
-        rival.notices[0].key.nonce ^= 1;
-        let judgement = ReservationResult::Taken {
-            key: rival.notices[0].key,
+        let key = rival.reservations[0].key;
+        rival.reservations[0].key.nonce ^= 1;
+        let result = ReservationResult::Taken {
+            key: rival.reservations[0].key,
             owner: member(other),
         };
-        let verdicts = vec![Verdict { key, judgement }];
-        for sent in [Frame::Births(rival), Frame::Verdicts(Verdicts { verdicts })] {
+        let verdicts = vec![Verdict { key, result }];
+        for sent in [
+            Frame::Reservations(rival),
+            Frame::Verdicts(Verdicts { verdicts }),
+        ] {
             owner.handle(NOW, frame(other, &sent, VERSION));
         }
         assert!(!has_record(&frames_of(&mut owner)), "{name} answers");

@@ -86,8 +86,8 @@ fn frames_in(version: u8) -> Vec<(&'static str, Frame, Bytes)> {
 #[test]
 fn version_two_rejects_newer_frames() {
     let newer = [
-        Frame::Deaf(Isolated { session: 1 }),
-        Frame::Defer(Abstention {
+        Frame::Isolated(Isolated { session: 1 }),
+        Frame::Abstention(Abstention {
             calls: vec![record().key],
         }),
     ];

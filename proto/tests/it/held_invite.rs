@@ -117,7 +117,7 @@ fn answer_of_the_other_side_outlasts_the_500_of_the_owner() {
 /// A standby member forwards new calls, and serves them itself only if no other member can.
 #[test]
 fn invite_that_could_not_be_forwarded_is_not_served() {
-    let mut world = World::with_metadata(3, |at, meta| meta.intake = [0, 100, 100][at]);
+    let mut world = World::with_metadata(3, |at, meta| meta.admission_weight = [0, 100, 100][at]);
     isolate(&mut world);
     world.send(0, "INVITE", "c1", 1, "i", "");
     let mut conn = UaConnection::tcp(&mut world, 0, 1);
@@ -358,11 +358,11 @@ fn object_while_ringing(call: &str, owner: usize) -> String {
     let key = world.key_of(call);
     let mut other = key;
     other.nonce ^= 1;
-    let judgement = ReservationResult::Taken {
+    let result = ReservationResult::Taken {
         key: other,
         owner: member(owner),
     };
-    let verdicts = vec![Verdict { key, judgement }];
+    let verdicts = vec![Verdict { key, result }];
     world.inject(1, 0, &Frame::Verdicts(Verdicts { verdicts }));
     world.respond_on_flow(&invite, 200, contact, ANSWER);
     world.advance(100 * MS)

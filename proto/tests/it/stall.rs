@@ -173,10 +173,7 @@ fn resumed_owners_lost_reservation_does_not_end_call() {
             key: CallId { nonce: 1, ..key },
             owner: member(2),
         };
-        let verdicts = vec![Verdict {
-            key,
-            judgement: result,
-        }];
+        let verdicts = vec![Verdict { key, result }];
         let address = Address {
             from_shard: 0,
             to_shard: 0,

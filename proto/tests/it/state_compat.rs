@@ -30,7 +30,7 @@ fn written(wire: u8) -> (Record, String) {
             Output::Frame { bytes, .. } => match decode(&bytes, VERSION) {
                 Ok((_, Frame::Batch(batch))) => records.extend(batch.records),
                 // No record is sent until the other member grants the reservation.
-                Ok((_, Frame::Births(reservations))) => {
+                Ok((_, Frame::Reservations(reservations))) => {
                     owner.handle(NOW, grant("sip-2", &reservations, wire));
                     outputs.extend(drain(&mut owner));
                 }

@@ -200,7 +200,7 @@ impl<'a> Driver<'a> {
         };
 
         let draining = published.draining;
-        let store = &published.night;
+        let store = &published.recovery;
         self.env.log(|| {
             format!(
                 "{} publishes draining {draining}, store {store:?}",
@@ -615,7 +615,7 @@ impl<'a> Driver<'a> {
             return;
         };
 
-        let ordered = wire::peek(bytes).is_ok_and(|header| header.is_lane());
+        let ordered = wire::peek(bytes).is_ok_and(|header| header.is_replication());
         bytes.hash(&mut env.trace);
         let (first, duplicate) = env.net.frame(node, target, ordered, env.now, &mut env.rng);
         env.exercise.doubled += u64::from(duplicate.is_some());

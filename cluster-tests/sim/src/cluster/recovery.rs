@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use callring_proto::base::ids::MemberId;
 use callring_proto::base::time::Duration;
-use callring_proto::cluster::cold_start::ColdStartState;
+use callring_proto::cluster::recovery::RecoveryState;
 use callring_proto::cluster::recovery::{Evidence, missing_nodes, others_serve};
 use callring_proto::shard::Shard;
 use rand::RngExt as _;
@@ -45,7 +45,7 @@ pub(super) fn begin(env: &mut Env, node: usize, setup: &mut NodeSetup) {
     let last = store.unloaded_head().members;
     let incarnation = &mut setup.identity.incarnation;
     incarnation.number = last.me.incarnation.number.max(known.unwrap_or(0)) + 1;
-    setup.metadata.night = ColdStartState::Waits(last.lives.into());
+    setup.metadata.recovery = RecoveryState::Waiting(last.incarnations.into());
     env.push(first_tick, Event::Recover(node, incarnation.boot));
 }
 
@@ -59,7 +59,7 @@ pub(super) fn tick(driver: &mut Driver<'_>, node: usize, boot: u32) {
 
     if instance.paused.is_none() {
         if let Some(state) = advance(driver.env, node) {
-            driver.publish(node, |metadata| metadata.night = state);
+            driver.publish(node, |metadata| metadata.recovery = state);
         }
         if let Some((store, instance)) = driver.env.nodes.store_mut(node) {
             store.write(instance, now);
@@ -72,12 +72,12 @@ pub(super) fn tick(driver: &mut Driver<'_>, node: usize, boot: u32) {
 }
 
 /// Takes the next step of recovery, if one is due. Returns the state to publish.
-fn advance(env: &mut Env, node: usize) -> Option<ColdStartState> {
+fn advance(env: &mut Env, node: usize) -> Option<RecoveryState> {
     let now = env.now;
-    let waits = env.nodes.all[node].metadata.night.waits();
+    let waits = env.nodes.all[node].metadata.recovery.is_waiting();
     let (store, instance) = env.nodes.store_mut(node)?;
     if !store.read(now) {
-        return Some(ColdStartState::store_unread());
+        return Some(RecoveryState::store_unread());
     }
 
     let (_, until) = store.recovery.unloaded.as_ref()?;
@@ -101,7 +101,7 @@ fn advance(env: &mut Env, node: usize) -> Option<ColdStartState> {
         env.count("records loaded", 1);
         env.count("records outdated", is_outdated.into());
     }
-    Some(ColdStartState::Woke(last.lives.into()))
+    Some(RecoveryState::Recovered(last.incarnations.into()))
 }
 
 /// Collects the activity reports of the node and of the members that it reaches.

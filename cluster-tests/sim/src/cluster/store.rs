@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant, millis};
-use callring_proto::cluster::cold_start::{ColdStartState, LastMembership};
 use callring_proto::cluster::recovery::{
     Activity, AssessedRecord, Change, Contents, Evidence, Head, Key, encode_change,
 };
+use callring_proto::cluster::recovery::{LastMembership, RecoveryState};
 use callring_proto::cluster::view::{MemberInfo, View};
 use rand::RngExt as _;
 
@@ -296,19 +296,22 @@ impl Store {
 fn is_whole_store_outdated(last: &LastMembership, view: &View) -> bool {
     let others = || {
         view.live().filter(|info| {
-            info.id != view.me && info.known && info.meta.night != ColdStartState::None
+            info.id != view.me && info.known && info.meta.recovery != RecoveryState::NoStore
         })
     };
     let has_survived = |other: &MemberInfo| {
-        other.meta.night == ColdStartState::Over || last.lives.contains(&other.id)
+        other.meta.recovery == RecoveryState::Established || last.incarnations.contains(&other.id)
     };
-    let has_served_longer = |other: &MemberInfo| match &other.meta.night {
-        ColdStartState::Waits(members) | ColdStartState::Woke(members) => {
+    let has_served_longer = |other: &MemberInfo| match &other.meta.recovery {
+        RecoveryState::Waiting(members) | RecoveryState::Recovered(members) => {
             // Two members that each dropped the other were partitioned, and both have served.
-            let was_listed = last.lives.iter().any(|former| former.node == other.id.node);
+            let was_listed = last
+                .incarnations
+                .iter()
+                .any(|former| former.node == other.id.node);
             was_listed && !members.is_empty() && !members.contains(&last.me)
         }
-        ColdStartState::None | ColdStartState::Over => false,
+        RecoveryState::NoStore | RecoveryState::Established => false,
     };
     others().any(|other| has_survived(other) || has_served_longer(other))
 }

@@ -106,7 +106,7 @@ impl Plan {
                 let span = ms(rng, 30, 4_000);
                 self.faults.push((at, cut(1 << node, 1 << other, span)));
             }
-            Kind::Deaf => {
+            Kind::NoInbound => {
                 let span = ms(rng, 30, 9_000);
                 self.faults.push((at, Fault::Isolate { node, span }));
             }

@@ -272,7 +272,7 @@ pub enum Kind {
     /// One link is cut in one direction.
     OneWay,
     /// One node receives from no other, but can send.
-    Deaf,
+    NoInbound,
     /// One link is cut in both directions, with `copies = 3, ack = all`.
     Pair,
     /// A node is slightly slow.
@@ -596,7 +596,7 @@ fn draw_kind(rng: &mut Rng) -> Kind {
         26..38 => Kind::TwoCrashes,
         38..44 => Kind::Rolling,
         44..53 => Kind::Pause,
-        53..56 => Kind::Deaf,
+        53..56 => Kind::NoInbound,
         56..63 => Kind::PauseThenCrash,
         63..65 => Kind::Slumber,
         65..72 => Kind::OneWay,

@@ -91,7 +91,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         }
     }
 
-    /// Enables or disables [`Effect::Outbid`], which reports a record that a later owner has
+    /// Enables or disables [`Effect::Superseded`], which reports a record that a later owner has
     /// superseded.
     pub fn report_superseded(&mut self, wanted: bool) {
         self.cx.reports_superseded = wanted;
@@ -208,7 +208,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Notes that the call needs replicas but no member is available. Once one is,
-    /// [`Effect::Expose`] asks the shard to write the call's record, unless `end` has ended the
+    /// [`Effect::RecordNeeded`] asks the shard to write the call's record, unless `end` has ended the
     /// call.
     pub fn mark_unreplicated(&mut self, key: CallId, end: Ending) {
         if let Some(owned) = self.records.owned_mut(key) {

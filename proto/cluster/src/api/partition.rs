@@ -167,7 +167,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     /// Returns whether this member's endpoints may have moved to other members: it is stepping
     /// aside, or serves again without the majority and no endpoint has reached it since.
     #[must_use]
-    pub fn may_be_deserted(&self) -> bool {
+    pub fn may_have_lost_endpoints(&self) -> bool {
         self.cx.readiness.may_have_lost_endpoints()
     }
 
@@ -207,7 +207,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Counts as having contact, like `on_endpoint_contact`, but without a message from an
-    /// endpoint. `may_be_deserted` is not affected.
+    /// endpoint. `may_have_lost_endpoints` is not affected.
     pub fn assume_contact(&mut self, now: Instant) {
         let has_begun = self.cx.initiative.on_contact(now);
         if !has_begun {

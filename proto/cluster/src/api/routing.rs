@@ -64,9 +64,9 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Sends the result of a signal to the member and `shard` that sent it.
-    pub fn answer_signal(&mut self, asker: MemberId, shard: u16, answer: SignalAnswer) {
+    pub fn answer_signal(&mut self, requester: MemberId, shard: u16, answer: SignalAnswer) {
         let to = MemberShard {
-            member: asker,
+            member: requester,
             shard,
         };
         self.cx.send_shard(to, Frame::SignalAnswer(answer));

@@ -21,7 +21,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     // ---- own reservations ----
 
     /// Reserves the INVITE transaction of a new local call. Nothing that carries the call's To tag
-    /// may be sent until [`Effect::Judged`] reports the result.
+    /// may be sent until [`Effect::ReservationDecided`] reports the result.
     pub fn reserve_invite(&mut self, reservation: Reservation, now: Instant) {
         self.setup().reserve(reservation, now);
         self.run_pending(now);
@@ -176,7 +176,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.run_pending(now);
     }
 
-    /// Routes a request to the owner of its INVITE transaction. Emits [`Effect::Nowhere`] if no
+    /// Routes a request to the owner of its INVITE transaction. Emits [`Effect::Unroutable`] if no
     /// arbiter holds a reservation for it.
     pub fn route_by_transaction(
         &mut self,

@@ -3,7 +3,7 @@
 //!
 //! Pings and batches carry a timestamp, which the receiver *echoes* in its reply. A *session* lasts
 //! from the establishment of a link to its loss. A member is *isolated* if it receives nothing
-//! although several others owe it a reply. It then sends `Frame::Deaf` in place of pings, which is
+//! although several others owe it a reply. It then sends `Frame::Isolated` in place of pings, which is
 //! no sign of life, so that the others take its calls over (PROTOCOL.md rule 26).
 
 use super::effect_queue::EffectQueue;
@@ -65,7 +65,7 @@ impl<HeldOutput> LinkHandler<'_, HeldOutput> {
         };
         // A ping would count as a sign of life, and keep the others from taking over (rule 26).
         if self.detector.is_isolated() {
-            return self.effects.send(to, Frame::Deaf(Isolated { session }));
+            return self.effects.send(to, Frame::Isolated(Isolated { session }));
         }
 
         let stamp = stamp.as_nanos();

@@ -193,7 +193,7 @@ pub(crate) struct ClusterContext<HeldOutput> {
     sends_heartbeats: bool,
     /// The number of outputs that wait for replication, over all calls.
     pub(crate) held_outputs: usize,
-    /// Whether to emit [`Effect::Outbid`] for a record that a higher ballot has superseded.
+    /// Whether to emit [`Effect::Superseded`] for a record that a higher ballot has superseded.
     pub(crate) reports_superseded: bool,
     /// Whether to fill `discarded` instead of emitting [`Effect::EndedHere`].
     pub(crate) reports_discarded: bool,
@@ -969,7 +969,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
     /// Reports `former` to the owner of `ballot` only if an endpoint ended the call in it, so that
     /// the call is not resurrected (rule 22). An end caused by a timer is not reported.
     pub(crate) fn report_ended(&mut self, former: &Record, ballot: Ballot) {
-        if former.end != Ending::ByPhone {
+        if former.end != Ending::ByEndpoint {
             return;
         }
 
@@ -1007,7 +1007,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
 
         if self.reports_superseded && !is_reported {
             let former = Box::new(former.clone());
-            self.effects.push(Effect::Outbid { former, ballot });
+            self.effects.push(Effect::Superseded { former, ballot });
         }
     }
 

@@ -132,7 +132,7 @@ impl<HeldOutput> LookupHandler<'_, HeldOutput> {
         for key in unknown.keys {
             let located = Located {
                 key,
-                standing: LocateResult::Unknown { let_go: None },
+                result: LocateResult::Unknown { released: None },
             };
             self.on_located(from, located, now);
         }

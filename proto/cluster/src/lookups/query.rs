@@ -330,9 +330,9 @@ impl<HeldOutput> LookupHandler<'_, HeldOutput> {
         if !lookup.answered.contains(&from) {
             lookup.answered.push(from);
         }
-        lookup.is_record_found |= !matches!(located.standing, LocateResult::Unknown { .. });
+        lookup.is_record_found |= !matches!(located.result, LocateResult::Unknown { .. });
 
-        match located.standing {
+        match located.result {
             LocateResult::Owner { ballot } => {
                 lookup.excluded.retain(|member| *member != from);
                 lookup.reported_silent = None;
@@ -398,7 +398,7 @@ impl<HeldOutput> LookupHandler<'_, HeldOutput> {
             return;
         };
 
-        match rejection.refusal {
+        match rejection.reason {
             RejectionReason::Owner { ballot } => lookup.note_ballot(ballot, None),
             RejectionReason::Promised { ballot } | RejectionReason::Alive { ballot } => {
                 lookup.note_ballot(ballot, None);

@@ -6,7 +6,7 @@
 //!
 //! The ring is divided into equal ranges of positions, called *segments*. For one segment at a
 //! time, the owner sends each linked shard the count and hash of the records that it should hold
-//! (`Frame::Digest`). Only if they differ does that shard reply with the ballot (epoch and owner)
+//! (`Frame::AntiEntropySummary`). Only if they differ does that shard reply with the ballot (epoch and owner)
 //! and version, or *mark*, of each of its replicas (`Frame::Gaps`).
 
 use std::collections::BTreeMap;
@@ -96,14 +96,14 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
             if let (Some(SegmentSum { calls, hash }), Some(session)) = (sum, session) {
                 let summary = AntiEntropySummary {
                     session,
-                    range: segment,
+                    segment,
                     calls,
                     hash,
                 };
                 self.cx
                     .streams
                     .to(shard)
-                    .push_control(Frame::Digest(summary));
+                    .push_control(Frame::AntiEntropySummary(summary));
             }
         }
 
@@ -148,7 +148,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     pub(crate) fn on_summary(&mut self, shard: MemberShard, summary: &AntiEntropySummary) {
         let mut sum = SegmentSum::default();
         let mut marks = Vec::new();
-        let segment = summary.range % RING_SEGMENTS;
+        let segment = summary.segment % RING_SEGMENTS;
         for (key, entry) in self.records.segment(segment, RING_SEGMENTS) {
             let Some(replica) = entry.replica() else {
                 continue;
@@ -173,7 +173,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
         marks.truncate(MARKS_MAX);
         let gaps = Gaps {
             session: summary.session,
-            range: summary.range,
+            segment: summary.segment,
             marks,
         };
         self.cx.streams.to(shard).push_control(Frame::Gaps(gaps));
@@ -214,7 +214,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
 
         let mut lacking: Vec<CallId> = self
             .records
-            .segment(gaps.range % RING_SEGMENTS, RING_SEGMENTS)
+            .segment(gaps.segment % RING_SEGMENTS, RING_SEGMENTS)
             .filter(|(_, entry)| entry.owned().is_some_and(is_lacking))
             .map(|(key, _)| key)
             .collect();

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use super::MaintenanceHandler;
 use crate::context::{ClusterContext, MemberShard};
 use crate::effect::Effect;
-use crate::wire::{Abandoned, Frame};
+use crate::wire::{FailureHint, Frame};
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 
@@ -129,7 +129,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
             .collect();
         for to in receivers {
             self.cx
-                .send_shard(to, Frame::Deserted(Abandoned { member }));
+                .send_shard(to, Frame::FailureHint(FailureHint { member }));
         }
     }
 
@@ -137,7 +137,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     /// had connections on those members.
     fn on_failure_confirmed(&mut self, now: Instant) {
         self.scan_for_orphans(now);
-        self.cx.effects.push(Effect::Deserted);
+        self.cx.effects.push(Effect::MemberFailed);
     }
 
     /// Clears the hint for a member that is responding again or is gone.

@@ -99,7 +99,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
         };
         if owned.is_local_only() {
             // Only a call with a record can be claimed. It will have one on the next pass.
-            return self.cx.effects.push(Effect::Expose { key });
+            return self.cx.effects.push(Effect::RecordNeeded { key });
         }
         if !owned.is_quiescent() || !owned.poll_handover_ready(now) {
             return;

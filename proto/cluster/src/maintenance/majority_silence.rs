@@ -78,7 +78,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
                 .collect();
             for to in receivers {
                 let query = SilenceQuery { member, shard };
-                self.cx.send_shard(to, Frame::Vouch(query));
+                self.cx.send_shard(to, Frame::SilenceQuery(query));
             }
         }
 
@@ -96,7 +96,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
             return;
         };
 
-        let is_silent = !reply.heard && self.cx.detector.is_silent(subject);
+        let is_silent = !reply.is_responsive && self.cx.detector.is_silent(subject);
         if is_silent && suspicion.is_due(self.cx.policy.silence, now) {
             suspicion.confirmed_by.insert(from);
             let confirms = |other| suspicion.confirmed_by.contains(&other);

@@ -165,7 +165,7 @@ fn handover_shares(view: &View, me: MemberId) -> Vec<(MemberId, Fraction)> {
     // A member whose admission weight (`intake`) is 0 is a standby.
     let members: Vec<&MemberInfo> = view
         .live()
-        .filter(|info| info.takes_calls() && info.meta.weight > 0 && info.meta.intake > 0)
+        .filter(|info| info.takes_calls() && info.meta.weight > 0 && info.meta.admission_weight > 0)
         .collect();
 
     let load = |info: &MemberInfo| u64::from(info.meta.load);

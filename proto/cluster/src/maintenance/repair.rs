@@ -103,7 +103,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
             // The call has no record yet, because no member could hold one. The shard must write
             // it.
             if owned.awaits_replica_target() {
-                self.cx.effects.push(Effect::Expose { key });
+                self.cx.effects.push(Effect::RecordNeeded { key });
                 return true;
             }
 

@@ -230,7 +230,7 @@ fn fabric_traffic_postpones_down() {
     for _ in 0..60 {
         for nth in 0..2 {
             net.with(nth, |membership, now| {
-                membership.set_heard(victim.node, now);
+                membership.on_frame_from_node(victim.node, now);
             });
         }
         net.run_for(Duration::from_millis(500));

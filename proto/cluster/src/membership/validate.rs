@@ -34,9 +34,9 @@ impl Membership {
         self.ceiling = ceiling;
     }
 
-    /// Notes a frame from a member, like [`Membership::set_heard`], on a link that this incarnation
+    /// Notes a frame from a member, like [`Membership::on_frame_from_node`], on a link that this incarnation
     /// of the member established.
-    pub fn set_heard_as(&mut self, member: MemberId, at: Instant) {
+    pub fn on_frame_from_member(&mut self, member: MemberId, at: Instant) {
         self.roster.set_received(member.node, at);
         let listed = self.roster.identity(member.node);
         if listed.is_some_and(|listed| listed.incarnation.boot == member.incarnation.boot) {
@@ -48,7 +48,7 @@ impl Membership {
     /// Accepts the identity that the far end of a new link presented, even if gossip about it was
     /// ignored.
     pub fn set_linked(&mut self, remote: Identity, now: Instant) {
-        self.set_heard_as(remote.member(), now);
+        self.on_frame_from_member(remote.member(), now);
 
         let listed = self.roster.identity(remote.member().node);
         if !self.has_left && listed.is_some_and(|listed| listed.incarnation < remote.incarnation) {
@@ -204,7 +204,7 @@ impl Membership {
     }
 
     fn note_ignored(&mut self, sender: &Identity, subject: &Identity, reason: GossipRejection) {
-        self.counts.disbelieved += 1;
+        self.counts.implausible += 1;
 
         let number = subject.incarnation.number;
         if reason == GossipRejection::RespondsAsAnother {

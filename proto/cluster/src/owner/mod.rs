@@ -492,7 +492,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             key,
             record,
             cseq_floor,
-            asked: first_message_at,
+            first_message_at,
             taken_from,
         });
         for routed in self.transient.queue.take() {
@@ -649,8 +649,8 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             ballot: self.record.ballot,
             version: self.record.version,
         };
-        cx.stats.invited += 1;
-        cx.send(successor, key, Frame::Invite(request));
+        cx.stats.handover_requests += 1;
+        cx.send(successor, key, Frame::HandoverRequest(request));
     }
 
     /// Withdraws the handover request.

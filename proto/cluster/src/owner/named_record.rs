@@ -56,12 +56,12 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
                 .merge(key, self.state_with_age(now), request.into());
             cx.stats.names_merged += 1;
             self.change_state(cx, merged, Ending::No, now);
-            cx.effects.push(Effect::Grown { key });
+            cx.effects.push(Effect::RecordMerged { key });
             return None;
         }
 
-        let stays = self.record.lists(from);
-        if !stays && !self.is_settled() {
+        let remains_replica = self.record.lists(from);
+        if !remains_replica && !self.is_settled() {
             // The sender drops its replica on the ack, so the state must be committed first.
             return None;
         }
@@ -70,8 +70,8 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             key,
             ballot: self.record.ballot,
             version: self.record.version,
-            stays,
-            print: fingerprint(&request.state),
+            remains_replica,
+            fingerprint: fingerprint(&request.state),
         })
     }
 

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::format::{EXPIRY, StoredRecord};
 use super::startup::LATE_JOIN;
-use crate::cold_start::{ColdStartState, LastMembership};
+use crate::recovery::{LastMembership, RecoveryState};
 use crate::view::{MemberInfo, MemberState, Role, View};
 use crate::wire::{PLACEHOLDER_OWNER, Record};
 use callring_base::ids::{MemberId, NodeId};
@@ -96,8 +96,8 @@ impl Activity {
 
 /// Whether a member can advance calls that were stored before it started.
 fn serves(member: &MemberInfo) -> bool {
-    let cold_start = member.meta.cold_start();
-    let has_records = !cold_start.waits() && !cold_start.is_store_unread();
+    let recovery = &member.meta.recovery;
+    let has_records = !recovery.is_waiting() && !recovery.is_store_unread();
     member.state == MemberState::Alive
         && member.known
         && member.meta.role == Role::Member
@@ -202,9 +202,9 @@ impl Evidence {
     /// assumed to serve unless it is known to have just started.
     pub fn add_silent(&mut self, member: &MemberInfo, last: &LastMembership, wall: Duration) {
         let is_running = matches!(
-            member.meta.cold_start(),
-            ColdStartState::None | ColdStartState::Over
-        ) || last.lives.contains(&member.id);
+            &member.meta.recovery,
+            RecoveryState::NoStore | RecoveryState::Established
+        ) || last.incarnations.contains(&member.id);
         let mut served = BTreeMap::new();
         if is_running && member.meta.role == Role::Member {
             served.insert(member.id.node, wall);

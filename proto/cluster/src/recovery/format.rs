@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::cold_start::LastMembership;
+use crate::recovery::LastMembership;
 use crate::wire::Record;
 use callring_base::extension::Suffix;
 use callring_base::ids::{CallId, NodeId};

@@ -95,7 +95,7 @@ pub(crate) enum RecoveryReply {
 impl From<&LocateResult> for RecoveryReply {
     fn from(result: &LocateResult) -> Self {
         match *result {
-            LocateResult::Unknown { let_go } => let_go.map_or(Self::Unknown, Self::Ended),
+            LocateResult::Unknown { released } => released.map_or(Self::Unknown, Self::Ended),
             LocateResult::Owner { ballot } => Self::Owner(ballot),
             // This is the encoding that `pending_locate_result` writes.
             LocateResult::Copy {
@@ -517,7 +517,7 @@ impl<HeldOutput> RecoveryHandler<'_, HeldOutput> {
             RecoveryReply::Owner(_) if key.is_name() => {
                 // The owner merges the stored state. Its ack resolves the record in `on_merge_ack`.
                 let request = pending.replica.merge_request(now);
-                self.cx.send(from, key, Frame::Offer(request));
+                self.cx.send(from, key, Frame::MergeRequest(request));
                 return self.defer(key, now);
             }
             RecoveryReply::Owner(ballot) => {
@@ -551,7 +551,9 @@ impl<HeldOutput> RecoveryHandler<'_, HeldOutput> {
     /// Handles the ack that the owner of a named record has merged the pending state.
     pub(crate) fn on_merge_ack(&mut self, ack: &MergeAck, now: Instant) {
         let pending = self.recovering.records.get(&ack.key);
-        if pending.is_some_and(|pending| fingerprint(&pending.replica.record.state) == ack.print) {
+        if pending
+            .is_some_and(|pending| fingerprint(&pending.replica.record.state) == ack.fingerprint)
+        {
             self.resolve(ack.key, Outcome::Superseded, now);
         }
     }

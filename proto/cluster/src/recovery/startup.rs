@@ -5,13 +5,13 @@
 //! missing: a call that no member has may then still come back, and must not be denied with 481
 //! (PROTOCOL.md rule 31).
 //!
-//! Each member gossips its [`ColdStartState`]: `Waits` before it loads its store, `Woke` for a
-//! while afterwards, and then `Over`. The first two carry the members that its store listed. Until
+//! Each member gossips its [`RecoveryState`]: `Waiting` before it loads its store, `Recovered` for a
+//! while afterwards, and then `Established`. The first two carry the members that its store listed. Until
 //! a member's metadata has arrived, it is not `known`, and neither is its state.
 
 use std::collections::BTreeMap;
 
-use crate::cold_start::{ColdStartState, LastMembership};
+use crate::recovery::{LastMembership, RecoveryState};
 use crate::view::{MemberState, View};
 use callring_base::ids::NodeId;
 use callring_base::time::{Duration, Instant};
@@ -25,7 +25,7 @@ pub const LATE_JOIN: Duration = Duration::from_mins(5);
 #[must_use]
 pub fn missing_nodes(last: &LastMembership, view: &View) -> Vec<NodeId> {
     let is_back = |node: NodeId| view.live().any(|info| info.known && info.id.node == node);
-    last.lives
+    last.incarnations
         .iter()
         .map(|member| member.node)
         .filter(|node| *node != view.me.node && !is_back(*node))
@@ -38,15 +38,15 @@ pub fn missing_nodes(last: &LastMembership, view: &View) -> Vec<NodeId> {
 pub fn others_serve(last: &LastMembership, view: &View) -> bool {
     view.live()
         .filter(|other| other.known && other.id != view.me)
-        .any(|other| match other.meta.cold_start() {
-            ColdStartState::Over => true,
+        .any(|other| match &other.meta.recovery {
+            RecoveryState::Established => true,
             // It is still the incarnation that this node knew, so it has survived.
-            _ if last.lives.contains(&other.id) => true,
+            _ if last.incarnations.contains(&other.id) => true,
             // It has stopped waiting, and its store listed this node.
-            ColdStartState::Woke(members) => {
+            RecoveryState::Recovered(members) => {
                 members.iter().any(|member| member.node == view.me.node)
             }
-            ColdStartState::None | ColdStartState::Waits(_) => false,
+            RecoveryState::NoStore | RecoveryState::Waiting(_) => false,
         })
 }
 
@@ -76,11 +76,13 @@ impl AbsentStores {
         self.lost.retain(|_, since| now.since(*since) < LATE_JOIN);
         self.lost.extend(gone.map(|node| (node, now)));
 
-        self.is_incomplete = view.live().any(|member| match member.meta.cold_start() {
-            cold_start if !member.known || cold_start.is_store_unread() => true,
-            ColdStartState::Waits(_) => true,
-            ColdStartState::Woke(last) => last.iter().any(|former| is_absent(view, former.node)),
-            ColdStartState::None | ColdStartState::Over => false,
+        self.is_incomplete = view.live().any(|member| match &member.meta.recovery {
+            recovery if !member.known || recovery.is_store_unread() => true,
+            RecoveryState::Waiting(_) => true,
+            RecoveryState::Recovered(last) => {
+                last.iter().any(|former| is_absent(view, former.node))
+            }
+            RecoveryState::NoStore | RecoveryState::Established => false,
         });
     }
 

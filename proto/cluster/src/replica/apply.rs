@@ -71,7 +71,7 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
             session,
             upto,
             echo: batch.stamp,
-            refused,
+            rejected: refused,
         };
         self.cx.acknowledge(shard, ack);
     }
@@ -184,14 +184,8 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
             members,
             owner_silent: false,
         };
-        self.cx.send(
-            owner,
-            key,
-            Frame::Located(Located {
-                key,
-                standing: result,
-            }),
-        );
+        self.cx
+            .send(owner, key, Frame::Located(Located { key, result }));
     }
 
     /// Stores a record while this member waits for the owner's promise in a handover.
@@ -268,7 +262,7 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
 
     /// Replies with what this member knows of a call.
     pub(crate) fn on_locate(&mut self, shard: MemberShard, key: CallId, now: Instant) {
-        let standing = match self.records.get(key) {
+        let result = match self.records.get(key) {
             Some(entry) if !matches!(entry.role, Role::None) => {
                 let ballot = entry.highest_ballot();
                 let is_owner = entry
@@ -285,7 +279,7 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
         };
 
         self.cx
-            .send_shard(shard, Frame::Located(Located { key, standing }));
+            .send_shard(shard, Frame::Located(Located { key, result }));
     }
 
     /// Returns the reply of a member that has a replica, and knows no ballot above `ballot`. Pings
@@ -312,7 +306,7 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
         }
 
         let released = self.records.release_mark(key).map(|(ballot, _)| ballot);
-        LocateResult::Unknown { let_go: released }
+        LocateResult::Unknown { released }
     }
 
     /// Replies to a lookup of many calls, most of which are unknown.
@@ -346,6 +340,6 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
         self.cx
             .topology
             .own_info()
-            .is_some_and(|info| info.meta.cold_start().waits())
+            .is_some_and(|info| info.meta.recovery.is_waiting())
     }
 }

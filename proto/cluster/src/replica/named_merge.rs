@@ -5,8 +5,8 @@
 //! of another. A replica therefore merges each record from the owner into its own.
 //!
 //! If the replica has state that the owner lacks, or the owner has *released* it (no longer needs
-//! it), it sends that state in a merge request (`Frame::Offer`) until the owner acknowledges it
-//! (`Frame::Taken`). A released replica is dropped only then, or once its state has expired. A lost
+//! it), it sends that state in a merge request (`Frame::MergeRequest`) until the owner acknowledges it
+//! (`Frame::MergeAck`). A released replica is dropped only then, or once its state has expired. A lost
 //! or late release therefore loses no data.
 //!
 //! Records *rank* by ballot (epoch and owner) and then version. A *release mark* is the rank up to
@@ -245,7 +245,7 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
         let to = pending.to;
         let request = replica.merge_request(now);
         if !self.cx.is_unreachable(to, key) {
-            self.cx.send(to, key, Frame::Offer(request));
+            self.cx.send(to, key, Frame::MergeRequest(request));
         }
     }
 
@@ -279,7 +279,7 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
         let reply = match self.records.role_mut(key) {
             Some(Role::Owned(owned)) => {
                 let ack = owned.merge_from(self.cx, shard.member, request, now);
-                ack.map(Frame::Taken)
+                ack.map(Frame::MergeAck)
             }
             Some(Role::Claiming(_)) => None, // The sender retransmits.
             Some(Role::Replica(_) | Role::None) | None => {
@@ -299,13 +299,13 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
         let Some(replica) = self.records.replica(key) else {
             return;
         };
-        if fingerprint(&replica.record.state) != ack.print {
+        if fingerprint(&replica.record.state) != ack.fingerprint {
             return; // The replica has changed since.
         }
 
         self.merges.0.remove(&key);
         let mark = (ack.ballot, ack.version);
-        let is_still_listed = ack.stays;
+        let is_still_listed = ack.remains_replica;
         if !is_still_listed && replica.record.rank() <= mark {
             self.drop_replica(key, mark, now);
         }

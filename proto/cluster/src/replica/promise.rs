@@ -136,7 +136,7 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
         let is_third_member = owner != claimant && owner != self.cx.me();
         let may_be_serving = is_third_member && !self.cx.is_unreachable(owner, key);
 
-        (may_be_serving && !self.cx.breaks(Break::PromiseOnHearsay)).then_some(owner)
+        (may_be_serving && !self.cx.breaks(Break::PromiseUnverified)).then_some(owner)
     }
 
     // ---- deferred claims ----
@@ -159,7 +159,7 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
     /// Handles a member's report of what it knows of a call, such as the reply to a `Locate`.
     pub(crate) fn on_located(&mut self, from: MemberId, located: &Located, now: Instant) {
         let key = located.key;
-        let result = &located.standing;
+        let result = &located.result;
 
         // If this member is the owner, a higher ballot in any member's report fences it (rule 8).
         if let LocateResult::Owner { ballot } | LocateResult::Copy { ballot, .. } = *result
@@ -237,9 +237,10 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
         let rejection = ClaimRejection {
             key,
             ballot,
-            refusal: reason,
+            reason,
         };
-        self.cx.send(ballot.owner, key, Frame::Refuse(rejection));
+        self.cx
+            .send(ballot.owner, key, Frame::ClaimRejection(rejection));
     }
 
     /// Promises `ballot`, and sends the claimant all that this member knows of the call.
@@ -324,7 +325,7 @@ fn owner_reply(result: &LocateResult, current: Ballot) -> Option<OwnerReply> {
         LocateResult::Copy { ballot, .. } if ballot > current => Some(OwnerReply::Yielded),
         // It has dropped its record, because the call has moved or ended.
         LocateResult::Unknown {
-            let_go: Some(released),
+            released: Some(released),
         } if released >= current => Some(OwnerReply::Yielded),
         LocateResult::Copy { .. } | LocateResult::Unknown { .. } => None,
     }

@@ -9,7 +9,7 @@
 //! therefore also sends *objections* to owners that expect no verdict from it. After a stall it
 //! *abstains*: it may object, but leaves a grant to the next arbiter (PROTOCOL.md rule 27).
 //!
-//! `ReservationResult::First` is the grant.
+//! `ReservationResult::Granted` is the grant.
 //!
 //! The table in `context/mod.rs` defines `may_reply` and `is_unreachable`.
 
@@ -134,7 +134,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         batch: ReservationBatch,
         now: Instant,
     ) {
-        let wants_verdict = batch.asks;
+        let wants_verdict = batch.wants_verdicts;
         // After a stall this member may have missed a competing reservation. It may therefore
         // object to this one, but not grant it (rule 27).
         let must_abstain = wants_verdict && self.cx.detector.must_abstain(now);
@@ -144,7 +144,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         let is_late = wants_verdict && self.cx.detector.is_overdue(from, silence, now);
 
         let mut abstained = Vec::new();
-        for reservation in batch.notices {
+        for reservation in batch.reservations {
             let key = reservation.key;
             let existing = self.setup.table.get(reservation.transaction);
             let has_undecided_own_call =
@@ -167,18 +167,15 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
                 result
             };
 
-            if wants_verdict || result != ReservationResult::First {
+            if wants_verdict || result != ReservationResult::Granted {
                 let verdicts = self.setup.verdicts.entry(from).or_default();
-                verdicts.push(Verdict {
-                    key,
-                    judgement: result,
-                });
+                verdicts.push(Verdict { key, result });
             }
         }
 
         if !abstained.is_empty() {
             let abstention = Abstention { calls: abstained };
-            self.cx.send_shard(from, Frame::Defer(abstention));
+            self.cx.send_shard(from, Frame::Abstention(abstention));
         }
         self.start_ticking(now);
     }
@@ -210,7 +207,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         let owner = self.cx.topology.shard_of(owner, reservation.key);
         self.notify_loser(&reservation, owner.member);
         self.setup.table.insert(owner, reservation, now);
-        ReservationResult::First
+        ReservationResult::Granted
     }
 
     /// Notifies the owner of the reservation that `winner` replaces. That reservation may have been
@@ -224,7 +221,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         let loser = existing.owner;
         let verdict = Verdict {
             key: existing.key,
-            judgement: ReservationResult::Taken {
+            result: ReservationResult::Taken {
                 key: winner.key,
                 owner,
             },
@@ -250,8 +247,8 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             let owner = self.cx.topology.shard_of(owner, winner);
             let entry = Reservation {
                 key: winner,
-                instead: None,
-                end: bytes::Bytes::new(),
+                replaces: None,
+                fallback_response: bytes::Bytes::new(),
                 ..reservation
             };
             self.setup.table.insert(owner, entry, now);
@@ -303,7 +300,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         } else if existing.terminated {
             // The caller expects no further response.
             Some(ReservationResult::Ended)
-        } else if reservation.instead == Some(existing.key) {
+        } else if reservation.replaces == Some(existing.key) {
             // The owner requests that this entry be replaced.
             None
         } else {

@@ -108,7 +108,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
                 shard: owner.shard,
             };
             for witness in &witnesses {
-                self.cx.send(*witness, key, Frame::Vouch(query));
+                self.cx.send(*witness, key, Frame::SilenceQuery(query));
             }
         }
 
@@ -174,9 +174,9 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         let reply = SilenceReply {
             member,
             shard,
-            heard: is_me || !is_silent,
+            is_responsive: is_me || !is_silent,
         };
-        self.cx.send_shard(from, Frame::Vouched(reply));
+        self.cx.send_shard(from, Frame::SilenceReply(reply));
     }
 
     /// Stores a witness's reply, in place of its previous one.
@@ -187,7 +187,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             absence.replies.retain(|existing| existing.witness != from);
             absence.replies.push(WitnessReply {
                 witness: from,
-                owner_responds: reply.heard,
+                owner_responds: reply.is_responsive,
                 at: now,
             });
         }

@@ -203,7 +203,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             .collect();
 
         for key in self.setup.reopen(is_local_only, now) {
-            self.cx.effects.push(Effect::Unsure { key });
+            self.cx.effects.push(Effect::ReservationReopened { key });
             if forgotten.contains(&key) {
                 self.conclude(key, ReservationResult::Ended, now);
             }
@@ -222,7 +222,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             self.setup
                 .table
                 .set_outcome(key, InviteOutcome::Refused, now);
-            self.cx.effects.push(Effect::Unsure { key });
+            self.cx.effects.push(Effect::ReservationReopened { key });
             self.conclude(key, ReservationResult::Ended, now);
         }
     }
@@ -240,7 +240,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         own.was_granted = false;
         own.is_tentative = true;
         self.setup.undecided.insert(key);
-        self.cx.effects.push(Effect::Unsure { key });
+        self.cx.effects.push(Effect::ReservationReopened { key });
         self.advance_reservation(key, now);
         self.start_ticking(now);
     }
@@ -305,7 +305,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             return;
         };
 
-        let fallback_response = own.reservation.end.clone();
+        let fallback_response = own.reservation.fallback_response.clone();
         if own.was_granted {
             // The caller gets the fallback response, so a late copy must not start another call.
             self.setup
@@ -323,13 +323,13 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             "giving up an INVITE that another member may have served"
         );
         self.cx.stats.dropped += 1;
-        self.cx.effects.push(Effect::End {
+        self.cx.effects.push(Effect::FallbackResponse {
             key,
-            end: fallback_response,
+            response: fallback_response,
         });
-        self.cx.effects.push(Effect::Judged {
+        self.cx.effects.push(Effect::ReservationDecided {
             key,
-            judgement: ReservationResult::Ended,
+            result: ReservationResult::Ended,
         });
     }
 }

@@ -8,15 +8,13 @@
 //! agree on one owner. That decision is its *verdict*, and the other arbiters reply only to
 //! *object*. A reservation carries no call state: a call without a record exists only on its owner.
 //!
-//! The frames keep their released names:
-//!
 //! | frame | purpose |
 //! |---|---|
-//! | `Births` | Reservations, from the owner to an arbiter. |
-//! | `Verdicts`, `Defer` | The arbiter's decision, or its abstention. |
-//! | `Settled` | The outcome of the INVITE transaction, for the arbiters. |
-//! | `Seek`, `Sought` | The query for the owner of a transaction, and its reply. |
-//! | `Vouch`, `Vouched` | The query whether a member has stopped responding, and its reply. |
+//! | `Reservations` | Reservations, from the owner to an arbiter. |
+//! | `Verdicts`, `Abstention` | The arbiter's decision, or its abstention. |
+//! | `Outcomes` | The outcome of the INVITE transaction, for the arbiters. |
+//! | `TransactionQuery`, `TransactionReply` | The query for the owner of a transaction, and its reply. |
+//! | `SilenceQuery`, `SilenceReply` | The query whether a member has stopped responding, and its reply. |
 //! | `Submit` | A request for the member that was chosen to serve it. |
 //!
 //! The table in `context/mod.rs` defines the predicates about members and the majority.
@@ -243,15 +241,15 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Dispatches a call setup frame.
     pub(crate) fn on_frame(&mut self, from: MemberShard, frame: Frame, now: Instant) {
         match frame {
-            Frame::Births(batch) => self.on_reservations(from, batch, now),
+            Frame::Reservations(batch) => self.on_reservations(from, batch, now),
             Frame::Verdicts(verdicts) => self.on_verdicts(from.member, verdicts, now),
-            Frame::Settled(outcomes) => self.on_outcomes(outcomes, now),
-            Frame::Defer(abstention) => self.on_abstention(from.member, &abstention, now),
-            Frame::Seek(query) => self.on_transaction_query(from, &query),
-            Frame::Sought(reply) => self.on_transaction_reply(from.member, &reply, now),
+            Frame::Outcomes(outcomes) => self.on_outcomes(outcomes, now),
+            Frame::Abstention(abstention) => self.on_abstention(from.member, &abstention, now),
+            Frame::TransactionQuery(query) => self.on_transaction_query(from, &query),
+            Frame::TransactionReply(reply) => self.on_transaction_reply(from.member, &reply, now),
             Frame::Submit(submit) => self.cx.effects.push(Effect::Submitted(submit)),
-            Frame::Vouch(query) => self.on_silence_query(from, query, now),
-            Frame::Vouched(reply) => self.on_silence_reply(from.member, reply, now),
+            Frame::SilenceQuery(query) => self.on_silence_query(from, query, now),
+            Frame::SilenceReply(reply) => self.on_silence_reply(from.member, reply, now),
             other => debug_assert!(false, "not a call setup frame: {other:?}"),
         }
     }
@@ -290,10 +288,10 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
 
         while !reservations.is_empty() {
             let batch = ReservationBatch {
-                asks: expected == ExpectedReply::Verdict,
-                notices: reservations,
+                wants_verdicts: expected == ExpectedReply::Verdict,
+                reservations,
             };
-            self.cx.send_shard(to, Frame::Births(batch));
+            self.cx.send_shard(to, Frame::Reservations(batch));
             reservations = rest.by_ref().take(RESERVATIONS_PER_FRAME).collect();
         }
     }
@@ -302,7 +300,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     fn flush_outcomes(&mut self) {
         for (shard, calls) in std::mem::take(&mut self.setup.outcomes) {
             self.cx
-                .send_shard(shard, Frame::Settled(OutcomeBatch { calls }));
+                .send_shard(shard, Frame::Outcomes(OutcomeBatch { calls }));
         }
     }
 

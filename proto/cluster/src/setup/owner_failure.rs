@@ -125,7 +125,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
 
             // `instead` names the call whose reservation is replaced. Its own key marks a refresh.
             let refresh = Reservation {
-                instead: Some(key),
+                replaces: Some(key),
                 ..own.reservation.clone()
             };
             for member in own.arbiters.clone() {
@@ -394,7 +394,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             // retransmitted.
             if !routed.is_datagram() {
                 let message = routed.message;
-                self.cx.effects.push(Effect::Nowhere { message });
+                self.cx.effects.push(Effect::Unroutable { message });
             }
             return;
         }
@@ -449,13 +449,13 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             return;
         }
 
-        self.cx.stats.births_ended += 1;
+        self.cx.stats.setups_lost += 1;
         self.send_fallback(key);
         for member in other_arbiters {
             // The owner may only have stalled, and will then ask these arbiters.
             let calls = vec![(key, InviteOutcome::Refused)];
             self.cx
-                .send(member, key, Frame::Settled(OutcomeBatch { calls }));
+                .send(member, key, Frame::Outcomes(OutcomeBatch { calls }));
         }
     }
 
@@ -474,9 +474,9 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         };
 
         sent.count = sent.count.saturating_add(1);
-        self.cx.effects.push(Effect::End {
+        self.cx.effects.push(Effect::FallbackResponse {
             key,
-            end: response.clone(),
+            response: response.clone(),
         });
     }
 }

@@ -191,7 +191,9 @@ impl OwnReservation {
             // The digest nonce has been used for another call.
             ReservationResult::Merged if self.reservation.target == AUTHENTICATED => Some(verdict),
             // Only the first arbiter decides whether any other request is merged.
-            ReservationResult::First | ReservationResult::Merged => Some(ReservationResult::First),
+            ReservationResult::Granted | ReservationResult::Merged => {
+                Some(ReservationResult::Granted)
+            }
         }
     }
 }

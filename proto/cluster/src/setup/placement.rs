@@ -56,7 +56,7 @@ pub(crate) fn place<HeldOutput>(
         .live()
         // A member that has yet to load its stored records does not know the calls and bindings in
         // them (rule 31).
-        .filter(|info| !info.meta.cold_start().waits())
+        .filter(|info| !info.meta.recovery.is_waiting())
         .filter(|info| info.meta.weight > 0 && info.takes_calls())
         .filter(|info| constraint.fits(info) && is_available(info.id))
         .collect();
@@ -71,11 +71,8 @@ fn choose(
     affinity: Option<u64>,
 ) -> Option<MemberId> {
     // A standby member has admission weight 0, and gets calls only if no other accepts them.
-    if candidates
-        .iter()
-        .any(|info| info.meta.admission_weight() > 0)
-    {
-        candidates.retain(|info| info.meta.admission_weight() > 0);
+    if candidates.iter().any(|info| info.meta.admission_weight > 0) {
+        candidates.retain(|info| info.meta.admission_weight > 0);
     }
 
     let total_weight: u64 = candidates
@@ -93,7 +90,7 @@ fn choose(
 
     // Bound the load only if admission weights are equal. A throttled member has few calls and
     // would receive all the overflow.
-    let admission_weight = |info: &MemberInfo| info.meta.admission_weight();
+    let admission_weight = |info: &MemberInfo| info.meta.admission_weight;
     let bounds_load = candidates
         .iter()
         .all(|info| admission_weight(info) == admission_weight(candidates[0]));
@@ -137,7 +134,7 @@ mod tests {
     fn shares<const N: usize>(members: [(u8, u32); N], affinity: Option<u64>) -> [usize; N] {
         let info = |(node, (intake, load))| {
             let meta = Metadata {
-                intake,
+                admission_weight: intake,
                 load,
                 ..Metadata::default()
             };

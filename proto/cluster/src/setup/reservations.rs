@@ -178,8 +178,8 @@ impl ReservationTable {
             transaction,
             attempt,
             target,
-            instead: None,
-            end: Bytes::new(),
+            replaces: None,
+            fallback_response: Bytes::new(),
         })
     }
 
@@ -204,7 +204,7 @@ impl ReservationTable {
         let transaction = reservation.transaction;
         let is_refresh = reservation.is_refresh();
         let request = RequestId::of(&reservation);
-        let fallback_response = reservation.end;
+        let fallback_response = reservation.fallback_response;
 
         // The owner has sent the same reservation again.
         if let Some(existing) = self.entries.get_mut(&transaction)
@@ -359,8 +359,8 @@ mod tests {
             transaction,
             attempt: 1,
             target: 2,
-            instead: None,
-            end: Bytes::from_static(b"end"),
+            replaces: None,
+            fallback_response: Bytes::from_static(b"end"),
         }
     }
 

@@ -6,7 +6,6 @@
 //! others reply only to object. If the owner is itself the first, it asks the second too, so that
 //! another member holds the reservation before the caller sees a To tag.
 //!
-//! On the wire, `ReservationResult::First` is the grant, and `Taken` names the competing call.
 //!
 //! A member that has just stalled or been cut off may have missed reservations. During the *grace
 //! period* that follows, it *abstains* as an arbiter: it may object, but leaves a grant to the next
@@ -45,7 +44,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         let has_others = arbiters.iter().any(|arbiter| *arbiter != self.cx.me());
         // S3.8: this INVITE may have waited in a buffer throughout a long stall.
         if has_others && self.setup.has_resumed_within(T1, now) {
-            return self.end_held_call(key, reservation.end);
+            return self.end_held_call(key, reservation.fallback_response);
         }
 
         let mut own = OwnReservation::new(reservation, arbiters, now);
@@ -167,7 +166,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         let result = self.arbitrate(self.cx.me(), reservation, now);
         match others.first() {
             // Before the caller sees a To tag, another member must hold the reservation.
-            Some(second) if result == ReservationResult::First => {
+            Some(second) if result == ReservationResult::Granted => {
                 if let Some(own) = self.setup.own.get_mut(&key) {
                     own.granted_locally = true;
                 }
@@ -199,7 +198,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     fn on_no_arbiter(&mut self, key: CallId, now: Instant) {
         match self.setup.own.get(&key) {
             Some(own) if !own.abstained.is_empty() => self.ask_all_again(key, now),
-            _ => self.conclude(key, ReservationResult::First, now),
+            _ => self.conclude(key, ReservationResult::Granted, now),
         }
     }
 
@@ -237,7 +236,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
 
     /// Decides an own reservation with `result`, unless a grant would be unsafe or premature.
     pub(super) fn conclude(&mut self, key: CallId, result: ReservationResult, now: Instant) {
-        if result == ReservationResult::First {
+        if result == ReservationResult::Granted {
             if self.is_held_too_long(key, now) {
                 return self.give_up(key, now);
             }
@@ -257,7 +256,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         // Two results are postponed once. After a stall this member may have asked the wrong
         // arbiters, so a grant waits for objections (rule 27). An apparent merged request waits in
         // case the earlier attempt has just been rejected.
-        let after_stall = in_grace && !own.was_granted && result == ReservationResult::First;
+        let after_stall = in_grace && !own.was_granted && result == ReservationResult::Granted;
         if !own.has_postponed_decision && (after_stall || result == ReservationResult::Merged) {
             own.has_postponed_decision = true;
             return self.retry_later(key, now);
@@ -266,11 +265,11 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         self.setup.undecided.remove(&key);
         tracing::debug!(
             ?key,
-            judgement = ?result,
+            ?result,
             asked = ?own.asked,
             "INVITE reservation decided"
         );
-        if result == ReservationResult::First {
+        if result == ReservationResult::Granted {
             own.is_granted = true;
             self.setup.refreshes.on_granted(key, now);
             if std::mem::take(&mut own.is_tentative) {
@@ -287,10 +286,9 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             }
         }
 
-        self.cx.effects.push(Effect::Judged {
-            key,
-            judgement: result,
-        });
+        self.cx
+            .effects
+            .push(Effect::ReservationDecided { key, result });
     }
 
     /// Sends a *dispute*. An arbiter has objected to the granted reservation of `key`, and is asked
@@ -301,7 +299,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         {
             own.sent_disputes.push(dispute);
             let reservation = Reservation {
-                instead: Some(dispute.rival),
+                replaces: Some(dispute.rival),
                 ..own.reservation.clone()
             };
             self.queue_reservation(dispute.arbiter, ExpectedReply::ObjectionOnly, reservation);
@@ -316,10 +314,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
 
     /// Handles an arbiter's verdict on an own reservation, whether or not it was asked for one.
     fn on_verdict(&mut self, from: MemberId, verdict: &Verdict, now: Instant) {
-        let Verdict {
-            key,
-            judgement: result,
-        } = *verdict;
+        let Verdict { key, result } = *verdict;
         let in_grace = self.cx.detector.is_in_grace_period();
         // Until the arbiter has replied to a ping sent after this member's stall, its verdict may
         // have been buffered during that stall, and predate a competing reservation (rule 26).
@@ -341,12 +336,12 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             // unreachable owner cannot resend. A call that is meant to replace that owner's call
             // (`instead`) ignores the objection (S3.2).
             ReservationResult::Taken { owner, .. } => {
-                own.reservation.instead.is_none() && self.cx.is_unreachable(owner, key)
+                own.reservation.replaces.is_none() && self.cx.is_unreachable(owner, key)
             }
             // The asked arbiter may have joined after the competing call ended, and no owner sends
             // it the reservation of an ended call.
             ReservationResult::Ended => true,
-            ReservationResult::First | ReservationResult::Merged => false,
+            ReservationResult::Granted | ReservationResult::Merged => false,
         };
         if is_binding && !own.is_granted && !own.was_granted {
             return self.conclude(key, result, now);
@@ -359,7 +354,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         }
         // A grant that has waited in the link may predate the replacement of this call (S3.2).
         let is_late_grant =
-            result == ReservationResult::First && has_waited_in_link && !own.is_granted;
+            result == ReservationResult::Granted && has_waited_in_link && !own.is_granted;
         if is_late_grant && !own.has_discarded_late_grant {
             own.has_discarded_late_grant = true;
             own.asked = None;
@@ -410,7 +405,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             owner == self.cx.me() && existing.is_some_and(|existing| existing.key == key);
 
         if !is_withdrawn && self.setup.revoke_grant(key, from) {
-            self.cx.effects.push(Effect::Unsure { key });
+            self.cx.effects.push(Effect::ReservationReopened { key });
             self.conclude(key, result, now);
         } else if may_dispute || is_withdrawn {
             self.send_dispute(key, dispute);
@@ -427,7 +422,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
                 is_urgent |=
                     outcome == InviteOutcome::Answered && own.reservation.target == AUTHENTICATED;
                 // Clear the failure response that the arbiters would send if this member failed.
-                own.reservation.end = Bytes::new();
+                own.reservation.fallback_response = Bytes::new();
                 own.arbiters.clone()
             }
             // The call was taken over. The ring gives its arbiters.
@@ -463,7 +458,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         now: Instant,
     ) {
         for key in self.setup.reopen(is_local_only, now) {
-            self.cx.effects.push(Effect::Unsure { key });
+            self.cx.effects.push(Effect::ReservationReopened { key });
             if expired {
                 self.conclude(key, ReservationResult::Ended, now);
             }

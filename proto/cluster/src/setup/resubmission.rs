@@ -306,7 +306,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             // The shard rejects it if it came on a connection to this node.
             self.cx.stats.dropped += 1;
             let message = RelayPayload::Sip { flow, bytes };
-            return self.cx.effects.push(Effect::Nowhere { message });
+            return self.cx.effects.push(Effect::Unroutable { message });
         }
 
         self.cx.stats.resubmitted += 1;
@@ -318,7 +318,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
                 self.cx.work.route_all(key, vec![routed]);
             }
             // No call is known for the request, so the shard places it again.
-            None => self.cx.effects.push(Effect::Again { flow, bytes }),
+            None => self.cx.effects.push(Effect::Resubmit { flow, bytes }),
         }
     }
 }

@@ -100,7 +100,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             }
         }
         if waiting.is_empty() {
-            return self.cx.effects.push(Effect::Nowhere { message });
+            return self.cx.effects.push(Effect::Unroutable { message });
         }
 
         let queries = &mut self.setup.queries;
@@ -128,8 +128,11 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
                 position,
                 transaction,
             };
-            self.cx
-                .send(*member, placeholder_key(position), Frame::Seek(query));
+            self.cx.send(
+                *member,
+                placeholder_key(position),
+                Frame::TransactionQuery(query),
+            );
         }
     }
 
@@ -137,7 +140,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         let transaction = query.transaction;
         let found = self.setup.call_of(transaction);
         let reply = TransactionReply { transaction, found };
-        self.cx.send_shard(from, Frame::Sought(reply));
+        self.cx.send_shard(from, Frame::TransactionReply(reply));
     }
 
     pub(super) fn on_transaction_reply(
@@ -161,7 +164,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         }
     }
 
-    /// Reports the queued requests as unroutable ([`Effect::Nowhere`]) once no arbiter is left to
+    /// Reports the queued requests as unroutable ([`Effect::Unroutable`]) once no arbiter is left to
     /// reply.
     fn conclude_query(&mut self, transaction: TransactionKey) {
         let queries = &mut self.setup.queries.open;
@@ -172,7 +175,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
 
         let pending = queries.remove(&transaction);
         for message in pending.into_iter().flat_map(|pending| pending.messages) {
-            self.cx.effects.push(Effect::Nowhere { message });
+            self.cx.effects.push(Effect::Unroutable { message });
         }
     }
 

@@ -25,11 +25,11 @@ fn rule_11_stale_owner_reply_allows_no_promise() {
         let had = released == Some(1);
         let released = released.map(|epoch| Ballot { epoch, owner });
         let ballot = ballot_of(&world, claimant, 2);
-        let standing = LocateResult::Unknown { let_go: released };
+        let result = LocateResult::Unknown { released };
         let key = KEY;
         for (from, frame) in [
             (claimant, Frame::Claim(Claim { key, ballot })),
-            (0, Frame::Located(Located { key, standing })),
+            (0, Frame::Located(Located { key, result })),
         ] {
             inject_frame(&mut world, from, holder, frame);
         }
@@ -46,7 +46,7 @@ fn rule_11_stale_owner_reply_allows_no_promise() {
 
 /// Returns a node's reply to the query whether a shard of `member` is responsive, if it replies.
 fn query_witness(world: &mut World, nth: usize, member: MemberId, shard: u16) -> Option<bool> {
-    let asker = world.nodes[2].member;
+    let requester = world.nodes[2].member;
     let session = world.net.session(2, nth).expect("a link");
     let now = world.node_now(nth);
     let address = Address {
@@ -54,13 +54,13 @@ fn query_witness(world: &mut World, nth: usize, member: MemberId, shard: u16) ->
         to_shard: 0,
     };
     let cluster = world.cluster(nth);
-    let query = Frame::Vouch(SilenceQuery { member, shard });
-    cluster.on_frame(asker, session, address, query, now);
+    let query = Frame::SilenceQuery(SilenceQuery { member, shard });
+    cluster.on_frame(requester, session, address, query, now);
     std::iter::from_fn(|| cluster.poll_effect(now)).find_map(|effect| match effect {
         Effect::Frame {
-            frame: Frame::Vouched(reply),
+            frame: Frame::SilenceReply(reply),
             ..
-        } => Some(reply.heard),
+        } => Some(reply.is_responsive),
         _ => None,
     })
 }

@@ -50,10 +50,10 @@ fn output_does_not_wait_behind_a_lazy_record_of_its_call() {
 #[test]
 fn end_of_a_call_is_sent_at_once_and_a_later_version_within_25_ms() {
     let mut world = busy();
-    change(&mut world, Ending::ByPhone);
+    change(&mut world, Ending::ByEndpoint);
     assert!(is_replicated(&mut world));
 
-    change(&mut world, Ending::ByPhone);
+    change(&mut world, Ending::ByEndpoint);
     assert!(!is_replicated(&mut world));
     world.run_for(MS * 25);
     assert!(is_replicated(&mut world));

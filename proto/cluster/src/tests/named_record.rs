@@ -97,9 +97,9 @@ pub(super) fn message(key: CallId, step: u64, member: MemberId) -> RelayPayload 
     let body = Bytes::copy_from_slice(&step.to_be_bytes());
     if !key.is_name() {
         return RelayPayload::Signal {
-            asker: member,
+            requester: member,
             shard: 0,
-            ask: step,
+            request_id: step,
             body,
         };
     }
@@ -119,8 +119,9 @@ impl World {
         let now = self.node_now(nth);
         let bytes = match message {
             RelayPayload::Sip { bytes, .. } => bytes,
-            RelayPayload::Signal { ask, .. } => {
-                self.responses.insert(ask, (Response::Served, self.now));
+            RelayPayload::Signal { request_id, .. } => {
+                self.responses
+                    .insert(request_id, (Response::Served, self.now));
                 return;
             }
         };
@@ -298,14 +299,14 @@ fn read_finds_the_last_replica_despite_a_route_with_a_higher_ballot() {
     let (replicas, readers): (Vec<_>, Vec<_>) =
         others.partition(|nth| world.cluster(*nth).record(NAME).is_some());
     let reader = readers[0];
-    let read = |world: &mut World, ask| {
+    let read = |world: &mut World, request_id| {
         let now = world.node_now(reader);
         let signal = message(
             CallId {
                 nonce: 1_000,
                 ..NAME
             },
-            ask,
+            request_id,
             world.nodes[reader].member,
         );
         world.cluster(reader).route(NAME, None, signal, now);
@@ -318,7 +319,7 @@ fn read_finds_the_last_replica_despite_a_route_with_a_higher_ballot() {
     };
     let located = Frame::Located(Located {
         key: NAME,
-        standing: LocateResult::Owner { ballot },
+        result: LocateResult::Owner { ballot },
     });
     let session = world.nodes[reader].sessions[&ballot.owner];
     world.inject(reader, ballot.owner, session, &located);

@@ -122,7 +122,7 @@ impl SimFabric {
         let header = wire::peek(&packet.bytes).expect("a valid header");
         let mut at = now + self.delay(rng);
         let last = self.last.entry((from, to)).or_insert(now);
-        if header.is_lane() {
+        if header.is_replication() {
             at = at.max(*last + Duration::from_nanos(1));
             at += self.byte_time * u32::try_from(packet.bytes.len()).expect("a small frame");
             *last = at;

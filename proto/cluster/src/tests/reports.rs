@@ -13,12 +13,12 @@ use crate::wire::RelayPayload;
 use callring_base::ids::MemberId;
 use callring_base::time::Instant;
 
-fn send_report(world: &mut World, nth: usize, ask: u64) {
+fn send_report(world: &mut World, nth: usize, request_id: u64) {
     let report = RelayPayload::Signal {
-        asker: world.nodes[nth].member,
+        requester: world.nodes[nth].member,
         shard: 0,
-        ask,
-        body: Bytes::from_static(RelayPayload::OUTBID),
+        request_id,
+        body: Bytes::from_static(RelayPayload::SUPERSEDED),
     };
     let (ballot, now) = (ballot_of(world, 0, 1), world.node_now(nth));
     world.cluster(nth).route_to(KEY, ballot, report, now);
@@ -74,11 +74,11 @@ fn report_of_a_returned_holder_is_awaited_although_another_has_stopped() {
 
 #[test]
 fn copies_of_a_report_take_one_place_in_a_queue() {
-    let report = |ask, age: u8| RelayPayload::Signal {
-        asker: MemberId::DARK,
+    let report = |request_id, age: u8| RelayPayload::Signal {
+        requester: MemberId::DARK,
         shard: 0,
-        ask,
-        body: [RelayPayload::OUTBID, &[age]].concat().into(),
+        request_id,
+        body: [RelayPayload::SUPERSEDED, &[age]].concat().into(),
     };
     let mut queue = MessageQueue::default();
     let others = [report(2, 0), report(0, 0), report(0, 1)];

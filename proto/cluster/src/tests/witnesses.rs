@@ -192,9 +192,9 @@ fn invalid_forwarded_frames_are_dropped() {
         key: Forwarded::KEY,
         hops: 0,
         message: RelayPayload::Signal {
-            asker: world.nodes[1].member,
+            requester: world.nodes[1].member,
             shard: 0,
-            ask: 0,
+            request_id: 0,
             body: bytes::Bytes::new(),
         },
     });

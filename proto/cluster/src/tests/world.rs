@@ -378,10 +378,10 @@ impl World {
             Effect::Deliver { key, message } if key.is_name() => self.register(nth, key, message),
             Effect::Activated { key, .. } if key.is_name() => {}
             Effect::Deliver { key, message } => {
-                let RelayPayload::Signal { ask, .. } = message else {
+                let RelayPayload::Signal { request_id, .. } = message else {
                     unreachable!("the harness sends signals only");
                 };
-                self.perform(nth, key, ask);
+                self.perform(nth, key, request_id);
             }
             Effect::Activated {
                 key,
@@ -401,12 +401,12 @@ impl World {
                 self.note(Some(key), || format!("node{nth}: yields"));
             }
             Effect::NotFound { key, message, .. } => {
-                let RelayPayload::Signal { ask, .. } = message else {
+                let RelayPayload::Signal { request_id, .. } = message else {
                     unreachable!("the harness sends signals only");
                 };
                 self.note(Some(key), || format!("node{nth}: NOT FOUND {ask:x}"));
                 self.responses
-                    .entry(ask)
+                    .entry(request_id)
                     .or_insert((Response::NotFound, self.now));
                 if self.checker.is_established(key) {
                     let what =
@@ -448,7 +448,7 @@ impl World {
             log.steps.push(step);
             log.ended = step & END != 0;
             let end = if log.ended {
-                Ending::ByPhone
+                Ending::ByEndpoint
             } else {
                 Ending::No
             };
@@ -572,15 +572,15 @@ pub(super) fn key_of(frame: &wire::Frame) -> Option<CallId> {
         Frame::TakeOver(take_over) => Some(take_over.key),
         Frame::Claim(claim) => Some(claim.key),
         Frame::Promise(promise) => Some(promise.key),
-        Frame::Refuse(refuse) => Some(refuse.key),
-        Frame::Invite(invite) => Some(invite.key),
-        Frame::Digest(_) | Frame::Gaps(_) => Some(CallId::default()),
+        Frame::ClaimRejection(refuse) => Some(refuse.key),
+        Frame::HandoverRequest(invite) => Some(invite.key),
+        Frame::AntiEntropySummary(_) | Frame::Gaps(_) => Some(CallId::default()),
         Frame::Relay(relay) => Some(relay.key),
         Frame::NotOwner(not_owner) => Some(not_owner.key),
         // A default key keeps pings out of a call's trace.
         Frame::Ping(_) | Frame::Pong(_) => Some(CallId::default()),
-        Frame::Ack(ack) if ack.refused.is_empty() => Some(CallId::default()),
-        Frame::Ack(ack) => ack.refused.first().map(|refused| refused.key),
+        Frame::Ack(ack) if ack.rejected.is_empty() => Some(CallId::default()),
+        Frame::Ack(ack) => ack.rejected.first().map(|refused| refused.key),
         _ => None,
     }
 }

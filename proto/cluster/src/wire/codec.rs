@@ -184,9 +184,9 @@ kinds! {
     3 => Ping since 1;
     4 => Pong since 1;
     5 => Release since 1;
-    6 => Digest since 2;
+    6 => AntiEntropySummary since 2;
     7 => Gaps since 2;
-    8 => Deaf since 3;
+    8 => Isolated since 3;
     9 => Missed since 3;
     10 => Bans since 3;
     16 => Locate since 1;
@@ -194,26 +194,26 @@ kinds! {
     18 => TakeOver since 1;
     19 => Claim since 1;
     20 => Promise since 1;
-    21 => Refuse since 1;
-    22 => Invite since 2;
-    23 => Offer since 3;
-    24 => Taken since 3;
-    25 => Deserted since 3;
+    21 => ClaimRejection since 1;
+    22 => HandoverRequest since 2;
+    23 => MergeRequest since 3;
+    24 => MergeAck since 3;
+    25 => FailureHint since 3;
     26 => LocateAll since 3;
     27 => Unknown since 3;
     32 => Relay since 1;
     33 => NotOwner since 1;
     34 => Egress since 1;
     35 => SignalAnswer since 1;
-    48 => Births since 2;
+    48 => Reservations since 2;
     49 => Verdicts since 2;
-    50 => Settled since 2;
-    51 => Seek since 2;
-    52 => Sought since 2;
+    50 => Outcomes since 2;
+    51 => TransactionQuery since 2;
+    52 => TransactionReply since 2;
     53 => Submit since 2;
-    54 => Vouch since 2;
-    55 => Vouched since 2;
-    56 => Defer since 3;
+    54 => SilenceQuery since 2;
+    55 => SilenceReply since 2;
+    56 => Abstention since 3;
     64 => Logins since 4;
 }
 
@@ -256,7 +256,7 @@ impl Header {
     /// Returns whether the frame travels on the ordered replication stream. Others use short
     /// streams.
     #[must_use]
-    pub fn is_lane(&self) -> bool {
+    pub fn is_replication(&self) -> bool {
         // Kinds up to 15 belong to replication and liveness. Kinds 48 to 50 decide and report which
         // member answers an INVITE, and share packets with the records of their calls.
         matches!(self.kind, 0..=15 | 48..=50)

@@ -63,7 +63,7 @@ impl Forwarded {
         })
     }
 
-    /// Builds the `Relay` that carries it. `hops`, `shard` and `ask` are not used.
+    /// Builds the `Relay` that carries it. `hops`, `shard` and `request_id` are not used.
     pub(crate) fn to_frame(&self) -> Frame {
         let head = postcard::to_stdvec(&(self.to, self.is_silent));
         let mut body = head.expect("writing to a Vec cannot fail");
@@ -73,9 +73,9 @@ impl Forwarded {
             key: Self::KEY,
             hops: 0,
             message: RelayPayload::Signal {
-                asker: self.from,
+                requester: self.from,
                 shard: 0,
-                ask: 0,
+                request_id: 0,
                 body: body.into(),
             },
         })
@@ -83,13 +83,16 @@ impl Forwarded {
 
     /// Reads a `Relay` with the reserved key. Returns `None` if it is malformed.
     pub(crate) fn from_relay(relay: &Relay) -> Option<Self> {
-        let RelayPayload::Signal { asker, body, .. } = &relay.message else {
+        let RelayPayload::Signal {
+            requester, body, ..
+        } = &relay.message
+        else {
             return None;
         };
 
         let ((to, is_silent), rest) = postcard::take_from_bytes(body).ok()?;
         Some(Self {
-            from: *asker,
+            from: *requester,
             to,
             is_silent,
             bytes: body.slice_ref(rest),
@@ -104,9 +107,9 @@ impl Forwarded {
             // These belong to a session of the direct link.
             Frame::Batch(_)
             | Frame::Ack(_)
-            | Frame::Digest(_)
+            | Frame::AntiEntropySummary(_)
             | Frame::Gaps(_)
-            | Frame::Deaf(_)
+            | Frame::Isolated(_)
             | Frame::Missed(_)
             | Frame::Bans(_)
             | Frame::Logins(_) => false,

@@ -9,9 +9,6 @@
 //! A *ballot* is an epoch, which rises with each change of owner, and the owner's ID. A member
 //! becomes the owner by claiming a higher ballot and collecting promises, as in the first phase of
 //! Paxos.
-//!
-//! The names of variants and fields are part of the released API. Where a variant's name is not the
-//! usual term, the type of its payload has that term, as in `Births(ReservationBatch)`.
 
 use serde::{Deserialize, Serialize};
 
@@ -40,15 +37,15 @@ pub enum Frame {
     /// Ordered: allows the receiver to drop its replica.
     Release(Release),
     /// Ordered: an owner's anti-entropy summary of one ring segment.
-    Digest(AntiEntropySummary),
+    AntiEntropySummary(AntiEntropySummary),
     /// Ordered: the sender's replicas in a segment whose summary did not match.
     Gaps(Gaps),
     /// Ordered: the sender receives from no member. This is no sign of life, but requests a ping.
-    Deaf(Isolated),
+    Isolated(Isolated),
     /// Ordered: the sender's earlier acks may have become invalid.
     Missed(Missed),
     /// A member appears to have failed, so the receiver should check whether it is silent.
-    Deserted(Abandoned),
+    FailureHint(FailureHint),
     /// Queries who owns a call.
     Locate(Locate),
     /// The reply to a `Locate`.
@@ -69,14 +66,14 @@ pub enum Frame {
     /// Promises to acknowledge no lower ballot.
     Promise(Promise),
     /// Rejects a claim or a takeover request.
-    Refuse(ClaimRejection),
-    /// Requests a handover. This is unrelated to SIP INVITE.
-    Invite(HandoverRequest),
+    ClaimRejection(ClaimRejection),
+    /// Asks the receiver to take over a call from the sender.
+    HandoverRequest(HandoverRequest),
     /// Asks the owner to merge the sender's state of a named record, such as a user's
     /// registrations.
-    Offer(MergeRequest),
+    MergeRequest(MergeRequest),
     /// Acknowledges that merge.
-    Taken(MergeAck),
+    MergeAck(MergeAck),
     /// A message for a call that the receiver is thought to own.
     Relay(Relay),
     /// The sender does not own the call.
@@ -87,23 +84,23 @@ pub enum Frame {
     SignalAnswer(SignalAnswer),
     /// Ordered: reservations of initial INVITEs, which ensure that only one member answers each.
     /// They go to the *arbiters*, the members that follow the hash of the Call-ID on the ring.
-    Births(ReservationBatch),
+    Reservations(ReservationBatch),
     /// Ordered: an arbiter's verdicts on reservations.
     Verdicts(Verdicts),
     /// Ordered: the outcomes of reserved transactions.
-    Settled(OutcomeBatch),
+    Outcomes(OutcomeBatch),
     /// The sender abstains from arbitration, so the next arbiter must be asked.
-    Defer(Abstention),
+    Abstention(Abstention),
     /// Queries the owner of an INVITE transaction.
-    Seek(TransactionQuery),
-    /// The reply to a `Seek`.
-    Sought(TransactionReply),
+    TransactionQuery(TransactionQuery),
+    /// The reply to a `TransactionQuery`.
+    TransactionReply(TransactionReply),
     /// A request that the receiver was chosen to serve.
     Submit(Submit),
     /// Queries whether a member is silent to the receiver too.
-    Vouch(SilenceQuery),
-    /// The reply to a `Vouch`.
-    Vouched(SilenceReply),
+    SilenceQuery(SilenceQuery),
+    /// The reply to a `SilenceQuery`.
+    SilenceReply(SilenceReply),
 }
 
 impl Frame {
@@ -139,12 +136,12 @@ pub struct Batch {
 pub struct ReplicationAck {
     /// The session of the batches.
     pub session: u64,
-    /// Every record below this position has been applied or is in `refused`.
+    /// Every record below this position has been applied or is in `rejected`.
     pub upto: u64,
     /// The latest timestamp received on the stream.
     pub echo: u64,
     /// Records rejected because of a higher promise, which fences their owner (rules 4, 8).
-    pub refused: Vec<RejectedRecord>,
+    pub rejected: Vec<RejectedRecord>,
 }
 
 /// A record that a replica rejected.
@@ -195,7 +192,7 @@ pub struct Missed {
 /// majority, or its clients have left it. Successors that also find it silent need not wait for
 /// membership (rule 34, FLOWS.md F4.6).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Abandoned {
+pub struct FailureHint {
     /// That member.
     pub member: MemberId,
 }
@@ -239,7 +236,7 @@ pub struct Located {
     /// The call.
     pub key: CallId,
     /// What the sender knows.
-    pub standing: LocateResult,
+    pub result: LocateResult,
 }
 
 /// What a member knows of a call.
@@ -262,7 +259,7 @@ pub enum LocateResult {
     /// It has no replica.
     Unknown {
         /// The ballot up to which it has released one, if it ever had one.
-        let_go: Option<Ballot>,
+        released: Option<Ballot>,
     },
 }
 
@@ -315,7 +312,7 @@ pub struct AntiEntropySummary {
     /// The link's session.
     pub session: u64,
     /// The segment: the five highest bits of its positions.
-    pub range: u8,
+    pub segment: u8,
     /// The number of records.
     pub calls: u32,
     /// The sum of the hashes of their marks, which is independent of order.
@@ -328,7 +325,7 @@ pub struct Gaps {
     /// The link's session.
     pub session: u64,
     /// The summary's segment.
-    pub range: u8,
+    pub segment: u8,
     /// Every replica in that segment whose owner is the summary's sender.
     pub marks: Vec<ReplicaMark>,
 }
@@ -368,7 +365,7 @@ pub struct ClaimRejection {
     /// The ballot in the request.
     pub ballot: Ballot,
     /// The reason.
-    pub refusal: RejectionReason,
+    pub reason: RejectionReason,
 }
 
 /// The reason why a claim was rejected (rule 11).

@@ -29,10 +29,10 @@ const LENGTH_OFFSET: usize = 4;
 /// A handshake message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Greeting {
-    /// A starting node asks which incarnations of it are known. The reply is `YouAre`.
-    WhoAmI,
-    /// The reply to `WhoAmI`, after which the connection closes.
-    YouAre {
+    /// A starting node asks which incarnations of it are known. The reply is `IncarnationReply`.
+    IncarnationQuery,
+    /// The reply to `IncarnationQuery`, after which the connection closes.
+    IncarnationReply {
         /// The highest incarnation number known for the requester's name, or 0 if it is unknown.
         known: u32,
         /// The sender's incarnation and address, if it has chosen an incarnation yet.
@@ -85,17 +85,17 @@ pub enum HelloRefusal {
         max: u8,
     },
     /// The rejecting side has not chosen its incarnation yet.
-    NotYet,
+    NotReady,
     /// Both ends are the same node.
-    Yourself,
+    SameNode,
     /// The name does not match the certificate, or the message was malformed.
-    Nonsense,
+    Invalid,
 }
 
 impl Hello {
     /// Returns whether the other end and this build have a protocol version in common.
     #[must_use]
-    pub fn speaks_with_us(&self) -> bool {
+    pub fn has_common_version(&self) -> bool {
         self.wire_min <= VERSION && self.wire_max >= VERSION_MIN && self.wire_min <= self.wire_max
     }
 }
@@ -207,7 +207,7 @@ mod tests {
             wire_max: VERSION,
             ..hello()
         };
-        assert!(ours.speaks_with_us() && !foreign.speaks_with_us());
-        assert!(!hello().speaks_with_us(), "version 1 is no longer read");
+        assert!(ours.has_common_version() && !foreign.has_common_version());
+        assert!(!hello().has_common_version(), "version 1 is no longer read");
     }
 }

@@ -19,7 +19,7 @@ pub use codec::{Address, DecodeError, HEADER_BYTES, Header, decode, encode, peek
 pub use envelope::strip_envelope;
 pub(crate) use forwarded::Forwarded;
 pub use frame::{
-    Abandoned, AntiEntropySummary, Bans, Batch, Claim, ClaimRejection, Frame, Gaps,
+    AntiEntropySummary, Bans, Batch, Claim, ClaimRejection, FailureHint, Frame, Gaps,
     HandoverRequest, Isolated, Keys, Locate, LocateResult, Located, Missed, Ping, Pong, Promise,
     PromiseRecord, RejectedRecord, RejectionReason, Release, ReplicaMark, ReplicationAck, TakeOver,
 };

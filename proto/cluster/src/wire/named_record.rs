@@ -27,8 +27,8 @@ pub struct MergeAck {
     /// The owner's version.
     pub version: Version,
     /// Whether the receiver remains a replica. If not, it may drop its state.
-    pub stays: bool,
+    pub remains_replica: bool,
     /// The fingerprint of the state in the request. A replica that has changed since must send
     /// another request.
-    pub print: u64,
+    pub fingerprint: u64,
 }

@@ -28,7 +28,7 @@ pub enum Ending {
     /// Only a timer ended it. No endpoint has requested or confirmed the end.
     ByTime,
     /// An endpoint ended it or confirmed its end, so it must never be resurrected.
-    ByPhone,
+    ByEndpoint,
 }
 
 /// One version of a call. Records are ordered by ballot and then version (PROTOCOL.md rule 2).
@@ -80,13 +80,7 @@ impl Record {
         (self.ballot, self.version)
     }
 
-    /// Returns whether this is a placeholder for a record that does not exist yet (NAMES.md N2).
-    #[must_use]
-    pub fn is_nothing(&self) -> bool {
-        self.is_placeholder()
-    }
-
-    /// Returns whether this stands for a record that does not exist yet. No real one has epoch 0.
+    /// Returns whether this stands for a record that does not exist yet (NAMES.md N2). No real one has epoch 0.
     pub(crate) fn is_placeholder(&self) -> bool {
         self.ballot.epoch == 0
     }

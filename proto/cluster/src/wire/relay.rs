@@ -33,11 +33,11 @@ pub enum RelayPayload {
     /// A signal to the call's application.
     Signal {
         /// The member that expects the result.
-        asker: MemberId,
+        requester: MemberId,
         /// That member's shard.
         shard: u16,
         /// The sender's request ID, returned in [`SignalAnswer`]. It is 0 if no reply is expected.
-        ask: u64,
+        request_id: u64,
         /// The signal's content.
         body: Bytes,
     },
@@ -46,9 +46,9 @@ pub enum RelayPayload {
 impl RelayPayload {
     /// The prefix of a signal that originates its call, and of the state of a call that has not
     /// started yet (PROTOCOL.md rule 30).
-    pub const ORDER: &'static [u8] = b"\0order";
+    pub const ORIGINATE: &'static [u8] = b"\0order";
     /// The prefix of a signal that reports the state of a superseded owner (rule 29).
-    pub const OUTBID: &'static [u8] = b"\0outbid";
+    pub const SUPERSEDED: &'static [u8] = b"\0outbid";
     /// The prefix of a signal for a shared record, which applications read and change (NAMES.md
     /// N23).
     pub const SHARED: &'static [u8] = b"\0shared";
@@ -61,7 +61,7 @@ impl RelayPayload {
     #[must_use]
     pub fn order(&self) -> Option<&Bytes> {
         match self {
-            Self::Signal { body, .. } if body.starts_with(Self::ORDER) => Some(body),
+            Self::Signal { body, .. } if body.starts_with(Self::ORIGINATE) => Some(body),
             _ => None,
         }
     }
@@ -95,7 +95,7 @@ pub struct Egress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignalAnswer {
     /// The request ID of the signal.
-    pub ask: u64,
+    pub request_id: u64,
     /// The reason for rejection, or `None` if the call accepted the signal.
     pub refusal: Option<String>,
 }

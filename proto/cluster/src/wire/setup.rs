@@ -17,9 +17,9 @@ use callring_base::ids::{CallId, MemberId};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservationBatch {
     /// Whether the sender waits for verdicts. If not, it wants only objections.
-    pub asks: bool,
+    pub wants_verdicts: bool,
     /// The reservations.
-    pub notices: Vec<Reservation>,
+    pub reservations: Vec<Reservation>,
 }
 
 /// Reserves an initial INVITE's transaction for one call (SIP.md S3.1).
@@ -36,22 +36,22 @@ pub struct Reservation {
     pub target: u64,
     /// The call whose reservation of this transaction is to be replaced. It is the call itself in
     /// a refresh (S3.3).
-    pub instead: Option<CallId>,
+    pub replaces: Option<CallId>,
     /// The *fallback response*: a failure response that an arbiter sends if the owner dies before
     /// the call has a record (S3.3).
-    pub end: Bytes,
+    pub fallback_response: Bytes,
 }
 
 impl Reservation {
     /// Returns whether it has a fallback response, which the owner clears once the caller has had a
     /// final response.
     pub(crate) fn has_fallback_response(&self) -> bool {
-        !self.end.is_empty()
+        !self.fallback_response.is_empty()
     }
 
     /// Returns whether the owner repeats it to show that the call is still ringing (S3.3).
     pub(crate) fn is_refresh(&self) -> bool {
-        self.instead == Some(self.key)
+        self.replaces == Some(self.key)
     }
 }
 
@@ -68,14 +68,14 @@ pub struct Verdict {
     /// The reservation's call.
     pub key: CallId,
     /// The decision.
-    pub judgement: ReservationResult,
+    pub result: ReservationResult,
 }
 
 /// Whether a reservation is granted, or why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReservationResult {
-    /// Granted: it is the first for its transaction.
-    First,
+    /// It is the first for its transaction.
+    Granted,
     /// The transaction belongs to another call.
     Taken {
         /// That call.
@@ -161,5 +161,5 @@ pub struct SilenceReply {
     /// Its shard.
     pub shard: u16,
     /// Whether that shard responds to the sender.
-    pub heard: bool,
+    pub is_responsive: bool,
 }

@@ -257,6 +257,6 @@ fn ending(call: &ActiveCall) -> Ending {
         // call itself (rule 29).
         (Some(_), _) if call.lingering.is_some() => Ending::ByTime,
         (Some(_), false) => Ending::ByTime,
-        (Some(_), true) => Ending::ByPhone,
+        (Some(_), true) => Ending::ByEndpoint,
     }
 }

@@ -153,10 +153,10 @@ impl LocalNode {
     }
 
     /// Returns whether to close the UAs' connections: this member is draining, and another live
-    /// member is not (`View::leads_elsewhere`), so the UAs can reconnect there.
+    /// member is not (`View::has_other_serving_member`), so the UAs can reconnect there.
     pub(crate) fn should_shed_connections(&self) -> bool {
         let me = self.view.node(self.view.me.node);
-        me.is_some_and(|info| info.meta.draining) && self.view.leads_elsewhere()
+        me.is_some_and(|info| info.meta.draining) && self.view.has_other_serving_member()
     }
 
     /// Returns whether this member accepts new calls: it is neither draining nor an edge node,

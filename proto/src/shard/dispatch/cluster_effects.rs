@@ -71,34 +71,36 @@ impl Shard {
             Effect::Activated { key, .. } if is_user(key) => {
                 self.registrar.on_owned(&self.cx, key, now);
             }
-            Effect::Activated { key, .. } | Effect::Grown { key } if is_subscription(key) => {
+            Effect::Activated { key, .. } | Effect::RecordMerged { key }
+                if is_subscription(key) =>
+            {
                 self.subscriptions.on_changed(&self.cx, key, now);
             }
             Effect::Yielded { key } if is_subscription(key) => self.subscriptions.forget(key),
             // The other named records have no state outside the cluster layer.
             Effect::Activated { key, .. } | Effect::Yielded { key } if key.is_name() => {}
-            Effect::Grown { key } if is_user(key) => {
+            Effect::RecordMerged { key } if is_user(key) => {
                 self.registrar.on_merged(&mut self.cx, key, now);
             }
-            Effect::Grown { .. } => {}
+            Effect::RecordMerged { .. } => {}
             Effect::Activated {
                 key,
                 record,
                 cseq_floor,
-                asked,
+                first_message_at,
                 taken_from,
             } => {
                 let takeover = Takeover {
                     cseq_floor,
-                    requested_at: asked,
+                    requested_at: first_message_at,
                     previous_owner: taken_from,
                 };
                 self.on_activated(key, &record, takeover, now);
             }
             // `Outbid`: a record of a higher ballot has replaced `former`, whose legs the new owner
             // must learn of. That is not needed if the whole record is already on its way there.
-            Effect::Outbid { former, .. } if self.discarded.contains(&former) => {}
-            Effect::Outbid { former, ballot } => {
+            Effect::Superseded { former, .. } if self.discarded.contains(&former) => {}
+            Effect::Superseded { former, ballot } => {
                 SupersededLegs::report(&mut self.cx, &former, ballot, now);
             }
             Effect::Yielded { key } => {
@@ -119,17 +121,19 @@ impl Shard {
             } => self.on_not_found(key, message, cut_off, now),
             // A ringing call's reservation must be decided again, as after a stall, because another
             // member may have started a call for its INVITE (PROTOCOL.md rule 27).
-            Effect::Unsure { key } => self.calls().on_reservation_in_doubt(key),
-            Effect::Judged { key, judgement } => self.on_reservation_result(key, judgement, now),
+            Effect::ReservationReopened { key } => self.calls().on_reservation_in_doubt(key),
+            Effect::ReservationDecided { key, result } => {
+                self.on_reservation_result(key, result, now)
+            }
             // A call without a record needs one, for a handover or because a replica is available
             // now.
-            Effect::Expose { key } => self.calls().replicate_early(key, now),
+            Effect::RecordNeeded { key } => self.calls().replicate_early(key, now),
             // `end` is the encoded 500 that was prepared in case the call's setup fails.
-            Effect::End { key, end } => self.on_setup_failed(key, &end),
+            Effect::FallbackResponse { key, response } => self.on_setup_failed(key, &response),
             // An endpoint has abandoned its connection to a silent member (FLOWS.md F4.6).
-            Effect::Deserted => self.refreshes.rescan(now),
+            Effect::MemberFailed => self.refreshes.rescan(now),
             // No member knows the transaction of this request.
-            Effect::Nowhere { message } => self.on_unknown_transaction(message),
+            Effect::Unroutable { message } => self.on_unknown_transaction(message),
             // Another member has forwarded (*submitted*) a request or response to this one.
             Effect::Submitted(Submit { hops, flow, bytes }) => {
                 let hops = hops.saturating_add(1);
@@ -138,13 +142,15 @@ impl Shard {
             }
             // A request that this member has submitted to another needs a new member to serve it.
             // Its count of hops starts again at 0.
-            Effect::Again { flow, bytes } => {
+            Effect::Resubmit { flow, bytes } => {
                 let route = self.ingress().on_submitted(flow, bytes, 0, now);
                 self.dispatch(route, now);
             }
             Effect::Egress(egress) => self.cx.send_for_owner(egress),
             Effect::SignalAnswer(answer) => {
-                let is_for_discarded = self.discarded.on_reply(&mut self.cx, answer.ask, now);
+                let is_for_discarded =
+                    self.discarded
+                        .on_reply(&mut self.cx, answer.request_id, now);
                 if !is_for_discarded {
                     self.control_requests.on_signal_answer(&mut self.cx, answer);
                 }
@@ -340,7 +346,7 @@ impl Shard {
     /// Applies the result of an INVITE reservation, which decides which call continues if several
     /// members have started one for that INVITE (SIP.md S3.1).
     fn on_reservation_result(&mut self, key: CallId, result: ReservationResult, now: Instant) {
-        if result == ReservationResult::First {
+        if result == ReservationResult::Granted {
             self.calls().on_reservation_granted(key, now);
         } else if let Some(denied) = self.calls().drop_denied_call(key, now) {
             incoming_call::forward_to_winner(&mut self.cx, denied, result, now);
@@ -377,15 +383,15 @@ impl Shard {
                 }
             }
             RelayPayload::Signal {
-                asker,
+                requester: member,
                 shard,
-                ask,
+                request_id,
                 body,
             } => {
                 let requester = Requester {
-                    member: asker,
+                    member,
                     shard,
-                    request_id: ask,
+                    request_id,
                 };
                 self.on_signal(key, requester, body, now);
             }
@@ -482,15 +488,15 @@ impl Shard {
                 return;
             }
             RelayPayload::Signal {
-                asker,
+                requester: member,
                 shard,
-                ask,
+                request_id,
                 ref body,
             } => (
                 Requester {
-                    member: asker,
+                    member,
                     shard,
-                    request_id: ask,
+                    request_id,
                 },
                 body,
             ),
@@ -508,7 +514,7 @@ impl Shard {
             return;
         } else if key.is_name() {
             registrar::respond_not_registered(&mut self.cx, body, now);
-        } else if body.starts_with(RelayPayload::ORDER) {
+        } else if body.starts_with(RelayPayload::ORIGINATE) {
             let Err(error) = originate::check_can_claim(&self.cx, &self.calls, key, body) else {
                 return self.cx.cluster.claim_originated(key, message, now);
             };

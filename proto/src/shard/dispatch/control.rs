@@ -23,8 +23,8 @@ use callring_sip::method::Method;
 /// from outside. Some prefixes are allowed if `id` is `NO_REPLY`, because other shards of this node
 /// forward their signals that way.
 fn is_internal(id: u64, body: &[u8]) -> bool {
-    body.starts_with(RelayPayload::ORDER)
-        || body.starts_with(RelayPayload::OUTBID)
+    body.starts_with(RelayPayload::ORIGINATE)
+        || body.starts_with(RelayPayload::SUPERSEDED)
         || (id != NO_REPLY
             && [RelayPayload::SHARED, RelayPayload::CREATE]
                 .iter()

@@ -532,8 +532,9 @@ impl Shard {
             // This member has been cut off, so a UA may have repeated its request at another member
             // (PROTOCOL.md rule 39). It is redelivered only if the UA still seems to be here.
             let cluster = &self.cx.cluster;
-            messages
-                .retain(|(flow, _)| self.connections.is_open(flow) && !cluster.may_be_deserted());
+            messages.retain(|(flow, _)| {
+                self.connections.is_open(flow) && !cluster.may_have_lost_endpoints()
+            });
         }
         messages.extend(self.pin_probes.on_timeout(&mut self.cx.sender(), now));
         messages.extend(self.subscriptions.on_timeout(&mut self.cx, now));
@@ -710,7 +711,7 @@ impl Shard {
             }
         }
 
-        if self.cx.cluster.may_be_deserted() {
+        if self.cx.cluster.may_have_lost_endpoints() {
             // This member has been cut off, and its endpoints may have moved to others. Reporting
             // the lost connection would make this member take over their calls. Nothing is
             // reported, and the owners notice the loss when they next send.

@@ -43,7 +43,7 @@ pub(crate) struct OriginateRequest {
 
 impl OriginateRequest {
     pub(crate) fn read(body: &[u8]) -> Option<Self> {
-        postcard::from_bytes(body.strip_prefix(RelayPayload::ORDER)?).ok()
+        postcard::from_bytes(body.strip_prefix(RelayPayload::ORIGINATE)?).ok()
     }
 
     /// Creates the call for a newly owned record that holds only this request.
@@ -159,7 +159,7 @@ pub(crate) fn encode_request(
         ticket,
         payload,
     };
-    let body = postcard::to_extend(&request, RelayPayload::ORDER.to_vec())
+    let body = postcard::to_extend(&request, RelayPayload::ORIGINATE.to_vec())
         .map_err(|error| OriginateError::Order(error.to_string()))?;
     Ok(body.into())
 }

@@ -156,7 +156,7 @@ impl Branch {
             && (is_ended_by_caller_or_operator || !self.is_bye_rejected(other));
 
         match self.end {
-            Ending::ByPhone => Progress::HungUp,
+            Ending::ByEndpoint => Progress::HungUp,
             // A *lingering* call is one that its application may keep after its legs have ended
             // (rule 28). It ends when the application lets it, some time after the hang-up.
             Ending::ByTime if is_hung_up && self.has_sent_cdr => Progress::HungUp,

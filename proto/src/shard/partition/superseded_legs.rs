@@ -82,12 +82,12 @@ impl SupersededLegs {
     }
 
     pub(crate) fn read(body: &[u8]) -> Option<Self> {
-        postcard::from_bytes(body.strip_prefix(wire::RelayPayload::OUTBID)?).ok()
+        postcard::from_bytes(body.strip_prefix(wire::RelayPayload::SUPERSEDED)?).ok()
     }
 
     /// Reports the legs of a local record that the ballot `winner` has superseded.
     pub(crate) fn report(cx: &mut ShardContext, former: &Record, winner: Ballot, now: Instant) {
-        let head = wire::RelayPayload::OUTBID.to_vec();
+        let head = wire::RelayPayload::SUPERSEDED.to_vec();
         let body = Self::of(former, now).and_then(|legs| postcard::to_extend(&legs, head).ok());
         if let Some(body) = body {
             let message = cx.signal_message(NO_REPLY, body.into());

@@ -94,9 +94,9 @@ pub(crate) fn link(name: &str, wire: u8) -> Input {
 
 /// The frame in which `name` grants all these reservations.
 pub(crate) fn grant(name: &str, reservations: &ReservationBatch, wire: u8) -> Input {
-    let verdicts = reservations.notices.iter().map(|reservation| Verdict {
+    let verdicts = reservations.reservations.iter().map(|reservation| Verdict {
         key: reservation.key,
-        judgement: ReservationResult::First,
+        result: ReservationResult::Granted,
     });
     let verdicts = Frame::Verdicts(Verdicts {
         verdicts: verdicts.collect(),

@@ -7,13 +7,14 @@ use callring_proto::base::flow::{Connection, Flow, TlsIdentity, Transport};
 use callring_proto::base::ids::{Ballot, CallId, Incarnation, MemberId, NodeId};
 use callring_proto::base::quota::{Ban, BanStatus};
 use callring_proto::wire::{
-    Abandoned, Abstention, Address, AntiEntropySummary, Bans, Batch, Claim, ClaimRejection, Egress,
-    Ending, Frame, Gaps, Greeting, HandoverRequest, Hello, HelloRefusal, InviteOutcome, Isolated,
-    Keys, Locate, LocateResult, Located, LoginEndpoint, LoginEvent, LoginFailure, LoginReport,
-    MergeAck, MergeRequest, Missed, NotOwner, OutcomeBatch, Ping, Pong, Promise, PromiseRecord,
-    Record, RejectedRecord, RejectionReason, Relay, RelayPayload, Release, ReplicaMark,
-    ReplicationAck, Reservation, ReservationBatch, ReservationResult, SignalAnswer, SilenceQuery,
-    SilenceReply, Submit, TakeOver, TransactionQuery, TransactionReply, Verdict, Verdicts,
+    Abstention, Address, AntiEntropySummary, Bans, Batch, Claim, ClaimRejection, Egress, Ending,
+    FailureHint, Frame, Gaps, Greeting, HandoverRequest, Hello, HelloRefusal, InviteOutcome,
+    Isolated, Keys, Locate, LocateResult, Located, LoginEndpoint, LoginEvent, LoginFailure,
+    LoginReport, MergeAck, MergeRequest, Missed, NotOwner, OutcomeBatch, Ping, Pong, Promise,
+    PromiseRecord, Record, RejectedRecord, RejectionReason, Relay, RelayPayload, Release,
+    ReplicaMark, ReplicationAck, Reservation, ReservationBatch, ReservationResult, SignalAnswer,
+    SilenceQuery, SilenceReply, Submit, TakeOver, TransactionQuery, TransactionReply, Verdict,
+    Verdicts,
 };
 
 pub(crate) fn member(name: &str, number: u32) -> MemberId {
@@ -110,7 +111,7 @@ fn stream_frames() -> Vec<(&'static str, Frame)> {
         session: 7,
         upto: 502,
         echo: 1_000_000_007,
-        refused: vec![RejectedRecord {
+        rejected: vec![RejectedRecord {
             key,
             promised: ballot(3, "sip-2"),
         }],
@@ -130,13 +131,13 @@ fn stream_frames() -> Vec<(&'static str, Frame)> {
     };
     let digest = AntiEntropySummary {
         session: 7,
-        range: 0x01,
+        segment: 0x01,
         calls: 2,
         hash: 0x1122_3344_5566_7788,
     };
     let gaps = Gaps {
         session: 7,
-        range: 0x01,
+        segment: 0x01,
         marks: vec![ReplicaMark {
             key,
             ballot: ballot(2, "sip-1"),
@@ -149,7 +150,7 @@ fn stream_frames() -> Vec<(&'static str, Frame)> {
         ("ping", Frame::Ping(ping)),
         ("pong", Frame::Pong(pong)),
         ("release", Frame::Release(release)),
-        ("digest", Frame::Digest(digest)),
+        ("digest", Frame::AntiEntropySummary(digest)),
         ("gaps", Frame::Gaps(gaps)),
     ]
 }
@@ -158,13 +159,13 @@ fn stream_frames() -> Vec<(&'static str, Frame)> {
 fn ownership_frames() -> Vec<(&'static str, Frame)> {
     let key = key();
     let (low, high) = (ballot(2, "sip-1"), ballot(3, "sip-2"));
-    let located = |standing| Frame::Located(Located { key, standing });
+    let located = |result| Frame::Located(Located { key, result });
     let refuse = |rejection| {
         let ballot = high;
-        Frame::Refuse(ClaimRejection {
+        Frame::ClaimRejection(ClaimRejection {
             key,
             ballot,
-            refusal: rejection,
+            reason: rejection,
         })
     };
     let promise = |record| {
@@ -180,7 +181,9 @@ fn ownership_frames() -> Vec<(&'static str, Frame)> {
         members: record().members,
         owner_silent: true,
     };
-    let let_go = LocateResult::Unknown { let_go: Some(low) };
+    let let_go = LocateResult::Unknown {
+        released: Some(low),
+    };
     // The only value that version 1 can express.
     let any = Ballot {
         epoch: u32::MAX,
@@ -192,7 +195,9 @@ fn ownership_frames() -> Vec<(&'static str, Frame)> {
             },
         },
     };
-    let let_go_any = LocateResult::Unknown { let_go: Some(any) };
+    let let_go_any = LocateResult::Unknown {
+        released: Some(any),
+    };
     let released = PromiseRecord::Released {
         ballot: low,
         version: 300,
@@ -223,7 +228,7 @@ fn ownership_frames() -> Vec<(&'static str, Frame)> {
         ("refuse-promised", refuse(promised)),
         ("refuse-owner", refuse(is_owner)),
         ("refuse-no-copy", refuse(RejectionReason::NoCopy)),
-        ("invite", Frame::Invite(invite)),
+        ("invite", Frame::HandoverRequest(invite)),
     ]
 }
 
@@ -239,12 +244,12 @@ fn named_frames() -> Vec<(&'static str, Frame)> {
         key,
         ballot: ballot(7, "sip-3"),
         version: 301,
-        stays: true,
-        print: 77,
+        remains_replica: true,
+        fingerprint: 77,
     };
     vec![
-        ("offer", Frame::Offer(offer)),
-        ("taken", Frame::Taken(taken)),
+        ("offer", Frame::MergeRequest(offer)),
+        ("taken", Frame::MergeAck(taken)),
     ]
 }
 
@@ -265,9 +270,9 @@ fn relay_frames() -> Vec<(&'static str, Frame)> {
         bytes: bytes.clone(),
     };
     let signal = RelayPayload::Signal {
-        asker: member("sip-5", 1),
+        requester: member("sip-5", 1),
         shard: 2,
-        ask: 400,
+        request_id: 400,
         body: Bytes::from_static(br#"{"hangup":{}}"#),
     };
     let not_owner = NotOwner {
@@ -279,7 +284,7 @@ fn relay_frames() -> Vec<(&'static str, Frame)> {
         Frame::Egress(Egress { flow, bytes })
     };
     let answer = SignalAnswer {
-        ask: 400,
+        request_id: 400,
         refusal: Some("no such call".into()),
     };
     vec![
@@ -302,27 +307,27 @@ fn setup_frames() -> Vec<(&'static str, Frame)> {
         transaction,
         attempt: 7,
         target: 8,
-        instead: Some(key),
-        end: Bytes::from_static(b"what the owner wants done"),
+        replaces: Some(key),
+        fallback_response: Bytes::from_static(b"what the owner wants done"),
     };
     let reservations = ReservationBatch {
-        asks: true,
-        notices: vec![
+        wants_verdicts: true,
+        reservations: vec![
             reservation.clone(),
             Reservation {
-                instead: None,
+                replaces: None,
                 ..reservation
             },
         ],
     };
     let owner = member("sip-2", 1);
     let results = [
-        ReservationResult::First,
+        ReservationResult::Granted,
         ReservationResult::Taken { key, owner },
         ReservationResult::Merged,
         ReservationResult::Ended,
     ];
-    let verdicts = results.map(|judgement| Verdict { key, judgement });
+    let verdicts = results.map(|result| Verdict { key, result });
     let outcomes = [
         InviteOutcome::Answered,
         InviteOutcome::Refused,
@@ -345,22 +350,22 @@ fn setup_frames() -> Vec<(&'static str, Frame)> {
         bytes: Bytes::from_static(b"INVITE sip:callring@192.0.2.1 SIP/2.0\r\n\r\n"),
     };
     vec![
-        ("births", Frame::Births(reservations)),
+        ("births", Frame::Reservations(reservations)),
         (
             "verdicts",
             Frame::Verdicts(Verdicts {
                 verdicts: verdicts.to_vec(),
             }),
         ),
-        ("settled", Frame::Settled(settled)),
-        ("seek", Frame::Seek(seek)),
-        ("sought", Frame::Sought(sought)),
+        ("settled", Frame::Outcomes(settled)),
+        ("seek", Frame::TransactionQuery(seek)),
+        ("sought", Frame::TransactionReply(sought)),
         ("submit", Frame::Submit(submit)),
         ("vouch", silence_query(owner)),
         ("vouched", silence_reply(owner)),
         (
             "defer",
-            Frame::Defer(Abstention {
+            Frame::Abstention(Abstention {
                 calls: vec![record().key],
             }),
         ),
@@ -368,14 +373,14 @@ fn setup_frames() -> Vec<(&'static str, Frame)> {
 }
 
 fn silence_query(member: MemberId) -> Frame {
-    Frame::Vouch(SilenceQuery { member, shard: 3 })
+    Frame::SilenceQuery(SilenceQuery { member, shard: 3 })
 }
 
 fn silence_reply(member: MemberId) -> Frame {
-    Frame::Vouched(SilenceReply {
+    Frame::SilenceReply(SilenceReply {
         member,
         shard: 3,
-        heard: true,
+        is_responsive: true,
     })
 }
 
@@ -398,10 +403,10 @@ pub(super) fn greetings() -> Vec<(&'static str, Greeting)> {
     };
     let by = hello.incarnation;
     vec![
-        ("who-am-i", Greeting::WhoAmI),
+        ("who-am-i", Greeting::IncarnationQuery),
         (
             "you-are",
-            Greeting::YouAre {
+            Greeting::IncarnationReply {
                 known: 2,
                 me: Some((by, address)),
             },
@@ -416,9 +421,9 @@ pub(super) fn greetings() -> Vec<(&'static str, Greeting)> {
             "version",
             Greeting::Refused(HelloRefusal::Version { min: 1, max: 2 }),
         ),
-        ("not-yet", Greeting::Refused(HelloRefusal::NotYet)),
-        ("yourself", Greeting::Refused(HelloRefusal::Yourself)),
-        ("nonsense", Greeting::Refused(HelloRefusal::Nonsense)),
+        ("not-yet", Greeting::Refused(HelloRefusal::NotReady)),
+        ("yourself", Greeting::Refused(HelloRefusal::SameNode)),
+        ("nonsense", Greeting::Refused(HelloRefusal::Invalid)),
     ]
 }
 
@@ -431,9 +436,9 @@ fn member_frames(member: MemberId) -> Vec<(&'static str, Frame)> {
         left_ms: 60_000,
     };
     vec![
-        ("deaf", Frame::Deaf(Isolated { session: 5 })),
+        ("deaf", Frame::Isolated(Isolated { session: 5 })),
         ("missed", Frame::Missed(Missed { session: 5 })),
-        ("deserted", Frame::Deserted(Abandoned { member })),
+        ("deserted", Frame::FailureHint(FailureHint { member })),
         ("locate-all", Frame::LocateAll(Keys { keys: vec![key()] })),
         ("unknown", Frame::Unknown(Keys { keys: vec![key()] })),
         ("bans", Frame::Bans(Bans { bans: vec![ban] })),

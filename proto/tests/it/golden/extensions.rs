@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_base::extension::Extensions;
 use callring_base::ids::{CallId, NodeId};
-use callring_cluster::cold_start::LastMembership;
+use callring_cluster::recovery::LastMembership;
 use callring_cluster::recovery::{Contents, Head, StoredRecord, encode_change};
 use callring_cluster::wire::{
     Batch, EXTENSIONS, Frame, Promise, PromiseRecord, Record, VERSION_MIN, decode, encode,
@@ -150,7 +150,7 @@ fn store_entries_match_those_of_the_last_release() {
         cluster: 77,
         members: LastMembership {
             me: member("sip-1", 3),
-            lives: vec![member("sip-1", 3), member("sip-2", 1)],
+            incarnations: vec![member("sip-1", 3), member("sip-2", 1)],
         },
         current_at: WRITTEN,
         served: [(NodeId::of("sip-2"), WRITTEN)].into(),

@@ -131,7 +131,8 @@ impl AdmissionWeight {
             let percent = self.percent(clock.now());
             if percent != published {
                 published = percent;
-                let update = Command::UpdateMetadata(Box::new(move |meta| meta.intake = percent));
+                let update =
+                    Command::UpdateMetadata(Box::new(move |meta| meta.admission_weight = percent));
                 // The next iteration detects a closed channel.
                 let _ = control.send(update).await;
             }

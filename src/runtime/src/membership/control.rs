@@ -339,7 +339,7 @@ impl ControlTask {
         }
         for member in active {
             // Any packet on a link is a sign of life.
-            self.membership.set_heard_as(member, now);
+            self.membership.on_frame_from_member(member, now);
         }
 
         fabric.dial_due();
@@ -439,8 +439,8 @@ impl ControlTask {
     async fn publish_activity(&mut self) {
         let is_refreshing = self.counters.is_refreshing_targets();
         // The metadata calls this flag `telling`.
-        if is_refreshing != self.meta.telling {
-            self.meta.telling = is_refreshing;
+        if is_refreshing != self.meta.is_notifying_endpoints {
+            self.meta.is_notifying_endpoints = is_refreshing;
             self.publish_own_metadata().await;
         }
 

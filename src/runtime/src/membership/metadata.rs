@@ -26,8 +26,8 @@ use callring_proto::base::cdr::CdrSink;
 use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
 use callring_proto::base::peer::PeerReportMap;
 use callring_proto::base::time::Instant;
-use callring_proto::cluster::cold_start::ColdStartState;
 use callring_proto::cluster::membership::Identity;
+use callring_proto::cluster::recovery::RecoveryState;
 use callring_proto::cluster::view::{Metadata, Role, SharedIp, View};
 use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion,
@@ -384,15 +384,15 @@ fn encode_metadata(meta: &Metadata) -> Vec<(String, String)> {
         Role::Edge => "edge",
     };
 
-    let cold_start = &meta.night;
-    let is_unread = cold_start.is_store_unread();
-    // In memory, an unread store is `Woke` with a placeholder member in its list. A release that
+    let recovery = &meta.recovery;
+    let is_unread = recovery.is_store_unread();
+    // In memory, an unread store is `Recovered` with a placeholder member in its list. A release that
     // does not know the placeholder would mistake it for a real member, so the list is sent empty,
     // and the key `store_unread` carries the flag.
-    let published_cold_start = if is_unread {
-        ColdStartState::Woke([].into())
+    let published_recovery = if is_unread {
+        RecoveryState::Recovered([].into())
     } else {
-        cold_start.clone()
+        recovery.clone()
     };
 
     let cdr_sinks = meta.cdr_sinks.as_ref().map(|sinks| {
@@ -404,7 +404,7 @@ fn encode_metadata(meta: &Metadata) -> Vec<(String, String)> {
         ("zone", meta.zone.to_string()),
         ("site", meta.site.to_string()),
         ("labels", meta.labels.join(" ")),
-        ("intake", meta.intake.to_string()),
+        ("intake", meta.admission_weight.to_string()),
         ("weight", meta.weight.to_string()),
         ("role", role.to_owned()),
         ("draining", meta.draining.to_string()),
@@ -414,8 +414,8 @@ fn encode_metadata(meta: &Metadata) -> Vec<(String, String)> {
         ("shards", meta.shards.to_string()),
         ("config_hash", format!("{:016x}", meta.config_hash)),
         ("load", meta.load.to_string()),
-        ("telling", meta.telling.to_string()),
-        ("night", serde_json::json!(published_cold_start).to_string()),
+        ("telling", meta.is_notifying_endpoints.to_string()),
+        ("night", serde_json::json!(published_recovery).to_string()),
         ("store_unread", is_unread.to_string()),
         ("shared_ips", serde_json::json!(meta.shared_ips).to_string()),
         (COMPLETE_KEY, "1".to_owned()),
@@ -447,9 +447,9 @@ fn decode_metadata<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata
         zone: get("zone").unwrap_or_default().into(),
         site: get("site").unwrap_or_default().into(),
         labels: labels.take(LISTED_MAX).map(Into::into).collect(),
-        intake: number("intake")
+        admission_weight: number("intake")
             .and_then(|percent| u8::try_from(percent.min(100)).ok())
-            .unwrap_or(default.intake),
+            .unwrap_or(default.admission_weight),
         weight: number_u16("weight").unwrap_or(default.weight),
         role: match get("role") {
             Some("edge") => Role::Edge,
@@ -468,9 +468,9 @@ fn decode_metadata<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata
         load: number("load")
             .and_then(|load| u32::try_from(load).ok())
             .unwrap_or_default(),
-        telling: get("telling") == Some("true"),
-        night: match get("store_unread") {
-            Some("true") => ColdStartState::store_unread(),
+        is_notifying_endpoints: get("telling") == Some("true"),
+        recovery: match get("store_unread") {
+            Some("true") => RecoveryState::store_unread(),
             _ => serde_json::from_str(get("night").unwrap_or_default()).unwrap_or_default(),
         },
         shared_ips: shared_ips.into_iter().take(LISTED_MAX).collect(),
@@ -500,7 +500,7 @@ mod tests {
             zone: "rack-a".into(),
             site: "west".into(),
             labels: vec!["gpu".into(), "tier=2".into()],
-            intake: 30,
+            admission_weight: 30,
             weight: 250,
             role: Role::Edge,
             draining: true,
@@ -510,8 +510,8 @@ mod tests {
             shards: 8,
             config_hash: u64::MAX - 1,
             load: 77,
-            telling: true,
-            night: ColdStartState::store_unread(),
+            is_notifying_endpoints: true,
+            recovery: RecoveryState::store_unread(),
             shared_ips: vec![SharedIp {
                 address: [10, 0, 0, 10].into(),
                 is_held: true,

@@ -176,9 +176,7 @@ pub(crate) fn random_keys() -> Result<SealKeys, StartError> {
     })
 }
 
-/// Builds the metadata that this member gossips at startup. `intake` is the percentage of its
-/// normal share of new calls that it accepts. `telling` is whether it is sending target refreshes
-/// for calls that it has taken over, and `night` is its state of recovery from the store.
+/// Builds the metadata that this member gossips at startup.
 pub(crate) fn own_metadata(
     config: &NodeConfig,
     version: &str,
@@ -194,7 +192,7 @@ pub(crate) fn own_metadata(
             .iter()
             .map(|label| label.as_str().into())
             .collect(),
-        intake: AdmissionWeight::new(&config.placement).percent(Instant::START),
+        admission_weight: AdmissionWeight::new(&config.placement).percent(Instant::START),
         weight: config.weight,
         role: config.role,
         draining: false,
@@ -209,8 +207,8 @@ pub(crate) fn own_metadata(
         shards: config.shards,
         config_hash: config.config_hash,
         load: 0,
-        telling: false,
-        night: recovery.map(Recovery::first_state).unwrap_or_default(),
+        is_notifying_endpoints: false,
+        recovery: recovery.map(Recovery::first_state).unwrap_or_default(),
         shared_ips: shared_ips::of_listeners(&config.sip),
         cdr_sinks: Some(config.apps.cdr_sinks().to_vec()),
     }

@@ -216,8 +216,8 @@ impl NodeRuntime {
     /// Waits while client connections are closed at a limited rate, which avoids a reconnection
     /// storm on the other members.
     async fn move_connections(&self, deadline: Instant) {
-        // `leads_elsewhere` is true if another live member is not draining.
-        if !self.views.borrow().leads_elsewhere() {
+        // `has_other_serving_member` is true if another live member is not draining.
+        if !self.views.borrow().has_other_serving_member() {
             return; // no other member to reconnect to
         }
 
@@ -408,7 +408,7 @@ impl NodeRuntime {
         let all_refreshed = |view: &Arc<View>| {
             !view
                 .live()
-                .any(|member| member.id != view.me && member.meta.telling)
+                .any(|member| member.id != view.me && member.meta.is_notifying_endpoints)
         };
         if self.is_alone() || !self.has_node_scoped_address {
             return;

@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use callring_proto::base::ids::NodeId;
-use callring_proto::cluster::cold_start::ColdStartState;
 use callring_proto::cluster::recovery::ActivityReport;
+use callring_proto::cluster::recovery::RecoveryState;
 use tokio::sync::mpsc;
 
 use crate::membership::control::Command;
@@ -48,10 +48,9 @@ impl StoreHost for NodeStoreHost {
         let _ = inbox.blocking_send(LocalInput::Store(input));
     }
 
-    async fn publish(&self, state: ColdStartState) {
+    async fn publish(&self, state: RecoveryState) {
         if let Some(commands) = self.commands.upgrade() {
-            // `night` is the metadata field for the state of recovery.
-            let update = Command::UpdateMetadata(Box::new(|meta| meta.night = state));
+            let update = Command::UpdateMetadata(Box::new(|meta| meta.recovery = state));
             let _ = commands.send(update).await;
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! A client without a valid certificate fails in the handshake, which logs one line.
 //!
-//! The dialling node sends the first message. `WhoAmI` only asks which incarnation number (the
+//! The dialling node sends the first message. `IncarnationQuery` only asks which incarnation number (the
 //! number of one run of a node) the sender's name last had, and creates no link. `Hello` requests a
 //! link, and the response is `Welcome` with the link's session number, or `Refused`. The session
 //! number rises with each new link between the two nodes. Until that response, the connection
@@ -139,10 +139,10 @@ async fn respond_to_hello(
         .map_err(|_| HelloError::Timeout)??;
 
     match hello::read_plausible(&name, &mut receive).await? {
-        Greeting::WhoAmI => {
+        Greeting::IncarnationQuery => {
             let response = {
                 let table = fabric.table();
-                Greeting::YouAre {
+                Greeting::IncarnationReply {
                     known: table.used_incarnation_number(node),
                     me: table
                         .incarnation
@@ -156,7 +156,7 @@ async fn respond_to_hello(
         Greeting::Hello(remote_hello) => {
             if let Some(by) = superseded_by(fabric, &remote_hello) {
                 let _ = fabric.events.send(FabricEvent::Superseded(by)).await;
-                refuse(&mut send, HelloRefusal::NotYet).await?;
+                refuse(&mut send, HelloRefusal::NotReady).await?;
                 return Ok(None);
             }
 
@@ -215,7 +215,7 @@ fn accept_hello(fabric: &Fabric, name: &str, remote_hello: &Hello) -> Result<Hel
         table.latest_incarnation(node),
     )?;
 
-    let incarnation = table.incarnation.ok_or(HelloRefusal::NotYet)?;
+    let incarnation = table.incarnation.ok_or(HelloRefusal::NotReady)?;
     let session = table.next_session(fabric.node, node, remote_hello.session);
     let known = table.used_incarnation_number(node);
     Ok(own_hello(fabric, incarnation, session, known))

@@ -108,7 +108,7 @@ async fn exchange_hellos(
         let mut table = fabric.table();
         table.record_address(address, node);
         if node == fabric.node {
-            return Err(HelloError::Rejected(HelloRefusal::Yourself));
+            return Err(HelloError::Rejected(HelloRefusal::SameNode));
         }
         if table.links.contains_key(&node) {
             return Err(HelloError::AlreadyLinked);
@@ -116,7 +116,7 @@ async fn exchange_hellos(
 
         let incarnation = table
             .incarnation
-            .ok_or(HelloError::Rejected(HelloRefusal::NotYet))?;
+            .ok_or(HelloError::Rejected(HelloRefusal::NotReady))?;
         let known = table.used_incarnation_number(node);
         (
             incarnation,
@@ -171,13 +171,13 @@ pub(super) async fn query_incarnation(
     let exchange = async {
         let name = tls::peer_name(&connection).ok_or(HelloError::NoNodeName)?;
         if NodeId::of(&name) == fabric.node {
-            return Err(HelloError::Rejected(HelloRefusal::Yourself));
+            return Err(HelloError::Rejected(HelloRefusal::SameNode));
         }
 
         let (mut send, mut receive) = connection.open_bi().await?;
-        hello::write(&mut send, &Greeting::WhoAmI).await?;
+        hello::write(&mut send, &Greeting::IncarnationQuery).await?;
         match hello::read_plausible(&name, &mut receive).await? {
-            Greeting::YouAre { known, me } => Ok(SeedResponse {
+            Greeting::IncarnationReply { known, me } => Ok(SeedResponse {
                 highest_incarnation_number: known,
                 is_member: me.is_some(),
             }),

@@ -110,9 +110,9 @@ fn highest_number(greeting: &Greeting) -> u64 {
             let scaled_session = hello.session >> 16;
             u64::from(incarnation).max(scaled_session)
         }
-        Greeting::YouAre { known, .. } => (*known).into(),
+        Greeting::IncarnationReply { known, .. } => (*known).into(),
         Greeting::Refused(HelloRefusal::Superseded { by }) => by.number.into(),
-        Greeting::WhoAmI | Greeting::Refused(_) => 0,
+        Greeting::IncarnationQuery | Greeting::Refused(_) => 0,
     }
 }
 
@@ -125,13 +125,13 @@ pub(super) fn check(
     latest: Option<Incarnation>,
 ) -> Result<(), HelloRefusal> {
     if hello.name != name || hello.incarnation.number == 0 || hello.shards == 0 {
-        return Err(HelloRefusal::Nonsense);
+        return Err(HelloRefusal::Invalid);
     }
     if NodeId::of(name) == me {
-        return Err(HelloRefusal::Yourself);
+        return Err(HelloRefusal::SameNode);
     }
     // The two nodes need a common version of the wire protocol.
-    if !hello.speaks_with_us() {
+    if !hello.has_common_version() {
         return Err(HelloRefusal::Version {
             min: VERSION_MIN,
             max: VERSION,
@@ -170,7 +170,7 @@ mod tests {
             name: "c".into(),
             ..good.clone()
         };
-        assert_eq!(check(&renamed, None), Err(HelloRefusal::Nonsense));
+        assert_eq!(check(&renamed, None), Err(HelloRefusal::Invalid));
         let future = Hello {
             wire_min: VERSION + 1,
             wire_max: VERSION + 1,
@@ -181,6 +181,6 @@ mod tests {
             Err(HelloRefusal::Version { .. })
         ));
         let own = super::check(&good, "b", NodeId::of("b"), None);
-        assert_eq!(own, Err(HelloRefusal::Yourself));
+        assert_eq!(own, Err(HelloRefusal::SameNode));
     }
 }

@@ -389,8 +389,8 @@ impl FrameDispatcher {
     async fn deliver(&self, buffer: &mut BytesMut, stream: StreamKind) -> Result<u64, LinkEnd> {
         let mut count = 0;
         while let Some((header, bytes)) = wire::split(buffer).map_err(LinkEnd::malformed)? {
-            // `is_lane` is true for the frames that belong on the replication stream.
-            if header.is_lane() != (stream == StreamKind::Replication) {
+            // `is_replication` is true for the frames that belong on the replication stream.
+            if header.is_replication() != (stream == StreamKind::Replication) {
                 return Err(LinkEnd::malformed("a frame on the wrong kind of stream"));
             }
 

@@ -1,4 +1,4 @@
-//! Tests whether a member's cluster address is reachable, with a QUIC handshake and a `WhoAmI`
+//! Tests whether a member's cluster address is reachable, with a QUIC handshake and a `IncarnationQuery`
 //! query. That query only asks for the sender's last incarnation number, so the member does not
 //! link to the sender.
 //!
@@ -82,9 +82,9 @@ pub async fn probe(
 async fn query(connection: &quinn::Connection) -> Result<ProbeResponse, HelloError> {
     let name = tls::peer_name(connection).ok_or(HelloError::NoNodeName)?;
     let (mut send, mut receive) = connection.open_bi().await?;
-    hello::write(&mut send, &Greeting::WhoAmI).await?;
+    hello::write(&mut send, &Greeting::IncarnationQuery).await?;
     match hello::read(&mut receive).await? {
-        Greeting::YouAre { .. } => Ok(ProbeResponse {
+        Greeting::IncarnationReply { .. } => Ok(ProbeResponse {
             name,
             rtt: connection.rtt(),
         }),

@@ -260,7 +260,7 @@ impl<M: ShardMachine> ShardLoop<M> {
     }
 
     /// Queues a frame, which is a message for another member, on the link to that member. A frame
-    /// for which `is_lane` is true goes on the link's replication stream, and any other on its
+    /// for which `is_replication` is true goes on the link's replication stream, and any other on its
     /// stream of one-way messages.
     fn send_frame(&mut self, to: MemberId, bytes: Bytes) {
         let Some(MemberLink { sender, .. }) = self.links.get(&to) else {
@@ -269,7 +269,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         };
 
         match wire::peek(&bytes) {
-            Ok(header) if header.is_lane() => sender.send_replication(bytes),
+            Ok(header) if header.is_replication() => sender.send_replication(bytes),
             Ok(_) => sender.send_short(bytes),
             Err(error) => {
                 tracing::error!(%error, "dropping a malformed outgoing message to a member");

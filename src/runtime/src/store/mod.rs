@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use callring_proto::base::ids::NodeId;
-use callring_proto::cluster::cold_start::ColdStartState;
 use callring_proto::cluster::recovery::ActivityReport;
+use callring_proto::cluster::recovery::RecoveryState;
 
 pub use self::disk::Disk;
 #[doc(hidden)]
@@ -156,7 +156,7 @@ pub(crate) trait StoreHost: Send + Sync {
     async fn send(&self, shard: u16, input: StoreInput);
     fn blocking_send(&self, shard: u16, input: StoreInput);
     /// Advertises the state of recovery to the other members.
-    async fn publish(&self, state: ColdStartState);
+    async fn publish(&self, state: RecoveryState);
     fn set_reporter(&self, reporter: Reporter);
     /// Requests a member's report.
     async fn request_report(&self, member: NodeId) -> Result<ActivityReport, String>;

@@ -6,12 +6,12 @@
 //! was down. Each member therefore reports when it last saw each node serve, and these reports are
 //! the *evidence* by which each record is assessed.
 //!
-//! The node advertises its progress as a [`ColdStartState`]:
+//! The node advertises its progress as a [`RecoveryState`]:
 //!
-//! - `Waits`: it is still recovering.
-//! - `Woke`: it has recently loaded its records, and is serving. A node that serves without having
-//!   been able to read its store advertises a special `Woke`: [`ColdStartState::store_unread`].
-//! - `Over`: it has been serving for [`LATE_JOIN`], after which other nodes with a store are no
+//! - `Waiting`: it is still recovering.
+//! - `Recovered`: it has recently loaded its records, and is serving. A node that serves without having
+//!   been able to read its store advertises a special `Recovered`: [`RecoveryState::store_unread`].
+//! - `Established`: it has been serving for [`LATE_JOIN`], after which other nodes with a store are no
 //!   longer expected back.
 
 use std::io;
@@ -20,11 +20,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_proto::base::ids::{CallId, NodeId};
-use callring_proto::cluster::cold_start::{ColdStartState, LastMembership};
 use callring_proto::cluster::recovery::{
     Activity, AssessedRecord, Change, Contents, Evidence, Head, LATE_JOIN, StoredRecord,
     missing_nodes, others_serve,
 };
+use callring_proto::cluster::recovery::{LastMembership, RecoveryState};
 use callring_proto::cluster::view::{MemberInfo, View};
 use callring_proto::sip::locator::Sealer;
 use tokio::sync::{oneshot, watch};
@@ -78,8 +78,8 @@ impl Loaded {
 }
 
 /// Returns the recovery state that a member advertises.
-fn cold_start_state(member: &MemberInfo) -> &ColdStartState {
-    &member.meta.night
+fn recovery_state(member: &MemberInfo) -> &RecoveryState {
+    &member.meta.recovery
 }
 
 async fn read(options: &StoreOptions, cluster: u64) -> io::Result<Loaded> {
@@ -181,12 +181,12 @@ impl Recovery {
             .map_or(0, |last_members| last_members.me.incarnation.number)
     }
 
-    /// The recovery state that the node publishes first. `lives` lists the members that the store's
+    /// The recovery state that the node publishes first. It lists the members that the store's
     /// head names.
-    pub(crate) fn first_state(&self) -> ColdStartState {
-        ColdStartState::Waits(
+    pub(crate) fn first_state(&self) -> RecoveryState {
+        RecoveryState::Waiting(
             self.last_members()
-                .map_or(&[][..], |last_members| &last_members.lives)
+                .map_or(&[][..], |last_members| &last_members.incarnations)
                 .into(),
         )
     }
@@ -234,13 +234,16 @@ impl Recovery {
             tracing::warn!(
                 "the node serves without its store, and restores its records once it can be read"
             );
-            node.host.publish(ColdStartState::store_unread()).await;
+            node.host.publish(RecoveryState::store_unread()).await;
             spawn(node.recover_later(self.cluster));
         }
 
-        let all_serve =
-            |view: &Arc<View>| !view.live().any(|member| cold_start_state(member).waits());
-        // Give the other members time to leave the state `Waits`. If this times out, startup
+        let all_serve = |view: &Arc<View>| {
+            !view
+                .live()
+                .any(|member| recovery_state(member).is_waiting())
+        };
+        // Give the other members time to leave the state `Waiting`. If this times out, startup
         // continues, but the shards go on waiting.
         let _ = timeout(PROGRESS_TIMEOUT, views.wait_for(all_serve)).await;
         Ok(())
@@ -322,9 +325,11 @@ impl RecoveryContext {
 
         let view = self.view();
         let me = view.member(view.me);
-        if me.is_some_and(|me| *cold_start_state(me) != ColdStartState::Over) {
+        if me.is_some_and(|me| *recovery_state(me) != RecoveryState::Established) {
             self.host
-                .publish(ColdStartState::Woke(last_members.lives.as_slice().into()))
+                .publish(RecoveryState::Recovered(
+                    last_members.incarnations.as_slice().into(),
+                ))
                 .await;
         }
     }
@@ -374,7 +379,7 @@ impl RecoveryContext {
     async fn wait_for_members(&self, last_members: &LastMembership, deadline: Instant) {
         let mut views = self.views.clone();
         let mut logged_missing = 0;
-        let of = last_members.lives.len();
+        let of = last_members.incarnations.len();
         let limit_s = self.options.patience.as_secs();
 
         loop {
@@ -429,8 +434,8 @@ impl RecoveryContext {
                 let host = self.host.clone();
                 let member = member.clone();
                 requests.spawn_boxed(async move {
-                    let report = match cold_start_state(&member) {
-                        ColdStartState::None => Ok(None),
+                    let report = match recovery_state(&member) {
+                        RecoveryState::NoStore => Ok(None),
                         _ => host.request_report(member.id.node).await.map(Some),
                     };
                     (member, report, wall())
@@ -516,10 +521,10 @@ impl RecoveryContext {
                 let _ = self.writer.try_send(Job::Write(Batch::default()));
             }
 
-            if let Some(ColdStartState::Woke(_)) = view.member(view.me).map(cold_start_state)
+            if let Some(RecoveryState::Recovered(_)) = view.member(view.me).map(recovery_state)
                 && serving_since.get_or_insert_with(Instant::now).elapsed() >= LATE_JOIN
             {
-                self.host.publish(ColdStartState::Over).await;
+                self.host.publish(RecoveryState::Established).await;
             }
 
             tokio::select! {

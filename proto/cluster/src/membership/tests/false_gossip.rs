@@ -63,7 +63,7 @@ fn jumps_and_other_addresses_change_nothing() {
             .as_ref()
             .unwrap()
             .counts()
-            .disbelieved,
+            .implausible,
         6
     );
 }
@@ -73,7 +73,9 @@ fn only_a_responsive_member_changes_its_incarnation() {
     let mut net = GossipNetwork::joined(3, MembershipConfig::lan(), 1);
     let victim = identity(&net, 0);
     let next = victim.raised_to(2);
-    net.with(1, |node, now| node.set_heard_as(victim.member(), now));
+    net.with(1, |node, now| {
+        node.on_frame_from_member(victim.member(), now)
+    });
     inject(&mut net, 1, Message::Gossip, &[Member::alive(next.clone())]);
     assert!(net.view(1).is_live(victim.member()));
     net.with(1, |node, now| node.set_linked(next.clone(), now));

@@ -1,5 +1,4 @@
-//! The recovery state that a member publishes, and the members that it writes to its store's head
-//! (PROTOCOL.md rule 31).
+//! The members that a node lists in its store's head (PROTOCOL.md rule 31).
 //!
 //! The *head* is the entry that describes a store. It lists the members that had a store when it
 //! was written, and a restarted node waits for those before it decides about its own records.
@@ -7,8 +6,7 @@
 use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
-pub use crate::view::ColdStartState;
-use crate::view::{MemberInfo, Metadata, View};
+use crate::view::{MemberInfo, RecoveryState, View};
 use callring_base::ids::MemberId;
 
 /// The members with a store that were live at this member's last write. After a restart, comparing
@@ -18,12 +16,12 @@ pub struct LastMembership {
     /// The member that wrote the list.
     pub me: MemberId,
     /// The incarnations of all members that had a store, including `me`.
-    pub lives: Vec<MemberId>,
+    pub incarnations: Vec<MemberId>,
 }
 
 /// Returns whether the member's metadata has arrived, and shows that it has a store.
 fn has_store(info: &&MemberInfo) -> bool {
-    info.known && *info.meta.cold_start() != ColdStartState::None
+    info.known && info.meta.recovery != RecoveryState::NoStore
 }
 
 impl LastMembership {
@@ -40,11 +38,16 @@ impl LastMembership {
         let is_draining = own_meta.is_some_and(|meta| meta.draining);
         let is_missed =
             |old: &&MemberId| is_draining && members.iter().all(|member| member.node != old.node);
-        let missed: Vec<MemberId> = self.lives.iter().filter(is_missed).copied().collect();
+        let missed: Vec<MemberId> = self
+            .incarnations
+            .iter()
+            .filter(is_missed)
+            .copied()
+            .collect();
         members.extend(missed);
 
-        if let Some(ColdStartState::Waits(last) | ColdStartState::Woke(last)) =
-            own_meta.map(Metadata::cold_start)
+        if let Some(RecoveryState::Waiting(last) | RecoveryState::Recovered(last)) =
+            own_meta.map(|meta| &meta.recovery)
         {
             let is_expected = |old: &&MemberId| {
                 let is_back = view.node(old.node).is_some_and(|info| info.id != **old);
@@ -58,7 +61,7 @@ impl LastMembership {
         members.dedup();
         Self {
             me: view.me,
-            lives: members,
+            incarnations: members,
         }
     }
 }
@@ -69,6 +72,7 @@ mod tests {
 
     use super::*;
     use crate::test_fixtures::alive;
+    use crate::view::Metadata;
     use callring_base::ids::{Incarnation, NodeId};
 
     /// For example, 21 is the first incarnation of node 2.
@@ -84,10 +88,10 @@ mod tests {
     }
 
     /// Returns the view of the first member in `all`.
-    fn view(all: &[(u32, ColdStartState)], draining: bool) -> View {
-        let info = |(number, cold_start): &(u32, ColdStartState)| {
+    fn view(all: &[(u32, RecoveryState)], draining: bool) -> View {
+        let info = |(number, recovery): &(u32, RecoveryState)| {
             let meta = Metadata {
-                night: cold_start.clone(),
+                recovery: recovery.clone(),
                 draining,
                 ..Metadata::default()
             };
@@ -98,31 +102,36 @@ mod tests {
 
     fn last_membership() -> LastMembership {
         let (me, members) = (member_id(11), member_ids(&[11, 21, 31]).to_vec());
-        LastMembership { me, lives: members }
+        LastMembership {
+            me,
+            incarnations: members,
+        }
     }
 
     #[test]
     fn a_node_that_is_not_back_stays_in_the_head_while_it_is_expected() {
         let next = |state| {
-            let members = [(12, state), (22, ColdStartState::Over)];
-            LastMembership::default().next(&view(&members, false)).lives
+            let members = [(12, state), (22, RecoveryState::Established)];
+            LastMembership::default()
+                .next(&view(&members, false))
+                .incarnations
         };
         assert_eq!(
-            next(ColdStartState::Woke(member_ids(&[11, 21, 31]))),
+            next(RecoveryState::Recovered(member_ids(&[11, 21, 31]))),
             *member_ids(&[12, 22, 31])
         );
-        assert_eq!(next(ColdStartState::store_unread()), *member_ids(&[12, 22]));
-        assert_eq!(next(ColdStartState::Over), *member_ids(&[12, 22]));
+        assert_eq!(next(RecoveryState::store_unread()), *member_ids(&[12, 22]));
+        assert_eq!(next(RecoveryState::Established), *member_ids(&[12, 22]));
     }
 
     #[test]
     fn draining_member_drops_no_entry() {
         let there = [
-            (11, ColdStartState::Over),
-            (22, ColdStartState::Over),
-            (41, ColdStartState::None),
+            (11, RecoveryState::Established),
+            (22, RecoveryState::Established),
+            (41, RecoveryState::NoStore),
         ];
-        let next = |draining| last_membership().next(&view(&there, draining)).lives;
+        let next = |draining| last_membership().next(&view(&there, draining)).incarnations;
         assert_eq!(next(false), *member_ids(&[11, 22]));
         assert_eq!(next(true), *member_ids(&[11, 22, 31]));
     }
