@@ -122,8 +122,6 @@ pub enum Input {
         session: u64,
         /// How many shards the member has.
         shards: u16,
-        /// The highest version of the protocol between nodes that the member supports.
-        wire: u8,
     },
     /// A link ended.
     LinkDown {

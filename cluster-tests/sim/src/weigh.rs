@@ -145,7 +145,6 @@ fn node(me: MemberId, view: &Arc<View>) -> Node {
         apps: Apps::from(Answer::default()).shares(quotas),
         view: Arc::clone(view),
         seed: [9; 32],
-        wire_max: callring_proto::wire::VERSION,
         joined_by: None,
         move_rate: 200,
     });
@@ -188,7 +187,6 @@ impl Bench {
                     member: *other,
                     session: 1,
                     shards: 1,
-                    wire: callring_proto::wire::VERSION,
                 };
                 bench.turn(at, || Some(link));
             }

@@ -9,7 +9,6 @@ use callring_proto::cluster::membership::Identity;
 use callring_proto::cluster::view::Metadata;
 use callring_proto::io::{Input, Output};
 use callring_proto::shard::Listener;
-use callring_proto::wire;
 use callring_runtime::node::{LEAVE_FLUSH, NONCE_EPOCH};
 use callring_sim::Fault;
 use callring_sim::scripted::{Clock, NOMINAL_PPM, NodeSetup, ScriptedCluster, fabric_addr};
@@ -164,7 +163,6 @@ impl ReplayCluster {
 fn supported(meta: Metadata) -> Metadata {
     Metadata {
         shards: meta.shards.max(1),
-        wire: meta.wire.min(wire::VERSION),
         ..meta
     }
 }

@@ -138,7 +138,7 @@ pub struct Metadata {
     pub sip: Vec<Arc<str>>,
     /// The software version.
     pub version: Arc<str>,
-    /// The highest wire version that it supports.
+    /// The highest wire version that it supports. Only members of release 0.1.2 act on it.
     pub wire: u8,
     /// How many shards it runs.
     pub shards: u16,

@@ -53,9 +53,6 @@ pub struct ShardConfig {
     pub view: Arc<View>,
     /// This shard's random seed.
     pub seed: Seed,
-    /// The highest version of the protocol between nodes to use. Normally
-    /// [`callring_cluster::wire::VERSION`].
-    pub wire_max: u8,
     /// Set if other members are known to exist. SIP is dropped until their links are up, or until
     /// this deadline.
     pub joined_by: Option<Instant>,

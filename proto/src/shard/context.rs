@@ -84,6 +84,7 @@ impl ShardContext {
             kinds,
             rng::fork(&mut rng),
         );
+        cluster.report_discarded();
         cluster.report_superseded(config.apps.any_lingers());
         cluster.set_minority_policy(config.apps.minority_policy());
         if config.joined_by.is_none() {
@@ -261,7 +262,6 @@ impl ShardContext {
 
         self.cluster.on_view(Arc::clone(&view), now);
         let before = self.node.set_view(view, now);
-        self.on_wire_change();
         self.update_missing_cdr_sink();
         before
     }
@@ -276,16 +276,6 @@ impl ShardContext {
     fn update_missing_cdr_sink(&mut self) {
         let missing = self.node.view.missing_cdr_sink(self.apps.cdr_sinks());
         self.apps.set_missing_cdr_sink(missing);
-    }
-
-    /// Applies a change of the lowest protocol version among the linked members.
-    ///
-    /// After a partition, a member that gives up a call sends its record to the remaining owner,
-    /// which reconciles the two states. That needs the record's *lineage* (its history of owners
-    /// and versions), so it is enabled only while every member supports that (PROTOCOL.md rule 22).
-    pub(crate) fn on_wire_change(&mut self) {
-        let has_lineage = self.node.common_wire() >= wire::EXTENSIONS;
-        self.cluster.report_discarded(has_lineage);
     }
 
     /// Returns the node's resource quotas, if any are configured.
@@ -312,7 +302,7 @@ impl ShardContext {
 
     /// Handles a frame from a member. An undecodable frame is counted and dropped.
     pub(crate) fn on_frame(&mut self, from: MemberId, session: u64, bytes: &Bytes, now: Instant) {
-        match wire::decode(bytes, self.node.wire_max) {
+        match wire::decode(bytes) {
             Ok((_, Frame::Bans(wire::Bans { bans }))) => {
                 for ban in bans {
                     self.admission().on_ban(ban, now);

@@ -10,7 +10,6 @@ use callring_proto::cluster::view::{MemberInfo, MemberState, Metadata, View};
 use callring_proto::io::Input;
 use callring_proto::shard::{Listener, Scope, ShardConfig};
 use callring_proto::sip::locator::{SealKey, SealKeys, Sealer};
-use callring_proto::wire;
 
 use crate::scripted;
 
@@ -74,13 +73,12 @@ pub fn udp_flow(remote: &str) -> Flow {
     }
 }
 
-/// A link to a member with one shard that supports wire versions up to `wire`.
-pub fn link_up(member: MemberId, session: u64, wire: u8) -> Input {
+/// A link to a member with one shard.
+pub fn link_up(member: MemberId, session: u64) -> Input {
     Input::LinkUp {
         member,
         session,
         shards: 1,
-        wire,
     }
 }
 
@@ -100,7 +98,6 @@ pub fn shard_config(apps: Apps) -> ShardConfig {
         apps,
         view: Arc::new(View::new(1, member(1), members)),
         seed: [9; 32],
-        wire_max: wire::VERSION,
         joined_by: None,
         move_rate: 200,
     }

@@ -21,7 +21,7 @@ use callring_proto::io::{
 };
 use callring_proto::shard::{Scope, Shard, ShardConfig};
 use callring_proto::sip::{Message, Method};
-use callring_proto::wire::{Address, Frame, VERSION, encode};
+use callring_proto::wire::{Address, Frame, encode};
 
 use crate::dns::Zone;
 use crate::links::Links;
@@ -596,7 +596,7 @@ impl World {
             from_shard: 0,
             to_shard: 0,
         };
-        let bytes = encode(address, frame, VERSION).expect("the frame is within the size limit");
+        let bytes = encode(address, frame);
         let (from, session) = (member(from), 1);
         self.input(
             to,
@@ -688,7 +688,7 @@ impl World {
 
     fn link(&mut self, pairs: impl Iterator<Item = (usize, usize)>) {
         for (at, with) in pairs {
-            self.input(at, link_up(member(with), self.session, VERSION));
+            self.input(at, link_up(member(with), self.session));
         }
     }
 

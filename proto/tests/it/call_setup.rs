@@ -8,9 +8,7 @@ use callring_proto::io::Output;
 use callring_proto::shard::Shard;
 use callring_proto::sip::HeaderName;
 use callring_proto::sip::locator::Locator;
-use callring_proto::wire::{
-    Frame, ReservationBatch, ReservationResult, VERSION, Verdict, Verdicts, decode,
-};
+use callring_proto::wire::{Frame, ReservationBatch, ReservationResult, Verdict, Verdicts, decode};
 use callring_testkit::{MS, SECOND, World, assert_has, sealer};
 
 use crate::bodies::successor::{self, NOW, drain, frame, grant, link, member, shard, sip};
@@ -19,7 +17,7 @@ const RING: &str = "X-Ring: 3000\n";
 
 fn frames_of(owner: &mut Shard) -> Vec<Frame> {
     let frames = drain(owner).into_iter().filter_map(|output| match output {
-        Output::Frame { bytes, .. } => Some(decode(&bytes, VERSION).expect("a frame").1),
+        Output::Frame { bytes, .. } => Some(decode(&bytes).expect("a frame").1),
         _ => None,
     });
     frames.collect()
@@ -33,7 +31,7 @@ fn has_record(frames: &[Frame]) -> bool {
 /// Returns a member that has received an INVITE, and the reservation that it has sent to `other`.
 fn reserving(name: &str, other: &str) -> (Shard, ReservationBatch) {
     let mut owner = shard(name);
-    owner.handle(NOW, link(other, VERSION));
+    owner.handle(NOW, link(other));
     owner.handle(NOW, sip(name, &successor::request("INVITE", "one", "", 1)));
     let frames = frames_of(&mut owner);
     assert!(!has_record(&frames), "no arbiter has granted it");
@@ -48,7 +46,7 @@ fn reserving(name: &str, other: &str) -> (Shard, ReservationBatch) {
 #[test]
 fn no_record_before_reservation_is_granted() {
     let (mut owner, reservations) = reserving("sip-1", "sip-2");
-    owner.handle(NOW, grant("sip-2", &reservations, VERSION));
+    owner.handle(NOW, grant("sip-2", &reservations));
     assert!(has_record(&frames_of(&mut owner)), "it is reserved");
 }
 
@@ -69,7 +67,7 @@ fn first_arbiter_does_not_overrule_its_witness() {
             Frame::Reservations(rival),
             Frame::Verdicts(Verdicts { verdicts }),
         ] {
-            owner.handle(NOW, frame(other, &sent, VERSION));
+            owner.handle(NOW, frame(other, &sent));
         }
         assert!(!has_record(&frames_of(&mut owner)), "{name} answers");
     }

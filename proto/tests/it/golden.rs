@@ -7,11 +7,9 @@ mod extensions;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use callring_proto::base::rng;
 use callring_proto::wire::{
-    Abstention, Address, DecodeError, EXTENSIONS, Frame, Greeting, HEADER_BYTES, HELLO_HEAD_BYTES,
-    Isolated, VERSION, VERSION_MIN, decode,
+    DecodeError, Frame, Greeting, HEADER_BYTES, HELLO_HEAD_BYTES, VERSION, decode, encode,
 };
 use rand::RngExt as _;
 
@@ -20,12 +18,6 @@ use examples::{ADDRESS, frames, greetings, record};
 fn folder(version: u8) -> PathBuf {
     let goldens = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     goldens.join(format!("v{version}"))
-}
-
-/// Encodes a frame in the current wire version.
-fn encode(address: Address, frame: &Frame) -> Bytes {
-    callring_proto::wire::encode(address, frame, VERSION)
-        .expect("the newest version encodes every frame")
 }
 
 /// A golden file's bytes; empty if it does not exist.
@@ -59,44 +51,35 @@ fn check(version: u8, actual: &[(String, Vec<u8>)]) {
 #[test]
 fn frames_match_golden_files() {
     let file = |name: &str| format!("frame-{name}.bin");
-    for version in VERSION_MIN..=VERSION {
-        let encoded = frames_in(version);
-        let actual: Vec<_> = encoded
-            .iter()
-            .map(|(name, _, bytes)| (file(name), bytes.to_vec()))
-            .collect();
-        check(version, &actual);
-        for (name, frame, _) in encoded {
-            let golden = golden(version, &file(name));
-            assert_eq!(decode(&golden, VERSION), Ok((ADDRESS, frame)), "{name}");
-        }
+    let actual: Vec<_> = frames()
+        .iter()
+        .map(|(name, frame)| (file(name), encode(ADDRESS, frame).to_vec()))
+        .collect();
+    check(VERSION, &actual);
+    for (name, frame) in frames() {
+        let golden = golden(VERSION, &file(name));
+        assert_eq!(decode(&golden), Ok((ADDRESS, frame)), "{name}");
     }
 }
 
-/// The example frames that a version supports, with their encodings.
-fn frames_in(version: u8) -> Vec<(&'static str, Frame, Bytes)> {
-    let encoded = frames().into_iter().filter_map(|(name, frame)| {
-        let bytes = callring_proto::wire::encode(ADDRESS, &frame, version)?;
-        Some((name, frame, bytes))
-    });
-    encoded.collect()
-}
-
-/// Version 2 cannot encode frames added in version 3, and its decoder rejects them.
+/// Release 0.1.2 stamps version 2 on its keep-alives, and on frames for a member whose link it has
+/// not recorded.
 #[test]
-fn version_two_rejects_newer_frames() {
-    let newer = [
-        Frame::Isolated(Isolated { session: 1 }),
-        Frame::Abstention(Abstention {
-            calls: vec![record().key],
-        }),
-    ];
-    for frame in newer {
-        assert_eq!(callring_proto::wire::encode(ADDRESS, &frame, 2), None);
-        assert_eq!(
-            decode(&encode(ADDRESS, &frame), 2),
-            Err(DecodeError::Version(VERSION))
-        );
+fn header_versions_two_and_three_are_read() {
+    const VERSION_OFFSET: usize = 2;
+    for (name, frame) in frames() {
+        let mut bytes = golden(VERSION, &format!("frame-{name}.bin"));
+        for version in [2, 3] {
+            bytes[VERSION_OFFSET] = version;
+            assert_eq!(decode(&bytes), Ok((ADDRESS, frame.clone())), "{name}");
+
+            let split = callring_cluster::wire::split(&mut bytes.as_slice().into());
+            assert_eq!(split.unwrap().unwrap().1, bytes, "{name}");
+        }
+        for version in [0, 1, VERSION + 1] {
+            bytes[VERSION_OFFSET] = version;
+            assert_eq!(decode(&bytes), Err(DecodeError::Version(version)), "{name}");
+        }
     }
 }
 
@@ -104,8 +87,10 @@ fn version_two_rejects_newer_frames() {
 fn records_match_golden_files() {
     let actual = postcard::to_stdvec(&record()).expect("a record is plain data");
     check(VERSION, &[("record.bin".into(), actual)]);
-    let golden = golden(VERSION, "record.bin");
-    assert_eq!(postcard::from_bytes(&golden), Ok(record()));
+    for version in 2..=VERSION {
+        let golden = golden(version, "record.bin");
+        assert_eq!(postcard::from_bytes(&golden), Ok(record()));
+    }
 }
 
 #[test]
@@ -130,18 +115,20 @@ fn greetings_match_golden_files() {
 /// Every golden file is covered by a test.
 #[test]
 fn every_golden_file_is_tested() {
-    for version in VERSION_MIN..=VERSION {
-        let encoded = frames_in(version);
-        let frames = encoded.iter().map(|(name, ..)| format!("frame-{name}.bin"));
-        let mut expected: Vec<String> = frames.collect();
-        expected.extend(["record.bin", "call-state.bin"].map(str::to_owned));
-        if version >= EXTENSIONS {
-            expected.extend(extensions::FILES.map(str::to_owned));
-        }
-        expected.sort();
-        assert_eq!(listed(version), expected);
+    let frames = frames()
+        .into_iter()
+        .map(|(name, _)| format!("frame-{name}.bin"));
+    let mut expected: Vec<String> = frames.collect();
+    expected.extend(["record.bin", "call-state.bin"].map(str::to_owned));
+    expected.extend(extensions::FILES.map(str::to_owned));
+    expected.sort();
+    assert_eq!(listed(VERSION), expected);
+
+    for version in 2..VERSION {
+        assert_eq!(listed(version), ["call-state.bin", "record.bin"]);
     }
 }
+
 fn listed(version: u8) -> Vec<String> {
     let entries = fs::read_dir(folder(version)).expect("the goldens can be listed");
     let mut found: Vec<String> = entries
@@ -158,14 +145,11 @@ fn truncated_frame_is_an_error() {
     for (name, frame) in frames() {
         let whole = encode(ADDRESS, &frame);
         for cut in 0..whole.len() {
-            assert!(
-                decode(&whole[..cut], VERSION).is_err(),
-                "{name} cut at {cut}"
-            );
+            assert!(decode(&whole[..cut]).is_err(), "{name} cut at {cut}");
             if cut >= HEADER_BYTES {
                 let agreeing = with_length(&whole[..cut]);
                 assert!(
-                    decode(&agreeing, VERSION).is_err(),
+                    decode(&agreeing).is_err(),
                     "{name} cut at {cut}, length adjusted"
                 );
             }
@@ -179,9 +163,9 @@ fn trailing_bytes_are_an_error() {
     for (name, frame) in frames() {
         let mut longer = encode(ADDRESS, &frame).to_vec();
         longer.push(0);
-        assert!(decode(&longer, VERSION).is_err(), "{name} and a byte");
+        assert!(decode(&longer).is_err(), "{name} and a byte");
         assert!(
-            decode(&with_length(&longer), VERSION).is_err(),
+            decode(&with_length(&longer)).is_err(),
             "{name} and a byte, length adjusted"
         );
     }
@@ -208,16 +192,12 @@ fn corrupted_frames_never_panic() {
         for _ in 0..ROUNDS {
             let damaged = damage(whole.clone(), &mut rng);
             for bytes in [with_length(&damaged), damaged] {
-                let Ok((address, read)) = decode(&bytes, VERSION) else {
+                let Ok((address, read)) = decode(&bytes) else {
                     continue;
                 };
                 still_frames += 1;
                 let again = encode(address, &read);
-                assert_eq!(
-                    decode(&again, VERSION),
-                    Ok((address, read)),
-                    "{name}: {bytes:02x?}"
-                );
+                assert_eq!(decode(&again), Ok((address, read)), "{name}: {bytes:02x?}");
             }
         }
     }

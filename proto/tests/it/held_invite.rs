@@ -1,7 +1,7 @@
 //! A member that was cut off does not serve an INVITE that it has held, because the caller may have
 //! been served elsewhere (SIP.md S3.8).
 
-use callring_proto::wire::{Frame, ReservationResult, VERSION, Verdict, Verdicts};
+use callring_proto::wire::{Frame, ReservationResult, Verdict, Verdicts};
 use callring_testkit::{ANSWER, MS, OFFER, SECOND, UaConnection, World, member, request};
 
 const DIAL: &str = "X-Dial: sip:b@192.0.2.20:5080\n";
@@ -261,7 +261,7 @@ fn ringing_call_that_was_replaced_is_not_answered_after_the_heal() {
 /// The arbiter notices no gap, because it expects no reply while the outcome is lost.
 #[test]
 fn arbiter_that_lost_the_outcome_sends_no_500_for_a_forgotten_call() {
-    let mut world = World::with_metadata(3, |_, meta| meta.wire = VERSION);
+    let mut world = World::new(3);
     world.send(1, "INVITE", "c", 1, "i", "X-Ring: 1000\n");
     assert_eq!(world.advance(900 * MS), "180 INVITE");
     world.cut(1, 0);
@@ -278,7 +278,7 @@ fn arbiter_that_lost_the_outcome_sends_no_500_for_a_forgotten_call() {
 
 #[test]
 fn caller_that_has_rung_for_long_gets_500_when_the_owner_fails() {
-    let mut world = World::with_metadata(3, |_, meta| meta.wire = VERSION);
+    let mut world = World::new(3);
     world.send(1, "INVITE", "c", 1, "i", "X-Ring: 65000\n");
     let before = world.advance(SECOND * 55);
     assert!(before.ends_with("180 INVITE"), "{before}");

@@ -6,7 +6,6 @@ use callring_proto::cluster::policy::Replication;
 use callring_proto::cluster::view::{MemberState, View};
 use callring_proto::io::{Input, Output};
 use callring_proto::shard::{Scope, Shard, ShardConfig};
-use callring_proto::wire;
 use callring_testkit::{
     CALLER, MS, SECOND, address, cluster_config, link_up, member, member_info, request, udp_flow,
 };
@@ -32,7 +31,7 @@ fn view(others: &[(usize, MemberState)]) -> Input {
 }
 
 fn link(index: usize) -> Input {
-    link_up(member(index), 1, wire::VERSION)
+    link_up(member(index), 1)
 }
 
 /// Whether an INVITE produces any SIP message or frame.

@@ -83,9 +83,7 @@ fn sdp_versions_increment_by_one() {
 
 #[test]
 fn frames_are_read() {
-    for version in 1..=callring_proto::wire::VERSION {
-        check(bodies::frame, &files(&format!("tests/golden/v{version}")));
-    }
+    check(bodies::frame, &files("tests/golden/v4"));
 }
 
 #[test]

@@ -178,15 +178,11 @@ fn resumed_owners_lost_reservation_does_not_end_call() {
             from_shard: 0,
             to_shard: 0,
         };
-        let bytes = wire::encode(
-            address,
-            &Frame::Verdicts(Verdicts { verdicts }),
-            wire::VERSION,
-        );
+        let bytes = wire::encode(address, &Frame::Verdicts(Verdicts { verdicts }));
         let frames = [1, 2].map(|replica| Input::Frame {
             from: member(replica),
             session: 1,
-            bytes: bytes.clone().expect("the write succeeds"),
+            bytes: bytes.clone(),
         });
         world.thaw(0, (2, 1), |waiting| drop(waiting.splice(..0, frames)));
         assert_established(&mut world, call);

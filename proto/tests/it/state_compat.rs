@@ -17,21 +17,20 @@ use crate::bodies::successor::{
     CALL_ID, NOW, bye_at_successor, drain, grant, link, request, shard, sip,
 };
 
-/// Answers a call beside a member limited to version `wire`, and returns the record and the call's
-/// tag.
-fn written(wire: u8) -> (Record, String) {
+/// Answers a call beside another member, and returns the record and the call's tag.
+fn written() -> (Record, String) {
     let mut owner = shard("sip-1");
-    owner.handle(NOW, link("sip-2", wire));
+    owner.handle(NOW, link("sip-2"));
     owner.handle(NOW, sip("sip-1", &request("INVITE", "one", "", 1)));
     let mut records = Vec::new();
     let mut outputs: VecDeque<Output> = drain(&mut owner).into();
     while let Some(output) = outputs.pop_front() {
         match output {
-            Output::Frame { bytes, .. } => match decode(&bytes, VERSION) {
+            Output::Frame { bytes, .. } => match decode(&bytes) {
                 Ok((_, Frame::Batch(batch))) => records.extend(batch.records),
                 // No record is sent until the other member grants the reservation.
                 Ok((_, Frame::Reservations(reservations))) => {
-                    owner.handle(NOW, grant("sip-2", &reservations, wire));
+                    owner.handle(NOW, grant("sip-2", &reservations));
                     outputs.extend(drain(&mut owner));
                 }
                 _ => {}
@@ -106,12 +105,11 @@ fn with_current_headers(state: &[u8], made: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Apart from the random tag, the state is deterministic. The older layout is written if another
-/// member needs it.
+/// Apart from the random tag, the state is deterministic.
 #[test]
 fn call_state_matches_golden_file() {
-    for version in 1..=VERSION {
-        let (record, tag) = written(version);
+    let (record, tag) = written();
+    for version in 2..=VERSION {
         let beside = Path::new(env!("CARGO_TARGET_TMPDIR"));
         let made = beside.join(format!("v{version}-call-state.bin"));
         let state = replaced(&plain_state(&record.state), &tag, &golden_tag());

@@ -116,7 +116,6 @@ impl ClusterConfig {
             pki: identity.pki,
             keys: identity.keys,
             membership: MembershipPreset::default(),
-            wire_max: callring_proto::wire::VERSION,
         }
     }
 }
@@ -145,9 +144,6 @@ pub struct ClusterConfig {
     pub keys: SealKeys,
     /// How quickly the membership protocol detects a dead member.
     pub membership: MembershipPreset,
-    /// The highest version of the protocol between nodes to use: `callring_proto::wire::VERSION`,
-    /// or the previous version while some members still run an earlier release.
-    pub wire_max: u8,
 }
 
 impl fmt::Debug for ClusterConfig {

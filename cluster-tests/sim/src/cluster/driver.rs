@@ -290,13 +290,12 @@ impl<'a> Driver<'a> {
             if let Some(instance) = self.env.nodes.get_mut(node) {
                 instance.links.insert(member, session);
             }
-            let Metadata { shards, wire, .. } = self.env.nodes.all[peer].metadata;
+            let shards = self.env.nodes.all[peer].metadata.shards;
             for shard in 0..self.env.nodes.all[node].metadata.shards {
                 let input = Input::LinkUp {
                     member,
                     session,
                     shards,
-                    wire,
                 };
                 self.deliver(node, me, Inbound::Shard(shard, input));
             }
@@ -603,8 +602,7 @@ impl<'a> Driver<'a> {
 
     fn send_frame(&mut self, node: usize, me: MemberId, to: MemberId, bytes: &Bytes) {
         let env = &mut *self.env;
-        let (address, frame) =
-            wire::decode(bytes, wire::VERSION).expect("a node's own frame can be read");
+        let (address, frame) = wire::decode(bytes).expect("a node's own frame can be read");
         env.exercise.count_frame(&frame);
 
         if !env.plan.is_replay {

@@ -146,7 +146,7 @@ impl Nodes {
     /// Notes the records in a frame that `member` processes.
     pub(super) fn on_frame(&mut self, member: MemberId, bytes: &Bytes) {
         if wire::peek(bytes).is_ok_and(|header| header.is_replication())
-            && let Ok((_, Frame::Batch(batch))) = wire::decode(bytes, wire::VERSION)
+            && let Ok((_, Frame::Batch(batch))) = wire::decode(bytes)
         {
             let ranks = batch
                 .records

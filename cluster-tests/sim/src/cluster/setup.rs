@@ -30,7 +30,7 @@ pub struct NodeSetup {
     pub clock: Clock,
     /// The timing of membership.
     pub membership: MembershipConfig,
-    /// What it publishes, which includes its number of shards and its highest wire version.
+    /// What it publishes, which includes its number of shards.
     pub metadata: Metadata,
     /// Its SIP listeners.
     pub listeners: Vec<Listener>,
@@ -77,7 +77,6 @@ impl NodeSetup {
                 site: site.into(),
                 role: if is_edge { Role::Edge } else { Role::Member },
                 sip: vec![format!("udp://{address}").into()],
-                wire: plan.wire_max(node),
                 shards: plan.shards,
                 shared_ips: plan.addressing.shared_ips(node),
                 ..Metadata::default()
@@ -124,7 +123,6 @@ impl NodeSetup {
                 apps: self.apps.clone(),
                 view: View::new(0, me, Vec::new()).into(),
                 seed: env.rng.random(),
-                wire_max: self.metadata.wire,
                 joined_by: self.joined_by,
                 move_rate: self.move_rate,
             });

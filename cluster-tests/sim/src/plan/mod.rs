@@ -10,7 +10,7 @@ use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::membership::MembershipConfig;
 use callring_proto::cluster::policy::{AckPolicy, ReplicateFrom};
-use callring_proto::wire::{self, Frame};
+use callring_proto::wire::Frame;
 use rand::RngExt as _;
 
 use crate::clock::NOMINAL_PPM;
@@ -376,8 +376,6 @@ pub struct Plan {
     pub frame_loss: u32,
     /// Unordered frames that arrive twice, per mille.
     pub frame_duplication: u32,
-    /// The nodes that support only an older wire version. Bit i stands for node i.
-    pub old_wire: u32,
     /// The maximum clock drift, in parts per million.
     pub skew_ppm: u64,
     /// The faults and their start times.
@@ -431,7 +429,6 @@ impl Plan {
             minority: MinorityPolicy::Serve,
             frame_loss: 0,
             frame_duplication: 0,
-            old_wire: 0,
             skew_ppm: 0,
             faults: Vec::new(),
             trigger: None,
@@ -476,8 +473,9 @@ impl Plan {
             ..Self::calm(seed)
         };
 
+        // These draws are unused. The seeds in `regress.txt` select their faults only after them.
         if rng.random_range(0..5) == 0 {
-            plan.old_wire = rng.random_range(1..=plan.all_nodes());
+            rng.random_range(1..=plan.all_nodes());
         }
         plan.draw_faults(&mut rng);
 
@@ -508,15 +506,6 @@ impl Plan {
     /// Returns the simulation time of the audit.
     pub(crate) fn audit_time(&self) -> Instant {
         CALLS_START + self.audit_at()
-    }
-
-    /// Returns the highest wire version that a node supports.
-    pub(crate) fn wire_max(&self, node: usize) -> u8 {
-        match self.old_wire >> node & 1 {
-            1 if self.seed.is_multiple_of(2) => wire::VERSION_MIN,
-            1 => wire::VERSION - 1,
-            _ => wire::VERSION,
-        }
     }
 
     pub(crate) fn all_nodes(&self) -> u32 {

@@ -54,7 +54,6 @@ pub(crate) fn plan(seed: u64, ack: AckPolicy) -> Plan {
         calls: 250,
         faults: faults.collect(),
         trigger: None,
-        old_wire: 0,
         faults_end_at,
         ..Plan::draw(seed)
     }

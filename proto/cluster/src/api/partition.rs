@@ -10,13 +10,10 @@
 //! and passes it to `reconcile`.
 //!
 //! The table in `context/mod.rs` defines the predicates about members and the majority.
-//!
-//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
 
 use crate::context::ClusterTimer;
 use crate::dispatch::Cluster;
 use crate::owner::{Fork, OwnedCall, Reconciled, StepCause};
-use crate::sabotage::Revert;
 use crate::wire::Record;
 use callring_base::ids::{Ballot, CallId, NodeId};
 use callring_base::limits::T1;
@@ -267,11 +264,11 @@ impl<HeldOutput> Cluster<HeldOutput> {
         }
     }
 
-    /// Sets whether [`Cluster::poll_discarded`] replaces the effect `EndedHere`. That effect
+    /// Makes [`Cluster::poll_discarded`] replace the effect `EndedHere`. That effect
     /// reports only that an endpoint has ended a call, whereas a discarded record has the whole
     /// state.
-    pub fn report_discarded(&mut self, wanted: bool) {
-        self.cx.reports_discarded = wanted && !self.cx.sabotage.reverts(Revert::BallotDecidesState);
+    pub fn report_discarded(&mut self) {
+        self.cx.reports_discarded = true;
     }
 
     /// Returns a record that this member has given up although the next owner may lack steps of it,

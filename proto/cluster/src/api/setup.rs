@@ -89,8 +89,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Returns whether this draining member must serve a call that it could not place. Other
-    /// members accept calls, but the call cannot be submitted to any of them (wire version 1 does
-    /// not support that).
+    /// members accept calls, but the call cannot be submitted to any of them.
     #[must_use]
     pub fn must_serve(&self) -> bool {
         let view = self.cx.view();

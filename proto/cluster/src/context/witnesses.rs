@@ -311,10 +311,8 @@ impl<HeldOutput> WitnessHandler<'_, HeldOutput> {
     pub(super) fn send_through(&mut self, witness: MemberShard, to: MemberShard, frame: &Frame) {
         let address = self.cx.effects.address(to);
         let is_silent = self.cx.detector.is_silent(to);
-        if let Some(forwarded) = Forwarded::new(self.cx.me(), to.member, address, is_silent, frame)
-        {
-            self.send_on_link(witness, &forwarded);
-        }
+        let forwarded = Forwarded::new(self.cx.me(), to.member, address, is_silent, frame);
+        self.send_on_link(witness, &forwarded);
     }
 
     fn send_on_link(&mut self, to: MemberShard, forwarded: &Forwarded) {

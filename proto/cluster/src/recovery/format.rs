@@ -65,7 +65,11 @@ fn encode_record(time: Duration, record: &Record, pin: Pin) -> Vec<u8> {
         return encode(time, record);
     }
 
-    let mut bytes = encode(time, &(record.without_extensions(), pin));
+    let bare = Record {
+        state: record.bare_state(),
+        ..record.clone()
+    };
+    let mut bytes = encode(time, &(bare, pin));
     bytes.extend(fields.encode());
     bytes
 }

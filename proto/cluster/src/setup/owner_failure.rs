@@ -52,9 +52,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(8);
 /// For how long after a call was known to be unanswered a lookup is conclusive: 64*T1, less the
 /// time that a frame can wait in a link.
 const CONFIRMED_FOR: Duration = Duration::from_secs(24);
-/// The wire versions that a member advertises if it does not refresh its reservations. A member
-/// whose metadata has not arrived yet shows version 1.
-const WIRE_WITHOUT_REFRESH: [u8; 2] = [2, 3];
 /// When the fallback response is sent. The schedule is fixed because the ACK may reach any member.
 const SEND_SCHEDULE: [Duration; 3] = [
     Duration::ZERO,
@@ -138,12 +135,6 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
                 .later
                 .push_back((now + REFRESH_INTERVAL, key));
         }
-    }
-
-    /// Returns whether the owner runs a version of callring that refreshes its reservations.
-    fn owner_sends_refreshes(&self, entry: &ReservationEntry) -> bool {
-        let owner = self.cx.view().node(entry.owner.member.node);
-        owner.is_none_or(|info| !WIRE_WITHOUT_REFRESH.contains(&info.meta.wire))
     }
 
     /// Returns whether this arbiter may have missed the call's *outcome*, the owner's report of its
@@ -326,10 +317,8 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// retransmitting.
     fn fallback_due(&self, entry: &ReservationEntry) -> Instant {
         // A refresh shows that the caller has had a provisional response, and no longer
-        // retransmits. An owner of an earlier release sends no refreshes, and is treated as if it
-        // had sent one.
-        let is_due_at_once = entry.is_refreshed || !self.owner_sends_refreshes(entry);
-        if is_due_at_once || self.cx.sabotage.reverts(Revert::FallbackAtOnce) {
+        // retransmits.
+        if entry.is_refreshed || self.cx.sabotage.reverts(Revert::FallbackAtOnce) {
             return entry.since;
         }
 

@@ -151,8 +151,8 @@ impl World {
             });
             return;
         };
-        let bytes = wire::encode(address, &frame, wire::VERSION).expect("a frame of this version");
-        assert_eq!(wire::decode(&bytes, wire::VERSION), Ok((address, frame)));
+        let bytes = wire::encode(address, &frame);
+        assert_eq!(wire::decode(&bytes), Ok((address, frame)));
         let packet = Packet {
             from,
             to,

@@ -179,7 +179,7 @@ fn invalid_forwarded_frames_are_dropped() {
         let from = world.nodes[from].member;
         let to = world.nodes[to].member;
         let forwarded = Forwarded::new(from, to, address, false, frame);
-        forwarded.unwrap().to_frame()
+        forwarded.to_frame()
     };
     let locate = Frame::Locate(Locate { key: KEY });
     let batch = Frame::Batch(Batch {

@@ -295,8 +295,7 @@ impl World {
                     self.note(None, line);
                     return;
                 }
-                let (address, frame) =
-                    wire::decode(&packet.bytes, wire::VERSION).expect("a valid frame");
+                let (address, frame) = wire::decode(&packet.bytes).expect("a valid frame");
                 if self.verbose {
                     let line = format!("node{nth} <- {:?} {frame:?}", packet.from);
                     let key = key_of(&frame);
@@ -522,7 +521,7 @@ impl World {
             from,
             to: self.nodes[to].member,
             session,
-            bytes: wire::encode(address, frame, wire::VERSION).expect("a frame of this version"),
+            bytes: wire::encode(address, frame),
         };
         self.deliver(to, Event::Frame(packet));
     }

@@ -12,11 +12,14 @@ use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::VERSION;
 use super::frame::Frame;
-use super::{EXTENSIONS, NAMES_FLOWS, VERSION, VERSION_MIN};
 use callring_base::limits::FRAME_BYTES_MAX;
 
 const MAGIC: u16 = 0xCA11;
+/// The lowest version that a header may have. Release 0.1.2 stamps 2 on its keep-alives, and on
+/// frames for a member whose link it has not recorded. Their bodies are the same as in [`VERSION`].
+const HEADER_VERSION_MIN: u8 = 2;
 /// The offset of the body length in the header.
 const LENGTH_OFFSET: usize = 8;
 /// The kind number of `Frame::Submit`.
@@ -37,8 +40,6 @@ pub struct Address {
 /// The frame header, which is all that the transport between nodes needs to carry a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// Protocol version of the body.
-    pub version: u8,
     /// Kind of body.
     pub kind: u8,
     /// Sender's and receiver's shard.
@@ -63,9 +64,9 @@ pub enum DecodeError {
     #[error("not a callring frame")]
     Magic,
     /// The protocol version is not supported.
-    #[error("frame of protocol version {0}, this build reads {VERSION_MIN} to {VERSION}")]
+    #[error("frame of protocol version {0}, this build reads {HEADER_VERSION_MIN} to {VERSION}")]
     Version(u8),
-    /// The frame kind does not exist in this version.
+    /// The frame kind does not exist.
     #[error("unknown frame kind {0}")]
     Kind(u8),
     /// The body exceeds the size limit.
@@ -100,7 +101,7 @@ pub fn peek(bytes: &[u8]) -> Result<Header, DecodeError> {
     if u16::from_be_bytes([m0, m1]) != MAGIC {
         return Err(DecodeError::Magic);
     }
-    if !(VERSION_MIN..=VERSION).contains(&version) {
+    if !(HEADER_VERSION_MIN..=VERSION).contains(&version) {
         return Err(DecodeError::Version(version));
     }
     let length = u32::from_be_bytes([l0, l1, l2, l3]) as usize;
@@ -113,7 +114,6 @@ pub fn peek(bytes: &[u8]) -> Result<Header, DecodeError> {
         to_shard: u16::from_be_bytes([t0, t1]),
     };
     Ok(Header {
-        version,
         kind,
         address,
         length,
@@ -121,10 +121,10 @@ pub fn peek(bytes: &[u8]) -> Result<Header, DecodeError> {
 }
 
 /// Encodes the header and the body of a frame.
-fn write<T: Serialize>(address: Address, version: u8, kind: u8, body: &T) -> Bytes {
+fn write<T: Serialize>(address: Address, kind: u8, body: &T) -> Bytes {
     let mut out = Vec::with_capacity(512);
     out.extend_from_slice(&MAGIC.to_be_bytes());
-    out.extend_from_slice(&[version, kind]);
+    out.extend_from_slice(&[VERSION, kind]);
     out.extend_from_slice(&address.from_shard.to_be_bytes());
     out.extend_from_slice(&address.to_shard.to_be_bytes());
     out.extend_from_slice(&[0; 4]);
@@ -150,27 +150,20 @@ fn read<T: DeserializeOwned>(kind: u8, body: &[u8]) -> Result<T, DecodeError> {
     }
 }
 
-/// Assigns the number of each frame kind. `since` is the version that introduced it.
+/// Assigns the number of each frame kind.
 macro_rules! kinds {
-    ($($number:literal => $kind:ident since $since:literal;)+) => {
-        /// Encodes a frame in protocol `version`. Returns `None` if that version cannot express it.
+    ($($number:literal => $kind:ident;)+) => {
+        /// Encodes a frame.
         #[must_use]
-        pub fn encode(address: Address, frame: &Frame, version: u8) -> Option<Bytes> {
-            let version = version.clamp(VERSION_MIN, VERSION);
-            if version < NAMES_FLOWS && frame.has_stream_flow() {
-                return None;
-            }
-            let bare = (version < EXTENSIONS).then(|| frame.without_extensions()).flatten();
-            match bare.as_ref().unwrap_or(frame) {
-                $(Frame::$kind(body) => {
-                    (version >= $since).then(|| write(address, version, $number, body))
-                })+
+        pub fn encode(address: Address, frame: &Frame) -> Bytes {
+            match frame {
+                $(Frame::$kind(body) => write(address, $number, body),)+
             }
         }
 
-        fn read_body(version: u8, kind: u8, body: &[u8]) -> Result<Frame, DecodeError> {
-            match (version, kind) {
-                $((version, $number) if version >= $since => read(kind, body).map(Frame::$kind),)+
+        fn read_body(kind: u8, body: &[u8]) -> Result<Frame, DecodeError> {
+            match kind {
+                $($number => read(kind, body).map(Frame::$kind),)+
                 _ => Err(DecodeError::Kind(kind)),
             }
         }
@@ -179,53 +172,50 @@ macro_rules! kinds {
 
 // Numbers are permanent. The number of a removed kind is never reused.
 kinds! {
-    1 => Batch since 1;
-    2 => Ack since 1;
-    3 => Ping since 1;
-    4 => Pong since 1;
-    5 => Release since 1;
-    6 => AntiEntropySummary since 2;
-    7 => Gaps since 2;
-    8 => Isolated since 3;
-    9 => Missed since 3;
-    10 => Bans since 3;
-    16 => Locate since 1;
-    17 => Located since 1;
-    18 => TakeOver since 1;
-    19 => Claim since 1;
-    20 => Promise since 1;
-    21 => ClaimRejection since 1;
-    22 => HandoverRequest since 2;
-    23 => MergeRequest since 3;
-    24 => MergeAck since 3;
-    25 => FailureHint since 3;
-    26 => LocateAll since 3;
-    27 => Unknown since 3;
-    32 => Relay since 1;
-    33 => NotOwner since 1;
-    34 => Egress since 1;
-    35 => SignalAnswer since 1;
-    48 => Reservations since 2;
-    49 => Verdicts since 2;
-    50 => Outcomes since 2;
-    51 => TransactionQuery since 2;
-    52 => TransactionReply since 2;
-    53 => Submit since 2;
-    54 => SilenceQuery since 2;
-    55 => SilenceReply since 2;
-    56 => Abstention since 3;
-    64 => Logins since 4;
+    1 => Batch;
+    2 => Ack;
+    3 => Ping;
+    4 => Pong;
+    5 => Release;
+    6 => AntiEntropySummary;
+    7 => Gaps;
+    8 => Isolated;
+    9 => Missed;
+    10 => Bans;
+    16 => Locate;
+    17 => Located;
+    18 => TakeOver;
+    19 => Claim;
+    20 => Promise;
+    21 => ClaimRejection;
+    22 => HandoverRequest;
+    23 => MergeRequest;
+    24 => MergeAck;
+    25 => FailureHint;
+    26 => LocateAll;
+    27 => Unknown;
+    32 => Relay;
+    33 => NotOwner;
+    34 => Egress;
+    35 => SignalAnswer;
+    48 => Reservations;
+    49 => Verdicts;
+    50 => Outcomes;
+    51 => TransactionQuery;
+    52 => TransactionReply;
+    53 => Submit;
+    54 => SilenceQuery;
+    55 => SilenceReply;
+    56 => Abstention;
+    64 => Logins;
 }
 
-/// Decodes one whole frame of at most protocol version `version_max`.
+/// Decodes one whole frame.
 ///
 /// # Errors
 /// [`DecodeError`] unless the bytes are exactly one supported frame.
-pub fn decode(bytes: &[u8], version_max: u8) -> Result<(Address, Frame), DecodeError> {
+pub fn decode(bytes: &[u8]) -> Result<(Address, Frame), DecodeError> {
     let header = peek(bytes)?;
-    if header.version > version_max {
-        return Err(DecodeError::Version(header.version));
-    }
 
     let body = bytes.get(HEADER_BYTES..).unwrap_or_default();
     let Some(body) = body.get(..header.length) else {
@@ -242,7 +232,7 @@ pub fn decode(bytes: &[u8], version_max: u8) -> Result<(Address, Frame), DecodeE
         ));
     }
 
-    let frame = read_body(header.version, header.kind, body)?;
+    let frame = read_body(header.kind, body)?;
     Ok((header.address, frame))
 }
 

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use super::{Batch, Frame, Promise, PromiseRecord, Record};
+use super::Record;
 use callring_base::extension::{ExtensionError, Extensions};
 
 /// No call state begins with these bytes: its first byte is a version from 1 up.
@@ -67,38 +67,5 @@ impl Record {
         } else {
             [PREFIX, &fields.encode(), &bare].concat().into()
         };
-    }
-
-    /// Returns the record as releases without extension fields read it.
-    pub(crate) fn without_extensions(&self) -> Self {
-        Self {
-            state: self.bare_state(),
-            ..self.clone()
-        }
-    }
-}
-
-impl Frame {
-    /// Returns the frame with bare records, or `None` if none of its records has an envelope.
-    pub(super) fn without_extensions(&self) -> Option<Self> {
-        match self {
-            Self::Batch(batch) if batch.records.iter().any(Record::has_envelope) => {
-                let records = batch.records.iter().map(Record::without_extensions);
-                Some(Self::Batch(Batch {
-                    records: records.collect(),
-                    ..*batch
-                }))
-            }
-            Self::Promise(promise) => match &promise.record {
-                PromiseRecord::Known(record) if record.has_envelope() => {
-                    Some(Self::Promise(Promise {
-                        record: PromiseRecord::Known(record.without_extensions()),
-                        ..*promise
-                    }))
-                }
-                _ => None,
-            },
-            _ => None,
-        }
     }
 }

@@ -2,12 +2,11 @@
 //! (PROTOCOL.md rule 35).
 //!
 //! It is encoded as a message for a call: a `RelayPayload::Signal` in a `Relay` with a reserved
-//! key. A member that does not implement forwarding knows no such call, and replies with a
-//! `NotOwner` that has no effect.
+//! key.
 
 use bytes::Bytes;
 
-use super::{Address, Frame, Relay, RelayPayload, VERSION, decode, encode};
+use super::{Address, Frame, Relay, RelayPayload, decode, encode};
 use callring_base::ids::{CallId, MemberId};
 
 /// A frame from one member to another, as the witness between them receives and sends it.
@@ -53,14 +52,13 @@ impl Forwarded {
         address: Address,
         is_silent: bool,
         frame: &Frame,
-    ) -> Option<Self> {
-        let bytes = encode(address, frame, VERSION)?;
-        Some(Self {
+    ) -> Self {
+        Self {
             from,
             to,
             is_silent,
-            bytes,
-        })
+            bytes: encode(address, frame),
+        }
     }
 
     /// Builds the `Relay` that carries it. `hops`, `shard` and `request_id` are not used.
@@ -101,7 +99,7 @@ impl Forwarded {
 
     /// Decodes the frame. Returns `None` if it is malformed, or of a kind that is never forwarded.
     pub(crate) fn open(&self) -> Option<(Address, Frame)> {
-        let (address, frame) = decode(&self.bytes, VERSION).ok()?;
+        let (address, frame) = decode(&self.bytes).ok()?;
         let is_allowed = match &frame {
             Frame::Relay(relay) => relay.key != Self::KEY,
             // These belong to a session of the direct link.

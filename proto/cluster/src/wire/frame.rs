@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::logins::LoginReport;
 use super::named_record::{MergeAck, MergeRequest};
 use super::record::{Members, Record};
-use super::relay::{Egress, NotOwner, Relay, RelayPayload, SignalAnswer};
+use super::relay::{Egress, NotOwner, Relay, SignalAnswer};
 use super::setup::{
     Abstention, OutcomeBatch, ReservationBatch, SilenceQuery, SilenceReply, Submit,
     TransactionQuery, TransactionReply, Verdicts,
@@ -101,21 +101,6 @@ pub enum Frame {
     SilenceQuery(SilenceQuery),
     /// The reply to a `SilenceQuery`.
     SilenceReply(SilenceReply),
-}
-
-impl Frame {
-    /// Returns whether the frame refers to a connection-oriented flow, which needs version 3.
-    pub(super) fn has_stream_flow(&self) -> bool {
-        match self {
-            Self::Relay(Relay {
-                message: RelayPayload::Sip { flow, .. },
-                ..
-            })
-            | Self::Egress(Egress { flow, .. })
-            | Self::Submit(Submit { flow, .. }) => flow.is_stream(),
-            _ => false,
-        }
-    }
 }
 
 /// Consecutive records on a replication stream, at positions `first`, `first + 1` and so on.

@@ -11,8 +11,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::VERSION;
 use super::codec::DecodeError;
-use super::{VERSION, VERSION_MIN};
 use callring_base::ids::Incarnation;
 
 /// The format this build writes and reads.
@@ -96,7 +96,7 @@ impl Hello {
     /// Returns whether the other end and this build have a protocol version in common.
     #[must_use]
     pub fn has_common_version(&self) -> bool {
-        self.wire_min <= VERSION && self.wire_max >= VERSION_MIN && self.wire_min <= self.wire_max
+        (self.wire_min..=self.wire_max).contains(&VERSION)
     }
 }
 
@@ -208,6 +208,11 @@ mod tests {
             ..hello()
         };
         assert!(ours.has_common_version() && !foreign.has_common_version());
-        assert!(!hello().has_common_version(), "version 1 is no longer read");
+        let old = Hello {
+            wire_min: 2,
+            wire_max: 3,
+            ..hello()
+        };
+        assert!(!old.has_common_version());
     }
 }

@@ -1,8 +1,8 @@
 //! The wire protocol between nodes: frames with a fixed header and a postcard body.
 //!
-//! postcard is not self-describing, so bodies are frozen per protocol version, and a node reads the
-//! versions from [`VERSION_MIN`] to [`VERSION`]. A record's `state` is opaque, so a replica can
-//! store and return what it cannot parse. `proto/tests/golden/` has sample files of every version.
+//! postcard is not self-describing, so bodies are frozen per protocol version. Every link uses
+//! [`VERSION`]. A record's `state` is opaque, so a replica can store and return what it cannot
+//! parse. `proto/tests/golden/` has a sample of every frame.
 
 mod codec;
 mod envelope;
@@ -34,13 +34,5 @@ pub use setup::{
     SilenceQuery, SilenceReply, Submit, TransactionQuery, TransactionReply, Verdict, Verdicts,
 };
 
-/// The highest protocol version that this build reads and writes. Towards an older member it uses
-/// that member's version, and omits frames that the version cannot express.
+/// The protocol version of every link.
 pub const VERSION: u8 = 4;
-/// The oldest protocol version this build reads.
-pub const VERSION_MIN: u8 = 2;
-
-/// The first version whose frames can refer to connections.
-pub const NAMES_FLOWS: u8 = 3;
-/// The first version whose records can have extension fields. Older members receive them bare.
-pub const EXTENSIONS: u8 = 4;

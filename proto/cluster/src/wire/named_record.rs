@@ -1,5 +1,5 @@
 //! The frames that merge the states of a *named record*, such as a user's registrations (NAMES.md).
-//! They need protocol version 3. States are opaque here.
+//! States are opaque here.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

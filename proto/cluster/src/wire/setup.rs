@@ -1,6 +1,5 @@
 //! Frames for call setup, before any local tag is known (SIP.md S3): reservations, transaction
-//! queries, placement and silence queries. They need protocol version 2 or later. Hashes and
-//! payloads are opaque here.
+//! queries, placement and silence queries. Hashes and payloads are opaque here.
 //!
 //! The owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
 //! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. An

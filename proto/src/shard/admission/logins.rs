@@ -229,7 +229,7 @@ impl AdmissionControl<'_> {
                 from_shard: node.shard,
                 to_shard: node.shard % info.meta.shards.max(1),
             };
-            self.outbox.send_frame(node, info.id, address, &frame);
+            self.outbox.send_frame(info.id, address, &frame);
         }
     }
 

@@ -590,7 +590,7 @@ impl AdmissionControl<'_> {
                 from_shard,
                 to_shard,
             };
-            self.outbox.send_frame(self.node, member, address, &frame);
+            self.outbox.send_frame(member, address, &frame);
         }
     }
 }

@@ -88,7 +88,6 @@ impl CallRunner<'_> {
         first_record: FirstRecord,
         now: Instant,
     ) -> RecordWrite {
-        let wire = self.cx.node.common_wire();
         // `is_early` means that the call has never been replicated. It is unrelated to early
         // dialogs.
         let has_no_record = self.cx.cluster.is_early(self.key);
@@ -136,7 +135,7 @@ impl CallRunner<'_> {
         self.call.accounting.update_answer(&self.call.sip, age_ms);
         let AppState { bytes, has_faulted } = self.encode_app_state_or_fault();
         let end = ending(self.call);
-        let state = self.call.encode(wire, bytes, now);
+        let state = self.call.encode(bytes, now);
         self.cx.cluster.replicate(self.key, state, end, now);
 
         let is_rejected = self.call.sip.first().ended() == Some(EndCause::Refused);
@@ -226,8 +225,7 @@ impl CallRunner<'_> {
         delivery.pending &= pending;
         let cluster = &mut self.cx.cluster;
         if cluster.is_active(self.key) && !cluster.is_early(self.key) {
-            let wire = self.cx.node.common_wire();
-            let state = self.call.encode(wire, self.call.app_state(), now);
+            let state = self.call.encode(self.call.app_state(), now);
             cluster.replicate(self.key, state, ending(self.call), now);
         }
     }
@@ -239,8 +237,7 @@ impl CallRunner<'_> {
         self.call.end_lingering();
         self.call.accounting.cdr = None; // the call that won has the CDR
 
-        let wire = self.cx.node.common_wire();
-        let state = self.call.encode(wire, self.call.app_state(), now);
+        let state = self.call.encode(self.call.app_state(), now);
         self.cx
             .cluster
             .replicate(self.key, state, ending(self.call), now);

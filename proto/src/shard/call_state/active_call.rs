@@ -38,8 +38,7 @@ use callring_sip::message::Message;
 use callring_sip::resolve::TargetSet;
 
 /// The newest version of the state's layout, which is its first byte. It is the layout of
-/// [`UNCOMPRESSED_VERSION`], compressed. Readers accept all versions. A writer uses an older one
-/// while a linked member may need it.
+/// [`UNCOMPRESSED_VERSION`], compressed. Readers accept all versions.
 const STATE_VERSION: u8 = 3;
 /// The newest uncompressed layout.
 const UNCOMPRESSED_VERSION: u8 = 2;
@@ -320,11 +319,8 @@ impl ActiveCall {
         self.app.encode(self.state.as_ref())
     }
 
-    /// Encodes the call as its record's state, in the layout for version `wire` of the protocol
-    /// between nodes. Version 1 omits what it cannot represent. A call with outgoing legs or a
-    /// subscription needs at least version 2, so only members that support version 2 can take it
-    /// over.
-    pub(crate) fn encode(&self, wire: u8, app_state: Vec<u8>, now: Instant) -> Bytes {
+    /// Encodes the call as its record's state.
+    pub(crate) fn encode(&self, app_state: Vec<u8>, now: Instant) -> Bytes {
         // Rounding down would let a timer fire early after a takeover.
         let round_up = Duration::from_nanos(999_999);
         let remaining_ms = |(id, at): &(TimerId, Instant)| (*id, millis(at.since(now) + round_up));
@@ -338,13 +334,8 @@ impl ActiveCall {
 
         let mut out = Vec::with_capacity(1_024);
         let app_version = self.app.state_version();
-        // A *plain* call consists only of its original incoming leg.
-        let is_plain = self.sip.is_plain() && !self.sip.is_subscription();
         let mut peers = self.peers.clone();
         peers.extend(self.accounting.encode(self.sip.ended().is_some()));
-        let has_no_extras = self.tasks.is_empty() && peers.is_empty() && self.lingering.is_none();
-        let fits_v1 = is_plain && has_no_extras && app_version == 1;
-        let min_version = if fits_v1 { 1 } else { UNCOMPRESSED_VERSION };
 
         // Compress only the state of an established call, and the last state of an ended one. Any
         // other state is soon replaced.
@@ -354,36 +345,27 @@ impl ActiveCall {
             .legs()
             .all(|(_, leg)| is_up(leg) && !leg.is_refreshing());
         let is_lasting = established || self.sip.is_forgettable();
-        let max_version = if is_lasting {
-            STATE_VERSION
-        } else {
-            UNCOMPRESSED_VERSION
-        };
-        let version = wire.clamp(min_version, max_version);
 
-        if version < STATE_VERSION {
-            out.push(version);
+        if !is_lasting {
+            out.push(UNCOMPRESSED_VERSION);
         }
-        let written = if version < UNCOMPRESSED_VERSION {
-            postcard::to_extend(&base, out)
-        } else {
-            let whole = StateV2 {
-                more: self.sip.first().extra_snapshot(now),
-                legs: self.sip.more_legs(now),
-                app_version,
-                tasks: self.tasks.snapshot(),
-                peers,
-                ..StateV2::from(base)
-            };
-            postcard::to_extend(&whole, out).and_then(|out| self.encode_tail(out))
+        let whole = StateV2 {
+            more: self.sip.first().extra_snapshot(now),
+            legs: self.sip.more_legs(now),
+            app_version,
+            tasks: self.tasks.snapshot(),
+            peers,
+            ..StateV2::from(base)
         };
-        let written = written.expect("writing to a Vec cannot fail");
+        let written = postcard::to_extend(&whole, out)
+            .and_then(|out| self.encode_tail(out))
+            .expect("writing to a Vec cannot fail");
 
         // No spare capacity: the buffer is kept for the whole call.
-        Bytes::from(if version < STATE_VERSION {
-            written.into_boxed_slice()
-        } else {
+        Bytes::from(if is_lasting {
             compress::compress(STATE_VERSION, &written)
+        } else {
+            written.into_boxed_slice()
         })
     }
 

@@ -126,7 +126,7 @@ impl CallsHandler<'_> {
         let cx = &mut *runner.cx;
         let is_local_leg = |(_, leg): (_, &Leg)| cx.transport.is_local_dialog(leg.dialog());
         let is_local = call.sip.legs().all(is_local_leg);
-        let state = call.encode(cx.node.common_wire(), app_state.bytes, now);
+        let state = call.encode(app_state.bytes, now);
         cx.cluster.store_state(key, state, now);
         self.calls.hibernate(key, is_local);
         Hibernation::Inactive

@@ -1,14 +1,10 @@
 //! A shard's knowledge of its own node: its identity, its shards, the membership view and the links
 //! to other members.
 //!
-//! The *wire version* is the version of the protocol between nodes. It differs between members
-//! during a rolling upgrade, so each frame is encoded for its recipient, and each record for the
-//! oldest linked member.
-//!
 //! A *position* is a point on the consistent hash ring. It selects a shard within each node, and an
 //! order of the members. A flow's `ingress` is the node that has its socket or connection.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::shard::config::ShardConfig;
@@ -16,7 +12,6 @@ use callring_base::flow::Flow;
 use callring_base::ids::{MemberId, shard_of};
 use callring_base::time::Instant;
 use callring_cluster::view::{MemberInfo, MemberState, View};
-use callring_cluster::wire;
 
 /// This shard's place in its node, and the node's place in the cluster.
 pub(crate) struct LocalNode {
@@ -27,12 +22,8 @@ pub(crate) struct LocalNode {
     pub(crate) view: Arc<View>,
     /// When another member last ceased to be alive.
     pub(crate) member_failed_at: Option<Instant>,
-    /// The highest wire version that this node may use.
-    pub(crate) wire_max: u8,
-    /// The wire version to use with each linked member.
-    wire_versions: BTreeMap<MemberId, u8>,
-    /// The lowest of those versions.
-    common_wire: u8,
+    /// The members to which there has been a link, until they are gone for good.
+    linked: BTreeSet<MemberId>,
 }
 
 impl LocalNode {
@@ -42,9 +33,7 @@ impl LocalNode {
             shards: config.shards.max(1),
             view: Arc::clone(&config.view),
             member_failed_at: None,
-            wire_max: config.wire_max,
-            wire_versions: BTreeMap::new(),
-            common_wire: config.wire_max,
+            linked: BTreeSet::new(),
         }
     }
 
@@ -116,40 +105,18 @@ impl LocalNode {
             self.member_failed_at = Some(now);
         }
 
-        self.wire_versions
-            .retain(|member, _| !view.is_finally_gone(*member));
-        self.update_common_wire();
+        self.linked.retain(|member| !view.is_finally_gone(*member));
         std::mem::replace(&mut self.view, view)
     }
 
-    /// Records a new link to `member`, which supports wire versions up to `wire`.
-    pub(crate) fn link_up(&mut self, member: MemberId, wire: u8) {
-        self.wire_versions.insert(member, wire.min(self.wire_max));
-        self.update_common_wire();
+    /// Records a new link to `member`.
+    pub(crate) fn link_up(&mut self, member: MemberId) {
+        self.linked.insert(member);
     }
 
     /// Returns whether there has ever been a link to this incarnation of a member.
     pub(crate) fn has_had_link_to(&self, member: MemberId) -> bool {
-        self.wire_versions.contains_key(&member)
-    }
-
-    /// Returns the wire version to use with a member.
-    pub(super) fn wire_for(&self, member: MemberId) -> u8 {
-        let linked = self.wire_versions.get(&member).copied();
-        linked.unwrap_or(wire::VERSION_MIN)
-    }
-
-    /// Returns the highest wire version that all linked members support. Records are written in it.
-    pub(crate) fn common_wire(&self) -> u8 {
-        self.common_wire
-    }
-
-    fn update_common_wire(&mut self) {
-        self.common_wire = self
-            .wire_versions
-            .values()
-            .copied()
-            .fold(self.wire_max, u8::min);
+        self.linked.contains(&member)
     }
 
     /// Returns whether to close the UAs' connections: this member is draining, and another live

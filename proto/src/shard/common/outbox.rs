@@ -31,22 +31,10 @@ impl Outbox {
         self.0.extend(others.map(|shard| forward(shard, input())));
     }
 
-    /// Queues a frame for another member, in the protocol version that this member uses with it.
-    pub(crate) fn send_frame(
-        &mut self,
-        node: &LocalNode,
-        to: MemberId,
-        at: Address,
-        frame: &Frame,
-    ) {
-        if let Some(bytes) = wire::encode(at, frame, node.wire_for(to)) {
-            self.push(Output::Frame { to, bytes });
-        } else if let Frame::LocateAll(all) = frame {
-            // The recipient's wire version has no batched lookup, so each key gets its own frame.
-            for &key in &all.keys {
-                self.send_frame(node, to, at, &Frame::Locate(wire::Locate { key }));
-            }
-        }
+    /// Queues a frame for another member.
+    pub(crate) fn send_frame(&mut self, to: MemberId, at: Address, frame: &Frame) {
+        let bytes = wire::encode(at, frame);
+        self.push(Output::Frame { to, bytes });
     }
 }
 

@@ -56,7 +56,7 @@ impl Shard {
         match effect {
             Effect::Frame { to, address, frame } => {
                 let cx = &mut self.cx;
-                cx.outbox.send_frame(&cx.node, to, address, &frame);
+                cx.outbox.send_frame(to, address, &frame);
             }
             Effect::Release { key, output, held } => self.release(key, output, held, now),
             Effect::Drop { key, output } => {

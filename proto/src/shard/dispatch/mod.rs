@@ -326,9 +326,9 @@ impl Shard {
             .cx
             .cluster
             .keep_alives()
-            .filter_map(|(to, address, frame)| {
-                let bytes = wire::encode(address, &frame, wire::VERSION_MIN)?;
-                Some(Output::Frame { to, bytes })
+            .map(|(to, address, frame)| Output::Frame {
+                to,
+                bytes: wire::encode(address, &frame),
             });
         (frames.collect(), self.cx.policy.silence / 4)
     }
@@ -452,11 +452,9 @@ impl Shard {
                 member,
                 session,
                 shards,
-                wire,
             } => {
                 self.cx.cluster.on_link_up(member, session, shards, now);
-                self.cx.node.link_up(member, wire);
-                self.cx.on_wire_change();
+                self.cx.node.link_up(member);
                 self.cx.admission().sync_bans(member, shards, now);
             }
             Input::LinkDown { member, session } => {

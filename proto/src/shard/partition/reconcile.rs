@@ -238,9 +238,7 @@ impl Reconciler<'_> {
         }
 
         Reconciled {
-            state: kept
-                .call
-                .encode(cx.node.common_wire(), kept.call.app_state(), now),
+            state: kept.call.encode(kept.call.app_state(), now),
             end: kept.end,
             corrects_cdr,
         }

@@ -26,7 +26,6 @@ use callring_app::{Apps, PeerRules, PeerTable};
 use callring_base::flow::{Flow, Transport, host_of};
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_cluster::view::{MemberInfo, Role};
-use callring_cluster::wire::NAMES_FLOWS;
 use callring_sip::dialog::{Dialog, dialog_target, next_hop_uri};
 use callring_sip::header::NameAddr;
 use callring_sip::leg::Leg;
@@ -520,12 +519,6 @@ impl<'a> FlowSelector<'a> {
     /// Selects the connection to `to` for a call that arrived on `like`. Prefers the edge that
     /// received the call, then this member, then any edge with that transport.
     fn connect_to(&self, like: Option<&Flow>, to: ConnectTarget<'_>) -> Option<Flow> {
-        // `NAMES_FLOWS` is the first version of the protocol between nodes whose frames can refer
-        // to connections.
-        if self.node.common_wire() < NAMES_FLOWS {
-            return None; // older members could not take over the call
-        }
-
         // The rest of the shard knows a PBX's server by the address at which it is pinged. Its TLS
         // port and certificate name are substituted only here.
         let mut to = to;

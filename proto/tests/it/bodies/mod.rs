@@ -14,7 +14,7 @@ use callring_proto::sip::dialog::{has_sdp, origin, sdp_of};
 use callring_proto::sip::framing::{Framed, StreamFramer};
 use callring_proto::sip::sdp::Media;
 use callring_proto::sip::{HeaderName, Message, NameAddr, Params, ResponseBuilder, Uri, Via};
-use callring_proto::wire::{self, VERSION};
+use callring_proto::wire;
 use callring_testkit::ShardFixture;
 
 use dialled::OutgoingCallDriver;
@@ -157,14 +157,9 @@ pub(crate) fn sdp(data: &[u8]) {
 /// Checks that any frame that decodes also round-trips.
 pub(crate) fn frame(data: &[u8]) {
     let _ = wire::peek(data);
-    for version in 1..=VERSION {
-        let Ok((address, frame)) = wire::decode(data, version) else {
-            continue;
-        };
-        if let Some(bytes) = wire::encode(address, &frame, version) {
-            let again = wire::decode(&bytes, version);
-            assert_eq!(again.ok(), Some((address, frame)));
-        }
+    if let Ok((address, frame)) = wire::decode(data) {
+        let again = wire::decode(&wire::encode(address, &frame));
+        assert_eq!(again.ok(), Some((address, frame)));
     }
     let mut buffer = BytesMut::from(data);
     while let Ok(Some(_)) = wire::split(&mut buffer) {}

@@ -14,8 +14,8 @@ use callring_proto::io::{Input, Output};
 use callring_proto::shard::{Shard, ShardConfig};
 use callring_proto::sip::Message;
 use callring_proto::wire::{
-    Address, Batch, Ending, Frame, Record, ReservationBatch, ReservationResult, VERSION, Verdict,
-    Verdicts, encode,
+    Address, Batch, Ending, Frame, Record, ReservationBatch, ReservationResult, Verdict, Verdicts,
+    encode,
 };
 use callring_testkit::{
     CALLER, crlf, link_up, member_info, replication, sealer, shard_config, udp_flow,
@@ -87,13 +87,13 @@ pub(crate) fn sip(name: &str, text: &str) -> Input {
     Input::Sip { flow, bytes }
 }
 
-/// A link to a member that supports wire versions up to `wire`.
-pub(crate) fn link(name: &str, wire: u8) -> Input {
-    link_up(member(name), 1, wire)
+/// A link to a member.
+pub(crate) fn link(name: &str) -> Input {
+    link_up(member(name), 1)
 }
 
 /// The frame in which `name` grants all these reservations.
-pub(crate) fn grant(name: &str, reservations: &ReservationBatch, wire: u8) -> Input {
+pub(crate) fn grant(name: &str, reservations: &ReservationBatch) -> Input {
     let verdicts = reservations.reservations.iter().map(|reservation| Verdict {
         key: reservation.key,
         result: ReservationResult::Granted,
@@ -101,15 +101,15 @@ pub(crate) fn grant(name: &str, reservations: &ReservationBatch, wire: u8) -> In
     let verdicts = Frame::Verdicts(Verdicts {
         verdicts: verdicts.collect(),
     });
-    frame(name, &verdicts, wire)
+    frame(name, &verdicts)
 }
 
 /// The input in which `name` sends this frame.
-pub(crate) fn frame(name: &str, frame: &Frame, wire: u8) -> Input {
+pub(crate) fn frame(name: &str, frame: &Frame) -> Input {
     Input::Frame {
         from: member(name),
         session: 1,
-        bytes: encode(ADDRESS, frame, wire).expect("a kind of this version"),
+        bytes: encode(ADDRESS, frame),
     }
 }
 
@@ -154,8 +154,8 @@ pub(crate) fn bye_at_successor(state: Bytes, age_ms: u32) -> Vec<(u16, String)> 
     });
     let bye = request("BYE", "two", &format!(";tag={tag}"), 2);
     let mut successor = shard("sip-2");
-    successor.handle(NOW, link("sip-1", VERSION));
-    successor.handle(NOW, frame("sip-1", &batch, VERSION));
+    successor.handle(NOW, link("sip-1"));
+    successor.handle(NOW, frame("sip-1", &batch));
     successor.handle(NOW, Input::View(view(me, MemberState::Down)));
     successor.handle(NOW, sip("sip-2", &bye));
     let mut outputs = drain(&mut successor);

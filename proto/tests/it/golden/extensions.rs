@@ -8,7 +8,7 @@ use callring_base::ids::{CallId, NodeId};
 use callring_cluster::recovery::LastMembership;
 use callring_cluster::recovery::{Contents, Head, StoredRecord, encode_change};
 use callring_cluster::wire::{
-    Batch, EXTENSIONS, Frame, Promise, PromiseRecord, Record, VERSION_MIN, decode, encode,
+    Batch, Frame, Promise, PromiseRecord, Record, VERSION, decode, encode,
 };
 
 use super::examples::{ADDRESS, member, record};
@@ -94,41 +94,27 @@ fn state_of_a_named_record_is_never_an_envelope() {
     assert_eq!(named.bare_state(), named.state);
     assert_eq!(extended(named.clone()), named);
     for frame in frames_with(&named) {
-        let bytes = encode(ADDRESS, &frame, 3).unwrap();
-        assert_eq!(decode(&bytes, 3), Ok((ADDRESS, frame)));
+        let bytes = encode(ADDRESS, &frame);
+        assert_eq!(decode(&bytes), Ok((ADDRESS, frame)));
     }
 }
 
 #[test]
 fn extended_records_match_golden_files() {
     let frames = frames_with(&extended(record()));
-    let encoded = frames
-        .iter()
-        .map(|frame| encode(ADDRESS, frame, EXTENSIONS));
-    let encoded = encoded.map(|bytes| bytes.unwrap().to_vec());
+    let encoded = frames.iter().map(|frame| encode(ADDRESS, frame).to_vec());
     let encoded = encoded.chain(stored(extended(record())));
     let names = FILES.map(str::to_owned).into_iter();
-    check(EXTENSIONS, &Vec::from_iter(names.zip(encoded)));
+    check(VERSION, &Vec::from_iter(names.zip(encoded)));
     for (name, frame) in FILES.into_iter().zip(frames) {
-        let golden = golden(EXTENSIONS, name);
-        assert_eq!(decode(&golden, EXTENSIONS), Ok((ADDRESS, frame)));
-    }
-}
-
-#[test]
-fn older_members_receive_bare_records() {
-    let bare = frames_with(&record());
-    for (frame, bare) in frames_with(&extended(record())).iter().zip(&bare) {
-        for version in VERSION_MIN..EXTENSIONS {
-            let expected = encode(ADDRESS, bare, version).unwrap();
-            assert_eq!(encode(ADDRESS, frame, version), Some(expected));
-        }
+        let golden = golden(VERSION, name);
+        assert_eq!(decode(&golden), Ok((ADDRESS, frame)));
     }
 }
 
 #[test]
 fn call_is_taken_over_unless_its_envelope_is_damaged() {
-    let state = Bytes::from(golden(EXTENSIONS, "call-state.bin"));
+    let state = Bytes::from(golden(VERSION, "call-state.bin"));
     let mut one = extended(Record { state, ..record() });
     let is_served = |state| bye_at_successor(state, 0).contains(&(200, "BYE".into()));
     assert!(is_served(one.state.clone()));

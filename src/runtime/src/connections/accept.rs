@@ -18,7 +18,6 @@ use bytes::BytesMut;
 use callring_proto::base::escape::Escaped;
 use callring_proto::base::flow::{Flow, TlsIdentity, Transport};
 use callring_proto::base::time::Instant;
-use callring_proto::cluster::view::View;
 use callring_proto::shard::Scope;
 use callring_proto::sip::framing::StreamFramer;
 use callring_proto::sip::locator::Sealer;
@@ -37,10 +36,7 @@ use super::framing::Framing;
 use super::handshakes::HANDSHAKE_TIMEOUT;
 use super::tls::{self, SipCertificates};
 use super::websocket::{HEAD_BYTES_MAX, SipWebSocket, UpgradePolicy};
-use super::{
-    BoundStreamListener, ConnectionAddresses, ConnectionContext, all_support_connections,
-    proxy_protocol,
-};
+use super::{BoundStreamListener, ConnectionAddresses, ConnectionContext, proxy_protocol};
 use crate::config::StartError;
 use crate::readiness::{DISCONNECT_AFTER_S, DISCONNECT_VIRTUAL_IP_AFTER_S};
 use crate::util::spawn;
@@ -127,32 +123,14 @@ impl StreamListener {
     }
 }
 
-/// Accepts connections, once all members run a release that supports SIP over connections.
+/// Accepts connections.
 pub(super) async fn serve(
     context: Arc<ConnectionContext>,
     listener: Arc<StreamListener>,
     socket: std::net::TcpListener,
-    mut views: watch::Receiver<Arc<View>>,
 ) {
     let transport = listener.transport.uri_name();
     let advertise = &*listener.advertise;
-
-    if !all_support_connections(&views.borrow()) {
-        tracing::warn!(
-            transport,
-            advertise,
-            "not accepting SIP connections until every member is known to support them; this lasts \
-             a moment when nodes start together, and until the upgrade if one runs an older release"
-        );
-        // An error means that the node is stopping.
-        if views
-            .wait_for(|view| all_support_connections(view))
-            .await
-            .is_err()
-        {
-            return;
-        }
-    }
 
     if let Err(error) = accept_while_ready(&context, &listener, socket).await {
         tracing::error!(transport, advertise, %error, "cannot open a SIP listener");

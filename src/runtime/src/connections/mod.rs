@@ -31,10 +31,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use callring_proto::base::flow::{Connection, Flow, TlsIdentity};
 use callring_proto::base::ids::MemberId;
-use callring_proto::cluster::view::View;
 use callring_proto::io::FlowEnd;
 use callring_proto::sip::locator::Sealer;
-use callring_proto::wire::NAMES_FLOWS;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
@@ -259,13 +257,8 @@ pub(crate) fn prepare(
 pub(crate) struct ListenerTasks(Vec<AbortHandle>);
 
 impl ListenerTasks {
-    /// Starts the listeners. Each begins to accept once all members run a release that supports SIP
-    /// over connections.
-    pub(crate) fn open(
-        pending: PendingListeners,
-        context: &Arc<ConnectionContext>,
-        views: &watch::Receiver<Arc<View>>,
-    ) -> Self {
+    /// Starts the listeners.
+    pub(crate) fn open(pending: PendingListeners, context: &Arc<ConnectionContext>) -> Self {
         if pending.listeners.is_empty() {
             return Self(Vec::new());
         }
@@ -293,12 +286,7 @@ impl ListenerTasks {
                 let watching = registry::watch_arrival(context.clone(), listener.index, address);
                 tasks.push(spawn(watching).abort_handle());
             }
-            let serving = spawn(accept::serve(
-                context.clone(),
-                listener,
-                socket,
-                views.clone(),
-            ));
+            let serving = spawn(accept::serve(context.clone(), listener, socket));
             tasks.push(serving.abort_handle());
         }
 
@@ -317,13 +305,4 @@ impl Drop for ListenerTasks {
     fn drop(&mut self) {
         self.close();
     }
-}
-
-/// Returns true if all other live members support SIP over connections, which came with version
-/// [`NAMES_FLOWS`] of the protocol between nodes. They all must, because any of them may take over
-/// a call that uses a connection. A member is `known` once its metadata has arrived.
-fn all_support_connections(view: &View) -> bool {
-    view.live()
-        .filter(|member| member.id != view.me)
-        .all(|member| member.known && member.meta.wire >= NAMES_FLOWS)
 }

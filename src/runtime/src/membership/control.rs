@@ -438,7 +438,6 @@ impl ControlTask {
     /// from a draining member, if either changed.
     async fn publish_activity(&mut self) {
         let is_refreshing = self.counters.is_refreshing_targets();
-        // The metadata calls this flag `telling`.
         if is_refreshing != self.meta.is_notifying_endpoints {
             self.meta.is_notifying_endpoints = is_refreshing;
             self.publish_own_metadata().await;

@@ -123,7 +123,6 @@ fn start_fabric(
         listen: cluster.listen,
         advertise: cluster.advertise,
         pki: &cluster.pki,
-        wire_max: cluster.wire_max,
         inboxes: inboxes.iter().map(|inbox| inbox.fabric.clone()).collect(),
         clock,
         events,
@@ -203,7 +202,7 @@ pub(crate) fn own_metadata(
             })
             .collect(),
         version: version.into(),
-        wire: wire_max(config),
+        wire: callring_proto::wire::VERSION,
         shards: config.shards,
         config_hash: config.config_hash,
         load: 0,
@@ -212,14 +211,6 @@ pub(crate) fn own_metadata(
         shared_ips: shared_ips::of_listeners(&config.sip),
         cdr_sinks: Some(config.apps.cdr_sinks().to_vec()),
     }
-}
-
-/// The highest version of the protocol between nodes that this node uses.
-pub(crate) fn wire_max(config: &NodeConfig) -> u8 {
-    config
-        .cluster
-        .as_ref()
-        .map_or(callring_proto::wire::VERSION, |cluster| cluster.wire_max)
 }
 
 /// Draws a random seed from the operating system.

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use super::assemble::{
     Joined, join_cluster, link_runtime, membership_timing, own_metadata, random_seed, sealer,
-    system_error, threads, wire_max,
+    system_error, threads,
 };
 use super::store_host::NodeStoreHost;
 use crate::config::{NodeConfig, SipLimits, StartError};
@@ -240,7 +240,7 @@ impl NodeRuntime {
         // This runs only once.
         let _ = self
             .listener_tasks
-            .set(ListenerTasks::open(listeners, context, &self.views));
+            .set(ListenerTasks::open(listeners, context));
         Ok(())
     }
 
@@ -514,7 +514,6 @@ impl ShardLauncher<'_> {
             apps: config.apps.clone().with_node_defaults(),
             view: Arc::new(View::new(0, self.me, Vec::new())),
             seed: random_seed()?,
-            wire_max: wire_max(config),
             joined_by: self.join_deadline,
             move_rate: config.limits.move_rate / u32::from(config.shards.max(1)),
         })

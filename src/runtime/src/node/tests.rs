@@ -115,8 +115,7 @@ impl ShardMachine for Echo {
                     session: 0,
                     stamp: 1,
                 });
-                let bytes =
-                    wire::encode(address, &frame, wire::VERSION).expect("the frame is encodable");
+                let bytes = wire::encode(address, &frame);
                 self.outputs.push(Output::Frame { to: member, bytes });
                 self.log.push(format!("up {:?}", member.node));
             }
@@ -214,7 +213,6 @@ fn member(ca: &Ca, name: &str, seeds: &[SocketAddr]) -> NodeConfig {
             pki: ca.pki(name),
             keys: keys(),
             membership: MembershipPreset::Local,
-            wire_max: wire::VERSION,
         }),
         ..config(name)
     }

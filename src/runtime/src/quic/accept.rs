@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
-use callring_proto::wire::{Greeting, Hello, HelloRefusal, VERSION_MIN};
+use callring_proto::wire::{Greeting, Hello, HelloRefusal, VERSION};
 use tokio::time::timeout;
 
 use super::fabric::{Fabric, FabricEvent, PendingLink};
 use super::handshake_slots::{HandshakeSlots, HandshakeSource};
 use super::hello::{self, HELLO_TIMEOUT, HelloError};
 use super::link::{self, CloseCode, RemoteMember};
-use super::tls;
+use super::{old_release, tls};
 use crate::util::spawn;
 
 /// How long to wait for the remote end to close a finished connection.
@@ -208,6 +208,7 @@ fn superseded_by(fabric: &Fabric, remote_hello: &Hello) -> Option<Incarnation> {
 fn accept_hello(fabric: &Fabric, name: &str, remote_hello: &Hello) -> Result<Hello, HelloRefusal> {
     let node = NodeId::of(name);
     let mut table = fabric.table();
+    old_release::check(&mut table, name, remote_hello, fabric.clock.now())?;
     hello::check(
         remote_hello,
         name,
@@ -234,8 +235,8 @@ pub(super) fn own_hello(
         incarnation,
         address: fabric.address,
         shards: u16::try_from(fabric.inboxes.len()).unwrap_or(u16::MAX),
-        wire_min: VERSION_MIN,
-        wire_max: fabric.wire_max,
+        wire_min: VERSION,
+        wire_max: VERSION,
         session,
         known,
     }
@@ -255,7 +256,6 @@ pub(super) fn remote_member(
         },
         address: hello.address,
         shards: hello.shards,
-        wire: hello.wire_max,
         certificate: tls::peer_certificate(connection),
     }
 }

@@ -18,6 +18,7 @@ use super::accept::{own_hello, remote_member};
 use super::fabric::{Fabric, FabricEvent, PendingLink, SeedResponse, jitter};
 use super::hello::{self, HELLO_TIMEOUT, HelloError};
 use super::link::{self, CloseCode};
+use super::old_release::{self, TooOld};
 use super::tls::{self, ANY_NAME};
 use crate::util::locked;
 
@@ -128,11 +129,20 @@ async fn exchange_hellos(
     hello::write(&mut send, &Greeting::Hello(own)).await?;
     let remote_hello = match hello::read_plausible(&name, &mut receive).await? {
         Greeting::Welcome(hello) => hello,
-        Greeting::Refused(refusal) => return Err(HelloError::Rejected(refusal)),
+        Greeting::Refused(refusal) => {
+            if let HelloRefusal::Version { max, .. } = refusal
+                && let Some(reason) = TooOld::by_wire_version(max)
+            {
+                old_release::warn(&mut fabric.table(), &name, &reason, fabric.clock.now());
+            }
+            return Err(HelloError::Rejected(refusal));
+        }
         _ => return Err(HelloError::Unexpected),
     };
 
     let mut table = fabric.table();
+    old_release::check(&mut table, &name, &remote_hello, fabric.clock.now())
+        .map_err(HelloError::Rejected)?;
     match hello::check(
         &remote_hello,
         &name,

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use super::FabricInput;
 use super::link::{self, CloseCode, Link, RemoteMember};
 use super::link_table::{LinkEntry, LinkTable};
+use super::old_release;
 use super::packet_loss::LossWindow;
 use super::quinn_runtime::QuinnRuntime;
 use super::rpc::{self, AdminService, FabricError};
@@ -72,8 +73,6 @@ pub(crate) struct FabricConfig<'a> {
     pub(crate) listen: SocketAddr,
     pub(crate) advertise: Option<SocketAddr>,
     pub(crate) pki: &'a Pki,
-    /// The highest wire version to use.
-    pub(crate) wire_max: u8,
     pub(crate) inboxes: Arc<[mpsc::Sender<FabricInput>]>,
     pub(crate) clock: Clock,
     pub(crate) events: mpsc::Sender<FabricEvent>,
@@ -92,8 +91,6 @@ pub(crate) struct Fabric {
     pub(super) node: NodeId,
     /// The advertised cluster address.
     pub(super) address: SocketAddr,
-    /// The highest wire version to use.
-    pub(super) wire_max: u8,
     /// The input queues of the shards, by index.
     pub(super) inboxes: Arc<[mpsc::Sender<FabricInput>]>,
     pub(super) clock: Clock,
@@ -163,7 +160,6 @@ impl Fabric {
             name: config.name.into(),
             node: NodeId::of(config.name),
             address,
-            wire_max: config.wire_max,
             inboxes: config.inboxes,
             clock: config.clock,
             counters: Arc::default(),
@@ -225,6 +221,8 @@ impl Fabric {
         table
             .displaced
             .retain(|member| view.member(*member).is_some());
+
+        old_release::unlink(&mut table, view);
 
         let wanted: BTreeMap<_, _> = view
             .live()

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use callring_proto::base::ids::{Incarnation, NodeId};
-use callring_proto::wire::{Greeting, HELLO_HEAD_BYTES, Hello, HelloRefusal, VERSION, VERSION_MIN};
+use callring_proto::wire::{Greeting, HELLO_HEAD_BYTES, Hello, HelloRefusal, VERSION};
 use tokio::time::timeout;
 
 use super::tls;
@@ -133,7 +133,7 @@ pub(super) fn check(
     // The two nodes need a common version of the wire protocol.
     if !hello.has_common_version() {
         return Err(HelloRefusal::Version {
-            min: VERSION_MIN,
+            min: VERSION,
             max: VERSION,
         });
     }
@@ -155,7 +155,7 @@ mod tests {
             incarnation: Incarnation { number: 2, boot: 1 },
             address: ([127, 0, 0, 1], 1).into(),
             shards: 1,
-            wire_min: VERSION_MIN,
+            wire_min: VERSION,
             wire_max: VERSION,
             session: 0,
             known: 0,

@@ -127,8 +127,6 @@ pub(crate) struct RemoteMember {
     pub(crate) address: SocketAddr,
     /// Its number of shards.
     pub(crate) shards: u16,
-    /// The highest wire version that it supports.
-    pub(crate) wire: u8,
     /// The certificate that it presented.
     pub(crate) certificate: Option<CertificateDer<'static>>,
 }
@@ -244,7 +242,6 @@ async fn announce_link_up(
             member: remote.member,
             session,
             shards: remote.shards,
-            wire: remote.wire,
             sender: sender.clone(),
         };
         let _ = inbox.send(up).await;

@@ -18,6 +18,7 @@ use callring_proto::base::time::Instant;
 use tokio::sync::oneshot;
 
 use super::link::{self, CloseCode, RemoteMember};
+use super::old_release::OldReleases;
 use super::packet_loss::LossWindow;
 
 /// The back-off after a first failed dial. It doubles up to `BACKOFF_MAX`.
@@ -73,6 +74,8 @@ pub(super) struct LinkTable {
     pub(super) displaced: BTreeSet<MemberId>,
     /// When packets last arrived from each member.
     pub(super) last_packets: BTreeMap<MemberId, Instant>,
+    /// The processes that run a release that is too old, and get no link.
+    pub(super) old_releases: OldReleases,
     /// The latest known incarnation of each node.
     incarnations: BTreeMap<NodeId, Incarnation>,
     /// Nodes that are reusing an earlier incarnation number, because no seed gave them a higher
@@ -429,7 +432,6 @@ mod tests {
             member: member(3),
             address,
             shards: 1,
-            wire: 1,
             certificate: None,
         };
 

@@ -14,6 +14,7 @@ mod hello;
 mod icmp;
 mod link;
 mod link_table;
+mod old_release;
 mod packet_loss;
 pub(crate) mod port_check;
 #[cfg(feature = "server")]

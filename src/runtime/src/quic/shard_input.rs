@@ -14,8 +14,6 @@ pub(crate) enum FabricInput {
         member: MemberId,
         session: u64,
         shards: u16,
-        /// The highest wire version that the member supports.
-        wire: u8,
         sender: LinkSender,
     },
     /// A link was closed.

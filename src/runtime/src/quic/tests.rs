@@ -22,6 +22,7 @@ use crate::testing::{Ca, eventually};
 use crate::util::Clock;
 
 mod malicious_member;
+mod old_release;
 mod speed;
 
 struct Node {
@@ -46,7 +47,6 @@ impl Node {
             listen: ([127, 0, 0, 1], 0).into(),
             advertise: None,
             pki,
-            wire_max: VERSION,
             inboxes: inboxes.into_iter().map(|inbox| inbox.fabric).collect(),
             clock: Clock::start(),
             events,
@@ -162,7 +162,7 @@ fn encode(to_shard: u16, frame: &Frame) -> Bytes {
         from_shard: 0,
         to_shard,
     };
-    wire::encode(address, frame, VERSION).expect("the frame is encodable")
+    wire::encode(address, frame)
 }
 
 fn ping(to_shard: u16, stamp: u64) -> Bytes {

@@ -187,7 +187,6 @@ impl<M: ShardMachine> ShardLoop<M> {
                     member,
                     session,
                     shards,
-                    wire,
                     sender,
                 } => {
                     self.links.insert(member, MemberLink { session, sender });
@@ -195,7 +194,6 @@ impl<M: ShardMachine> ShardLoop<M> {
                         member,
                         session,
                         shards,
-                        wire,
                     }
                 }
                 FabricInput::PortClosed(member) => Input::PortClosed(member),

@@ -21,8 +21,6 @@ use crate::quic::RemoteMember;
 /// The key that holds a serial number, incremented on each change, and the signature over all other
 /// keys.
 pub(super) const SIGNATURE_KEY: &str = "proof";
-/// Members sign from this wire version on.
-const FIRST_SIGNING_VERSION: u8 = 3;
 
 pub(super) type Keys = BTreeMap<String, String>;
 
@@ -79,9 +77,7 @@ impl VerifiedMetadata {
     /// Records the member's certificate, and has its states verified again with it.
     pub(super) fn on_link_up(&mut self, remote: &RemoteMember) {
         let MemberId { node, incarnation } = remote.member;
-        if remote.wire >= FIRST_SIGNING_VERSION
-            && let Some(certificate) = &remote.certificate
-        {
+        if let Some(certificate) = &remote.certificate {
             let certificate = LinkCertificate {
                 boot: incarnation.boot,
                 der: certificate.clone(),

@@ -22,8 +22,7 @@ async fn speed_of_a_lane() {
         from_shard: 0,
         to_shard: 0,
     };
-    let frame =
-        wire::encode(address, &Frame::Batch(batch), VERSION).expect("the frame is encodable");
+    let frame = wire::encode(address, &Frame::Batch(batch));
     let clock = Clock::start();
     let (rounds, burst) = (200_u64, 1_000_u64);
     for _ in 0..rounds {
