@@ -131,7 +131,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         }
     }
 
-    pub(super) fn setup(&mut self) -> SetupHandler<'_, HeldOutput> {
+    pub(super) fn setup_handler(&mut self) -> SetupHandler<'_, HeldOutput> {
         SetupHandler {
             cx: &mut self.cx,
             setup: &mut self.setup,
@@ -490,7 +490,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
             }
         }
 
-        self.setup().on_frame(from, frame, now);
+        self.setup_handler().on_frame(from, frame, now);
     }
 
     /// Handles the first frame from a shard that was silent.
@@ -680,7 +680,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         }
 
         if self.cx.effects.is_empty() && !self.cx.detector.is_isolated() {
-            self.setup().flush();
+            self.setup_handler().flush();
             let record_for = |key, member| {
                 let owned = self.records.owned(key)?;
                 owned
@@ -719,7 +719,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.cx.links().start_grace_period(grace, now);
         self.cx.paths.start_grace_period(now);
         self.cx.recount_majority(now);
-        self.setup().give_up_backlog(&grace, now);
+        self.setup_handler().give_up_backlog(&grace, now);
 
         let is_local_only = |key| {
             self.records
@@ -776,7 +776,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
             .confirm_failure_if_silent(shard.member, now);
         self.wake_waiters(shard, now);
         self.maintenance().start_repair_scan(now);
-        self.setup().resubmit_requests(now);
+        self.setup_handler().resubmit_requests(now);
         self.run_pending(now);
     }
 
@@ -826,14 +826,16 @@ impl<HeldOutput> Cluster<HeldOutput> {
                         // A cached negative result would become a 481 once the store is back.
                         self.lookups.clear_not_found();
                     }
-                    self.setup()
+                    self.setup_handler()
                         .on_record_not_found(key, routed, may_return, now);
                 }
                 Work::RequestMerge(key, to) => self.replicas().request_merge(key, to, now),
-                Work::InheritReservation(key) => self.setup().inherit_reservation(key, now),
-                Work::ArbitrateAgain(key, since) => self.setup().arbitrate_again(key, since, now),
+                Work::InheritReservation(key) => self.setup_handler().inherit_reservation(key, now),
+                Work::ArbitrateAgain(key, since) => {
+                    self.setup_handler().arbitrate_again(key, since, now)
+                }
                 Work::ResumeFirstCommit(key) => self.owner().on_granted(key, now),
-                Work::StopArbitration(key) => self.setup().stop_arbitration(key),
+                Work::StopArbitration(key) => self.setup_handler().stop_arbitration(key),
             }
         }
     }
@@ -871,7 +873,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
             self.claimant().reclaim_or_expire(key, now);
         }
         self.lookups().advance_lookup(key, now);
-        self.setup().advance_reservation(key, now);
+        self.setup_handler().advance_reservation(key, now);
     }
 
     /// Re-evaluates the calls that wait for a member shard.

@@ -17,7 +17,7 @@
 //!
 //! | module | responsibility | rules |
 //! |---|---|---|
-//! | `dispatch`, `api` | the inputs, outputs and methods of `Cluster`; rejoining | 15, 22 |
+//! | `dispatch`, `api` | the inputs, outputs and parts of `Cluster`; rejoining | 15, 22 |
 //! | `claim` | takeover | 9, 10, 12, 13, 15 |
 //! | `ownership` | acks and fencing | 5, 8 |
 //! | `replica` | replicas and promises | 4, 11, 18 |
@@ -61,7 +61,10 @@ pub mod view;
 pub mod wire;
 mod work_queue;
 
-pub use api::{Gauges, RecordStatus, TableSizes};
+pub use api::{
+    Connectivity, ConnectivityMut, Gauges, Owned, OwnedMut, Persistence, RecordStatus, Records,
+    Routing, Setup, SetupMut, TableSizes,
+};
 pub use dispatch::Cluster;
 pub use owner::{Fork, Reconciled};
 pub use sabotage::Revert;

@@ -148,8 +148,8 @@ impl CdrQueue {
             return;
         }
 
-        if queued_revision.is_some() || !cx.cluster.is_connected(key, now) {
-            cx.cluster.postpone_purge(key, now);
+        if queued_revision.is_some() || !cx.cluster.connectivity_mut().is_connected(key, now) {
+            cx.cluster.owned_mut(key).postpone_purge(now);
             self.parked.insert(key, cdr);
             self.check_parked_at.get_or_insert(now + PARK_INTERVAL);
             return;
@@ -177,7 +177,7 @@ impl CdrQueue {
         }
         if cdr.pending != 0 {
             self.cdrs.insert(key, cdr);
-            cx.cluster.postpone_purge(key, now);
+            cx.cluster.owned_mut(key).postpone_purge(now);
             self.purge_postponements
                 .push_back((now + POSTPONE_INTERVAL, key));
             self.start_tasks(cx, now);
@@ -362,7 +362,7 @@ impl CdrQueue {
                 break;
             };
             if self.cdrs.contains_key(&key) {
-                cx.cluster.postpone_purge(key, now);
+                cx.cluster.owned_mut(key).postpone_purge(now);
                 self.purge_postponements
                     .push_back((now + POSTPONE_INTERVAL, key));
             }
@@ -407,7 +407,7 @@ impl CdrQueue {
     /// Logs the CDRs that no other member has, because this node is about to stop.
     pub(crate) fn log_unreplicated(&self, cx: &ShardContext, now: Instant) {
         for (key, cdr) in self.cdrs.iter().chain(&self.parked) {
-            let (_, replicas) = cx.cluster.acknowledgements(*key);
+            let (_, replicas) = cx.cluster.owned(*key).acknowledgements();
             if replicas
                 .iter()
                 .all(|replica| cx.node.view.is_gone(*replica))

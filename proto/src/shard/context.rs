@@ -86,9 +86,11 @@ impl ShardContext {
         );
         cluster.report_discarded();
         cluster.report_superseded(config.apps.any_lingers());
-        cluster.set_minority_policy(config.apps.minority_policy());
+        cluster
+            .connectivity_mut()
+            .set_minority_policy(config.apps.minority_policy());
         if config.joined_by.is_none() {
-            cluster.start_without_seeds();
+            cluster.connectivity_mut().start_without_seeds();
         }
 
         let mut dns = DnsLookups::new(rng::fork(&mut rng), &config.listeners);
@@ -268,7 +270,9 @@ impl ShardContext {
 
     /// Installs the applications of a reload.
     pub(crate) fn set_apps(&mut self, apps: Apps) {
-        self.cluster.set_minority_policy(apps.minority_policy());
+        self.cluster
+            .connectivity_mut()
+            .set_minority_policy(apps.minority_policy());
         self.apps = apps;
         self.update_missing_cdr_sink();
     }
@@ -351,7 +355,7 @@ impl ShardContext {
     pub(crate) fn route_signal(&mut self, request_id: u64, key: CallId, body: Bytes, now: Instant) {
         let hint = FlowLost::read(&body).map(|lost| lost.hint);
         let message = self.signal_message(request_id, body);
-        self.cluster.route(key, hint, message, now);
+        self.cluster.routing().route(key, hint, message, now);
     }
 
     /// Notifies a call's owner that a connection of this node was lost. `unsent` is the branch of a

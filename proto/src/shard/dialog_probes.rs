@@ -85,7 +85,7 @@ impl DialogProbes {
                 let dialogs = confirmed_dialogs(&record, now);
                 if dialogs.is_empty() {
                     // Without a dialog to probe, the call is not confirmed.
-                    return cx.cluster.end_probe(record.key, false, now);
+                    return cx.cluster.store().end_probe(record.key, false, now);
                 }
                 self.queue.push_back((record.key, dialogs));
                 self.next_start.get_or_insert(now);
@@ -113,7 +113,7 @@ impl DialogProbes {
         let Some(status) = parsed.status() else {
             self.queue.retain(|(queued, _)| *queued != key);
             self.finish(cx, key, Verdict::Confirmed, now);
-            return cx.cluster.route(key, None, message, now);
+            return cx.cluster.routing().route(key, None, message, now);
         };
         if status < 200 {
             return;
@@ -146,6 +146,7 @@ impl DialogProbes {
     fn finish(&mut self, cx: &mut ShardContext, key: CallId, verdict: Verdict, now: Instant) {
         self.running.remove(&key);
         cx.cluster
+            .store()
             .end_probe(key, verdict == Verdict::Confirmed, now);
     }
 

@@ -34,7 +34,9 @@ pub(super) fn forward(
                 flow: flow.clone(),
                 bytes: [RESPONSE_MARK, response.bytes()].concat().into(),
             };
-            cx.cluster.forward_submitted(position, member, submit);
+            cx.cluster
+                .setup_mut()
+                .forward_submitted(position, member, submit);
             is_forwarded = true;
         }
     }

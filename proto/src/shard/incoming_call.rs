@@ -80,7 +80,7 @@ pub(crate) fn create(
     let key = CallId { position, nonce }.traced(traced);
 
     let reservation = reservation_for(cx, key, &initial, selected.nonce_hash);
-    if cx.cluster.is_merged_here(&reservation) {
+    if cx.cluster.setup().is_merged_here(&reservation) {
         reject_duplicate(cx, invite, flow, authenticated);
         return None;
     }
@@ -98,7 +98,7 @@ pub(crate) fn create(
 
     let tag = cx.ids.seal_tag(key, call_id);
     // The arbiters send this 500 if this member fails before the call has a record.
-    let fallback = if cx.cluster.has_other_arbiters(position) {
+    let fallback = if cx.cluster.setup().has_other_arbiters(position) {
         encode_fallback(invite, flow, &tag)
     } else {
         Bytes::new()
@@ -108,12 +108,12 @@ pub(crate) fn create(
         let app = selected.app.name().to_owned();
         cx.trace_step(key, Step::Started { app });
     }
-    cx.cluster.register_call(key, now);
+    cx.cluster.owned_mut(key).register(now);
     let reservation = Reservation {
         fallback_response: fallback,
         ..reservation
     };
-    cx.cluster.reserve_invite(reservation, now);
+    cx.cluster.setup_mut().reserve_invite(reservation, now);
 
     let setup = PendingSetup {
         invite: Some((flow.clone(), invite.bytes().clone())),
@@ -297,7 +297,7 @@ fn exceeded_call_limit(
     if calls.at_position(reservation.key.position) >= policy.calls_per_position {
         return Some("calls_per_position");
     }
-    if policy.alone == AlonePolicy::Refuse && cluster.is_alone(reservation.key) {
+    if policy.alone == AlonePolicy::Refuse && cluster.connectivity().is_alone(reservation.key) {
         return Some("alone");
     }
 
@@ -329,11 +329,15 @@ pub(crate) fn forward_to_winner(
         ReservationResult::Taken { key, owner } => {
             if let (Some(transaction), Some(invite)) = (transaction, setup.invite) {
                 let hash = cx.ids.transaction_hash(&transaction);
-                cx.cluster.route_invite(hash, (key, owner), invite, now);
+                cx.cluster
+                    .setup_mut()
+                    .route_invite(hash, (key, owner), invite, now);
             }
             for (flow, bytes) in setup.buffered {
                 let message = wire::RelayPayload::Sip { flow, bytes };
-                cx.cluster.route_towards(key, owner, message, now);
+                cx.cluster
+                    .setup_mut()
+                    .route_towards(key, owner, message, now);
             }
         }
         ReservationResult::Merged => {
@@ -371,8 +375,8 @@ pub(crate) fn reject_given_up_invite(
 ) {
     let me = cx.node.me().node;
     // A caller does not retransmit on a connection, or after it has received a response.
-    // `Cluster::is_early` means that the call has no replicated record yet.
-    let may_have_stopped = has_responded || cx.cluster.is_early(key);
+    // `Owned::is_early` means that the call has no replicated record yet.
+    let may_have_stopped = has_responded || cx.cluster.owned(key).is_early();
     let is_due = |response: FallbackResponse| {
         response.flow.ingress == me && (may_have_stopped || response.flow.is_stream())
     };

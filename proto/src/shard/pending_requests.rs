@@ -65,15 +65,17 @@ impl PendingRequests {
         if let PendingOp::Signal(key) | PendingOp::OriginateOnce(key) = op {
             // Stop resubmitting the signal: a successor would treat it as a new one.
             let requester = (cx.node.me(), cx.node.shard, request_id);
-            cx.cluster.drop_answered(key, |routed| match routed {
-                RelayPayload::Signal {
-                    requester: member,
-                    shard,
-                    request_id,
-                    ..
-                } => (*member, *shard, *request_id) == requester,
-                RelayPayload::Sip { .. } => false,
-            });
+            cx.cluster
+                .routing()
+                .drop_answered(key, |routed| match routed {
+                    RelayPayload::Signal {
+                        requester: member,
+                        shard,
+                        request_id,
+                        ..
+                    } => (*member, *shard, *request_id) == requester,
+                    RelayPayload::Sip { .. } => false,
+                });
         }
         cx.outbox.answer(request_id, response);
     }
@@ -83,7 +85,11 @@ impl PendingRequests {
         let op = self.0.get(&answer.request_id).map(|request| request.op);
         if let Some(PendingOp::OriginateOnce(key)) = op {
             let begun = originate::outcome(answer.refusal).map(|is_new| (key, is_new));
-            return self.respond(cx, answer.request_id, ControlResponse::OriginatedOnce(begun));
+            return self.respond(
+                cx,
+                answer.request_id,
+                ControlResponse::OriginatedOnce(begun),
+            );
         }
 
         let accepted = match answer.refusal {
@@ -132,7 +138,7 @@ impl PendingRequests {
         if member == cx.node.me() && shard == cx.node.shard {
             self.on_signal_answer(cx, answer);
         } else {
-            cx.cluster.answer_signal(member, shard, answer);
+            cx.cluster.routing().answer_signal(member, shard, answer);
         }
     }
 }

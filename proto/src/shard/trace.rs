@@ -104,7 +104,7 @@ pub(crate) fn released_step(
     output: &GatedOutput,
     held: Duration,
 ) -> Step {
-    let (version, members) = cluster.acknowledgements(key);
+    let (version, members) = cluster.owned(key).acknowledgements();
     let names = members
         .iter()
         .map(|member| view.name(member.node).to_string());

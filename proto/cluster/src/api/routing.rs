@@ -14,53 +14,49 @@ use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::wire::{Egress, Frame, RelayPayload, SignalAnswer};
 use crate::work_queue::RateLimit;
 use callring_base::ids::{Ballot, CallId, MemberId};
-use callring_base::time::{Duration, Instant};
+use callring_base::time::Instant;
 
-impl<HeldOutput> Cluster<HeldOutput> {
+/// Sends messages to the owners of records, and claims records that have none.
+#[derive(Debug)]
+pub struct Routing<'a, HeldOutput> {
+    pub(super) cluster: &'a mut Cluster<HeldOutput>,
+}
+
+impl<HeldOutput> Routing<'_, HeldOutput> {
     /// Routes `message` to the owner of `key`. `hint` is the lowest 16 bits of the presumed owner's
     /// node ID, from one of callring's tags or branches.
     pub fn route(&mut self, key: CallId, hint: Option<u16>, message: RelayPayload, now: Instant) {
-        let hint = hint.and_then(|hint| self.cx.view().by_hint(hint));
+        let hint = hint.and_then(|hint| self.cluster.cx.view().by_hint(hint));
         let routed = RoutedMessage::local(message, now);
         if key.is_name() {
-            self.lookups.note_named_message(key);
+            self.cluster.lookups.note_named_message(key);
         }
 
-        self.lookups()
+        self.cluster
+            .lookups()
             .route_message(key, hint, RateLimit::Shared, routed, now);
-        self.run_pending(now);
+        self.cluster.run_pending(now);
     }
 
-    /// Returns whether other members are so far behind that messages for named records should wait
-    /// here. On the links they would delay the messages for calls.
-    #[must_use]
-    pub fn is_congested(&self) -> bool {
-        self.cx.is_congested() || self.lookups.has_named_backlog(&self.records)
-    }
-
-    /// Returns how long the message of the delivery that was just polled has waited at this member.
-    #[must_use]
-    pub fn delivery_wait(&self, now: Instant) -> Duration {
-        now.since(self.cx.effects.received_at.unwrap_or(now))
-    }
-
-    /// Like [`Cluster::route`], but after a short random delay, and to an owner whose epoch and ID
+    /// Like [`Routing::route`], but after a short random delay, and to an owner whose epoch and ID
     /// are at least `ballot`. A report of a discarded record is dropped if a copy is being relayed
     /// already.
     pub fn route_to(&mut self, key: CallId, ballot: Ballot, message: RelayPayload, now: Instant) {
-        if self.lookups.is_relaying_report(key, &message) {
+        if self.cluster.lookups.is_relaying_report(key, &message) {
             return;
         }
 
         let routed = RoutedMessage::local(message, now);
-        self.lookups().route_later(key, vec![routed], ballot, now);
-        self.run_pending(now);
+        self.cluster
+            .lookups()
+            .route_later(key, vec![routed], ballot, now);
+        self.cluster.run_pending(now);
     }
 
     /// Drops the queued messages for `key` that match `is_answered`, so that they are not resent if
     /// the owner fails.
     pub fn drop_answered(&mut self, key: CallId, is_answered: impl Fn(&RelayPayload) -> bool) {
-        self.lookups.drop_messages(key, is_answered);
+        self.cluster.lookups.drop_messages(key, is_answered);
     }
 
     /// Sends the result of a signal to the member and `shard` that sent it.
@@ -69,51 +65,44 @@ impl<HeldOutput> Cluster<HeldOutput> {
             member: requester,
             shard,
         };
-        self.cx.send_shard(to, Frame::SignalAnswer(answer));
+        self.cluster.cx.send_shard(to, Frame::SignalAnswer(answer));
     }
 
     /// Sends a SIP message from another member's socket. It goes to the shard for `key`, which may
     /// have received the request.
     pub fn send_egress(&mut self, member: MemberId, key: Option<CallId>, egress: Egress) {
         let first = MemberShard::first(member);
-        let shard = key.map_or(first, |key| self.cx.topology.shard_of(member, key));
-        self.cx.send_shard(shard, Frame::Egress(egress));
+        let shard = key.map_or(first, |key| self.cluster.cx.topology.shard_of(member, key));
+        self.cluster.cx.send_shard(shard, Frame::Egress(egress));
     }
 
     /// Claims a call that an external client has asked to originate, after the lookup for that
     /// request, `order`, has found no such call. The call starts here unless a member has its
     /// record (rule 30).
     pub fn claim_originated(&mut self, key: CallId, order: RelayPayload, now: Instant) {
-        if self.records.has_role(key) {
+        if self.cluster.records.has_role(key) {
             return self.route(key, None, order, now);
         }
 
         // An earlier call may have had this key, and the new one must start above its epoch.
         let used_epoch = self
+            .cluster
             .records
             .release_mark(key)
             .map_or(0, |(ballot, _)| ballot.epoch);
-        let entry = self.records.entry(key, now);
+        let entry = self.cluster.records.entry(key, now);
         entry.seen_epoch = entry.seen_epoch.max(used_epoch);
 
         let mut queue = MessageQueue::default();
         queue.push(RoutedMessage::local(order, now));
-        self.claimant().start_claim(key, queue, None, now);
-        self.run_pending(now);
-    }
-
-    /// Returns whether this member lacks the record although it is the first reachable member at
-    /// the record's ring position.
-    #[must_use]
-    pub fn lacks_record(&self, key: CallId) -> bool {
-        self.record(key).is_none()
-            && self.cx.first_reachable_on_ring(key, &[]) == Some(self.cx.me())
+        self.cluster.claimant().start_claim(key, queue, None, now);
+        self.cluster.run_pending(now);
     }
 
     /// Claims a named record for which no message is waiting. It is created here unless a member
     /// has it (NAMES.md N2).
     pub fn claim_name(&mut self, key: CallId, now: Instant) {
-        self.cx.work.claim_without_messages(key, None);
-        self.run_pending(now);
+        self.cluster.cx.work.claim_without_messages(key, None);
+        self.cluster.run_pending(now);
     }
 }

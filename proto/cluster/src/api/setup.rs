@@ -6,49 +6,25 @@
 //! node that does not serve a request itself *submits* it to a member, and keeps a copy in case
 //! that member fails (S3.6).
 
+use crate::context::ClusterContext;
+use crate::context::stall::RECONNECT_TIME;
 use crate::dispatch::Cluster;
-#[cfg(doc)]
-use crate::effect::Effect;
 use crate::policy::MergedPolicy;
-use crate::setup::{Destination, PlacementConstraint, place, placeholder_key};
+use crate::setup::{Destination, PlacementConstraint, SetupState, place, placeholder_key};
 use crate::view::Role;
 use crate::wire::{Frame, InviteOutcome, RelayPayload, Reservation, Submit};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::Instant;
 
-impl<HeldOutput> Cluster<HeldOutput> {
-    // ---- own reservations ----
+/// The reservations and submitted requests that a shard knows, and the placement of new calls.
+#[derive(Debug)]
+pub struct Setup<'a, HeldOutput> {
+    pub(super) cx: &'a ClusterContext<HeldOutput>,
+    pub(super) setup: &'a SetupState,
+}
 
-    /// Reserves the INVITE transaction of a new local call. Nothing that carries the call's To tag
-    /// may be sent until [`Effect::ReservationDecided`] reports the result.
-    pub fn reserve_invite(&mut self, reservation: Reservation, now: Instant) {
-        self.setup().reserve(reservation, now);
-        self.run_pending(now);
-    }
-
-    /// Reports the outcome of the INVITE transaction of an owned call to its arbiters.
-    pub fn report_invite_outcome(&mut self, key: CallId, outcome: InviteOutcome, now: Instant) {
-        self.setup().report_outcome(key, outcome, now);
-        self.run_pending(now);
-    }
-
-    /// Reports a retransmission of the initial INVITE of an owned call.
-    pub fn on_invite_retransmitted(&mut self, key: CallId, now: Instant) {
-        self.setup().on_invite_retransmitted(key, now);
-    }
-
-    /// Reports an ACK in the INVITE transaction of an owned call that has sent no final response.
-    /// In a partition, an arbiter on the other side may have rejected the INVITE.
-    pub fn on_early_ack(&mut self, key: CallId, now: Instant) {
-        if self.is_early(key) {
-            self.setup().on_failure_acknowledged(key, now);
-            self.run_pending(now);
-        }
-    }
-
-    // ---- reservations held as an arbiter ----
-
+impl<HeldOutput> Setup<'_, HeldOutput> {
     /// Returns whether another member is an arbiter for `position`.
     #[must_use]
     pub fn has_other_arbiters(&self, position: u64) -> bool {
@@ -79,13 +55,11 @@ impl<HeldOutput> Cluster<HeldOutput> {
             })
     }
 
-    // ---- requests served by other members ----
-
     /// Chooses the member that serves a new call at `position`, which is called *placing* the call.
     /// Returns `None` if no member accepts it.
     #[must_use]
     pub fn place(&self, position: u64, constraint: PlacementConstraint<'_>) -> Option<MemberId> {
-        place(&self.cx, position, constraint)
+        place(self.cx, position, constraint)
     }
 
     /// Returns whether this draining member must serve a call that it could not place. Other
@@ -98,6 +72,68 @@ impl<HeldOutput> Cluster<HeldOutput> {
             .member(me)
             .is_some_and(|info| info.meta.role == Role::Member);
         is_member && view.live().any(|info| info.id != me && info.takes_calls())
+    }
+
+    /// Returns the member that this transaction was submitted to, if it is still present.
+    #[must_use]
+    pub fn submitted_to(&self, transaction: u128, position: u64) -> Option<MemberId> {
+        self.setup.kept.submitted_to(transaction, position, self.cx)
+    }
+
+    /// Returns whether a new call was submitted to a member that is silent but not gone, and no
+    /// other member accepts it. A 503 is unsafe then: the member may recover and send a second
+    /// final response.
+    #[must_use]
+    pub fn may_still_answer(&self, transaction: u128) -> bool {
+        self.setup.kept.may_still_answer(transaction, self.cx)
+    }
+
+    /// Returns whether this member has just resumed after a stall so long that other members may
+    /// have responded to the requests in its buffers (PROTOCOL.md rule 26).
+    #[must_use]
+    pub fn may_have_stale_requests(&self, now: Instant) -> bool {
+        self.setup.has_resumed_within(RECONNECT_TIME, now) && self.cx.view().members().len() > 1
+    }
+}
+
+/// Reserves INVITE transactions, and submits requests to the members that serve them.
+#[derive(Debug)]
+pub struct SetupMut<'a, HeldOutput> {
+    pub(super) cluster: &'a mut Cluster<HeldOutput>,
+}
+
+impl<HeldOutput> SetupMut<'_, HeldOutput> {
+    /// Reserves the INVITE transaction of a new local call. Nothing that carries the call's To tag
+    /// may be sent until [`Effect::ReservationDecided`](crate::effect::Effect::ReservationDecided) reports the result.
+    pub fn reserve_invite(&mut self, reservation: Reservation, now: Instant) {
+        self.cluster.setup_handler().reserve(reservation, now);
+        self.cluster.run_pending(now);
+    }
+
+    /// Reports the outcome of the INVITE transaction of an owned call to its arbiters.
+    pub fn report_invite_outcome(&mut self, key: CallId, outcome: InviteOutcome, now: Instant) {
+        self.cluster
+            .setup_handler()
+            .report_outcome(key, outcome, now);
+        self.cluster.run_pending(now);
+    }
+
+    /// Reports a retransmission of the initial INVITE of an owned call.
+    pub fn on_invite_retransmitted(&mut self, key: CallId, now: Instant) {
+        self.cluster
+            .setup_handler()
+            .on_invite_retransmitted(key, now);
+    }
+
+    /// Reports an ACK in the INVITE transaction of an owned call that has sent no final response.
+    /// In a partition, an arbiter on the other side may have rejected the INVITE.
+    pub fn on_early_ack(&mut self, key: CallId, now: Instant) {
+        if self.cluster.owned(key).is_early() {
+            self.cluster
+                .setup_handler()
+                .on_failure_acknowledged(key, now);
+            self.cluster.run_pending(now);
+        }
     }
 
     /// Submits a request to the member that is to serve it, and keeps it for resubmission.
@@ -116,30 +152,17 @@ impl<HeldOutput> Cluster<HeldOutput> {
             position,
             label,
         };
-        self.setup().submit(transaction, destination, submit, now);
+        self.cluster
+            .setup_handler()
+            .submit(transaction, destination, submit, now);
     }
 
     /// Forwards a message that belongs to a request already submitted to `to`, or a response to
     /// a request that `to` sent outside a call.
     pub fn forward_submitted(&mut self, position: u64, to: MemberId, submit: Submit) {
-        self.cx
+        self.cluster
+            .cx
             .send(to, placeholder_key(position), Frame::Submit(submit));
-    }
-
-    /// Returns the member that this transaction was submitted to, if it is still present.
-    #[must_use]
-    pub fn submitted_to(&self, transaction: u128, position: u64) -> Option<MemberId> {
-        self.setup
-            .kept
-            .submitted_to(transaction, position, &self.cx)
-    }
-
-    /// Returns whether a new call was submitted to a member that is silent but not gone, and no
-    /// other member accepts it. A 503 is unsafe then: the member may recover and send a second
-    /// final response.
-    #[must_use]
-    pub fn may_still_answer(&self, transaction: u128) -> bool {
-        self.setup.kept.may_still_answer(transaction, &self.cx)
     }
 
     /// Routes an INVITE to the owner of its transaction, and keeps it for resubmission.
@@ -152,17 +175,18 @@ impl<HeldOutput> Cluster<HeldOutput> {
     ) {
         let (key, owner) = call;
         let (flow, bytes) = message;
-        self.setup()
+        self.cluster
+            .setup_handler()
             .route_invite(transaction, key, owner, flow, bytes, now);
-        self.run_pending(now);
+        self.cluster.run_pending(now);
     }
 
     /// Drops the kept request of a transaction whose final response has been forwarded.
     pub fn drop_kept_request(&mut self, transaction: u128) {
-        self.setup.kept.remove(transaction);
+        self.cluster.setup.kept.remove(transaction);
     }
 
-    /// Like [`Cluster::route`], for a message whose owner is known. If the call turns out to be
+    /// Like [`Routing::route`](crate::Routing::route), for a message whose owner is known. If the call turns out to be
     /// lost, the message may start a new one.
     pub fn route_towards(
         &mut self,
@@ -171,11 +195,13 @@ impl<HeldOutput> Cluster<HeldOutput> {
         message: RelayPayload,
         now: Instant,
     ) {
-        self.setup().route_to_owner(key, owner, message, now);
-        self.run_pending(now);
+        self.cluster
+            .setup_handler()
+            .route_to_owner(key, owner, message, now);
+        self.cluster.run_pending(now);
     }
 
-    /// Routes a request to the owner of its INVITE transaction. Emits [`Effect::Unroutable`] if no
+    /// Routes a request to the owner of its INVITE transaction. Emits [`Effect::Unroutable`](crate::effect::Effect::Unroutable) if no
     /// arbiter holds a reservation for it.
     pub fn route_by_transaction(
         &mut self,
@@ -184,14 +210,16 @@ impl<HeldOutput> Cluster<HeldOutput> {
         message: RelayPayload,
         now: Instant,
     ) {
-        self.setup()
+        self.cluster
+            .setup_handler()
             .route_by_transaction(position, transaction, message, now);
-        self.run_pending(now);
+        self.cluster.run_pending(now);
     }
 
     /// Returns whether routing by this transaction would need a query to the arbiters, and more
     /// than half of the rate limit for such queries is used.
     pub fn is_lookup_limited(&mut self, transaction: u128, now: Instant) -> bool {
-        self.setup.queries.tokens.is_half_spent(now) && self.setup.call_of(transaction).is_none()
+        self.cluster.setup.queries.tokens.is_half_spent(now)
+            && self.cluster.setup.call_of(transaction).is_none()
     }
 }

@@ -45,7 +45,7 @@
 //! | | It does not test for absence, so it is also true of a member that responds. |
 //! | `may_run_unseen` | Another node's member is absent, but not known to have restarted or left. |
 //! | | Like `may_be_partitioned`, it is false if the port is closed, but it tests for absence. |
-//! | | For a member in the view, `Cluster::may_run_unseen` also requires `is_unreachable`. |
+//! | | For a member in the view, `Connectivity::may_run_unseen` also requires `is_unreachable`. |
 //! | `has_stopped` | The member's node has left, or is Down with its port closed. |
 //! | | A closed port alone is not enough, although it makes the previous two false. |
 //! | `holds_majority` | More than half of the settled view responds, or it has just two members. |
@@ -54,7 +54,7 @@
 //! | | Unlike in `holds_majority`, any shard of a member counts. `Cluster` exports this one. |
 //! | `Initiative::lacks_strict_majority` | At most half responded at the last count. |
 //! | | Unlike the previous one, it is true for one of two, unless the other's port is closed. |
-//! | `Cluster::may_be_split` | This is the exported name of `Initiative::lacks_strict_majority`. |
+//! | `Connectivity::may_be_split` | This is the exported name of `Initiative::lacks_strict_majority`. |
 //! | `may_act` | This member holds the majority, and may act without a message from an endpoint. |
 //! | | For a call, one of two also needs contact while `Initiative::lacks_strict_majority` holds. |
 //! | | For a call, it is also false for 2 s after a heal in which others may have adopted calls. |

@@ -154,7 +154,7 @@ impl ReceivedReport {
     }
 }
 
-/// A record to pass to [`Cluster::load`](crate::Cluster::load).
+/// A record to pass to [`Persistence::load`](crate::Persistence::load).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssessedRecord {
     /// The record, with its present age.

@@ -74,7 +74,7 @@ fn encode_record(time: Duration, record: &Record, pin: Pin) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a result of [`Cluster::take_unstored`](crate::Cluster::take_unstored). `wall` is the
+/// Encodes a result of [`Persistence::take_unstored`](crate::Persistence::take_unstored). `wall` is the
 /// time since 1970, as are all wall-clock times in this module.
 #[must_use]
 pub fn encode_change(change: &(CallId, Option<Record>), wall: Duration) -> Change {
@@ -206,7 +206,7 @@ impl Contents {
     }
 
     /// The keys of all entries except the head, for
-    /// [`Cluster::resync_store`](crate::Cluster::resync_store).
+    /// [`Persistence::resync_store`](crate::Persistence::resync_store).
     #[must_use]
     pub fn keys(entries: &[(Key, Vec<u8>)]) -> Vec<CallId> {
         entries

@@ -126,7 +126,7 @@ fn pending_locate_result(me: MemberId, outdated: bool) -> LocateResult {
 }
 
 /// Work for the shard, which knows SIP. It ends with
-/// [`Cluster::end_probe`](crate::Cluster::end_probe).
+/// [`Persistence::end_probe`](crate::Persistence::end_probe).
 #[derive(Debug)]
 pub enum ProbeEvent {
     /// Ask the endpoints of this call whether they still have it.

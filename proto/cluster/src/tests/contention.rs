@@ -102,7 +102,7 @@ fn calls_commit_while_a_new_member_gets_its_replicas() {
             longest = longest.max(world.now.since(since));
             world.run_for(MS * 10);
         }
-        let has_replica = |nth: &u64| world.cluster(2).record(nth_key(*nth)).is_some();
+        let has_replica = |nth: &u64| world.cluster(2).records().get(nth_key(*nth)).is_some();
         let copied = (1..=CALLS).filter(has_replica).count() as u64;
         assert!(longest < MS * 50, "{nodes} nodes: {longest:?}");
         assert!(copied >= least_copied, "{nodes} nodes: {copied}");

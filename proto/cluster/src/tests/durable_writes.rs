@@ -14,8 +14,8 @@ fn with_stores() -> (World, usize) {
     let (mut world, replicas) = with_call(3, 2, AckPolicy::One);
     for nth in [0, replicas[0]] {
         let now = world.node_now(nth);
-        world.cluster(nth).store_all();
-        world.cluster(nth).wait_for_store(true, now);
+        world.cluster(nth).store().store_all();
+        world.cluster(nth).store().wait_for_store(true, now);
     }
     (world, replicas[0])
 }
@@ -23,13 +23,13 @@ fn with_stores() -> (World, usize) {
 /// Begins a write, and returns the number of its changes.
 fn begin(world: &mut World, nth: usize) -> Option<usize> {
     let now = world.node_now(nth);
-    let changes = world.cluster(nth).begin_durable_write(now);
+    let changes = world.cluster(nth).store().begin_durable_write(now);
     changes.map(|changes| changes.len())
 }
 
 fn end(world: &mut World, nth: usize) {
     let now = world.node_now(nth);
-    world.cluster(nth).end_durable_write(now);
+    world.cluster(nth).store().end_durable_write(now);
     world.drain(nth);
 }
 
@@ -68,7 +68,7 @@ fn slow_replica_is_not_replaced_and_its_ack_is_valid() {
 fn version_that_follows_the_start_of_a_write_needs_the_next() {
     let (mut world, replica) = with_stores();
     let now = world.node_now(replica);
-    world.cluster(replica).wait_for_store(false, now);
+    world.cluster(replica).store().wait_for_store(false, now);
     send_step(&mut world, 0, 2);
     assert_unanswered(&mut world, 2, 5);
     begin(&mut world, 0);
@@ -95,7 +95,7 @@ fn hung_store_delays_only_a_changed_call_and_only_until_it_is_given_up() {
     assert_eq!(record_at(&mut world, 0).ballot.epoch, 1);
     for nth in [0, replica] {
         let now = world.node_now(nth);
-        world.cluster(nth).wait_for_store(false, now);
+        world.cluster(nth).store().wait_for_store(false, now);
         world.drain(nth);
     }
     assert_answered(&mut world, 2, 10);
@@ -105,7 +105,7 @@ fn hung_store_delays_only_a_changed_call_and_only_until_it_is_given_up() {
 fn owner_that_is_replaced_during_its_write_releases_nothing() {
     let (mut world, replica) = with_stores();
     let now = world.node_now(replica);
-    world.cluster(replica).wait_for_store(false, now);
+    world.cluster(replica).store().wait_for_store(false, now);
     send_step(&mut world, 0, 2);
     assert_unanswered(&mut world, 2, 10);
     begin(&mut world, 0);
@@ -124,7 +124,7 @@ fn moved_replica_is_kept_until_its_successor_can_have_stored_the_record() {
         let (mut world, replicas) = with_call(3, 2, AckPolicy::One);
         let former = replicas[0];
         if has_store {
-            world.cluster(0).store_all();
+            world.cluster(0).store().store_all();
         }
         world.run_for(MS * 5_000);
         let long_ago = world.node_now(0);

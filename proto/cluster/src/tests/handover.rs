@@ -34,7 +34,7 @@ fn rule_16_a_draining_owner_hands_over() {
         assert_soon(&mut world, 3_000, |world| {
             !world.replicas(KEY).contains(&0) && world.is_settled(KEY)
         });
-        assert_eq!(world.cluster(0).gauges_in(0, 1).0.owned, 0);
+        assert_eq!(world.cluster(0).records().gauges_in(0, 1).0.owned, 0);
         assert_safe(&world);
     }
 }
@@ -137,7 +137,7 @@ fn stalls_do_not_turn_a_minority_into_a_majority() {
     for _ in 0..60 {
         world.pause(0, MS * 120);
         world.run_for(MS * 125);
-        assert!(!world.cluster(0).holds_majority(KEY));
+        assert!(!world.cluster(0).connectivity().holds_majority(KEY));
     }
 }
 
@@ -155,7 +155,7 @@ fn idle_minority_does_not_settle_on_a_suspect_member() {
         }
     }
     world.run_for(MS * 3_000);
-    assert!(!world.cluster(idle).holds_majority(KEY));
+    assert!(!world.cluster(idle).connectivity().holds_majority(KEY));
 }
 
 /// A minority holds the outputs of its timers. Forgetting the dead members restores the majority
@@ -168,12 +168,18 @@ fn forgetting_dead_members_releases_timer_outputs() {
     }
     world.run_for(MS * 15_000);
     let output = TestOutput {
-        ballot: world.cluster(0).record(KEY).expect("a call").0.ballot,
+        ballot: world
+            .cluster(0)
+            .records()
+            .get(KEY)
+            .expect("a call")
+            .0
+            .ballot,
         step: 1,
         log: world.nodes[0].logs[&KEY].clone(),
     };
     let now = world.node_now(0);
-    world.cluster(0).hold(KEY, output, true, now);
+    world.cluster(0).owned_mut(KEY).hold(output, true, now);
     world.drain(0);
     world.run_for(MS * 5_000);
     assert_eq!(world.cluster(0).cx.held_outputs, 1);
@@ -199,11 +205,11 @@ fn new_member_restores_a_lost_majority() {
     world.crash(0, MS * 100);
     world.run_for(MS * 10_000);
     assert!(world.owners(KEY).is_empty(), "{}", world.trace_of(None));
-    assert!(world.cluster(successor).is_in_minority());
+    assert!(world.cluster(successor).connectivity().is_in_minority());
     world.start(spare, MS * 20);
     world.run_for(MS * 5_000);
     assert_eq!(world.owners(KEY), [successor], "{}", world.trace_of(None));
-    assert!(!world.cluster(successor).is_in_minority());
+    assert!(!world.cluster(successor).connectivity().is_in_minority());
     assert_safe(&world);
 }
 
@@ -219,7 +225,7 @@ fn rule_21_anti_entropy_repairs_replicas() {
     world.cluster(holder).records.remove(KEY);
     world.restore(at, stray);
     world.run_for(Duration::from_secs(70));
-    let has = |world: &mut World, nth| world.cluster(nth).record(KEY).is_some();
+    let has = |world: &mut World, nth| world.cluster(nth).records().get(KEY).is_some();
     assert!(has(&mut world, holder), "the lost replica is resent");
     assert!(!has(&mut world, at), "the stray replica is released");
     assert_eq!(world.cluster(0).stats().gaps, 1);
@@ -256,7 +262,7 @@ fn rule_17_release_waits_for_remaining_replicas() {
     world.cut(0, slow, MS * 40);
     world.replace(0, KEY, leaving);
     world.run_for(MS * 25);
-    let record = world.cluster(leaving).record(KEY);
+    let record = world.cluster(leaving).records().get(KEY);
     assert!(record.is_some(), "{}", world.describe(KEY));
     world.run_for(MS * 400);
     assert_eq!(world.holders(KEY), 3, "{}", world.describe(KEY));
@@ -275,7 +281,10 @@ fn rule_13_obsolete_replica_spares_later_versions() {
     world.run_for(MS * 5);
     world.replace(0, KEY, leaving);
     world.run_for(MS * 400);
-    assert!(world.cluster(leaving).record(KEY).is_none(), "it has left");
+    assert!(
+        world.cluster(leaving).records().get(KEY).is_none(),
+        "it has left"
+    );
     let replicas = world.replicas(KEY);
     let fresh = replicas.into_iter().find(|nth| *nth != late);
     let fresh = fresh.expect("a replacement");
@@ -420,6 +429,6 @@ fn rule_16_slow_successor_keeps_the_call() {
     world.drain_node(0, true);
     world.run_for(MS * 10_000);
     assert_eq!(world.cluster(0).cx.stats.claimed, 0);
-    assert_eq!(world.cluster(0).gauges_in(0, 1).0.owned, 0);
+    assert_eq!(world.cluster(0).records().gauges_in(0, 1).0.owned, 0);
     assert_safe(&world);
 }

@@ -19,7 +19,7 @@ fn busy() -> World {
 /// Writes a version of the call that holds no output, and lets any frame arrive.
 fn change(world: &mut World, end: Ending) {
     let (state, now) = (record_at(world, 0).state, world.node_now(0));
-    world.cluster(0).replicate(KEY, state, end, now);
+    world.cluster(0).owned_mut(KEY).replicate(state, end, now);
     world.drain(0);
     world.run_for(MS * 3);
 }

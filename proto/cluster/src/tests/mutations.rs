@@ -116,7 +116,7 @@ fn old_replica_stays_until_commit(world: &mut World, replicas: &[usize]) -> bool
     }
     world.replace(0, KEY, replicas[0]);
     world.run_for(MS * 25);
-    world.cluster(replicas[0]).record(KEY).is_some()
+    world.cluster(replicas[0]).records().get(KEY).is_some()
 }
 
 fn released_replica_stays_deleted(world: &mut World, replicas: &[usize]) -> bool {
@@ -129,7 +129,7 @@ fn released_replica_stays_deleted(world: &mut World, replicas: &[usize]) -> bool
     };
     inject_frame(world, 0, replicas[0], Frame::Release(release));
     inject_record(world, replicas[1], replicas[0], record);
-    world.cluster(replicas[0]).record(KEY).is_none()
+    world.cluster(replicas[0]).records().get(KEY).is_none()
 }
 
 fn batch_of_another_session_is_ignored(world: &mut World, replicas: &[usize]) -> bool {

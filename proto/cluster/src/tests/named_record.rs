@@ -128,13 +128,15 @@ impl World {
         let step = u64::from_be_bytes(bytes[..].try_into().unwrap());
         let (ua, number) = split(step);
         let cluster = self.cluster(nth);
-        let Some((state, _)) = cluster.state(key, now) else {
+        let Some((state, _)) = cluster.owned(key).state(now) else {
             return;
         };
         let mut content = read(&state);
         if content.get(&ua) < Some(&number) {
             content.insert(ua, number);
-            cluster.replicate(key, write(&content), Ending::No, now);
+            cluster
+                .owned_mut(key)
+                .replicate(write(&content), Ending::No, now);
         }
 
         let steps = content.iter().map(|(ua, nth)| step_of(*ua, *nth));
@@ -147,7 +149,7 @@ impl World {
             step,
             log,
         };
-        cluster.hold(key, output, false, now);
+        cluster.owned_mut(key).hold(output, false, now);
         self.note(Some(key), || format!("node{nth}: registers {ua}/{number}"));
     }
 
@@ -175,7 +177,7 @@ impl World {
         };
         let settled = self.is_settled(key);
         let now = self.node_now(owner);
-        let (state, _) = self.cluster(owner).state(key, now)?;
+        let (state, _) = self.cluster(owner).owned(key).state(now)?;
         settled.then(|| read(&state))
     }
 
@@ -297,7 +299,7 @@ fn read_finds_the_last_replica_despite_a_route_with_a_higher_ballot() {
     let owner = world.owners(NAME)[0];
     let others = (0..5).filter(|nth| *nth != owner);
     let (replicas, readers): (Vec<_>, Vec<_>) =
-        others.partition(|nth| world.cluster(*nth).record(NAME).is_some());
+        others.partition(|nth| world.cluster(*nth).records().get(NAME).is_some());
     let reader = readers[0];
     let read = |world: &mut World, request_id| {
         let now = world.node_now(reader);
@@ -309,7 +311,10 @@ fn read_finds_the_last_replica_despite_a_route_with_a_higher_ballot() {
             request_id,
             world.nodes[reader].member,
         );
-        world.cluster(reader).route(NAME, None, signal, now);
+        world
+            .cluster(reader)
+            .routing()
+            .route(NAME, None, signal, now);
         world.drain(reader);
     };
     read(&mut world, 1);
@@ -345,7 +350,9 @@ fn claim_retransmissions_back_off_under_load() {
         assert_eq!(cluster.is_congested(), nth >= 512);
         let position = u64::MAX / 10_000 * nth;
         let key = CallId { position, ..NAME };
-        cluster.route(key, None, message(key, nth, me), now);
+        cluster
+            .routing()
+            .route(key, None, message(key, nth, me), now);
     }
     let mut sent = 0;
     for now in (0..100).map(|nth| now + MS * 10 * nth) {
@@ -457,7 +464,7 @@ impl World {
     fn check_without(&mut self, dead: usize) -> Result<(), String> {
         let confirmed = self.confirmed(NAME);
         let kept = (0..self.nodes.len()).filter(|nth| *nth != dead).any(|nth| {
-            let record = self.cluster(nth).record(NAME);
+            let record = self.cluster(nth).records().get(NAME);
             let content = record.map(|(record, _)| read(&record.state));
             content.is_some_and(|content| has_all(&content, &confirmed))
         });

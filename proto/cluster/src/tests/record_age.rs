@@ -29,7 +29,7 @@ fn take_over(world: &mut World, owner: usize, successor: usize) {
 #[track_caller]
 fn assert_age(world: &mut World, nth: usize, written: Instant) {
     let (now, expected) = (world.node_now(nth), millis(world.now.since(written)));
-    let age = world.cluster(nth).state_age_ms(KEY, now);
+    let age = world.cluster(nth).records().state_age_ms(KEY, now);
     assert!(age.abs_diff(expected) < 50, "{age} ms, not {expected}");
 }
 
@@ -64,7 +64,8 @@ fn record_ages_while_its_owner_is_paused() {
     let (written, now) = (world.now, world.node_now(0));
     world
         .cluster(0)
-        .replicate(KEY, "new".into(), Ending::No, now);
+        .owned_mut(KEY)
+        .replicate("new".into(), Ending::No, now);
     world.pause(0, SECOND * 3);
     world.run_for(SECOND * 4);
     assert_eq!(record_at(&mut world, 1).state, "new");

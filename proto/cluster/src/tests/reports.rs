@@ -21,7 +21,10 @@ fn send_report(world: &mut World, nth: usize, request_id: u64) {
         body: Bytes::from_static(RelayPayload::SUPERSEDED),
     };
     let (ballot, now) = (ballot_of(world, 0, 1), world.node_now(nth));
-    world.cluster(nth).route_to(KEY, ballot, report, now);
+    world
+        .cluster(nth)
+        .routing()
+        .route_to(KEY, ballot, report, now);
     world.drain(nth);
 }
 
@@ -52,7 +55,7 @@ fn report_that_is_sent_once_waits_while_its_member_may_not_claim() {
 fn report_of_a_returned_holder_is_awaited_although_another_has_stopped() {
     let awaits_report = |world: &mut World| {
         let now = world.node_now(0);
-        world.cluster(0).awaits_report(KEY, now)
+        world.cluster(0).owned(KEY).awaits_report(now)
     };
     let (mut world, replicas) = with_call(5, 3, AckPolicy::One);
     let (returning, stopping) = (replicas[0], replicas[1]);

@@ -106,7 +106,7 @@ fn rule_08_yielding_drops_what_is_held() {
     }
     send_step(&mut world, 0, 2);
     world.run_for(MS * 5);
-    assert_eq!(world.cluster(0).held(KEY), 1);
+    assert_eq!(world.cluster(0).owned(KEY).held(), 1);
     let version = 9;
     let release = Release {
         key: KEY,
@@ -114,8 +114,8 @@ fn rule_08_yielding_drops_what_is_held() {
         version,
     };
     inject_frame(&mut world, successor, 0, Frame::Release(release));
-    assert_eq!(world.cluster(0).held(KEY), 0);
-    assert!(!world.cluster(0).is_active(KEY));
+    assert_eq!(world.cluster(0).owned(KEY).held(), 0);
+    assert!(!world.cluster(0).owned(KEY).is_active());
     assert!(!world.responses.contains_key(&2));
 }
 
@@ -264,7 +264,7 @@ fn rule_17_old_replicas_stay_until_commit() {
     world.run_for(MS * 25);
     assert!(!record_at(&mut world, 0).old.is_empty());
     assert!(
-        world.cluster(paused).record(KEY).is_some(),
+        world.cluster(paused).records().get(KEY).is_some(),
         "it may be the only replica"
     );
     world.run_for(MS * 200);
@@ -287,13 +287,13 @@ fn rule_18_release_is_positional() {
             version,
         };
         inject_frame(&mut world, 0, replica, Frame::Release(release));
-        let has_replica = world.cluster(replica).record(KEY).is_some();
+        let has_replica = world.cluster(replica).records().get(KEY).is_some();
         assert_eq!(has_replica, kept, "released up to {version}");
     }
     // Nor does a resent record recreate it.
     world.reset(0, replica);
     world.run_for(MS * 50);
-    assert!(world.cluster(replica).record(KEY).is_none());
+    assert!(world.cluster(replica).records().get(KEY).is_none());
 }
 
 /// The successor takes over, and the restarted owner does not resume its calls.
@@ -380,19 +380,19 @@ fn rule_10_one_promise_per_epoch() {
 fn rule_23_a_further_block_waits_for_all_live_replicas() {
     for is_followed_by_a_change in [true, false] {
         let (mut world, replicas) = with_call(3, 3, AckPolicy::One);
-        let (first, known) = world.cluster(0).lease(KEY);
+        let (first, known) = world.cluster(0).owned(KEY).lease();
         assert!(known);
         world.cut(0, replicas[1], MS * 30);
-        world.cluster(0).extend_lease(KEY);
+        world.cluster(0).owned_mut(KEY).extend_lease();
         if is_followed_by_a_change {
             send_step(&mut world, 0, 2);
             assert_answered(&mut world, 2, 10);
         }
         world.run_for(MS * 10);
-        let (second, known) = world.cluster(0).lease(KEY);
+        let (second, known) = world.cluster(0).owned(KEY).lease();
         assert!(second > first && !known);
         world.run_for(MS * 100);
-        assert_eq!(world.cluster(0).lease(KEY), (second, true));
+        assert_eq!(world.cluster(0).owned(KEY).lease(), (second, true));
         assert_eq!(record_at(&mut world, replicas[1]).lease, second);
     }
 }

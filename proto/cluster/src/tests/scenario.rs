@@ -62,7 +62,13 @@ pub(super) fn assert_soon(world: &mut World, within: u32, done: impl Fn(&World) 
 /// Returns the record that a node has.
 #[track_caller]
 pub(super) fn record_at(world: &mut World, nth: usize) -> Record {
-    world.cluster(nth).record(KEY).expect("a record").0.clone()
+    world
+        .cluster(nth)
+        .records()
+        .get(KEY)
+        .expect("a record")
+        .0
+        .clone()
 }
 
 pub(super) fn ballot_of(world: &World, nth: usize, epoch: u32) -> Ballot {

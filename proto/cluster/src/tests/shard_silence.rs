@@ -50,7 +50,7 @@ fn linked() -> (Cluster<()>, MemberId, CallId) {
 fn member_is_unreachable_if_the_calls_shard_is_silent() {
     let (mut cluster, member, key) = linked();
     let (node, key, now) = (member.node, Some(key), Instant::START);
-    assert_eq!(cluster.reachable(node, key), Some(member));
+    assert_eq!(cluster.connectivity().reachable(node, key), Some(member));
     while cluster.poll_effect(now).is_some() {}
     for shard in 0..2 {
         cluster
@@ -72,11 +72,11 @@ fn member_is_unreachable_if_the_calls_shard_is_silent() {
         while cluster.poll_effect(now).is_some() {}
     }
     assert_eq!(
-        cluster.reachable(node, key),
+        cluster.connectivity().reachable(node, key),
         None,
         "the call's shard is silent"
     );
-    let other = cluster.reachable(node, None);
+    let other = cluster.connectivity().reachable(node, None);
     assert_eq!(other, Some(member), "the first shard responds");
 }
 
@@ -84,7 +84,7 @@ fn member_is_unreachable_if_the_calls_shard_is_silent() {
 #[test]
 fn keep_alives_prevent_silence_and_echo_nothing() {
     let (mut cluster, member, key) = linked();
-    let sent: Vec<_> = cluster.keep_alives().collect();
+    let sent: Vec<_> = cluster.connectivity().keep_alives().collect();
     assert_eq!(sent.len(), 2, "one for each shard");
     let at = |ms| Instant::START + Duration::from_millis(ms);
     while cluster.poll_effect(at(0)).is_some() {}
@@ -95,7 +95,10 @@ fn keep_alives_prevent_silence_and_echo_nothing() {
                 to_shard: 0,
             };
             cluster.on_frame(member, 1, address, frame.clone(), at(ms));
-            assert_eq!(cluster.reachable(member.node, Some(key)), Some(member));
+            assert_eq!(
+                cluster.connectivity().reachable(member.node, Some(key)),
+                Some(member)
+            );
             assert!(cluster.poll_effect(at(ms)).is_none(), "nothing replies");
         }
         cluster.on_timeout(at(ms));
@@ -103,7 +106,10 @@ fn keep_alives_prevent_silence_and_echo_nothing() {
     }
     let shard = MemberShard { member, shard: 1 };
     assert!(!cluster.cx.detector.echoed_since(shard, at(0)));
-    assert_eq!(cluster.reachable(member.node, Some(key)), None);
+    assert_eq!(
+        cluster.connectivity().reachable(member.node, Some(key)),
+        None
+    );
 }
 
 /// Shards become silent one by one, so the first must not stand for all.
@@ -164,10 +170,10 @@ fn calls_of_each_abandoned_shard_are_adopted() {
 #[test]
 fn node_that_only_others_have_reported_as_absent_may_be_running() {
     let (cluster, _, key) = linked();
-    assert!(!cluster.may_any_run_unseen(key));
+    assert!(!cluster.connectivity().may_any_run_unseen(key));
     let view = View::new(1, info("n1").id, vec![info("n1"), info("n2")]);
     let view = Arc::new(view.with_absentees(vec![info("n3").id.node]));
     let (policy, rng) = (Replication::default(), rng::from_seed([1; 32]));
     let cluster = Cluster::<()>::new((view, 0), policy, &TestMerge, rng);
-    assert!(cluster.may_any_run_unseen(key));
+    assert!(cluster.connectivity().may_any_run_unseen(key));
 }

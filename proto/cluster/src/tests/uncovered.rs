@@ -19,7 +19,7 @@ fn settled(nodes: usize, copies: usize) -> (World, usize) {
 }
 
 fn uncovered(world: &mut World, nth: usize) -> u64 {
-    world.cluster(nth).gauges_in(0, 1).0.uncovered
+    world.cluster(nth).records().gauges_in(0, 1).0.uncovered
 }
 
 /// The only replica pauses, resumes, and then outlives the owner.
@@ -33,7 +33,7 @@ fn call_is_uncovered_without_a_present_replica() {
     for (within, count) in [(500, 1), (2_000, 0)] {
         assert_soon(&mut world, within, |world| {
             let cluster = world.nodes[0].cluster.as_ref();
-            cluster.is_some_and(|cluster| cluster.gauges_in(0, 1).0.uncovered == count)
+            cluster.is_some_and(|cluster| cluster.records().gauges_in(0, 1).0.uncovered == count)
         });
     }
 
@@ -59,7 +59,7 @@ fn a_call_in_set_up_is_not_uncovered() {
         ..KEY
     };
     let cluster = world.cluster(0);
-    cluster.register_call(other, Instant::START);
-    let gauges = cluster.gauges_in(0, 1).0;
+    cluster.owned_mut(other).register(Instant::START);
+    let gauges = cluster.records().gauges_in(0, 1).0;
     assert_eq!((gauges.owned, gauges.in_setup, gauges.uncovered), (2, 1, 0));
 }

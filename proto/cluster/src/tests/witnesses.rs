@@ -37,7 +37,14 @@ fn cut_sites(world: &mut World, span: Duration) {
 }
 
 fn epoch(world: &mut World, nth: usize) -> u32 {
-    world.cluster(nth).record(KEY).unwrap().0.ballot.epoch
+    world
+        .cluster(nth)
+        .records()
+        .get(KEY)
+        .unwrap()
+        .0
+        .ballot
+        .epoch
 }
 
 #[test]

@@ -336,7 +336,7 @@ impl World {
             }
             Event::Message(key, step, hint) => {
                 let message = message(key, step, node.member);
-                cluster.route(key, hint, message, now);
+                cluster.routing().route(key, hint, message, now);
                 self.note(Some(key), || format!("node{nth}: routes step {step:x}"));
             }
         }
@@ -451,7 +451,7 @@ impl World {
             } else {
                 Ending::No
             };
-            cluster.replicate(key, log.to_bytes(), end, now);
+            cluster.owned_mut(key).replicate(log.to_bytes(), end, now);
         }
         let ballot = own_ballot(cluster, key);
         let output = TestOutput {
@@ -459,7 +459,7 @@ impl World {
             step,
             log: log.clone(),
         };
-        cluster.hold(key, output, false, now);
+        cluster.owned_mut(key).hold(output, false, now);
         self.note(Some(key), || format!("node{nth}: performs {step:x}"));
     }
 
@@ -470,7 +470,7 @@ impl World {
         let Some(cluster) = node.cluster.as_mut().filter(|_| !node.paused) else {
             return;
         };
-        cluster.register_call(key, now);
+        cluster.owned_mut(key).register(now);
         node.logs.insert(key, Log::default());
         self.note(Some(key), || format!("node{nth}: starts the call"));
         self.perform(nth, key, step);

@@ -31,7 +31,7 @@ impl CallRunner<'_> {
 
     /// Returns how often the call has changed its owner. The first owner has epoch 1.
     fn takeovers(&self) -> u32 {
-        let record = self.cx.cluster.record(self.key);
+        let record = self.cx.cluster.records().get(self.key);
         record.map_or(0, |(record, _)| record.ballot.epoch.saturating_sub(1))
     }
 
@@ -123,7 +123,7 @@ impl CallRunner<'_> {
             transfers: transfers.list,
             started: call.started,
             pending: delivery.pending,
-            revision: self.cx.cluster.cdr_revision(self.key),
+            revision: self.cx.cluster.owned(self.key).cdr_revision(),
         }))
     }
 

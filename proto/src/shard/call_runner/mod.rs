@@ -155,7 +155,10 @@ impl CallRunner<'_> {
         let has_faulted = self.write_record_if_changed(has_changed, now).has_faulted();
         if let Some(expiry) = self.call.sip.refer_expiry() {
             // The record of an ended call is kept for as long as a NOTIFY may arrive.
-            self.cx.cluster.postpone_purge(self.key, expiry - T1_X64);
+            self.cx
+                .cluster
+                .owned_mut(self.key)
+                .postpone_purge(expiry - T1_X64);
         }
 
         if !self.call.tasks.is_empty() {
@@ -225,13 +228,13 @@ impl CallRunner<'_> {
     pub(crate) fn send_trying(&mut self, flow: Flow, bytes: Bytes, now: Instant) {
         let cluster = &mut self.cx.cluster;
         // After a stall or a loss of its links, this member's knowledge of the others is outdated.
-        if cluster.is_in_grace_period() {
+        if cluster.connectivity().is_in_grace_period() {
             return; // another member may have the call
         }
-        if cluster.is_committed(self.key) {
+        if cluster.owned(self.key).is_committed() {
             self.call.has_responded = true;
             self.cx.sender().send_sip(Some(self.key), flow, bytes);
-        } else if !cluster.is_holding(self.key) {
+        } else if !cluster.owned(self.key).is_holding() {
             GatedOutput::Stateless(flow, bytes).hold(cluster, self.key, Trigger::Timer, now);
         }
     }
@@ -270,7 +273,7 @@ impl CallRunner<'_> {
 
     /// Sends a leg's message, if the anti-amplification budget allows it.
     fn send(&mut self, leg: LegId, mut flow: Flow, bytes: Bytes, now: Instant) {
-        if self.cx.cluster.is_out_of_service() {
+        if self.cx.cluster.connectivity_mut().is_out_of_service() {
             // This member is cut off, and another may have taken the call over. Even a
             // retransmission could then arrive after the new owner's messages (PROTOCOL.md rule
             // 39).
@@ -319,11 +322,12 @@ impl CallRunner<'_> {
         self.call.sip.on_timeout(now);
         self.flow_repair().resolve_alternatives(now);
         if self.call.sip.find(Leg::has_waiting_bye).is_some() {
-            self.cx.cluster.postpone_purge(self.key, now);
+            self.cx.cluster.owned_mut(self.key).postpone_purge(now);
         }
 
         let is_action_due = self.call.has_due(now) || self.call.sip.owes_bye();
-        let is_postponed = is_action_due && !self.cx.cluster.may_act(self.key, now);
+        let is_postponed =
+            is_action_due && !self.cx.cluster.connectivity_mut().may_act(self.key, now);
         self.call.postponed_until = is_postponed.then(|| now + TIMER_RETRY_DELAY);
         let events = if is_postponed {
             Vec::new()

@@ -378,7 +378,12 @@ impl FlowRepair<'_> {
     fn may_ring_on_other_side(&self) -> bool {
         let is_cut_off = |leg: &Leg| {
             let hint = owner_hint(leg.dialog().flow.ingress);
-            leg.is_disconnected() && self.cx.cluster.may_run_unseen(hint, self.key)
+            leg.is_disconnected()
+                && self
+                    .cx
+                    .cluster
+                    .connectivity()
+                    .may_run_unseen(hint, self.key)
         };
         self.sip
             .legs()
@@ -405,7 +410,9 @@ impl FlowRepair<'_> {
             let from = &self.sip.first().dialog().remote_uri;
             binding.wake = push_task(cx, user, binding, PushReason::Call(key, from));
             // Probe the binding's member, which does not respond to the messages that it forwards.
-            cx.cluster.ping(binding.flow.ingress, key, now);
+            cx.cluster
+                .connectivity_mut()
+                .ping(binding.flow.ingress, key, now);
         }
     }
 

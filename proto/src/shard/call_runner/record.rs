@@ -90,7 +90,7 @@ impl CallRunner<'_> {
     ) -> RecordWrite {
         // `is_early` means that the call has never been replicated. It is unrelated to early
         // dialogs.
-        let has_no_record = self.cx.cluster.is_early(self.key);
+        let has_no_record = self.cx.cluster.owned(self.key).is_early();
         let call = &mut *self.call;
         if call.pending_setup.is_some() && has_no_record {
             // The reservation is undecided. With a record, a successor could respond to an INVITE
@@ -105,7 +105,7 @@ impl CallRunner<'_> {
         let is_early_by_policy = self.cx.policy.when == ReplicateFrom::Early;
         let replicates_early = call.replicates_early.unwrap_or(is_early_by_policy);
         let has_or_wants_record =
-            replicates_early || !has_no_record || self.cx.cluster.is_unreplicated(self.key);
+            replicates_early || !has_no_record || self.cx.cluster.owned(self.key).is_unreplicated();
 
         // A successor that responds to the caller must know of the ringing outgoing legs. A *plain*
         // call has only its incoming leg.
@@ -122,10 +122,10 @@ impl CallRunner<'_> {
             return RecordWrite::Skipped;
         }
 
-        if has_no_record && self.cx.cluster.has_no_replica_target() {
+        if has_no_record && self.cx.cluster.records().has_no_replica_target() {
             // Encoding is deferred until another member could read it.
             let end = ending(call);
-            self.cx.cluster.mark_unreplicated(self.key, end);
+            self.cx.cluster.owned_mut(self.key).mark_unreplicated(end);
             return RecordWrite::Deferred;
         }
 
@@ -136,11 +136,14 @@ impl CallRunner<'_> {
         let AppState { bytes, has_faulted } = self.encode_app_state_or_fault();
         let end = ending(self.call);
         let state = self.call.encode(bytes, now);
-        self.cx.cluster.replicate(self.key, state, end, now);
+        self.cx
+            .cluster
+            .owned_mut(self.key)
+            .replicate(state, end, now);
 
         let is_rejected = self.call.sip.first().ended() == Some(EndCause::Refused);
         if self.call.accounting.is_answer_held || is_rejected {
-            self.cx.cluster.note_final_response(self.key);
+            self.cx.cluster.owned_mut(self.key).note_final_response();
         }
 
         if has_faulted {
@@ -224,9 +227,11 @@ impl CallRunner<'_> {
 
         delivery.pending &= pending;
         let cluster = &mut self.cx.cluster;
-        if cluster.is_active(self.key) && !cluster.is_early(self.key) {
+        if cluster.owned(self.key).is_active() && !cluster.owned(self.key).is_early() {
             let state = self.call.encode(self.call.app_state(), now);
-            cluster.replicate(self.key, state, ending(self.call), now);
+            cluster
+                .owned_mut(self.key)
+                .replicate(state, ending(self.call), now);
         }
     }
 
@@ -240,7 +245,8 @@ impl CallRunner<'_> {
         let state = self.call.encode(self.call.app_state(), now);
         self.cx
             .cluster
-            .replicate(self.key, state, ending(self.call), now);
+            .owned_mut(self.key)
+            .replicate(state, ending(self.call), now);
     }
 }
 

@@ -347,9 +347,9 @@ impl RequestSender<'_> {
         let leg = self.sip.leg(id);
         let used = leg.map_or(0, |leg| leg.dialog().local_seq);
         let next = used.max(self.cseq_floor).saturating_add(1);
-        let (lease, is_acknowledged) = self.cx.cluster.lease(self.key);
+        let (lease, is_acknowledged) = self.cx.cluster.owned(self.key).lease();
         if next >= lease {
-            self.cx.cluster.extend_lease(self.key);
+            self.cx.cluster.owned_mut(self.key).extend_lease();
         }
         is_acknowledged && next <= lease
     }

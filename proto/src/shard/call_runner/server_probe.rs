@@ -46,12 +46,12 @@ impl CallRunner<'_> {
         // request for its CSeq.
         let is_recent = |at: Instant| now.since(at) < RETRANSMISSION_TIME;
         let is_open = self.call.sip.leg(leg).is_some_and(Leg::has_open_request);
-        let may_overtake = self.cx.cluster.is_holding(self.key)
+        let may_overtake = self.cx.cluster.owned(self.key).is_holding()
             || !self.call.deferred.is_empty()
             || (is_open && self.call.request_sent_at.is_some_and(is_recent));
 
         self.set_probe_time(leg, None);
-        if may_overtake || !self.cx.cluster.may_act(self.key, now) {
+        if may_overtake || !self.cx.cluster.connectivity_mut().may_act(self.key, now) {
             return false;
         }
 

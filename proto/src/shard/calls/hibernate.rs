@@ -58,14 +58,17 @@ impl CallsHandler<'_> {
 
         // A call that is over, has no record and has no output at the gate leaves nothing behind.
         // `is_early` means that the call has never been replicated.
-        let has_no_record = || cluster.is_early(key);
-        if call.sip.is_over() && has_no_record() && !cluster.is_holding(key) {
-            self.cx.cluster.forget(key);
+        let has_no_record = || cluster.owned(key).is_early();
+        if call.sip.is_over() && has_no_record() && !cluster.owned(key).is_holding() {
+            self.cx.cluster.owned_mut(key).forget();
             self.drop_call(key, now);
             return Hibernation::Inactive;
         }
 
-        if !call.is_quiescent() || cluster.is_holding(key) || !cluster.is_active(key) {
+        if !call.is_quiescent()
+            || cluster.owned(key).is_holding()
+            || !cluster.owned(key).is_active()
+        {
             call.index.idle_since = None;
             return Hibernation::Active;
         }
@@ -98,11 +101,12 @@ impl CallsHandler<'_> {
             // arbiters of SIP.md S3.1) must therefore learn that it has terminated.
             self.cx
                 .cluster
+                .setup_mut()
                 .report_invite_outcome(key, InviteOutcome::Over, now);
         }
 
-        if self.cx.cluster.is_early(key) {
-            self.cx.cluster.forget(key);
+        if self.cx.cluster.owned(key).is_early() {
+            self.cx.cluster.owned_mut(key).forget();
         }
 
         self.keep_unconfirmed_byes(key, EndCause::OwnBye, now);
@@ -127,7 +131,7 @@ impl CallsHandler<'_> {
         let is_local_leg = |(_, leg): (_, &Leg)| cx.transport.is_local_dialog(leg.dialog());
         let is_local = call.sip.legs().all(is_local_leg);
         let state = call.encode(app_state.bytes, now);
-        cx.cluster.store_state(key, state, now);
+        cx.cluster.owned_mut(key).store_state(state, now);
         self.calls.hibernate(key, is_local);
         Hibernation::Inactive
     }
@@ -138,7 +142,7 @@ impl CallsHandler<'_> {
             return self.calls.get(key).is_some();
         }
 
-        let Some((state, age)) = self.cx.cluster.state(key, now) else {
+        let Some((state, age)) = self.cx.cluster.owned(key).state(now) else {
             return false; // ownership was lost; the effect that reports it is queued
         };
         let Some(hibernated) = self.calls.take_hibernated(key) else {
@@ -176,6 +180,7 @@ impl CallsHandler<'_> {
         } else if hibernated.invite.is_some() {
             self.cx
                 .cluster
+                .setup_mut()
                 .report_invite_outcome(key, InviteOutcome::Over, now);
         }
 
@@ -197,10 +202,12 @@ impl CallsHandler<'_> {
         if tombstones.len() >= IDEMPOTENCY_KEYS_MAX
             && let Some((oldest, _)) = tombstones.pop_front()
         {
-            cluster.keep_tombstone(oldest, now, now);
+            cluster.owned_mut(oldest).keep_tombstone(now, now);
         }
 
         tombstones.push_back((key, ended + IDEMPOTENCY_WINDOW));
-        cluster.keep_tombstone(key, ended + IDEMPOTENCY_WINDOW, now);
+        cluster
+            .owned_mut(key)
+            .keep_tombstone(ended + IDEMPOTENCY_WINDOW, now);
     }
 }

@@ -75,7 +75,7 @@ fn admit_request(
 ) -> bool {
     let can_redirect = match kind {
         RequestKind::New => {
-            if auth.cx.cluster.held(auth.key) >= HELD_OUTPUTS_PER_CALL_MAX {
+            if auth.cx.cluster.owned(auth.key).held() >= HELD_OUTPUTS_PER_CALL_MAX {
                 auth.cx.stats.rejected.count("held_outputs");
                 let retry = [("Retry-After", "1")];
                 auth.cx
@@ -98,14 +98,14 @@ fn admit_request(
 
 /// Handles the caller's ACK in a call that is not answered.
 fn on_early_ack(cx: &mut ShardContext, key: CallId, call: &mut ActiveCall, now: Instant) {
-    cx.cluster.on_early_ack(key, now);
+    cx.cluster.setup_mut().on_early_ack(key, now);
 
     // If this owner has sent no final response, the ACK must be for the 500 that the other side of
     // a partition sends when it takes the owner for failed (SIP.md S3.3). The caller has then left.
-    // `is_early` means that the call has no replicated record, a case that `Cluster::on_early_ack`
+    // `is_early` means that the call has no replicated record, a case that `SetupMut::on_early_ack`
     // has handled.
-    if cx.cluster.may_be_split()
-        && !cx.cluster.is_early(key)
+    if cx.cluster.connectivity().may_be_split()
+        && !cx.cluster.owned(key).is_early()
         && let Some(caller) = call.sip.leg_mut(call.sip.first_name())
         && caller.dialog().stage == DialogState::Early
         && !caller.is_unacked()
@@ -144,7 +144,7 @@ impl CallsHandler<'_> {
                 // member has forwarded again (SIP.md S3.8).
                 RequestKind::New if call.accounting.answered_ms.is_some() => return false,
                 RequestKind::Retransmission if !is_internal(flow) => {
-                    cx.cluster.on_invite_retransmitted(key, now);
+                    cx.cluster.setup_mut().on_invite_retransmitted(key, now);
                 }
                 _ => {}
             }
@@ -281,7 +281,7 @@ impl CallsHandler<'_> {
                 .map(|()| SignalAck::Immediate);
         }
 
-        if self.cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
+        if self.cx.cluster.owned(key).held() >= HELD_OUTPUTS_PER_CALL_MAX {
             return Err(SignalError::Refused(SignalRejection::Full));
         }
 
@@ -398,7 +398,7 @@ impl CallsHandler<'_> {
 
         // Only the tombstone is left.
         let cx = &mut *self.cx;
-        let state = cx.cluster.state(key, now);
+        let state = cx.cluster.owned(key).state(now);
         let call =
             state.and_then(|(state, age)| ActiveCall::decode(&state, age, &cx.apps, now).ok());
         if let Some(call) = &mut call.filter(|call| call.sip.ended().is_some()) {
@@ -408,7 +408,7 @@ impl CallsHandler<'_> {
 
     /// Starts a task that the gate has released.
     pub(crate) fn begin_task(&mut self, key: CallId, number: u32, now: Instant) {
-        let epoch = self.cx.cluster.epoch(key);
+        let epoch = self.cx.cluster.owned(key).epoch();
         let call = self.calls.get_mut(key);
         let task = call.and_then(|call| call.tasks.begin(number, now));
 
@@ -443,7 +443,7 @@ impl CallsHandler<'_> {
     ) {
         let cluster = &self.cx.cluster;
         // Ignore a run from an earlier epoch: the current owner runs the task itself.
-        if !cluster.is_active(key) || cluster.epoch(key) != Some(run.epoch) {
+        if !cluster.owned(key).is_active() || cluster.owned(key).epoch() != Some(run.epoch) {
             return;
         }
 

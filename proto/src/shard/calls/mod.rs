@@ -219,7 +219,7 @@ impl CallsHandler<'_> {
             !runner.call.tasks.is_empty() || runner.call.sip.find(Leg::has_open_request).is_some();
         let was_busy = std::mem::replace(&mut runner.call.index.is_busy, busy);
         if busy != was_busy {
-            runner.cx.cluster.set_busy(key, busy);
+            runner.cx.cluster.owned_mut(key).set_busy(busy);
         }
         self.refreshes.update(runner.cx, key, runner.call, now);
 
@@ -247,7 +247,10 @@ impl CallsHandler<'_> {
     /// Reports the INVITE transaction's progress to the arbiters, and removes the transaction from
     /// the index once it has terminated.
     fn report_outcome(&mut self, key: CallId, outcome: InviteOutcome, now: Instant) {
-        self.cx.cluster.report_invite_outcome(key, outcome, now);
+        self.cx
+            .cluster
+            .setup_mut()
+            .report_invite_outcome(key, outcome, now);
         if outcome == InviteOutcome::Over {
             self.calls.close_invite(key);
         }

@@ -235,16 +235,18 @@ impl CallsHandler<'_> {
             // The probe has waited for replication and was sent too recently to have timed out, or
             // this member has been cut off since it was sent.
             Some(&(_, sent_at)) => {
-                now.since(sent_at) + T1 < PROBE_TIMEOUT || cluster.has_returned_since(sent_at)
+                now.since(sent_at) + T1 < PROBE_TIMEOUT
+                    || cluster.connectivity().has_returned_since(sent_at)
             }
             // No probe has been sent. The silence then counts only for an early leg.
             None => is_confirmed,
         };
         // During a partition, the responses of all servers may be reaching the other side.
-        let may_miss_responses = !can_redial && (lacks_address || cluster.may_be_split());
+        let may_miss_responses =
+            !can_redial && (lacks_address || cluster.connectivity().may_be_split());
         let is_in_doubt = is_probe_inconclusive || may_miss_responses;
         // `may_act` is false while this member may be cut off from the majority.
-        if !cluster.may_act(key, now) || (is_silent && is_in_doubt) {
+        if !cluster.connectivity_mut().may_act(key, now) || (is_silent && is_in_doubt) {
             return self
                 .calls
                 .server_monitor

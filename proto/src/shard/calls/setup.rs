@@ -37,7 +37,7 @@ impl CallsHandler<'_> {
     /// Replicates a call before it is answered.
     pub(crate) fn replicate_early(&mut self, key: CallId, now: Instant) {
         if self.calls.is_hibernated(key) {
-            return self.cx.cluster.publish(key, now);
+            return self.cx.cluster.owned_mut(key).publish(now);
         }
         if let Some(mut runner) = self.runner(key)
             && runner.replicate_early(now).has_faulted()
@@ -85,9 +85,9 @@ impl CallsHandler<'_> {
         // A call that was never replicated (`is_early`) is simply forgotten, and so is one on whose
         // record no output has depended (`withdraw`). Any other call must cancel its ringing legs
         // and replicate its end.
-        if runner.cx.cluster.is_early(key) {
-            runner.cx.cluster.forget(key);
-        } else if !runner.cx.cluster.withdraw(key, now) {
+        if runner.cx.cluster.owned(key).is_early() {
+            runner.cx.cluster.owned_mut(key).forget();
+        } else if !runner.cx.cluster.owned_mut(key).withdraw(now) {
             for (flow, bytes) in runner.call.sip.legs().filter_map(|(_, leg)| leg.ringing()) {
                 if let Ok(response) = Message::parse(bytes) {
                     runner.cx.sender().on_late_response(key, &flow, &response);
@@ -112,7 +112,7 @@ impl CallsHandler<'_> {
     /// Drops a call that another member owns now. Its ringing legs are reported to the new owner,
     /// whose CANCEL may have reached the UA before the INVITE did.
     pub(crate) fn yield_call(&mut self, key: CallId, now: Instant) {
-        let record = self.cx.cluster.record(key);
+        let record = self.cx.cluster.records().get(key);
         match record.map(|(record, _)| record.has_ended()) {
             Some(false) => self.cx.trace_step(key, Step::Yielded),
             Some(true) => {}
@@ -129,7 +129,7 @@ impl CallsHandler<'_> {
             .collect();
         for (flow, bytes) in ringing {
             let message = wire::RelayPayload::Sip { flow, bytes };
-            self.cx.cluster.route(key, None, message, now);
+            self.cx.cluster.routing().route(key, None, message, now);
         }
 
         self.drop_call(key, now);

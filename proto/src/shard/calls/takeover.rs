@@ -152,7 +152,7 @@ impl CallsHandler<'_> {
         // An address may seem lost only because this member is cut off. The scan therefore waits
         // until this member may act on its own initiative, which needs the majority.
         if let Some(first) = due.first()
-            && !self.cx.cluster.may_act(*first, now)
+            && !self.cx.cluster.connectivity_mut().may_act(*first, now)
         {
             self.refreshes.postpone(due, now);
             return;

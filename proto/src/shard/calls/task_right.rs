@@ -32,10 +32,10 @@ impl CallsHandler<'_> {
             return TaskRight::Granted;
         }
 
-        if cluster.has_yielded(key, run.epoch) {
+        if cluster.owned(key).has_yielded(run.epoch) {
             return TaskRight::Revoked;
         }
-        if !cluster.is_active(key) || cluster.may_run_tasks(key, now) {
+        if !cluster.owned(key).is_active() || cluster.owned_mut(key).may_run_tasks(now) {
             return TaskRight::Granted;
         }
 
@@ -46,9 +46,9 @@ impl CallsHandler<'_> {
         // (PROTOCOL.md rule 39).
         let call = self.calls.get(key);
         let is_unanswered = call.is_some_and(|call| call.accounting.answered_ms.is_none());
-        if cluster.has_returned_alone()
+        if cluster.connectivity().has_returned_alone()
             && self.cx.transport.has_shared_address()
-            && cluster.is_connected(key, now)
+            && cluster.connectivity_mut().is_connected(key, now)
             && is_unanswered
         {
             return TaskRight::Granted;

@@ -71,7 +71,7 @@ impl GatedOutput {
         trigger: Trigger,
         now: Instant,
     ) -> Option<(LegId, Outgoing)> {
-        if !cluster.is_active(key) {
+        if !cluster.owned(key).is_active() {
             return None; // the call was fenced; the effect that reports it is queued
         }
 
@@ -81,8 +81,8 @@ impl GatedOutput {
         let (required, is_initiative) = match &self {
             Self::Sip(_, outgoing) => {
                 let class = outgoing.class;
-                // `Cluster::is_early` means that the call has no replicated record yet.
-                let has_record = !cluster.is_early(key);
+                // `Owned::is_early` means that the call has no replicated record yet.
+                let has_record = !cluster.owned(key).is_early();
                 (wait(class, has_record), class == Class::Request)
             }
             Self::Task(_) | Self::Cdr(_) => (TASK, true),
@@ -96,13 +96,15 @@ impl GatedOutput {
             // Nothing is ahead of the message, so it leaves now. The state behind it is still
             // replicated, but the message does not wait for that.
             Self::Sip(leg, outgoing)
-                if required == Wait::InOrder && cluster.may_bypass_gate(key) =>
+                if required == Wait::InOrder && cluster.owned(key).may_bypass_gate() =>
             {
-                cluster.replicate_now(key);
+                cluster.owned_mut(key).replicate_now();
                 Some((leg, outgoing))
             }
             held => {
-                cluster.hold(key, held, trigger == Trigger::Timer && is_initiative, now);
+                cluster
+                    .owned_mut(key)
+                    .hold(held, trigger == Trigger::Timer && is_initiative, now);
                 None
             }
         }
@@ -118,7 +120,9 @@ impl GatedOutput {
         trigger: Trigger,
         now: Instant,
     ) {
-        cluster.hold(key, self, trigger == Trigger::Timer, now);
+        cluster
+            .owned_mut(key)
+            .hold(self, trigger == Trigger::Timer, now);
     }
 
     /// Returns a short description for traces.

@@ -112,7 +112,10 @@ impl Shard {
             Effect::EndedHere { key, ballot } => {
                 let body = Signal::ENDED_ELSEWHERE.into();
                 let message = self.cx.signal_message(NO_REPLY, body);
-                self.cx.cluster.route_to(key, ballot, message, now);
+                self.cx
+                    .cluster
+                    .routing()
+                    .route_to(key, ballot, message, now);
             }
             Effect::NotFound {
                 key,
@@ -357,8 +360,8 @@ impl Shard {
     fn on_deliver(&mut self, key: CallId, message: RelayPayload, now: Instant) {
         // Several inputs may be handled before their effects. If a later one has cost this member
         // the ownership of the call, its new owner must respond.
-        if self.calls.contains(key) && !self.cx.cluster.is_active(key) {
-            return self.cx.cluster.route(key, None, message, now);
+        if self.calls.contains(key) && !self.cx.cluster.owned(key).is_active() {
+            return self.cx.cluster.routing().route(key, None, message, now);
         }
 
         match message {
@@ -429,7 +432,7 @@ impl Shard {
             self.calls().on_signal(key, body, now)
         } else {
             let result = self.calls().on_awaited_signal(key, requester, body, now);
-            self.cx.cluster.note_input(key, now);
+            self.cx.cluster.owned_mut(key).note_input(now);
             match result {
                 Ok(SignalAck::Gated) => return,
                 Ok(SignalAck::Immediate) => Ok(()),
@@ -474,7 +477,7 @@ impl Shard {
     fn may_ring_across_partition(&self, cancel: &Message) -> bool {
         let position = self.cx.ids.keyed_hash(cancel.call_id());
         let key = position_key(position);
-        self.cx.cluster.may_any_run_unseen(key)
+        self.cx.cluster.connectivity().may_any_run_unseen(key)
     }
 
     /// Handles a message for a call or named record that no member has. `cut_off` means that it may
@@ -516,7 +519,11 @@ impl Shard {
             registrar::respond_not_registered(&mut self.cx, body, now);
         } else if body.starts_with(RelayPayload::ORIGINATE) {
             let Err(error) = originate::check_can_claim(&self.cx, &self.calls, key, body) else {
-                return self.cx.cluster.claim_originated(key, message, now);
+                return self
+                    .cx
+                    .cluster
+                    .routing()
+                    .claim_originated(key, message, now);
             };
             let refusal = Some(error.to_string());
             return self
@@ -534,7 +541,7 @@ impl Shard {
     /// may still be running the call.
     pub(super) fn may_run_across_partition(&self, key: CallId, message: &Message) -> bool {
         let hint = self.owner_hint(message);
-        hint.is_some_and(|hint| self.cx.cluster.may_run_unseen(hint, key))
+        hint.is_some_and(|hint| self.cx.cluster.connectivity().may_run_unseen(hint, key))
     }
 
     /// Returns whether a leg that this owner does not know may be in another member's state of the
@@ -548,7 +555,7 @@ impl Shard {
     ) -> bool {
         let cluster = &self.cx.cluster;
         let hint = self.owner_hint(message);
-        if hint.is_some_and(|hint| cluster.may_run_unseen(hint, key)) {
+        if hint.is_some_and(|hint| cluster.connectivity().may_run_unseen(hint, key)) {
             return true;
         }
 
@@ -559,7 +566,7 @@ impl Shard {
         let reported = [self.cx.node.me().node, flow.ingress];
         let is_reported =
             !message.is_request() && reported.iter().any(|node| hint == Some(owner_hint(*node)));
-        cluster.awaits_report(key, now) && !is_reported
+        cluster.owned(key).awaits_report(now) && !is_reported
     }
 
     /// Returns the *hint* in our tag or branch of the message. It is the low 16 bits of the ID of
@@ -592,7 +599,7 @@ impl Shard {
             // A member that is out of service sends no response. A node whose network returns can
             // get the virtual IP before its links to the other members are back. It will soon be
             // able to forward the UA's retransmission (PROTOCOL.md rule 39).
-            if message.is_request() && !self.cx.cluster.is_out_of_service() {
+            if message.is_request() && !self.cx.cluster.connectivity_mut().is_out_of_service() {
                 self.cx
                     .admission()
                     .log_uncharged_rejection(&message, &flow, 503, Reason::NoMember);

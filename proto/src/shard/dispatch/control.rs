@@ -118,14 +118,14 @@ impl Shard {
         let cluster = &mut self.cx.cluster;
         let key = position_key(0);
         for node in &nodes {
-            cluster.ping(*node, key, now);
+            cluster.connectivity_mut().ping(*node, key, now);
         }
 
-        nodes.retain(|node| cluster.reachable(*node, Some(key)).is_none());
+        nodes.retain(|node| cluster.connectivity().reachable(*node, Some(key)).is_none());
         Coverage {
             failed: nodes,
-            separated: cluster.separated_members(),
-            yielded_ms: cluster.yielded_ms(now),
+            separated: cluster.connectivity().separated_members(),
+            yielded_ms: cluster.records().yielded_ms(now),
         }
     }
 
@@ -141,7 +141,7 @@ impl Shard {
         // This prefix requests that the signal fail if this member may be cut off from the
         // majority.
         if let Some(rest) = body.strip_prefix(Signal::WITH_MAJORITY) {
-            if !self.cx.cluster.may_act(key, now) {
+            if !self.cx.cluster.connectivity_mut().may_act(key, now) {
                 return Err(SignalError::NoOwner);
             }
             body = body.slice_ref(rest);

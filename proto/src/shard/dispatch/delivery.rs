@@ -94,7 +94,7 @@ impl Shard {
     /// answered the call. That is the 500 which the other side of a partition sends the caller if
     /// it takes this member for failed during the call's setup (SIP.md S3.3).
     fn may_ack_fallback(&self, key: CallId, request: &Message, now: Instant) -> bool {
-        if *request.method() != Method::Ack || !self.cx.cluster.awaits_report(key, now) {
+        if *request.method() != Method::Ack || !self.cx.cluster.owned(key).awaits_report(now) {
             return false;
         }
         let Some(call) = self.calls.get(key) else {
@@ -109,7 +109,7 @@ impl Shard {
     /// off. That end is not committed, and the others may have answered the call meanwhile
     /// (PROTOCOL.md rule 36).
     fn has_timed_out_while_cut_off(&self, key: CallId, request: &Message) -> bool {
-        let are_commits_suspended = self.cx.cluster.is_withheld(key);
+        let are_commits_suspended = self.cx.cluster.owned(key).is_withheld();
         if !are_commits_suspended {
             return false;
         }
@@ -144,11 +144,11 @@ impl Shard {
             return false;
         }
 
-        match self.cx.cluster.split_since() {
+        match self.cx.cluster.connectivity().split_since() {
             // The other side can know the call only if it began before the partition.
             Some(since) => since >= call.started,
             // This member may not have noticed the partition yet.
-            None => self.cx.cluster.has_overdue_member(key, now),
+            None => self.cx.cluster.connectivity().has_overdue_member(key, now),
         }
     }
 
@@ -161,8 +161,8 @@ impl Shard {
         flow: &Flow,
         now: Instant,
     ) -> bool {
-        self.cx.cluster.is_in_minority()
-            || self.cx.cluster.is_in_grace_period()
+        self.cx.cluster.connectivity().is_in_minority()
+            || self.cx.cluster.connectivity().is_in_grace_period()
             || self.may_have_rival_leg(key, response, flow, now)
     }
 
@@ -203,8 +203,8 @@ impl Shard {
         let cluster = &self.cx.cluster;
         // Only a takeover sets a CSeq floor.
         let has_had_other_owner = call.cseq_floor > 0;
-        let may_have_rival = has_had_other_owner || cluster.awaits_report(key, now);
-        let must_overtake_rival = may_have_rival && !cluster.may_be_split();
+        let may_have_rival = has_had_other_owner || cluster.owned(key).awaits_report(now);
+        let must_overtake_rival = may_have_rival && !cluster.connectivity().may_be_split();
         if let Some(dialog) = leg.map(Leg::dialog)
             && (must_overtake_rival || dialog.local_seq > response.cseq_number())
         {
@@ -304,7 +304,7 @@ impl Shard {
             self.calls().renegotiate(key, now);
         }
         if delivery == Delivery::Served {
-            self.cx.cluster.note_input(key, now);
+            self.cx.cluster.owned_mut(key).note_input(now);
         }
     }
 }

@@ -230,7 +230,7 @@ impl Shard {
     /// should then send the endpoints to another node.
     #[must_use]
     pub fn is_cut_off(&self) -> bool {
-        self.cx.cluster.is_aside()
+        self.cx.cluster.connectivity().is_aside()
     }
 
     // ---- reload ----
@@ -278,43 +278,43 @@ impl Shard {
 
     /// Starts to track changes for a store that is empty.
     pub fn store_all(&mut self) {
-        self.cx.cluster.store_all();
+        self.cx.cluster.store().store_all();
     }
 
     /// Starts to track changes for a store that holds entries under `keys`.
     pub fn resync_store(&mut self, keys: &[CallId]) {
-        self.cx.cluster.resync_store(keys);
+        self.cx.cluster.store().resync_store(keys);
     }
 
     /// Returns whether a record may differ from its stored version.
     #[must_use]
     pub fn has_unstored(&self) -> bool {
-        self.cx.cluster.has_unstored()
+        self.cx.cluster.records().has_unstored()
     }
 
     /// Returns the records to write and the keys to delete, for at most `max` calls.
     pub fn take_unstored(&mut self, max: usize, now: Instant) -> Vec<(CallId, Option<Record>)> {
-        self.cx.cluster.take_unstored(max, now)
+        self.cx.cluster.store().take_unstored(max, now)
     }
 
     /// Sets whether outputs and replication acknowledgements wait until the store has written their
     /// records durably (PROTOCOL.md rule 31h).
     #[doc(hidden)]
     pub fn wait_for_store(&mut self, waits: bool, now: Instant) {
-        self.cx.cluster.wait_for_store(waits, now);
+        self.cx.cluster.store().wait_for_store(waits, now);
     }
 
     /// Returns the changes that outputs or replication acknowledgements wait for, unless a write is
     /// under way.
     #[doc(hidden)]
     pub fn begin_durable_write(&mut self, now: Instant) -> Option<Vec<(CallId, Option<Record>)>> {
-        self.cx.cluster.begin_durable_write(now)
+        self.cx.cluster.store().begin_durable_write(now)
     }
 
     /// Reports that those changes and all earlier ones are durable.
     #[doc(hidden)]
     pub fn end_durable_write(&mut self, now: Instant) {
-        self.cx.cluster.end_durable_write(now);
+        self.cx.cluster.store().end_durable_write(now);
     }
 
     /// Returns frames that prevent takeovers of this shard's calls, and the interval at which to
@@ -325,6 +325,7 @@ impl Shard {
         let frames = self
             .cx
             .cluster
+            .connectivity()
             .keep_alives()
             .map(|(to, address, frame)| Output::Frame {
                 to,
@@ -335,19 +336,19 @@ impl Shard {
 
     /// Loads a record from the store. It waits up to `timeout` for the nodes that it lists.
     pub fn load_record(&mut self, record: AssessedRecord, timeout: Duration, now: Instant) {
-        self.cx.cluster.load(record, timeout, now);
+        self.cx.cluster.store().load(record, timeout, now);
     }
 
     /// Returns the outcomes of the loaded records.
     #[must_use]
     pub fn recovery_counts(&self) -> RecoveryCounts {
-        self.cx.cluster.recovery_counts()
+        self.cx.cluster.records().recovery_counts()
     }
 
     /// Restores a record without querying the members. Its age must include the downtime. Prefer
     /// [`Shard::load_record`].
     pub fn restore(&mut self, record: Record, now: Instant) {
-        self.cx.cluster.restore(record, now);
+        self.cx.cluster.store().restore(record, now);
     }
 
     // ---- handlers ----
@@ -526,12 +527,12 @@ impl Shard {
             .on_timeout(&mut self.cx, &mut self.orphans, now);
 
         let mut messages = self.connections.take_due(now);
-        if self.is_cut_off() || self.cx.cluster.has_returned_alone() {
+        if self.is_cut_off() || self.cx.cluster.connectivity().has_returned_alone() {
             // This member has been cut off, so a UA may have repeated its request at another member
             // (PROTOCOL.md rule 39). It is redelivered only if the UA still seems to be here.
             let cluster = &self.cx.cluster;
             messages.retain(|(flow, _)| {
-                self.connections.is_open(flow) && !cluster.may_have_lost_endpoints()
+                self.connections.is_open(flow) && !cluster.connectivity().may_have_lost_endpoints()
             });
         }
         messages.extend(self.pin_probes.on_timeout(&mut self.cx.sender(), now));
@@ -574,7 +575,7 @@ impl Shard {
                 // The request may have waited in a buffer while another member accepted a copy of
                 // it. An endpoint that still waits for a response retransmits its request.
                 Some(Output::Sip { bytes, .. })
-                    if self.cx.cluster.may_have_stale_requests(now)
+                    if self.cx.cluster.setup().may_have_stale_requests(now)
                         && bytes.starts_with(b"SIP/2.0 481 ") =>
                 {
                     self.cx.stats.rejected.count("cut_off");
@@ -606,11 +607,11 @@ impl Shard {
 
             match self.cx.cluster.poll_effect(now) {
                 Some(effect) => self.on_effect(effect, now),
-                None if self.cx.cluster.poll_contact_probe(now) => {
+                None if self.cx.cluster.connectivity_mut().poll_contact_probe(now) => {
                     self.contact_probes.send(&mut self.cx, now);
                 }
                 None => {
-                    let Some(event) = self.cx.cluster.poll_probe() else {
+                    let Some(event) = self.cx.cluster.store().poll_probe() else {
                         let counts = self.calls.poll_counts(now);
                         return counts.or_else(|| self.poll_peer_reports(now));
                     };
@@ -709,7 +710,7 @@ impl Shard {
             }
         }
 
-        if self.cx.cluster.may_have_lost_endpoints() {
+        if self.cx.cluster.connectivity().may_have_lost_endpoints() {
             // This member has been cut off, and its endpoints may have moved to others. Reporting
             // the lost connection would make this member take over their calls. Nothing is
             // reported, and the owners notice the loss when they next send.

@@ -69,8 +69,8 @@ impl Shard {
         key: CallId,
         is_wanted: impl Fn(&&Dialog) -> bool,
     ) -> Option<(RecordProbe, bool)> {
-        let status = self.cx.cluster.record_status(key)?;
-        let (record, _) = self.cx.cluster.record(key)?;
+        let status = self.cx.cluster.records().status(key)?;
+        let (record, _) = self.cx.cluster.records().get(key)?;
         let probe = |dialog: &Dialog| {
             let probe = RecordProbe {
                 status,
@@ -83,7 +83,8 @@ impl Shard {
         };
 
         // A call that no other member could know has no encoded state yet.
-        let is_unshared = record.bare_state().is_empty() && self.cx.cluster.is_unreplicated(key);
+        let is_unshared =
+            record.bare_state().is_empty() && self.cx.cluster.owned(key).is_unreplicated();
         if is_unshared && let Some(call) = self.calls.get(key) {
             return call
                 .sip
@@ -103,13 +104,13 @@ impl Shard {
     /// Like [`Shard::probe`], but without decoding the state.
     #[must_use]
     pub fn record_status(&self, key: CallId) -> Option<RecordStatus> {
-        self.cx.cluster.record_status(key)
+        self.cx.cluster.records().status(key)
     }
 
     /// Returns every local record.
     pub fn record_statuses(&self) -> impl Iterator<Item = (CallId, RecordStatus)> + '_ {
-        let keys = self.cx.cluster.records().map(|(key, ..)| key);
-        keys.filter_map(|key| Some((key, self.cx.cluster.record_status(key)?)))
+        let keys = self.cx.cluster.records().iter().map(|(key, ..)| key);
+        keys.filter_map(|key| Some((key, self.cx.cluster.records().status(key)?)))
     }
 
     /// Returns the current table sizes.

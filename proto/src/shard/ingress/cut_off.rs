@@ -59,11 +59,11 @@ impl IngressHandler<'_> {
         // This member may have resumed service without the majority. A response at its own address
         // then proves nothing, because endpoints also respond to a node whose virtual IP has moved
         // to another node.
-        let is_inconclusive = self.cx.cluster.has_returned_alone()
+        let is_inconclusive = self.cx.cluster.connectivity().has_returned_alone()
             && !message.is_request()
             && self.cx.transport.bypasses_shared_address(flow);
         if !is_internal(flow) && !is_inconclusive {
-            self.cx.cluster.on_endpoint_contact(now);
+            self.cx.cluster.connectivity_mut().on_endpoint_contact(now);
         }
     }
 }

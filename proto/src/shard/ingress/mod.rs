@@ -117,7 +117,9 @@ impl IngressHandler<'_> {
 
         // `is_aside` means that this member is cut off from the others, and has stopped serving
         // SIP.
-        if self.cx.cluster.is_aside() && self.refuse_while_cut_off(&message, &flow, now) {
+        if self.cx.cluster.connectivity().is_aside()
+            && self.refuse_while_cut_off(&message, &flow, now)
+        {
             return None;
         }
         if self.is_sdp_too_large(&message) {
@@ -330,7 +332,7 @@ impl IngressHandler<'_> {
         let call_id = response.call_id().as_bytes();
         let branch = response.branch()?;
         if let Some(locator) = self.cx.ids.sealer.open_branch(call_id, branch) {
-            self.cx.cluster.on_endpoint_contact(now);
+            self.cx.cluster.connectivity_mut().on_endpoint_contact(now);
             return self.on_own_response(locator.call.position, response, now);
         }
 
@@ -375,7 +377,7 @@ impl IngressHandler<'_> {
             if locator.hint == owner_hint(self.cx.node.me().node) {
                 return self.on_own_response(key.position, message, now);
             }
-        } else if self.calls.contains(key) && self.cx.cluster.is_active(key) {
+        } else if self.calls.contains(key) && self.cx.cluster.owned(key).is_active() {
             return Some(IngressRoute::Call(key, message, flow));
         } else if self.calls.ended.contains(key) {
             self.on_ended_call(key, &message, &flow, now);
@@ -385,7 +387,10 @@ impl IngressHandler<'_> {
             // reconciles it before it handles the message.
             self.discarded.resend(self.cx, key, locator.hint, now);
             let message = wire::RelayPayload::Sip { flow, bytes };
-            self.cx.cluster.route(key, Some(locator.hint), message, now);
+            self.cx
+                .cluster
+                .routing()
+                .route(key, Some(locator.hint), message, now);
         }
         None
     }

@@ -83,7 +83,7 @@ impl IngressHandler<'_> {
         }
 
         if inbound.hops == 0 && inbound.request.method().may_begin() {
-            self.cx.cluster.on_endpoint_contact(now);
+            self.cx.cluster.connectivity_mut().on_endpoint_contact(now);
         }
 
         let transaction = server_key(&inbound.request);
@@ -107,9 +107,11 @@ impl IngressHandler<'_> {
             method if method.may_begin() => {
                 let hash = self.cx.ids.transaction_hash(&invite);
                 let cluster = &mut self.cx.cluster;
-                if let Some((key, owner)) = cluster.reservation_of(hash) {
+                if let Some((key, owner)) = cluster.setup().reservation_of(hash) {
                     let message = (inbound.flow, inbound.bytes);
-                    cluster.route_invite(hash, (key, owner), message, now);
+                    cluster
+                        .setup_mut()
+                        .route_invite(hash, (key, owner), message, now);
                     return None;
                 }
             }
@@ -133,15 +135,21 @@ impl IngressHandler<'_> {
         } = inbound;
 
         let cluster = &mut self.cx.cluster;
-        if let Some(member) = cluster.submitted_to(hash, position) {
-            cluster.forward_submitted(position, member, Submit { hops, flow, bytes });
-        } else if self.cx.admission_state.is_heavy(&flow) && cluster.is_lookup_limited(hash, now) {
+        if let Some(member) = cluster.setup().submitted_to(hash, position) {
+            cluster
+                .setup_mut()
+                .forward_submitted(position, member, Submit { hops, flow, bytes });
+        } else if self.cx.admission_state.is_heavy(&flow)
+            && cluster.setup_mut().is_lookup_limited(hash, now)
+        {
             // Leave lookup capacity for the CANCELs of other sources.
             self.cx.admission().charge_and_log_drop("over_share", &flow);
         } else {
             self.cx.admission_state.charge_lookup(&flow);
             let message = wire::RelayPayload::Sip { flow, bytes };
-            cluster.route_by_transaction(position, hash, message, now);
+            cluster
+                .setup_mut()
+                .route_by_transaction(position, hash, message, now);
         }
     }
 
@@ -225,10 +233,10 @@ impl IngressHandler<'_> {
         let overload = self.cx.admission().check_load(flow, now);
         let cluster = &self.cx.cluster;
         // A request that was already submitted to a member must not be rejected here as well.
-        let submitted = cluster.submitted_to(hash, position);
+        let submitted = cluster.setup().submitted_to(hash, position);
         if let Some(reason) = overload
             && submitted.is_none()
-            && !cluster.may_still_answer(hash)
+            && !cluster.setup().may_still_answer(hash)
         {
             self.cx.reject_unavailable(request, flow, reason);
             return None;
@@ -249,11 +257,13 @@ impl IngressHandler<'_> {
                     flow, bytes, hops, ..
                 } = inbound;
                 let submit = Submit { hops, flow, bytes };
-                cluster.submit(hash, (position, placement.label), member, submit, now);
+                cluster
+                    .setup_mut()
+                    .submit(hash, (position, placement.label), member, submit, now);
                 None
             }
             // A member to which the request was submitted earlier may yet respond to it.
-            None if cluster.may_still_answer(hash) => None,
+            None if cluster.setup().may_still_answer(hash) => None,
             None if placement.may_serve => Some(IngressRoute::NewCall(InitialInvite {
                 transaction,
                 flow: inbound.flow,
@@ -299,12 +309,12 @@ impl IngressHandler<'_> {
         let selected = if takes_call && prefers_here {
             Some(me)
         } else {
-            cx.cluster.place(position, constraint)
+            cx.cluster.setup().place(position, constraint)
         };
 
         PlacementDecision {
             is_selected: selected == Some(me),
-            may_serve: takes_call || (fits && cx.cluster.must_serve()),
+            may_serve: takes_call || (fits && cx.cluster.setup().must_serve()),
             member: selected,
             label: label.map(Box::from),
         }

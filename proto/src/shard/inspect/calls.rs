@@ -38,16 +38,16 @@ impl Inspector<'_> {
         listing_owners: Option<&[MemberId]>,
     ) -> Option<NodeId> {
         let cluster = &self.cx.cluster;
-        let (record, owned) = cluster.record(key)?;
+        let (record, owned) = cluster.records().get(key)?;
         let is_listed = owned
-            || cluster.is_successor_of(key)
-            || listing_owners.is_some_and(|owners| cluster.is_unlisted_by(key, owners));
+            || cluster.records().is_successor_of(key)
+            || listing_owners.is_some_and(|owners| cluster.records().is_unlisted_by(key, owners));
         is_listed.then_some(record.ballot.owner.node)
     }
 
     /// Returns a call's entry for a listing.
     pub(crate) fn summary(&self, key: CallId, now: Instant) -> Option<CallSummary> {
-        let (record, owned) = self.cx.cluster.record(key)?;
+        let (record, owned) = self.cx.cluster.records().get(key)?;
         self.describe(key, record, owned, now)
     }
 
@@ -106,7 +106,7 @@ impl Inspector<'_> {
         let overview = Overview::of(dialogs, is_open, state.sip.is_unacked())?;
 
         // The call has aged since its state was written.
-        let since = self.cx.cluster.state_age_ms(key, now);
+        let since = self.cx.cluster.records().state_age_ms(key, now);
         if stored.lingering.is_some() && !is_open && since > millis(T1_X64) {
             return None; // only retained to deduplicate its originate request
         }
@@ -129,7 +129,7 @@ impl Inspector<'_> {
     }
 
     pub(crate) fn detail(&self, key: CallId, now: Instant) -> Option<CallDetail> {
-        let (record, owned) = self.cx.cluster.record(key)?;
+        let (record, owned) = self.cx.cluster.records().get(key)?;
         let summary = self.describe(key, record, owned, now)?;
         let call = if owned { self.calls.get(key) } else { None };
         let mut detail = CallDetail {
@@ -139,7 +139,7 @@ impl Inspector<'_> {
             owned,
             legs: Vec::new(),
             app_state: String::new(),
-            held: self.cx.cluster.held(key),
+            held: self.cx.cluster.owned(key).held(),
             record_bytes: record.state.len(),
             summary,
         };
@@ -163,7 +163,7 @@ impl Inspector<'_> {
                 detail.app_state = app.describe(decoded.as_ref());
             }
 
-            let age = self.cx.cluster.state_age_ms(key, now);
+            let age = self.cx.cluster.records().state_age_ms(key, now);
             let remaining_ms = |(id, ms): &(_, u32)| (*id, u64::from(ms.saturating_sub(age)));
             detail.timers = state.base.timers.iter().map(remaining_ms).collect();
             detail.tasks = state.tasks.names();

@@ -70,7 +70,7 @@ impl ScanFilter for CallFilter {
     fn read(&self, inspector: &Inspector<'_>, key: CallId, now: Instant) -> Option<CallSummary> {
         // The call has ended, and is remembered only because an unreachable member may still run
         // it.
-        if inspector.cx.cluster.is_kept_for_absent(key, now) {
+        if inspector.cx.cluster.owned(key).is_kept_for_absent(now) {
             return None;
         }
         inspector
@@ -255,6 +255,7 @@ impl TotalsScan {
             let (gauges, visited) = inspector
                 .cx
                 .cluster
+                .records()
                 .gauges_in(self.next_segment, RING_SEGMENTS);
             self.totals.gauges.add(gauges);
             counted = counted.saturating_add(visited);
@@ -295,7 +296,7 @@ impl<F: ScanFilter> ListScan<F> {
                     return true;
                 }
                 let place = (self.next_segment, RING_SEGMENTS);
-                let segment = inspector.cx.cluster.keys_in(place, F::IS_NAMED);
+                let segment = inspector.cx.cluster.records().keys_in(place, F::IS_NAMED);
                 let fits = |key: &CallId| self.position.is_none_or(|at| at == key.position);
                 self.keys.extend(segment.filter(fits));
                 self.next_segment += 1;

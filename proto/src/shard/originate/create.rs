@@ -59,14 +59,14 @@ pub(crate) fn create(
     );
     check_replica(cx, key)?;
     let sip = first_leg(cx, key, &dial, &call_id, remote)?;
-    if cx.cluster.has_returned_alone() {
+    if cx.cluster.connectivity().has_returned_alone() {
         // This member serves without the majority, and acts for its calls only with evidence that
         // it still reaches endpoints. The request counts as that evidence, because a member that
         // only dials out would never get any other.
-        cx.cluster.assume_contact(now);
+        cx.cluster.connectivity_mut().assume_contact(now);
     }
 
-    cx.cluster.register_call(key, now);
+    cx.cluster.owned_mut(key).register(now);
     let mut call = Box::new(ActiveCall::new(sip, app, &cx.apps, now));
     call.state = state;
     call.index = IndexEntry::new(None, source);
@@ -91,8 +91,9 @@ pub(super) fn check_capacity(cx: &ShardContext) -> Result<(), OriginateError> {
 
 /// Checks that the call would have a replica, if the policy requires one or this member is cut off.
 pub(super) fn check_replica(cx: &ShardContext, key: CallId) -> Result<(), OriginateError> {
-    let is_refused = cx.policy.alone == AlonePolicy::Refuse && cx.cluster.is_alone(key);
-    if is_refused || cx.cluster.is_aside() {
+    let is_refused =
+        cx.policy.alone == AlonePolicy::Refuse && cx.cluster.connectivity().is_alone(key);
+    if is_refused || cx.cluster.connectivity().is_aside() {
         return Err(OriginateError::Alone);
     }
     Ok(())

@@ -82,11 +82,11 @@ impl OriginateRequest {
         requester: Requester,
         now: Instant,
     ) -> Result<(), OriginateError> {
-        let state = cluster.state(key, now);
+        let state = cluster.owned(key).state(now);
         let ticket = state
             .and_then(|(state, _)| read_state(&state).ok()?.lingering?.ticket)
             .ok_or(OriginateError::Unsure)?;
-        if cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
+        if cluster.owned(key).held() >= HELD_OUTPUTS_PER_CALL_MAX {
             return Err(OriginateError::Unsure);
         }
 
@@ -180,7 +180,7 @@ pub(crate) fn check_can_claim(
     check_replica(cx, key)?;
     if cx.is_legless_limit_reached(calls.legless()) {
         Err(OriginateError::Overloaded)
-    } else if cx.cluster.holds_majority(key) {
+    } else if cx.cluster.connectivity().holds_majority(key) {
         Ok(())
     } else {
         Err(OriginateError::Unsure) // the others may have the call

@@ -66,8 +66,9 @@ fn may_probe(cx: &ShardContext, flow: &Flow) -> bool {
     // This member opens no connection (`is_ours`) while it has stopped serving SIP because it is
     // cut off (`is_aside`), because a trunk could send calls on it. The same holds after it has
     // resumed alone, if it has a virtual IP, which the connection would bypass (rule 39).
-    let must_not_connect = cx.cluster.is_aside()
-        || (cx.cluster.has_returned_alone() && cx.transport.bypasses_shared_address(flow));
+    let must_not_connect = cx.cluster.connectivity().is_aside()
+        || (cx.cluster.connectivity().has_returned_alone()
+            && cx.transport.bypasses_shared_address(flow));
     !(flow.is_ours() && must_not_connect)
 }
 
@@ -75,7 +76,12 @@ impl ContactProbes {
     /// Sends one round of probes. A shard that knows no endpoint has nothing to protect, and counts
     /// as connected.
     pub(crate) fn send(&mut self, cx: &mut ShardContext, now: Instant) {
-        let mut calls: Vec<_> = cx.cluster.probe_candidates().take(CALLS_MAX).collect();
+        let mut calls: Vec<_> = cx
+            .cluster
+            .records()
+            .probe_candidates()
+            .take(CALLS_MAX)
+            .collect();
         self.round += 1;
         let first = self.round.checked_rem(calls.len()).unwrap_or(0);
         calls.rotate_left(first);
@@ -96,7 +102,7 @@ impl ContactProbes {
         }
 
         if !knows_endpoint {
-            cx.cluster.assume_contact(now);
+            cx.cluster.connectivity_mut().assume_contact(now);
         }
         for flow in flows {
             if let Some((_, ping)) = build_ping(cx, &flow, &format!("sip:{}", flow.remote), None) {

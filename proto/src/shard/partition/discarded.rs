@@ -122,7 +122,7 @@ impl DiscardedRecords {
         for (_, request) in self.by_call.get(&key).cloned().unwrap_or_default() {
             if let Some(unconfirmed) = self.by_request.get(&request)
                 && unconfirmed.is_reconciled()
-                && cx.cluster.is_active(key)
+                && cx.cluster.owned(key).is_active()
                 && cx.cluster.fork(&unconfirmed.discarded.record).is_none()
             {
                 self.on_reply(cx, request, now);
@@ -145,7 +145,7 @@ impl DiscardedRecords {
     pub(crate) fn resend(&self, cx: &mut ShardContext, key: CallId, hint: u16, now: Instant) {
         for (_, request) in self.by_call.get(&key).into_iter().flatten() {
             let message = self.by_request[request].message(cx, *request, now);
-            cx.cluster.route(key, Some(hint), message, now);
+            cx.cluster.routing().route(key, Some(hint), message, now);
         }
     }
 
@@ -178,7 +178,9 @@ impl DiscardedRecords {
 
             let message = unconfirmed.message(cx, request, now);
             let key = unconfirmed.discarded.record.key;
-            cx.cluster.route_to(key, unconfirmed.winner, message, now);
+            cx.cluster
+                .routing()
+                .route_to(key, unconfirmed.winner, message, now);
             self.in_flight.push_back((now + RETRY_INTERVAL, request));
         }
     }

@@ -44,19 +44,19 @@ impl Reconciler<'_> {
         let their_record = &discarded.record;
         let cluster = &mut self.handler.cx.cluster;
         let key = their_record.key;
-        if !cluster.is_active(key) {
+        if !cluster.owned(key).is_active() {
             return SenderAction::Resend;
         }
-        let Some((our_record, _)) = cluster.record(key) else {
+        let Some((our_record, _)) = cluster.records().get(key) else {
             return SenderAction::Resend;
         };
 
         let mut our_record = our_record.clone();
-        our_record.age_ms = cluster.state_age_ms(key, now);
+        our_record.age_ms = cluster.records().state_age_ms(key, now);
         let Some(fork) = cluster.fork(their_record) else {
             // The records have not diverged: ours already contains every change in theirs. The
             // sender may forget its record once ours is replicated.
-            return if cluster.is_committed(key) {
+            return if cluster.owned(key).is_committed() {
                 SenderAction::Forget
             } else {
                 SenderAction::Resend
@@ -128,7 +128,11 @@ impl Reconciler<'_> {
     fn send_repair(&mut self, key: CallId, repair: &DialogRepair, now: Instant) {
         if let Some(body) = repair.body() {
             let message = self.handler.cx.signal_message(NO_REPLY, body);
-            self.handler.cx.cluster.route(key, None, message, now);
+            self.handler
+                .cx
+                .cluster
+                .routing()
+                .route(key, None, message, now);
         }
     }
 

@@ -261,7 +261,7 @@ impl DialogRepair {
     ) {
         // The BYE must be above every CSeq number that either owner may have used. `lease` is the
         // highest number that they were allowed to use.
-        let (lease, _) = handler.cx.cluster.lease(key);
+        let (lease, _) = handler.cx.cluster.owned(key).lease();
         for mut dialog in self.dialogs_to_end {
             dialog.local_seq = dialog.local_seq.max(lease);
             orphans.end_dialog(handler.cx, key, &dialog, now);

@@ -91,7 +91,9 @@ impl SupersededLegs {
         let body = Self::of(former, now).and_then(|legs| postcard::to_extend(&legs, head).ok());
         if let Some(body) = body {
             let message = cx.signal_message(NO_REPLY, body.into());
-            cx.cluster.route_to(former.key, winner, message, now);
+            cx.cluster
+                .routing()
+                .route_to(former.key, winner, message, now);
         }
     }
 
@@ -104,7 +106,7 @@ impl SupersededLegs {
         key: CallId,
         now: Instant,
     ) {
-        let record = handler.cx.cluster.record(key);
+        let record = handler.cx.cluster.records().get(key);
         let Some((record, _)) = record.filter(|(own, owned)| *owned && own.ballot > self.ballot)
         else {
             return;

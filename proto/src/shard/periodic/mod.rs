@@ -103,12 +103,15 @@ impl Schedule {
     /// Returns the task's progress and epoch, if this member is its active owner.
     fn progress_if_owned(&self, cx: &ShardContext, now: Instant) -> Option<(Progress, u32)> {
         let cluster = &cx.cluster;
-        let (state, age) = cluster.state(self.key, now)?;
+        let (state, age) = cluster.owned(self.key).state(now)?;
         let state = &*state;
         let age_ms = millis(age);
         let progress = Progress::read(AgedState { state, age_ms });
-        let epoch = cluster.epoch(self.key)?;
-        cluster.is_active(self.key).then_some((progress, epoch))
+        let epoch = cluster.owned(self.key).epoch()?;
+        cluster
+            .owned(self.key)
+            .is_active()
+            .then_some((progress, epoch))
     }
 
     /// Returns the time until the next run.
@@ -121,8 +124,8 @@ impl Schedule {
     fn check(&mut self, cx: &mut ShardContext, now: Instant) {
         self.due = now + CHECK_INTERVAL;
 
-        let has_majority = cx.cluster.holds_majority(self.key);
-        let is_missing = has_majority && cx.cluster.lacks_record(self.key);
+        let has_majority = cx.cluster.connectivity().holds_majority(self.key);
+        let is_missing = has_majority && cx.cluster.records().lacks_record(self.key);
         self.checks_without_record = if is_missing {
             self.checks_without_record + 1
         } else {
@@ -130,7 +133,7 @@ impl Schedule {
         };
         if self.checks_without_record == CHECKS_WITHOUT_RECORD_MAX {
             self.checks_without_record = 0;
-            cx.cluster.claim_name(self.key, now);
+            cx.cluster.routing().claim_name(self.key, now);
         }
 
         let Some((progress, epoch)) = self.progress_if_owned(cx, now) else {
@@ -147,7 +150,9 @@ impl Schedule {
             _ if !has_majority => {}
             // The gate checks a held run again only when a replica responds. The majority may
             // return through other members, so `publish` triggers that check here.
-            RunState::Held(run) if run.epoch == epoch => cx.cluster.publish(self.key, now),
+            RunState::Held(run) if run.epoch == epoch => {
+                cx.cluster.owned_mut(self.key).publish(now)
+            }
             _ if progress.ended && !time_to_next_run.is_zero() => {
                 self.due = now + time_to_next_run.min(CHECK_INTERVAL);
             }
@@ -171,7 +176,9 @@ impl Schedule {
             epoch,
         });
         let cluster = &mut cx.cluster;
-        cluster.replicate(self.key, progress.write(), Ending::No, now);
+        cluster
+            .owned_mut(self.key)
+            .replicate(progress.write(), Ending::No, now);
         GatedOutput::Task(progress.number).hold(cluster, self.key, Trigger::Timer, now);
     }
 
@@ -244,7 +251,8 @@ impl Schedule {
         progress.ended = true;
         progress.error = error;
         cx.cluster
-            .replicate(self.key, progress.write(), Ending::No, now);
+            .owned_mut(self.key)
+            .replicate(progress.write(), Ending::No, now);
     }
 
     fn describe(&self, cx: &ShardContext, now: Instant) -> DutySummary {
@@ -265,7 +273,7 @@ impl Schedule {
             ..summary
         };
 
-        if cx.cluster.holds_majority(self.key) {
+        if cx.cluster.connectivity().holds_majority(self.key) {
             return summary;
         }
         let reason = "its owner cannot reach a majority of the members";

@@ -86,7 +86,7 @@ fn authorize_register(
     let bytes = with_binding_limit(request, account.and_then(|account| account.contacts));
     let flow = flow.clone();
     let message = wire::RelayPayload::Sip { flow, bytes };
-    cx.cluster.route(key, None, message, now);
+    cx.cluster.routing().route(key, None, message, now);
 }
 
 /// Returns the counter label of a REGISTER response.

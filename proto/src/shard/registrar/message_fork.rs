@@ -288,7 +288,9 @@ impl Fork {
 
             if try_hold(cx, key, GatedOutput::Stateless(out_flow, bytes), now) {
                 branch.sent_through = Some(binding.id);
-                cx.cluster.ping(binding.flow.ingress, key, now);
+                cx.cluster
+                    .connectivity_mut()
+                    .ping(binding.flow.ingress, key, now);
             }
         }
 
@@ -558,7 +560,7 @@ impl MessageForks {
             return;
         };
 
-        let is_owned = cx.cluster.is_active(fork_id.user);
+        let is_owned = cx.cluster.owned(fork_id.user).is_active();
         let instance = fork.message.instance.as_deref();
         // An endpoint that is reconnecting or asleep must not miss its server's OPTIONS.
         if is_owned

@@ -131,7 +131,7 @@ None
                             .reconnecting
                             .on_connection_lost(key, flow, now);
                     }
-                    cx.cluster.store_state(key, bindings.write(), now);
+                    cx.cluster.owned_mut(key).store_state(bindings.write(), now);
                 }
             }
             RegistrarRequest::Unbind { uri } => {
@@ -262,7 +262,7 @@ None
             policy,
             proxied,
         } = register;
-        if cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
+        if cx.cluster.owned(key).held() >= HELD_OUTPUTS_PER_CALL_MAX {
             // The UA will retransmit.
             return cx.stats.rejected.count("held_outputs");
         }
@@ -308,7 +308,7 @@ None
         // A `Quiet` change is only stored here. A `Fresh` one is replicated.
         match change {
             BindingChange::None => {}
-            BindingChange::Quiet => cx.cluster.store_state(key, bindings.write(), now),
+            BindingChange::Quiet => cx.cluster.owned_mut(key).store_state(bindings.write(), now),
             BindingChange::Fresh => store_bindings(cx, key, &bindings, now),
         }
         if change == BindingChange::Fresh

@@ -101,7 +101,7 @@ impl Reconnecting {
                 return;
             };
             self.overdue.remove(&(key, flow));
-            if !cx.cluster.is_active(key) {
+            if !cx.cluster.owned(key).is_active() {
                 continue;
             }
             let Some(bindings) = load_bindings(cx, key, now) else {

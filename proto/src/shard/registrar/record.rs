@@ -27,7 +27,7 @@ pub(super) const DUE_MAX: usize = 128;
 
 /// Returns the bindings of a user whose record this shard owns, or `None` if there are none yet.
 pub(super) fn load_bindings(cx: &ShardContext, key: CallId, now: Instant) -> Option<Bindings> {
-    let (state, age) = cx.cluster.state(key, now)?;
+    let (state, age) = cx.cluster.owned(key).state(now)?;
     decode(&state, millis(age))
 }
 
@@ -51,7 +51,9 @@ pub(super) fn store_bindings(
     now: Instant,
 ) {
     // Unlike a call's record, a user's record is never marked as ended. It expires instead.
-    cx.cluster.replicate(key, bindings.write(), Ending::No, now);
+    cx.cluster
+        .owned_mut(key)
+        .replicate(bindings.write(), Ending::No, now);
 }
 
 /// Holds an output until the record is replicated. Returns false if too many outputs are already
@@ -65,7 +67,7 @@ pub(crate) fn try_hold(
     // The outputs held for one record are limited. Those that pass through here, such as pushes and
     // forwarded MESSAGEs, get only half of that limit, so that they cannot block the responses to
     // the user's REGISTERs.
-    let has_capacity = cx.cluster.held(key) < HELD_OUTPUTS_PER_CALL_MAX / 2;
+    let has_capacity = cx.cluster.owned(key).held() < HELD_OUTPUTS_PER_CALL_MAX / 2;
     if has_capacity {
         held.hold(&mut cx.cluster, key, Trigger::Input, now);
     }
@@ -81,7 +83,7 @@ pub(super) fn try_run_task(
     task: Task,
     now: Instant,
 ) -> bool {
-    let epoch = cx.cluster.epoch(key).unwrap_or_default();
+    let epoch = cx.cluster.owned(key).epoch().unwrap_or_default();
     let run = TaskRun {
         key,
         number,
@@ -153,8 +155,8 @@ impl NamedRecordMerge for BindingsMerge {
 
 /// Returns a user's entry for a listing.
 pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<UserSummary> {
-    let (record, _) = cx.cluster.record(key)?;
-    let bindings = Bindings::read(&record.state, cx.cluster.state_age_ms(key, now))?;
+    let (record, _) = cx.cluster.records().get(key)?;
+    let bindings = Bindings::read(&record.state, cx.cluster.records().state_age_ms(key, now))?;
     let user = user_of(&bindings).to_owned();
     if !cx.auth.has_user(&user) {
         return None; // the user has been removed

@@ -202,7 +202,7 @@ impl Spares {
         gaps.liveness.retain(&probed_bindings);
 
         // A member that is cut off may lack the responses of servers and endpoints.
-        if has_changed && cx.cluster.may_act(key, now) {
+        if has_changed && cx.cluster.connectivity_mut().may_act(key, now) {
             bindings.at_servers.version += 1;
             store_bindings(cx, key, &bindings, now);
         }

@@ -121,7 +121,7 @@ impl StaleBindings {
         // Silence proves nothing if the member that has the flow is unreachable, because the
         // response could be lost there.
         let is_usable = cx.flows(key).binding_flow(&probe.flow).as_ref() == Some(&probe.flow);
-        if !cx.cluster.is_active(key) || !is_usable {
+        if !cx.cluster.owned(key).is_active() || !is_usable {
             return None;
         }
 

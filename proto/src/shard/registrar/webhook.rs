@@ -152,7 +152,7 @@ impl Webhook {
         let Some(mut bindings) = load_bindings(cx, key, now) else {
             return; // the next owner continues
         };
-        if !cx.cluster.is_active(key) {
+        if !cx.cluster.owned(key).is_active() {
             return self.expiries.set(key, Some(now + RETRY_DELAY));
         }
 

@@ -165,10 +165,10 @@ pub(crate) fn serve(
     change: Option<Change>,
     now: Instant,
 ) {
-    let Some((state, age)) = cx.cluster.state(key, now) else {
+    let Some((state, age)) = cx.cluster.owned(key).state(now) else {
         return;
     };
-    if cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
+    if cx.cluster.owned(key).held() >= HELD_OUTPUTS_PER_CALL_MAX {
         return; // the request will be resent
     }
 
@@ -182,14 +182,16 @@ pub(crate) fn serve(
     let adds_value = change.as_ref().is_some_and(|change| change.value.is_some());
     let before = value.result_for(hash);
 
-    let outcome = if state.is_empty() && cx.cluster.is_in_minority() {
+    let outcome = if state.is_empty() && cx.cluster.connectivity().is_in_minority() {
         Err(TaskError::Failed(CUT_OFF.to_owned()))
     } else if adds_value && !before.written && cx.admission_state.is_out_of_memory() {
         Err(TaskError::Failed(NO_MEMORY.to_owned()))
     } else if let Some(change) = change
         && value.change(hash, change)
     {
-        cx.cluster.replicate(key, value.write(), Ending::No, now);
+        cx.cluster
+            .owned_mut(key)
+            .replicate(value.write(), Ending::No, now);
         Ok(value.result_for(hash))
     } else {
         Ok(before)

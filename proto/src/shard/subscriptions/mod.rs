@@ -65,7 +65,7 @@ pub(crate) fn is_subscription(key: CallId) -> bool {
 }
 
 fn load(cx: &ShardContext, key: CallId, now: Instant) -> Option<Subscription> {
-    let (state, age) = cx.cluster.state(key, now)?;
+    let (state, age) = cx.cluster.owned(key).state(now)?;
     let state = &*state;
     let age_ms = millis(age);
     Some(Subscription::read(AgedState { state, age_ms }))
@@ -73,9 +73,9 @@ fn load(cx: &ShardContext, key: CallId, now: Instant) -> Option<Subscription> {
 
 /// Returns a subscription's entry for a listing.
 pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<UserSummary> {
-    let (record, _) = cx.cluster.record(key)?;
+    let (record, _) = cx.cluster.records().get(key)?;
     let state = &*record.state;
-    let age_ms = cx.cluster.state_age_ms(key, now);
+    let age_ms = cx.cluster.records().state_age_ms(key, now);
     let subscription = Subscription::read(AgedState { state, age_ms });
     let dialog = subscription.live_dialog()?;
 
@@ -309,7 +309,8 @@ impl Subscriptions {
         new.kept_ms = new.lasts_ms.max(millis(T1_X64));
         if new.precedence() > old.precedence() {
             cx.cluster
-                .replicate(key, old.join(new).write(), Ending::No, now);
+                .owned_mut(key)
+                .replicate(old.join(new).write(), Ending::No, now);
             self.on_changed(cx, key, now);
         }
     }
@@ -373,7 +374,7 @@ impl Subscriptions {
             };
 
             // A member that is cut off may lack the server's responses, or have lost the record.
-            if !cx.cluster.may_act(key, now) {
+            if !cx.cluster.connectivity_mut().may_act(key, now) {
                 self.forget(key);
                 self.on_changed(cx, key, now);
                 self.next_round = Some(now + T1);

@@ -60,8 +60,8 @@ pub(crate) fn report_end(cx: &mut ShardContext, key: CallId, now: Instant) {
 /// already received the report.
 pub(super) fn repeat_if_in_doubt(cx: &mut ShardContext, now: Instant) {
     while let Some(report) = cx.sent_reports.pop_due(now) {
-        let is_in_doubt = cx.cluster.may_be_split()
-            || cx.cluster.has_returned_since(report.sent_at)
+        let is_in_doubt = cx.cluster.connectivity().may_be_split()
+            || cx.cluster.connectivity().has_returned_since(report.sent_at)
             || cx.node.member_failed_at >= Some(report.sent_at);
         if is_in_doubt && now < report.until {
             send(cx, report.key, report.body, report.until, now);

@@ -32,13 +32,13 @@ pub(crate) fn note_final_response(
 
     if response.cseq().method.may_begin() {
         let hash = ids.transaction_hash(&transaction_of(&response));
-        cluster.drop_kept_request(hash);
+        cluster.setup_mut().drop_kept_request(hash);
     }
 
     let Some(key) = record_key_of(&ids.sealer, users, &response) else {
         return;
     };
-    cluster.drop_answered(key, |routed| match routed {
+    cluster.routing().drop_answered(key, |routed| match routed {
         wire::RelayPayload::Sip { bytes, .. } => {
             Message::parse(bytes.clone()).is_ok_and(|request| {
                 request.is_request()

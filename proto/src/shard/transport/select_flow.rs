@@ -93,7 +93,12 @@ pub(crate) struct FlowSelector<'a> {
 impl<'a> FlowSelector<'a> {
     /// Returns whether `node` is this node or a member that responds.
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
-        node == self.node.view.me.node || self.cluster.reachable(node, self.key).is_some()
+        node == self.node.view.me.node
+            || self
+                .cluster
+                .connectivity()
+                .reachable(node, self.key)
+                .is_some()
     }
 
     /// Returns whether a UA's connection is currently unusable, because its process has gone or is
@@ -569,7 +574,12 @@ impl<'a> FlowSelector<'a> {
     }
 
     fn is_edge(&self, info: &MemberInfo) -> bool {
-        info.meta.role == Role::Edge && self.cluster.reachable(info.id.node, self.key).is_some()
+        info.meta.role == Role::Edge
+            && self
+                .cluster
+                .connectivity()
+                .reachable(info.id.node, self.key)
+                .is_some()
     }
 
     fn local_connection(&self, to: ConnectTarget<'_>) -> Option<Flow> {
@@ -592,7 +602,11 @@ impl<'a> FlowSelector<'a> {
         // It may be a peer's single connection, under a host name that the flow does not carry.
         let may_be_assigned = || {
             !self.transport.single_peers.is_empty()
-                && self.cluster.reachable(like.ingress, self.key).is_some()
+                && self
+                    .cluster
+                    .connectivity()
+                    .reachable(like.ingress, self.key)
+                    .is_some()
         };
         if is_usable || may_be_assigned() {
             return Some(like.clone());

@@ -88,10 +88,10 @@ impl Sender<'_> {
             return self.stats.rejected.count("no_way_out");
         };
 
-        match self.cluster.reachable(flow.ingress, key) {
+        match self.cluster.connectivity().reachable(flow.ingress, key) {
             Some(member) if flow.ingress != me => {
                 let egress = wire::Egress { flow, bytes };
-                self.cluster.send_egress(member, key, egress);
+                self.cluster.routing().send_egress(member, key, egress);
             }
             _ => self.outbox.push(Output::Sip { flow, bytes }),
         }
@@ -185,7 +185,7 @@ impl Sender<'_> {
             // RFC 3261 9.2: the request existed and already has its final response.
             Method::Bye | Method::Cancel => self.respond(message, flow, 200),
             _ if message.to_tag().is_none() && !is_internal(flow) => {} // RFC 6026 7.1: absorbed
-            _ if self.cluster.is_in_grace_period() => {}                // the UA will retransmit
+            _ if self.cluster.connectivity().is_in_grace_period() => {} // the UA will retransmit
             _ => self.respond(message, flow, 481),
         }
     }
@@ -259,10 +259,10 @@ impl Sender<'_> {
     fn report_dead_flow(&mut self, node: NodeId, flow: Flow, key: Option<CallId>) {
         if node == self.node.view.me.node {
             self.on_dead_flow(flow);
-        } else if let Some(member) = self.cluster.reachable(node, key) {
+        } else if let Some(member) = self.cluster.connectivity().reachable(node, key) {
             let bytes = Bytes::new();
             let egress = wire::Egress { flow, bytes };
-            self.cluster.send_egress(member, key, egress);
+            self.cluster.routing().send_egress(member, key, egress);
         }
     }
 

@@ -1,22 +1,19 @@
-//! Inspection of a shard's cluster state: gauges, records and reachability, for the shard, the
-//! command line and tests.
+//! Queries about a shard's records, for the shard, the command line and tests.
 //!
-//! A *gauge* counts what the shard has now, and is computed by scanning the record table. So that
-//! no single scan takes long, the ring is divided into equal ranges of positions, called
-//! *segments*, which can be scanned one at a time. A key for which `is_name` holds belongs to a
-//! named record (NAMES.md), such as a user's registrations, and is counted apart from calls.
+//! Gauges are computed by scanning the record table. So that no single scan takes long, the segments
+//! of the ring can be scanned one at a time. Named records are counted apart from calls.
 //!
-//! The table in `context/mod.rs` defines the predicates about members and the majority.
+//! To list the records of the whole cluster, each member lists those that it owns. A record whose
+//! owner changes or fails meanwhile could appear in no list, which [`Records::is_unlisted_by`]
+//! detects.
 
-use crate::context::MemberShard;
-use crate::context::stall::RECONNECT_TIME;
-use crate::dispatch::Cluster;
+use crate::context::ClusterContext;
 use crate::owner::OwnedCall;
-use crate::records::Role;
-use crate::stats::Stats;
+use crate::records::{RecordTable, Role, StoreTracker};
+use crate::recovery::{PendingRecords, RecoveryCounts};
 use crate::wire::{Members, Record};
-use callring_base::ids::{Ballot, CallId, MemberId, NodeId, SHARED, SUBSCRIPTION, USER, Version};
-use callring_base::time::{Duration, Instant};
+use callring_base::ids::{Ballot, CallId, MemberId, SHARED, SUBSCRIPTION, USER, Version};
+use callring_base::time::{Instant, millis};
 
 /// The current gauges of one shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -94,28 +91,18 @@ pub struct RecordStatus {
     pub alone: bool,
 }
 
-/// The sizes of a shard's cluster tables.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TableSizes {
-    /// Records that are owned, claimed or replicated here.
-    pub records: usize,
-    /// Entries without a record, which hold only a promised ballot or the mark of a dropped
-    /// replica.
-    pub bare: usize,
-    /// Lookups and cached routes.
-    pub lookups: usize,
-    /// Calls for which another member's claim waits until this member has checked the owner.
-    pub claims: usize,
-    /// Shards of other members that have yet to confirm a permission to drop a replica.
-    pub releases: usize,
-    /// Calls that wait for a member to respond.
-    pub waits: usize,
+/// The records of a shard, whether it owns, claims or replicates them.
+#[derive(Debug)]
+pub struct Records<'a, HeldOutput> {
+    pub(super) cx: &'a ClusterContext<HeldOutput>,
+    pub(super) records: &'a RecordTable<HeldOutput>,
+    pub(super) recovering: &'a PendingRecords,
 }
 
-impl<HeldOutput> Cluster<HeldOutput> {
+impl<'a, HeldOutput> Records<'a, HeldOutput> {
     /// Returns the local status of the record of `key`.
     #[must_use]
-    pub fn record_status(&self, key: CallId) -> Option<RecordStatus> {
+    pub fn status(&self, key: CallId) -> Option<RecordStatus> {
         let entry = self.records.get(key)?;
         let record = entry.record()?;
         let owned = self.records.owned(key);
@@ -141,32 +128,6 @@ impl<HeldOutput> Cluster<HeldOutput> {
             .listed()
             .filter(|member| *member != self.cx.me())
             .all(|member| self.cx.is_absent(member, record.key))
-    }
-
-    /// Returns the sizes of the tables.
-    #[must_use]
-    pub fn table_sizes(&self) -> TableSizes {
-        let all = self.records.iter().count();
-        let bare = self
-            .records
-            .iter()
-            .filter(|(_, entry)| matches!(entry.role, Role::None))
-            .count();
-
-        TableSizes {
-            records: all - bare,
-            bare,
-            lookups: self.lookups.len(),
-            claims: self.deferred_claims.len(),
-            releases: self.cx.streams.releases.due(self.cx.view()),
-            waits: self.cx.waiters.count(|_| true),
-        }
-    }
-
-    /// Returns the counters.
-    #[must_use]
-    pub fn stats(&self) -> &Stats {
-        &self.cx.stats
     }
 
     /// Returns the gauges for one of `count` segments of the ring, and the number of entries
@@ -270,7 +231,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
 
     /// Returns the keys of the calls, or with `names` of the named records, in one segment of the
     /// ring. `segment` is its index and the number of segments.
-    pub fn keys_in(&self, segment: (u8, u8), names: bool) -> impl Iterator<Item = CallId> + '_ {
+    pub fn keys_in(self, segment: (u8, u8), names: bool) -> impl Iterator<Item = CallId> {
         let (index, count) = segment;
         self.records
             .segment(index, count)
@@ -279,7 +240,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     }
 
     /// Returns every local record, and whether this member owns it.
-    pub fn records(&self) -> impl Iterator<Item = (CallId, &Record, bool)> + '_ {
+    pub fn iter(self) -> impl Iterator<Item = (CallId, &'a Record, bool)> {
         self.records.iter().filter_map(|(key, entry)| {
             let owned = matches!(entry.role, Role::Owned(_));
             entry.record().map(|record| (key, record, owned))
@@ -288,7 +249,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
 
     /// Returns the record of a call, and whether this member owns it.
     #[must_use]
-    pub fn record(&self, key: CallId) -> Option<(&Record, bool)> {
+    pub fn get(&self, key: CallId) -> Option<(&'a Record, bool)> {
         let entry = self.records.get(key)?;
         let owned = matches!(entry.role, Role::Owned(_));
         entry.record().map(|record| (record, owned))
@@ -304,102 +265,81 @@ impl<HeldOutput> Cluster<HeldOutput> {
         }
     }
 
-    /// Returns the number of outputs held for all calls.
-    #[must_use]
-    pub fn held_total(&self) -> usize {
-        self.cx.held_outputs
-    }
-
     /// Returns whether the record's owner is unreachable, and this member is the first reachable
     /// replica, which should take over.
     #[must_use]
     pub fn is_successor_of(&self, key: CallId) -> bool {
-        self.records.is_successor(key, &self.cx)
+        self.records.is_successor(key, self.cx)
     }
 
-    /// Returns whether more than half of the members respond, counting this one. The count uses the
-    /// last view in which all members responded. One of two is enough. Without a majority no timer
-    /// may end a call, because another member may have taken it over.
+    /// Returns whether this member lacks the record although it is the first reachable member at
+    /// the record's ring position.
     #[must_use]
-    pub fn holds_majority(&self, key: CallId) -> bool {
-        self.cx.holds_majority(key)
+    pub fn lacks_record(&self, key: CallId) -> bool {
+        self.get(key).is_none() && self.cx.first_reachable_on_ring(key, &[]) == Some(self.cx.me())
     }
 
-    /// Returns whether another member could replicate this member's calls and take them over.
+    /// Returns whether this member has a replica of a running call that may be missing from the
+    /// listings of `owners`, the members that have listed their calls.
     #[must_use]
-    pub fn has_successors(&self) -> bool {
-        self.cx.policy.copies > 1
-            && self
-                .cx
-                .view()
-                .live()
-                .any(|info| info.id != self.cx.me() && info.takes_calls())
-    }
+    pub fn is_unlisted_by(&self, key: CallId, owners: &[MemberId]) -> bool {
+        let Some(entry) = self.records.get(key) else {
+            return false;
+        };
+        let Some(record) = entry.record().filter(|record| !record.has_ended()) else {
+            return false;
+        };
 
-    /// Returns whether too few members respond to act for the cluster, regardless of the call. One
-    /// of two members is not in a minority in this sense; `may_be_split` covers that case.
-    #[must_use]
-    pub fn is_in_minority(&self) -> bool {
-        self.cx.is_in_minority()
-    }
-
-    /// Returns whether this member has recently stalled or received nothing, and still gives the
-    /// others time to respond before it takes them for failed (PROTOCOL.md rule 26).
-    #[must_use]
-    pub fn is_in_grace_period(&self) -> bool {
-        self.cx.detector.is_in_grace_period()
-    }
-
-    /// Returns whether this member has just resumed after a stall so long that other members may
-    /// have responded to the requests in its buffers (PROTOCOL.md rule 26).
-    #[must_use]
-    pub fn may_have_stale_requests(&self, now: Instant) -> bool {
-        self.setup.has_resumed_within(RECONNECT_TIME, now) && self.cx.view().members().len() > 1
-    }
-
-    /// Returns the members that have a *silent* shard: one whose reply to this member is overdue.
-    #[must_use]
-    pub fn silent_members(&self) -> Vec<MemberId> {
-        let mut members: Vec<MemberId> = self
-            .cx
-            .detector
-            .silent()
-            .map(|shard| shard.member)
-            .collect();
-        members.dedup();
-        members
-    }
-
-    /// Returns each member's smoothed round-trip time in microseconds.
-    #[must_use]
-    pub fn round_trips(&self) -> Vec<(MemberId, u64)> {
-        let micros = |rtt: Duration| u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX);
-        let trip = |to: MemberShard| Some((to.member, micros(self.cx.detector.rtt(to)?)));
-        let mut trips: Vec<_> = self.cx.streams.shards().filter_map(trip).collect();
-        trips.dedup_by_key(|(member, _)| *member);
-        trips
-    }
-
-    /// Returns the live member on `node`, if it responds on its link or through a third member.
-    /// Both its first shard and the shard for `key` are checked, because the latter may be the only
-    /// one that is being probed.
-    #[must_use]
-    pub fn reachable(&self, node: NodeId, key: Option<CallId>) -> Option<MemberId> {
-        let member = self.cx.view().node(node)?.id;
-        let first = MemberShard::first(member);
-        let shard = key.map_or(first, |key| self.cx.topology.shard_of(member, key));
-
-        let is_linked = self.cx.streams.session(first).is_some()
-            || self.cx.paths.witness(shard, &self.cx.detector).is_some();
-        let is_silent = self.cx.is_cut_off(first) || self.cx.is_cut_off(shard);
-
-        (self.cx.view().is_live(member) && is_linked && !is_silent).then_some(member)
-    }
-
-    /// Pings a member, so that [`Cluster::reachable`] soon reflects a failure.
-    pub fn ping(&mut self, node: NodeId, key: CallId, now: Instant) {
-        if let Some(member) = self.reachable(node, Some(key)) {
-            self.cx.ping_and_watch(member, key, now);
+        let owner = record.ballot.owner;
+        let me = self.cx.me().node;
+        if matches!(entry.role, Role::Claiming(_)) {
+            return true;
         }
+        if owner.node != me {
+            return !owners.contains(&owner);
+        }
+
+        // The record names this node as its owner. It counts unless another node has taken the call
+        // over, in which case it is outdated. After a planned handover it is still current.
+        let has_yielded = entry.highest_ballot().owner.node != me;
+        let was_handed_over = entry.handover_successor().is_some();
+        !has_yielded || was_handed_over
+    }
+
+    /// Returns the milliseconds since this shard last yielded a record to another owner.
+    #[must_use]
+    pub fn yielded_ms(&self, now: Instant) -> Option<u32> {
+        self.records.yielded_at.map(|at| millis(now.since(at)))
+    }
+
+    /// Returns whether no other member is live and this one has no store, so that no call's record
+    /// has anywhere to go.
+    #[must_use]
+    pub fn has_no_replica_target(&self) -> bool {
+        self.cx.topology.alone_since().is_some() && self.records.store_tracker.is_none()
+    }
+
+    /// Returns whether [`Persistence::take_unstored`](crate::Persistence::take_unstored) has any keys to check.
+    #[must_use]
+    pub fn has_unstored(&self) -> bool {
+        self.records
+            .store_tracker
+            .as_deref()
+            .is_some_and(StoreTracker::has_dirty)
+    }
+
+    /// The recovery outcome of the loaded records.
+    #[must_use]
+    pub fn recovery_counts(&self) -> RecoveryCounts {
+        self.recovering.counts()
+    }
+
+    /// Returns the records of the calls whose endpoints can be probed for contact.
+    pub fn probe_candidates(self) -> impl Iterator<Item = &'a Record> {
+        self.records
+            .iter()
+            .filter_map(|(_, entry)| entry.record())
+            .chain(self.recovering.records())
+            .filter(|record| !record.key.is_name())
     }
 }
