@@ -25,6 +25,7 @@
 //! | `setup` | which member answers an initial INVITE | 27, SIP.md S3 |
 //! | `maintenance` | handover, repair, anti-entropy | 16, 17, 19, 21 |
 //! | `recovery` | restoring records from persistent storage | 31 |
+//! | `stored` | the layouts of store entries and of extension fields | 31 |
 //! | `records` | the record table, and this member's role for each call | 4, 8, 13 |
 //! | `owner` | an owned call and its held outputs (output commit) | 5 to 8, 14, 17, 20, 23 |
 //! | `lineage` | what a record descends from | 20, 22 |
@@ -52,6 +53,7 @@ pub mod ring;
 mod sabotage;
 mod setup;
 pub mod stats;
+mod stored;
 #[cfg(test)]
 mod test_fixtures;
 #[cfg(test)]

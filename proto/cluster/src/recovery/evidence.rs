@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::format::{EXPIRY, StoredRecord};
 use super::startup::LATE_JOIN;
 use crate::recovery::{LastMembership, RecoveryState};
+use crate::stored::{EXPIRY, StoredRecord};
 use crate::view::{MemberInfo, MemberState, Role, View};
 use crate::wire::{PLACEHOLDER_OWNER, Record};
 use callring_base::ids::{MemberId, NodeId};

@@ -20,14 +20,13 @@
 //! the head, for step 3 of a later recovery.
 
 mod evidence;
-mod format;
 mod last_membership;
 mod pending;
 mod startup;
 
+pub use crate::stored::{Change, Contents, EXPIRY, Head, Key, StoredRecord, encode_change};
 pub use crate::view::RecoveryState;
 pub use evidence::{Activity, ActivityReport, AssessedRecord, Evidence};
-pub use format::{Change, Contents, EXPIRY, Head, Key, StoredRecord, encode_change};
 pub use last_membership::LastMembership;
 pub(crate) use pending::{PendingRecords, QUERY_MARKER, RecoveryHandler, RecoveryReply};
 pub use pending::{ProbeEvent, RecoveryCounts};

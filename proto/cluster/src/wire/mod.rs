@@ -5,7 +5,6 @@
 //! parse. `proto/tests/golden/` has a sample of every frame.
 
 mod codec;
-mod envelope;
 mod forwarded;
 mod frame;
 mod hello;
@@ -15,8 +14,8 @@ mod record;
 mod relay;
 mod setup;
 
+pub use crate::stored::strip_envelope;
 pub use codec::{Address, DecodeError, HEADER_BYTES, Header, decode, encode, peek, split};
-pub use envelope::strip_envelope;
 pub(crate) use forwarded::Forwarded;
 pub use frame::{
     AntiEntropySummary, Bans, Batch, Claim, ClaimRejection, FailureHint, Frame, Gaps,

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use super::Record;
+use crate::wire::Record;
 use callring_base::extension::{ExtensionError, Extensions};
 
 /// No call state begins with these bytes: its first byte is a version from 1 up.
