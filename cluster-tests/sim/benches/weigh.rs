@@ -80,7 +80,7 @@ fn measure() -> Figures {
 
 /// Whether this binary was built with the profile that `weights.txt` describes.
 fn has_fixed_profile() -> bool {
-    let binary = std::env::current_exe().unwrap_or_default();
+    let binary = std::env::current_exe().expect("a process can find its executable");
     binary
         .parent()
         .is_some_and(|dir| dir.ends_with("suite/deps"))

@@ -29,10 +29,12 @@ impl ReceivedEvent {
             .into_iter()
             .find_map(text);
         let words: Vec<_> = text("event").into_iter().chain(detail).collect();
+        let handled: Option<_> = serde_json::from_value(delivery["state"]["seen"].clone())
+            .expect("this application wrote the state");
         Self {
             id: text("id").unwrap_or_default().to_owned(),
             event: words.join(" "),
-            handled: serde_json::from_value(delivery["state"]["seen"].clone()).unwrap_or_default(),
+            handled: handled.unwrap_or_default(),
         }
     }
 

@@ -6,8 +6,8 @@
 //! node that does not serve a request itself *submits* it to a member, and keeps a copy in case
 //! that member fails (S3.6).
 
-use crate::context::ClusterContext;
 use crate::context::stall::RECONNECT_TIME;
+use crate::context::{ClusterContext, is_within};
 use crate::dispatch::Cluster;
 use crate::policy::MergedPolicy;
 use crate::setup::{Destination, PlacementConstraint, SetupState, place, placeholder_key};
@@ -92,7 +92,7 @@ impl<HeldOutput> Setup<'_, HeldOutput> {
     /// have responded to the requests in its buffers (PROTOCOL.md rule 26).
     #[must_use]
     pub fn may_have_stale_requests(&self, now: Instant) -> bool {
-        self.setup.has_resumed_within(RECONNECT_TIME, now) && self.cx.view().members().len() > 1
+        is_within(self.setup.resumed_at, RECONNECT_TIME, now) && self.cx.view().members().len() > 1
     }
 }
 

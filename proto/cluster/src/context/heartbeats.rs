@@ -23,7 +23,7 @@ const fn greatest_common_divisor(dividend: u16, divisor: u16) -> u16 {
 }
 
 /// Returns whether `at` is set, and less than `span` ago.
-fn is_within(at: Option<Instant>, span: Duration, now: Instant) -> bool {
+pub(crate) fn is_within(at: Option<Instant>, span: Duration, now: Instant) -> bool {
     at.is_some_and(|at| now.since(at) < span)
 }
 

@@ -127,6 +127,7 @@ use crate::work_queue::{Work, WorkQueue};
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::rng::Rng;
 use callring_base::time::{Duration, Instant};
+pub(crate) use heartbeats::is_within;
 
 /// Maintenance starts on calls while fewer than this many wait for members. New calls and requests
 /// queue behind those on the links, so this bounds the delay that a takeover or repair causes. The

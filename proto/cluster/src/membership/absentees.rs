@@ -31,7 +31,7 @@ impl Membership {
         report.truncate(REPORTED_MAX);
 
         if !report.is_empty() {
-            let body = postcard::to_stdvec(&report).unwrap_or_default();
+            let body = postcard::to_stdvec(&report).expect("writing to a Vec cannot fail");
             let bytes = datagram(KIND_ABSENTEES, &body);
             self.outbox.sends.push((to.addr, bytes));
         }

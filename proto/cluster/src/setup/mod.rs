@@ -111,7 +111,7 @@ pub(super) struct SetupState {
     isolated_at: Option<Instant>,
     /// When the latest long stall ended. The requests that are read just after it may have waited
     /// in a buffer throughout.
-    resumed_at: Option<Instant>,
+    pub(crate) resumed_at: Option<Instant>,
     /// When the reservations of this member's ringing calls are next sent again.
     refreshes: Refreshes,
     /// The time of the next tick.
@@ -142,11 +142,6 @@ impl SetupState {
             refreshes: Refreshes::default(),
             next_tick: None,
         }
-    }
-
-    /// Returns whether a long stall has ended less than `span` ago.
-    pub(crate) fn has_resumed_within(&self, span: Duration, now: Instant) -> bool {
-        self.resumed_at.is_some_and(|at| now.since(at) < span)
     }
 
     /// Notes that `arbiter` has declined to decide, as it does after a stall. Returns whether it

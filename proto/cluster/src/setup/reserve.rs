@@ -17,6 +17,7 @@ use bytes::Bytes;
 
 use super::pending::{Arbiters, Dispute, OwnReservation, VerdictRequest};
 use super::{AUTHENTICATED, ExpectedReply, SetupHandler};
+use crate::context::is_within;
 use crate::effect::Effect;
 use crate::wire::{Abstention, InviteOutcome, Reservation, ReservationResult, Verdict, Verdicts};
 use crate::work_queue::Work;
@@ -43,7 +44,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         let arbiters = self.cx.view().holders(key.position, count);
         let has_others = arbiters.iter().any(|arbiter| *arbiter != self.cx.me());
         // S3.8: this INVITE may have waited in a buffer throughout a long stall.
-        if has_others && self.setup.has_resumed_within(T1, now) {
+        if has_others && is_within(self.setup.resumed_at, T1, now) {
             return self.end_held_call(key, reservation.fallback_response);
         }
 
