@@ -27,7 +27,7 @@ pub(crate) fn rules() -> Result<Vec<Rule>, String> {
 /// Returns all rules that can be disabled.
 #[cfg(any(debug_assertions, feature = "sabotage"))]
 pub(crate) fn rules() -> Result<Vec<Rule>, String> {
-    use callring_proto::cluster::{Break, Revert};
+    use callring_proto::cluster::Break;
 
     let breaks = Break::ALL.into_iter().map(|rule| {
         let (numbers, name) = rule.label();
@@ -35,19 +35,10 @@ pub(crate) fn rules() -> Result<Vec<Rule>, String> {
             numbers,
             name,
             sabotage: Sabotage::breaking(rule),
-            needs_combined: false,
+            needs_combined: rule.needs_observer(),
         }
     });
-    let reverts = Revert::ALL.iter().map(|rule| {
-        let (numbers, name) = rule.label();
-        Rule {
-            numbers,
-            name,
-            sabotage: Sabotage::reverting(*rule),
-            needs_combined: true,
-        }
-    });
-    Ok(breaks.chain(reverts).collect())
+    Ok(breaks.collect())
 }
 
 /// Runs seeds with a rule disabled, until one violates an invariant that holds with the rule

@@ -25,7 +25,7 @@ use crate::policy::Replication;
 use crate::records::{RecordTable, Role};
 use crate::recovery::{AbsentStores, PendingRecords, RecoveryHandler, RecoveryReply};
 use crate::replica::{DeferredClaims, PendingMerges, ReplicaHandler};
-use crate::sabotage::{Break, Revert, Sabotage};
+use crate::sabotage::{Break, Sabotage};
 use crate::setup::{SetupHandler, SetupState};
 use crate::view::View;
 use crate::wire::{
@@ -103,7 +103,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
     /// Breaks protocol rules on purpose, to check that the tests detect it.
     pub fn sabotage(&mut self, sabotage: Sabotage) {
         self.cx.sabotage = sabotage;
-        self.cx.reports_discarded &= !sabotage.reverts(Revert::BallotDecidesState);
+        self.cx.reports_discarded &= !sabotage.breaks(Break::BallotDecidesState);
     }
 
     // ---- handlers ----

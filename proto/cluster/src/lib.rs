@@ -69,6 +69,5 @@ pub use api::{
 };
 pub use dispatch::Cluster;
 pub use owner::{Fork, Reconciled};
-pub use sabotage::Revert;
 pub use sabotage::{Break, Sabotage};
 pub use setup::{AUTHENTICATED, PlacementConstraint};

@@ -50,11 +50,28 @@ pub enum Break {
     /// Rules 26 and 27: after a stall there is no grace period, so members that have not responded
     /// count as silent. Isolation is not detected either.
     WakeKnowsAll,
+    /// Rule 36: a member acts on its own initiative although it is cut off.
+    ActsWhileCutOff,
+    /// Rule 22: the higher ballot keeps its own state, and its CSeq numbers.
+    BallotDecidesState,
+    /// Rule 20: a tombstone is purged although an absent member may have the call.
+    PurgeWhileAbsent,
+    /// Rule 37: a minority declares members Down for the whole cluster. The code that starts nodes must
+    /// pass this to the membership.
+    MinorityDeclaresDown,
+    /// Rule 24: a replica ignores the time that a record was on its way.
+    RecordDatedAtArrival,
+    /// SIP.md S3.3: the fallback response does not wait for a caller that may be retransmitting.
+    FallbackAtOnce,
+    /// SIP.md S3.8: a member serves an INVITE that it has held while it was cut off.
+    HeldInviteServed,
+    /// Rule 35: a silent member counts as unreachable, although another member may still reach it.
+    NoWitnesses,
 }
 
 impl Break {
     /// All variants, in the order of the simulator's table.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 29] = [
         Self::SameIncarnation,
         Self::VersionBeforeBallot,
         Self::AskTheRing,
@@ -76,6 +93,14 @@ impl Break {
         Self::NoLeaseFloor,
         Self::TimersRestart,
         Self::WakeKnowsAll,
+        Self::ActsWhileCutOff,
+        Self::BallotDecidesState,
+        Self::PurgeWhileAbsent,
+        Self::MinorityDeclaresDown,
+        Self::RecordDatedAtArrival,
+        Self::FallbackAtOnce,
+        Self::HeldInviteServed,
+        Self::NoWitnesses,
     ];
 
     /// Returns the numbers of the broken rules, and the name used on the command line.
@@ -103,53 +128,32 @@ impl Break {
             Self::AnySession => ("18", "any-session"),
             Self::EpochOfTheCopy => ("10", "epoch-of-the-copy"),
             Self::WakeKnowsAll => ("26, 27", "wake-knows-all"),
+            Self::ActsWhileCutOff => ("36", "acts-while-cut-off"),
+            Self::BallotDecidesState => ("22", "ballot-decides-state"),
+            Self::PurgeWhileAbsent => ("20", "purge-while-absent"),
+            Self::MinorityDeclaresDown => ("37", "minority-declares-down"),
+            Self::RecordDatedAtArrival => ("24", "record-dated-at-arrival"),
+            Self::FallbackAtOnce => ("S3.3", "fallback-at-once"),
+            Self::HeldInviteServed => ("S3.8", "held-invite-served"),
+            Self::NoWitnesses => ("35", "no-witnesses"),
         }
     }
-}
 
-macro_rules! reverts {
-    ($($(#[$doc:meta])* $variant:ident = ($rules:literal, $name:literal),)+) => {
-        /// Like [`Break`], for the rules that only the checks from outside can verify. It is a
-        /// separate type because `Break` is public and exhaustive, and so cannot gain variants.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        #[non_exhaustive]
-        pub enum Revert {
-            $($(#[$doc])* $variant,)+
-        }
-
-        impl Revert {
-            /// All variants.
-            pub const ALL: &[Self] = &[$(Self::$variant),+];
-
-            /// Returns the numbers of the rules, and the name used on the command line.
-            #[must_use]
-            pub const fn label(self) -> (&'static str, &'static str) {
-                match self {
-                    $(Self::$variant => ($rules, $name),)+
-                }
-            }
-        }
-    };
-}
-
-reverts! {
-    /// A member acts on its own initiative although it is cut off.
-    ActsWhileCutOff = ("36", "acts-while-cut-off"),
-    /// The higher ballot keeps its own state, and its CSeq numbers.
-    BallotDecidesState = ("22", "ballot-decides-state"),
-    /// A tombstone is purged although an absent member may have the call.
-    PurgeWhileAbsent = ("20", "purge-while-absent"),
-    /// A minority declares members Down for the whole cluster. The code that starts nodes must
-    /// pass this to the membership.
-    MinorityDeclaresDown = ("37", "minority-declares-down"),
-    /// A replica ignores the time that a record was on its way.
-    RecordDatedAtArrival = ("24", "record-dated-at-arrival"),
-    /// The fallback response does not wait for a caller that may be retransmitting.
-    FallbackAtOnce = ("S3.3", "fallback-at-once"),
-    /// A member serves an INVITE that it has held while it was cut off.
-    HeldInviteServed = ("S3.8", "held-invite-served"),
-    /// A silent member counts as unreachable, although another member may still reach it.
-    NoWitnesses = ("35", "no-witnesses"),
+    /// Returns whether only a check of what endpoints observe detects the violation.
+    #[must_use]
+    pub const fn needs_observer(self) -> bool {
+        matches!(
+            self,
+            Self::ActsWhileCutOff
+                | Self::BallotDecidesState
+                | Self::PurgeWhileAbsent
+                | Self::MinorityDeclaresDown
+                | Self::RecordDatedAtArrival
+                | Self::FallbackAtOnce
+                | Self::HeldInviteServed
+                | Self::NoWitnesses
+        )
+    }
 }
 
 /// Selects at most one rule to break. It is available in debug builds and with the feature
@@ -157,9 +161,7 @@ reverts! {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sabotage {
     #[cfg(any(test, debug_assertions, feature = "sabotage"))]
-    pub(crate) broken: Option<Break>,
-    #[cfg(any(test, debug_assertions, feature = "sabotage"))]
-    reverted: Option<Revert>,
+    broken: Option<Break>,
 }
 
 #[cfg(not(any(test, debug_assertions, feature = "sabotage")))]
@@ -173,34 +175,7 @@ impl Sabotage {
     #[cfg(any(test, debug_assertions, feature = "sabotage"))]
     #[must_use]
     pub const fn breaking(rule: Break) -> Self {
-        Self {
-            broken: Some(rule),
-            reverted: None,
-        }
-    }
-
-    /// Reverts `rule`.
-    #[cfg(any(test, debug_assertions, feature = "sabotage"))]
-    #[must_use]
-    pub const fn reverting(rule: Revert) -> Self {
-        Self {
-            broken: None,
-            reverted: Some(rule),
-        }
-    }
-
-    /// Returns whether `rule` is reverted.
-    #[cfg(any(test, debug_assertions, feature = "sabotage"))]
-    #[must_use]
-    pub fn reverts(self, rule: Revert) -> bool {
-        self.reverted == Some(rule)
-    }
-
-    /// Always returns `false`: this build cannot revert a rule.
-    #[cfg(not(any(test, debug_assertions, feature = "sabotage")))]
-    #[must_use]
-    pub const fn reverts(self, _: Revert) -> bool {
-        false
+        Self { broken: Some(rule) }
     }
 
     /// Returns whether `rule` is broken.

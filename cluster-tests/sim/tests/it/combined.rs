@@ -1,6 +1,6 @@
 //! Runs a few seeds of the combined mode. `cargo sim --combined --seeds N` runs more.
 
-use callring_proto::cluster::{Revert, Sabotage};
+use callring_proto::cluster::{Break, Sabotage};
 use callring_sim::combined::{Dimension, FaultKind, Selection, Topology, WorkloadKind};
 use callring_sim::{self as sim, Exercise, Invariant, Outcome, Scenario};
 
@@ -86,7 +86,7 @@ fn endpoints_notice_a_node_that_does_not_step_aside() {
         is_one_fault: true,
         ..Selection::default()
     });
-    let sabotage = Sabotage::reverting(Revert::ActsWhileCutOff);
+    let sabotage = Sabotage::breaking(Break::ActsWhileCutOff);
     let runs = (0..30).map(|seed| sim::run_scenario(scenario, seed, sabotage, false));
     let mut violations = runs.flat_map(|run| run.violations);
     assert!(violations.any(|violation| matches!(violation.invariant, Invariant::Observed(_))));
@@ -107,7 +107,7 @@ fn endpoints_notice_a_state_that_the_ballot_has_decided() {
         fault: Some(FaultKind::Partition),
         ..Selection::default()
     });
-    let sabotage = Sabotage::reverting(Revert::BallotDecidesState);
+    let sabotage = Sabotage::breaking(Break::BallotDecidesState);
     let runs = (0..30).map(|seed| sim::run_scenario(scenario, seed, sabotage, false));
     let mut violations = runs.flat_map(|run| run.violations);
     assert!(violations.any(|violation| matches!(violation.invariant, Invariant::Observed(_))));

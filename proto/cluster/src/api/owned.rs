@@ -113,6 +113,9 @@ impl<HeldOutput> Owned<'_, HeldOutput> {
 
     /// Returns the highest local CSeq number that may be used, and whether all live listed members
     /// have acknowledged a record of the current epoch that contains it.
+    ///
+    /// A block of numbers is leased in the record before any is used, so that a successor starts
+    /// above all that may have been sent (rule 23).
     #[must_use]
     pub fn lease(&self) -> (u32, bool) {
         let key = self.key;
@@ -294,7 +297,7 @@ impl<HeldOutput> OwnedMut<'_, HeldOutput> {
         }
     }
 
-    /// Leases another block, which is replicated with the next change, or alone if none follows.
+    /// Leases another block of CSeq numbers, which is replicated with the next change, or alone if none follows.
     pub fn extend_lease(&mut self) {
         let key = self.key;
         if let Some(owned) = self.cluster.records.owned_mut(key) {

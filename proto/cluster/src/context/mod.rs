@@ -119,7 +119,7 @@ use self::witnesses::WitnessHandler;
 use crate::effect::Effect;
 use crate::named_record::RecordKinds;
 use crate::policy::Replication;
-use crate::sabotage::{Break, Revert, Sabotage};
+use crate::sabotage::{Break, Sabotage};
 use crate::stats::Stats;
 use crate::view::{MemberState, View};
 use crate::wire::{Ending, Frame, Members, PLACEHOLDER_OWNER, Record};
@@ -577,7 +577,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
     /// Returns whether this member may act for a call without a message from an endpoint.
     pub(crate) fn may_act(&mut self, key: CallId, now: Instant) -> bool {
         let holds_majority = self.holds_majority(key);
-        if !holds_majority || key.is_name() || self.sabotage.reverts(Revert::ActsWhileCutOff) {
+        if !holds_majority || key.is_name() || self.sabotage.breaks(Break::ActsWhileCutOff) {
             return holds_majority;
         }
 
@@ -612,22 +612,22 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         let is_falling_silent =
             !self.initiative.lacks_strict_majority() && self.detector.is_falling_silent(now);
         self.initiative.seems_disconnected(is_falling_silent)
-            && !self.sabotage.reverts(Revert::ActsWhileCutOff)
+            && !self.sabotage.breaks(Break::ActsWhileCutOff)
     }
 
     /// Returns whether this member may claim a call of `owner` without a message from an endpoint.
     /// Unlike `may_act`, it can hold without the majority if the owner has restarted or left.
     pub(crate) fn may_claim(&mut self, owner: MemberId, key: CallId, now: Instant) -> bool {
-        let is_reverted = self.sabotage.reverts(Revert::ActsWhileCutOff);
+        let is_broken = self.sabotage.breaks(Break::ActsWhileCutOff);
         let is_own = owner.node == self.me().node;
-        if is_own && (is_reverted || key.is_name()) {
+        if is_own && (is_broken || key.is_name()) {
             return true;
         }
 
         // An owner that has restarted or left cannot be serving the call across a partition. After
         // a long minority, however, a member on the other side may have taken the call over.
         if self.has_restarted_or_left(owner) {
-            if is_reverted || !self.initiative.must_wait_after_heal(now) {
+            if is_broken || !self.initiative.must_wait_after_heal(now) {
                 return true;
             }
 
@@ -646,8 +646,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
     /// members may be serving the call.
     pub(crate) fn must_await_majority(&mut self, now: Instant) -> bool {
         self.recount_majority(now);
-        self.initiative.is_briefly_outnumbered(now)
-            && !self.sabotage.reverts(Revert::ActsWhileCutOff)
+        self.initiative.is_briefly_outnumbered(now) && !self.sabotage.breaks(Break::ActsWhileCutOff)
     }
 
     /// Returns whether this member has lacked the majority recently, and so waits for links that

@@ -14,11 +14,11 @@
 //!
 //! The table in `context/mod.rs` defines `is_in_minority` and the related predicates.
 //!
-//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
+//! `sabotage.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use super::virtual_ip::{AddressReport, has_virtual_ip};
 use super::{ClusterContext, ClusterTimer, MemberShard};
-use crate::sabotage::Revert;
+use crate::sabotage::Break;
 use callring_base::ids::MemberId;
 use callring_base::minority::MinorityPolicy;
 use callring_base::time::{Duration, Instant};
@@ -210,7 +210,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         // A member of a cluster of two never steps aside, because the other is not more than half.
         // Nor does one whose calls have no replicas, because no member could continue them, unless
         // it needs the majority.
-        if total <= 2 || !is_replaceable || self.sabotage.reverts(Revert::ActsWhileCutOff) {
+        if total <= 2 || !is_replaceable || self.sabotage.breaks(Break::ActsWhileCutOff) {
             return false;
         }
 

@@ -11,11 +11,11 @@
 //! witness that returns the first echo is used, and is checked periodically. [`Phase`] lists the
 //! steps, and this module also has the witness's side, which keeps no state.
 //!
-//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
+//! `sabotage.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use super::indirect_paths::{Path, Phase};
 use super::{ClusterContext, MemberShard};
-use crate::sabotage::Revert;
+use crate::sabotage::Break;
 use crate::view::Role;
 use crate::wire::{self, Forwarded, Frame, Ping, Pong, Relay};
 use crate::work_queue::Work;
@@ -231,7 +231,7 @@ impl<HeldOutput> WitnessHandler<'_, HeldOutput> {
     fn candidates(&self, subject: MemberShard, current: Option<MemberShard>) -> Vec<MemberShard> {
         let cx = &*self.cx;
         let view = cx.view();
-        if cx.sabotage.reverts(Revert::NoWitnesses) || cx.is_gone_or_forgotten(subject) {
+        if cx.breaks(Break::NoWitnesses) || cx.is_gone_or_forgotten(subject) {
             return Vec::new();
         }
 

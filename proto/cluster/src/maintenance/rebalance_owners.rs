@@ -8,13 +8,13 @@
 //! quota for each member that lacks calls. It then requests handovers in rounds until it has tried
 //! every such call.
 //!
-//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
+//! `sabotage.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use super::MaintenanceHandler;
 use super::ring_cursor::{RingCursor, STEP_INTERVAL};
 use crate::context::ClusterTimer;
 use crate::owner::OwnedCall;
-use crate::sabotage::Revert;
+use crate::sabotage::Break;
 use crate::view::{MemberInfo, View};
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
@@ -130,8 +130,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
 
     /// Requests a handover if one of the call's replicas has quota left. Returns whether it did.
     fn try_hand_over(&mut self, key: CallId, now: Instant) -> bool {
-        let may_act =
-            self.cx.may_act(key, now) || self.cx.sabotage.reverts(Revert::ActsWhileCutOff);
+        let may_act = self.cx.may_act(key, now) || self.cx.breaks(Break::ActsWhileCutOff);
         let Some(owned) = self.records.owned_mut(key) else {
             return false;
         };

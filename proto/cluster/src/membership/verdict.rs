@@ -6,12 +6,12 @@
 //! library, keeps the member as a suspect and goes on probing it, so no other member learns of them
 //! and the suspect keeps its incarnation.
 //!
-//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
+//! `sabotage.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use foca::{Member, State};
 
 use super::{Identity, Membership};
-use crate::sabotage::Revert;
+use crate::sabotage::Break;
 use callring_base::ids::NodeId;
 use callring_base::time::{Duration, Instant};
 
@@ -30,7 +30,7 @@ impl Membership {
 
         let responding = self.foca.iter_members().filter(responds).count() + 1;
         responding * 2 > self.foca.num_members() + 1
-            || self.sabotage.reverts(Revert::MinorityDeclaresDown)
+            || self.sabotage.breaks(Break::MinorityDeclaresDown)
     }
 
     /// Returns whether verdicts were revoked so recently that a suspect may yet refute.

@@ -12,11 +12,11 @@
 //!
 //! The table in `context/mod.rs` defines `may_act`.
 //!
-//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
+//! `sabotage.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use super::OwnedCall;
 use crate::context::ClusterContext;
-use crate::sabotage::Revert;
+use crate::sabotage::Break;
 use crate::work_queue::Work;
 use callring_base::limits::T1;
 use callring_base::time::{Duration, Instant};
@@ -87,7 +87,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             return false;
         }
 
-        if !self.is_first_record_overdue(cx, now) || cx.sabotage.reverts(Revert::HeldInviteServed) {
+        if !self.is_first_record_overdue(cx, now) || cx.breaks(Break::HeldInviteServed) {
             self.first_record = FirstRecord::Confirmed;
         } else if self.first_record != FirstRecord::InDoubt {
             self.first_record = FirstRecord::InDoubt;

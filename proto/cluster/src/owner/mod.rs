@@ -14,7 +14,7 @@
 //! member becomes the owner by *claiming* a higher ballot. A member is *absent* if its reply is
 //! overdue, or if membership reports it as down, left or replaced (`is_gone`).
 //!
-//! `cx.breaks(..)` and `cx.sabotage.reverts(..)` are fault injection by tests, and are always false
+//! `cx.breaks(..)` and `cx.breaks(..)` are fault injection by tests, and are always false
 //! in a release.
 
 mod commit;
@@ -38,7 +38,7 @@ use crate::context::{ClusterContext, ClusterTimer, ENDED, ReleaseMark, Urgency};
 use crate::effect::Effect;
 use crate::lineage::Lineage;
 use crate::message_queue::{MessageQueue, RoutedMessage};
-use crate::sabotage::{Break, Revert};
+use crate::sabotage::Break;
 use crate::wire::{
     Ending, Frame, HandoverRequest, Members, PLACEHOLDER_OWNER, Record, RelayPayload,
 };
@@ -579,7 +579,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
 
         let key = self.record.key;
         let is_old = u128::from(self.age_ms(now)) >= ABSENCE_MAX.as_millis();
-        let may_wait = !is_old && !cx.sabotage.reverts(Revert::PurgeWhileAbsent);
+        let may_wait = !is_old && !cx.breaks(Break::PurgeWhileAbsent);
         if may_wait {
             self.update_absent_holders(cx, now);
             if self.has_absent_holder() && !cx.breaks(Break::PurgeEarly) {

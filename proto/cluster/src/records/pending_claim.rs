@@ -11,7 +11,7 @@
 //! holding a replica. The *best* record is the one with the highest rank: ballot first, and then
 //! version.
 //!
-//! `cx.breaks(..)` and `cx.sabotage.reverts(..)` are fault injection by tests, and are always false
+//! `cx.breaks(..)` and `cx.breaks(..)` are fault injection by tests, and are always false
 //! in a release.
 
 use smallvec::SmallVec;
@@ -21,7 +21,7 @@ use crate::context::{ClusterContext, ENDED, ReleaseMark};
 use crate::lineage::{Lineage, Step};
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::owner::WonClaim;
-use crate::sabotage::{Break, Revert};
+use crate::sabotage::Break;
 use crate::wire::{Claim, Frame, Members, PLACEHOLDER_OWNER, PromiseRecord, Record};
 use callring_base::ids::{Ballot, MemberId};
 use callring_base::limits::CSEQ_LEASE;
@@ -327,7 +327,7 @@ impl PendingClaim {
         };
 
         let mut promised = Replica { record, at: now };
-        if !is_stored && !cx.sabotage.reverts(Revert::RecordDatedAtArrival) {
+        if !is_stored && !cx.breaks(Break::RecordDatedAtArrival) {
             promised.raise_age_to(&self.best, now);
             self.best.raise_age_to(&promised, now);
         }
@@ -457,7 +457,7 @@ impl PendingClaim {
 
         let owner_may_run = cx.may_run_unseen(best.ballot.owner, best.key);
         let has_only_datagrams = self.queue.iter().all(RoutedMessage::is_datagram);
-        if !owner_may_run || !has_only_datagrams || cx.sabotage.reverts(Revert::ActsWhileCutOff) {
+        if !owner_may_run || !has_only_datagrams || cx.breaks(Break::ActsWhileCutOff) {
             return false;
         }
 

@@ -13,14 +13,14 @@
 //! A key for which `is_name` holds belongs to a *named record* (NAMES.md), such as a user's
 //! registrations, which `named_merge` handles.
 //!
-//! `cx.breaks(..)` and `cx.sabotage.reverts(..)` are fault injection by tests, and are always false
+//! `cx.breaks(..)` and `cx.breaks(..)` are fault injection by tests, and are always false
 //! in a release.
 
 use super::ReplicaHandler;
 use crate::context::{ENDED, MemberShard};
 use crate::records::{Replica, Role};
 use crate::recovery::QUERY_MARKER;
-use crate::sabotage::{Break, Revert};
+use crate::sabotage::Break;
 use crate::wire::{
     Batch, Frame, Keys, LocateResult, Located, Record, RejectedRecord, Release, ReplicationAck,
 };
@@ -52,7 +52,7 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
         // A successor derives a call's timers from the age of its record, so the time in transit
         // must count (rule 24).
         let transit = self.cx.streams.clocks.on_stamp(shard, batch.stamp, now);
-        let transit_ms = if self.cx.sabotage.reverts(Revert::RecordDatedAtArrival) {
+        let transit_ms = if self.cx.breaks(Break::RecordDatedAtArrival) {
             0
         } else {
             millis(transit)

@@ -33,7 +33,7 @@ use super::resubmission::KeptRequest;
 use crate::context::stall::GracePeriod;
 use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
-use crate::sabotage::Revert;
+use crate::sabotage::Break;
 use crate::wire::{InviteOutcome, ReservationResult};
 use crate::work_queue::Work;
 use callring_base::ids::{CallId, MemberId};
@@ -48,7 +48,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Returns whether a test has disabled the rule that this module implements. This is fault
     /// injection, and is always false in a release.
     fn is_rule_reverted(&self) -> bool {
-        self.cx.sabotage.reverts(Revert::HeldInviteServed)
+        self.cx.breaks(Break::HeldInviteServed)
     }
 
     /// Returns whether a new INVITE has been held for so long that no verdict can justify it.

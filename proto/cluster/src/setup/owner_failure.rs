@@ -12,7 +12,7 @@
 //!
 //! The table in `context/mod.rs` defines `is_cut_off`, `is_reachable` and `is_in_minority`.
 //!
-//! `sabotage.reverts(..)` is fault injection by tests, and is always false in a release.
+//! `sabotage.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use std::collections::VecDeque;
 
@@ -24,7 +24,7 @@ use super::{ExpectedReply, SetupHandler, TransactionKey};
 use crate::context::MemberShard;
 use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
-use crate::sabotage::Revert;
+use crate::sabotage::Break;
 use crate::wire::{Frame, InviteOutcome, OutcomeBatch, RelayPayload, Reservation};
 use crate::work_queue::{RateLimit, Work};
 use callring_base::flow::Flow;
@@ -318,7 +318,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     fn fallback_due(&self, entry: &ReservationEntry) -> Instant {
         // A refresh shows that the caller has had a provisional response, and no longer
         // retransmits.
-        if entry.is_refreshed || self.cx.sabotage.reverts(Revert::FallbackAtOnce) {
+        if entry.is_refreshed || self.cx.breaks(Break::FallbackAtOnce) {
             return entry.since;
         }
 

@@ -5,7 +5,7 @@ use super::scenario::{KEY, assert_answered, assert_safe, inject_frame, policy, s
 use super::world::{MS, World};
 use crate::Sabotage;
 use crate::policy::AckPolicy;
-use crate::sabotage::Revert;
+use crate::sabotage::Break;
 use crate::wire::{Address, Batch, Forwarded, Frame, Locate, Relay, RelayPayload};
 use callring_base::time::Duration;
 
@@ -69,7 +69,7 @@ fn rule_35_owner_keeps_a_call_whenever_a_message_arrives() {
 
 #[test]
 fn rule_35_reverted_leaves_two_owners() {
-    let mut world = with_call(5, 1, Sabotage::reverting(Revert::NoWitnesses));
+    let mut world = with_call(5, 1, Sabotage::breaking(Break::NoWitnesses));
     cut_sites(&mut world, LONG);
     world.run_for(MS * 10);
     send_step(&mut world, 2, 2);
@@ -146,7 +146,7 @@ fn rule_35_does_not_delay_a_takeover_after_a_crash() {
         world.now.since(crashed)
     };
     for (seed, is_stalled) in (0..8).flat_map(|seed| [(seed, false), (seed, true)]) {
-        let without = time(seed, Sabotage::reverting(Revert::NoWitnesses), is_stalled);
+        let without = time(seed, Sabotage::breaking(Break::NoWitnesses), is_stalled);
         let with = time(seed, Sabotage::default(), is_stalled);
         assert!(with <= without, "{with:?} > {without:?}");
     }
