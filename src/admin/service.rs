@@ -580,8 +580,8 @@ impl AdminHandler {
             draining: self.is_draining(),
             calls_owned: own.summary.calls_owned,
             in_setup: own.summary.in_setup,
-            // `has_other_serving_member` is true if another live member is not draining. Otherwise UAs have
-            // no node to reconnect to, and their connections stay open until shutdown.
+            // `has_other_serving_member` is true if another live member is not draining. Otherwise
+            // UAs have no node to reconnect to, and their connections stay open until shutdown.
             connections_left: if view.has_other_serving_member() {
                 own.summary.connections_left
             } else {

@@ -1,17 +1,15 @@
 //! Takeover: how a member becomes the owner of a call whose owner is silent (PROTOCOL.md rules 9,
 //! 10, 13, 14 and 15).
 //!
-//! A member is *silent* if its reply to this member is overdue. Any member may safely *claim* the
-//! call, that is, try to become its owner. To avoid competing claims, that is left to the
-//! *successor*: the first replica in the record's list that is not silent.
+//! Any member may safely *claim* the call, that is, try to become its owner. To avoid competing
+//! claims, that is left to the *successor*: the first replica in the record's list that is not
+//! silent.
 //!
 //! A claim resembles the first phase of Paxos. The claimant chooses a ballot above every epoch that
 //! it has seen, and asks all members that may have the call to promise it. Each promise carries
 //! that member's record. When every member that responds has promised, the claimant continues the
 //! call from the highest-ranked record. [`PendingClaim`] collects the promises, and this module
 //! changes the member's role when the claim starts, succeeds or fails.
-//!
-//! A *ballot* is an epoch number and its owner's ID, and records *rank* by ballot and then version.
 //!
 //! `cx.breaks(..)` is fault injection by tests, and is always false in a release.
 

@@ -4,9 +4,6 @@
 //! the handler may use. `run_pending` then runs the work that handlers have queued for each other.
 //! Rule numbers refer to PROTOCOL.md.
 //!
-//! A member is *silent* if its reply to this member is overdue. A member *claims* a call to become
-//! its owner, under a *ballot*: a higher epoch and its own ID.
-//!
 //! `cx.breaks(..)` is fault injection by tests, and is always false in a release.
 
 use std::sync::Arc;
@@ -467,9 +464,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.claimant().on_promise(from, promise, now);
     }
 
-    /// Handles a frame of call setup (SIP.md S3). The owner of a new call *reserves* its INVITE
-    /// with the *arbiters*, the members that follow the hash of the Call-ID on the ring, so that
-    /// only one member answers it.
+    /// Handles a frame of call setup (SIP.md S3).
     fn on_setup_frame(&mut self, from: MemberShard, frame: Frame, now: Instant) {
         // Maintenance sends the same queries about silent members, to decide when to take their
         // calls over.

@@ -2,11 +2,6 @@
 //!
 //! An *output* is an externally visible action of a call, which the *gate*
 //! holds until the state behind it is replicated.
-//!
-//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
-//! owner, and the owner's ID. A member is *silent* if its reply to this member is overdue. The
-//! owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
-//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE.
 
 use bytes::Bytes;
 
@@ -117,8 +112,8 @@ pub enum Effect<HeldOutput> {
         /// The result.
         result: ReservationResult,
     },
-    /// A reservation is undecided again, for example because this member stalled while the call rang. The call's outputs
-    /// must wait for another [`Effect::ReservationDecided`].
+    /// A reservation is undecided again, for example because this member stalled while the call
+    /// rang. The call's outputs must wait for another [`Effect::ReservationDecided`].
     ReservationReopened {
         /// The call.
         key: CallId,

@@ -15,6 +15,22 @@
 //! the protocol has a handler that borrows only the tables that it may use. Handlers do not call
 //! back into each other: they queue work, which the dispatcher runs before the next input.
 //!
+//! | term | defined by |
+//! |---|---|
+//! | ballot, epoch | [`Ballot`](callring_base::ids::Ballot) |
+//! | rank, tombstone | [`Record`](wire::Record) |
+//! | release mark | [`Release`](wire::Release) |
+//! | signal | `wire/relay.rs` |
+//! | named record | [`named_record`] |
+//! | store, outdated | [`recovery`] |
+//! | claim, successor | `claim.rs` |
+//! | reservation, arbiter, verdict | `setup/mod.rs` |
+//! | silent, echo, isolated | `context/failure_detector.rs` |
+//! | gone, contact, and the predicates about members | `context/mod.rs` |
+//! | session | `context/links.rs` |
+//! | witness | `context/witnesses.rs` |
+//! | segment | `maintenance/anti_entropy.rs` |
+//!
 //! | module | responsibility | rules |
 //! |---|---|---|
 //! | `dispatch`, `api` | the inputs, outputs and parts of `Cluster`; rejoining | 15, 22 |

@@ -1,9 +1,8 @@
 //! The lineage of a call's record: the ballots that it descends from, its last step that an
 //! endpoint caused, and the absent members that may have the call (PROTOCOL.md rules 20 and 22).
 //!
-//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
-//! owner, and the owner's ID. A *step* is one version of the record under one ballot, and a
-//! record's *rank* is its ballot and version.
+//! A *step* is one version of the record under one ballot, and a record's *rank* is its ballot and
+//! version.
 //!
 //! When two owners of one call meet after a partition, their versions alone do not show whether one
 //! state includes the other. The lineage works like a version vector for this: it has the last

@@ -158,7 +158,7 @@ impl Membership {
         membership
     }
 
-    /// Reverts a protocol rule on purpose, to check that the tests detect it.
+    /// Breaks a protocol rule on purpose, to check that the tests detect it.
     pub fn sabotage(&mut self, sabotage: Sabotage) {
         self.sabotage = sabotage;
     }

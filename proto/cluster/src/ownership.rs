@@ -1,7 +1,6 @@
 //! Handles acks for owned calls, and ends their ownership.
 //!
-//! A *ballot* is an epoch, which rises with each change of owner, and the owner's ID. On any proof
-//! of a higher ballot, the owner becomes a replica in one step (PROTOCOL.md rule 8).
+//! On any proof of a higher ballot, the owner becomes a replica in one step (PROTOCOL.md rule 8).
 //!
 //! That is fencing: a replica that has promised a higher ballot rejects the owner's records, and
 //! the owner then drops its held outputs and keeps only the record. If no record of the higher

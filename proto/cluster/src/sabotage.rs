@@ -56,8 +56,8 @@ pub enum Break {
     BallotDecidesState,
     /// Rule 20: a tombstone is purged although an absent member may have the call.
     PurgeWhileAbsent,
-    /// Rule 37: a minority declares members Down for the whole cluster. The code that starts nodes must
-    /// pass this to the membership.
+    /// Rule 37: a minority declares members Down for the whole cluster. The code that starts nodes
+    /// must pass this to the membership.
     MinorityDeclaresDown,
     /// Rule 24: a replica ignores the time that a record was on its way.
     RecordDatedAtArrival,

@@ -52,8 +52,8 @@ pub enum Role {
 }
 
 /// The state of a member's store, as gossiped. The lists are
-/// [`LastMembership::incarnations`](crate::recovery::LastMembership::incarnations), empty if the store held
-/// none.
+/// [`LastMembership::incarnations`](crate::recovery::LastMembership::incarnations), empty if the
+/// store held none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecoveryState {
     /// The member has no store.

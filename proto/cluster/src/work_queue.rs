@@ -2,8 +2,8 @@
 //! calling back into each other. `Cluster::run_pending` drains it.
 //!
 //! Most items serve to get a message to the owner of its call. A *lookup* finds that owner and
-//! relays the message. If the owner has failed, a member with a replica starts a *claim*, which is
-//! an attempt to become the owner. Items lead to further items as follows:
+//! relays the message. If the owner has failed, a member with a replica starts a claim. Items lead
+//! to further items as follows:
 //!
 //! | Event | Work that it queues |
 //! |---|---|
@@ -16,11 +16,10 @@
 //! Draining terminates: the only cycle leads from `Claim` through `Route` to `Claim`, and it drops
 //! a replica.
 //!
-//! The last four variants of [`Work`] concern call setup. The owner of a new call *reserves* its
-//! INVITE transaction with the *arbiters*, the members that follow the hash of the Call-ID on the
-//! ring, so that only one member answers the INVITE. If the call's first record then takes too long
-//! to commit, another member may have started the call again, and the arbiters must be asked once
-//! more (SIP.md S3.9).
+//! The last four variants of [`Work`] concern call setup. The owner of a new call reserves its
+//! INVITE transaction with the arbiters. If the call's first record then takes too long to commit,
+//! another member may have started the call again, and the arbiters must be asked once more (SIP.md
+//! S3.9).
 
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use callring_base::ids::{Ballot, CallId, MemberId};

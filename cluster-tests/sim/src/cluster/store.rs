@@ -291,8 +291,8 @@ impl Store {
     }
 }
 
-/// The decision of [`Mutation::PerStore`]: all records are dropped if the cluster was never down, or
-/// went down later than this member.
+/// The decision of [`Mutation::PerStore`]: all records are dropped if the cluster was never down,
+/// or went down later than this member.
 fn is_whole_store_outdated(last: &LastMembership, view: &View) -> bool {
     let others = || {
         view.live().filter(|info| {

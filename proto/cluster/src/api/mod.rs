@@ -1,5 +1,5 @@
-//! The parts of a [`Cluster`] through which the shard makes requests and queries. The dispatcher has
-//! the inputs and outputs.
+//! The parts of a [`Cluster`] through which the shard makes requests and queries. The dispatcher
+//! has the inputs and outputs.
 //!
 //! A part that only reads borrows the tables that it needs. A part that makes changes borrows the
 //! whole `Cluster`, because it runs the work that its changes queue for other handlers.

@@ -278,8 +278,8 @@ impl<HeldOutput> OwnedMut<'_, HeldOutput> {
     }
 
     /// Notes that the call needs replicas but no member is available. Once one is,
-    /// [`Effect::RecordNeeded`] asks the shard to write the call's record, unless `end` has ended the
-    /// call.
+    /// [`Effect::RecordNeeded`] asks the shard to write the call's record, unless `end` has ended
+    /// the call.
     pub fn mark_unreplicated(&mut self, end: Ending) {
         if let Some(owned) = self.cluster.records.owned_mut(self.key) {
             owned.mark_awaiting_replica_target(end, self.cluster.cx.policy.copies);
@@ -297,7 +297,8 @@ impl<HeldOutput> OwnedMut<'_, HeldOutput> {
         }
     }
 
-    /// Leases another block of CSeq numbers, which is replicated with the next change, or alone if none follows.
+    /// Leases another block of CSeq numbers, which is replicated with the next change, or alone if
+    /// none follows.
     pub fn extend_lease(&mut self) {
         let key = self.key;
         if let Some(owned) = self.cluster.records.owned_mut(key) {
@@ -381,8 +382,8 @@ impl<HeldOutput> OwnedMut<'_, HeldOutput> {
     /// Records the current version as a served step, if a later heal could need to know that.
     fn note_step(&mut self, cause: StepCause) {
         let key = self.key;
-        // This test, unlike `Connectivity::is_in_minority`, also covers one of two members, which can be
-        // in a partition too.
+        // This test, unlike `Connectivity::is_in_minority`, also covers one of two members, which
+        // can be in a partition too.
         let is_cut_off = self.cluster.cx.initiative.lacks_strict_majority();
         let matters = |owned: &OwnedCall<HeldOutput>| {
             is_cut_off || owned.has_lineage() || owned.committed() < owned.record().version

@@ -11,8 +11,8 @@ use callring_base::ids::Ballot;
 use callring_base::time::Instant;
 
 impl<HeldOutput> Cluster<HeldOutput> {
-    /// Enables or disables [`Effect::Superseded`](crate::effect::Effect::Superseded), which reports a record that a later owner has
-    /// superseded.
+    /// Enables or disables [`Effect::Superseded`](crate::effect::Effect::Superseded), which reports
+    /// a record that a later owner has superseded.
     pub fn report_superseded(&mut self, wanted: bool) {
         self.cx.reports_superseded = wanted;
     }

@@ -1,7 +1,7 @@
 //! Queries about a shard's records, for the shard, the command line and tests.
 //!
-//! Gauges are computed by scanning the record table. So that no single scan takes long, the segments
-//! of the ring can be scanned one at a time. Named records are counted apart from calls.
+//! Gauges are computed by scanning the record table. So that no single scan takes long, the
+//! segments of the ring can be scanned one at a time. Named records are counted apart from calls.
 //!
 //! To list the records of the whole cluster, each member lists those that it owns. A record whose
 //! owner changes or fails meanwhile could appear in no list, which [`Records::is_unlisted_by`]
@@ -319,7 +319,8 @@ impl<'a, HeldOutput> Records<'a, HeldOutput> {
         self.cx.topology.alone_since().is_some() && self.records.store_tracker.is_none()
     }
 
-    /// Returns whether [`Persistence::take_unstored`](crate::Persistence::take_unstored) has any keys to check.
+    /// Returns whether [`Persistence::take_unstored`](crate::Persistence::take_unstored) has any
+    /// keys to check.
     #[must_use]
     pub fn has_unstored(&self) -> bool {
         self.records

@@ -2,11 +2,6 @@
 //!
 //! Any member can receive a message for any call. These methods pass it to the lookups, which find
 //! the owner and relay the message, or start a takeover. The result arrives later as an effect.
-//!
-//! A *named record* (`is_name`, NAMES.md), such as a user's registrations, has a key that any
-//! member can compute. Its *ring position* is a hash of its name, which selects the members that
-//! keep it. To *claim* a record is to try to become its owner. A *signal* is an input other than
-//! SIP, for example from an operator.
 
 use crate::context::MemberShard;
 use crate::dispatch::Cluster;

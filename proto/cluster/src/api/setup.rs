@@ -1,10 +1,9 @@
 //! The shard's API for call setup: reservations, placement and transaction lookup.
 //!
 //! Until a caller has seen a To tag, its requests do not identify a call. They are matched by
-//! `transaction`, a keyed hash of the branch, sent-by and method. The owner *reserves* that
-//! transaction with the *arbiters*, the members at the Call-ID's ring `position` (SIP.md S3.1). A
-//! node that does not serve a request itself *submits* it to a member, and keeps a copy in case
-//! that member fails (S3.6).
+//! `transaction`, a keyed hash of the branch, sent-by and method. The owner reserves that
+//! transaction with the arbiters (SIP.md S3.1). A node that does not serve a request itself
+//! *submits* it to a member, and keeps a copy in case that member fails (S3.6).
 
 use crate::context::stall::RECONNECT_TIME;
 use crate::context::{ClusterContext, is_within};
@@ -104,7 +103,8 @@ pub struct SetupMut<'a, HeldOutput> {
 
 impl<HeldOutput> SetupMut<'_, HeldOutput> {
     /// Reserves the INVITE transaction of a new local call. Nothing that carries the call's To tag
-    /// may be sent until [`Effect::ReservationDecided`](crate::effect::Effect::ReservationDecided) reports the result.
+    /// may be sent until [`Effect::ReservationDecided`](crate::effect::Effect::ReservationDecided)
+    /// reports the result.
     pub fn reserve_invite(&mut self, reservation: Reservation, now: Instant) {
         self.cluster.setup_handler().reserve(reservation, now);
         self.cluster.run_pending(now);
@@ -186,8 +186,8 @@ impl<HeldOutput> SetupMut<'_, HeldOutput> {
         self.cluster.setup.kept.remove(transaction);
     }
 
-    /// Like [`Routing::route`](crate::Routing::route), for a message whose owner is known. If the call turns out to be
-    /// lost, the message may start a new one.
+    /// Like [`Routing::route`](crate::Routing::route), for a message whose owner is known. If the
+    /// call turns out to be lost, the message may start a new one.
     pub fn route_towards(
         &mut self,
         key: CallId,
@@ -201,8 +201,9 @@ impl<HeldOutput> SetupMut<'_, HeldOutput> {
         self.cluster.run_pending(now);
     }
 
-    /// Routes a request to the owner of its INVITE transaction. Emits [`Effect::Unroutable`](crate::effect::Effect::Unroutable) if no
-    /// arbiter holds a reservation for it.
+    /// Routes a request to the owner of its INVITE transaction. Emits
+    /// [`Effect::Unroutable`](crate::effect::Effect::Unroutable) if no arbiter holds a reservation
+    /// for it.
     pub fn route_by_transaction(
         &mut self,
         position: u64,

@@ -1,9 +1,9 @@
 //! The shard's API for its store: writing changes, and loading records (PROTOCOL.md rule 31).
 //!
-//! A *store* is the persistent storage from which a node restores its calls after a restart. The
-//! cluster layer does no IO. It tracks which records have changed, and the shard takes them with
-//! [`Persistence::take_unstored`] and writes them in the background. Under `ack = disk`, commits and
-//! acks also wait for a *durable write*, whose start and end the shard reports (rule 31h).
+//! The cluster layer does no IO. It tracks which records have changed, and the shard takes them
+//! with [`Persistence::take_unstored`] and writes them in the background. Under `ack = disk`,
+//! commits and acks also wait for a *durable write*, whose start and end the shard reports (rule
+//! 31h).
 
 use crate::dispatch::Cluster;
 use crate::owner::OwnedCall;
@@ -27,8 +27,8 @@ impl<HeldOutput> Persistence<'_, HeldOutput> {
     }
 
     /// Resynchronises a store that holds entries of unknown content under `keys`.
-    /// [`Persistence::take_unstored`] then returns every record, and a deletion for each key that is no
-    /// longer in use.
+    /// [`Persistence::take_unstored`] then returns every record, and a deletion for each key that
+    /// is no longer in use.
     pub fn resync_store(&mut self, keys: &[CallId]) {
         let in_memory = self.cluster.records.iter().map(|(key, _)| key);
         self.cluster.records.store_tracker = Some(Box::new(StoreTracker::new(in_memory, keys)));

@@ -1,10 +1,9 @@
 //! Decides whether a replica's old ack of a named record is still valid (NAMES.md N9).
 //!
-//! A replica finds the owner *silent* if the owner's reply is overdue, and may then promise the
-//! record to another member. Its ack is valid only while that cannot have happened. For a call, the
-//! owner infers that from an unbroken series of replies, or *echoes* (PROTOCOL.md rule 6). A named
-//! record, such as a user's registrations, is idle for a minute between two refreshes, so its
-//! series of echoes always has a gap.
+//! A replica that finds the owner silent may promise the record to another member. Its ack is valid
+//! only while that cannot have happened. For a call, the owner infers that from an unbroken series
+//! of replies, or *echoes* (PROTOCOL.md rule 6). A named record, such as a user's registrations, is
+//! idle for a minute between two refreshes, so its series of echoes always has a gap.
 //!
 //! Replicas therefore report silence explicitly, with a `Missed` frame. A stream is ordered, so
 //! that frame precedes every later echo. A fresh echo without a preceding `Missed` proves that the

@@ -1,10 +1,8 @@
 //! Pings idle links, so that silence is detected before a request needs to know (PROTOCOL.md rule
 //! 38).
 //!
-//! A shard is *silent* once its reply is overdue by the timeout `silence`, and an *echo* is a reply
-//! that returns a timestamp. While nothing is overdue, any frame from a shard postpones its ping.
-//! One end of an idle link therefore pings, and the other only replies. From the first overdue
-//! reply, every link is pinged.
+//! While nothing is overdue, any frame from a shard postpones its ping. One end of an idle link
+//! therefore pings, and the other only replies. From the first overdue reply, every link is pinged.
 
 use super::{ClusterContext, ClusterTimer, MemberShard};
 use callring_base::time::{Duration, Instant};

@@ -1,9 +1,8 @@
 //! The indirect paths of one shard: the witnesses through which other shards still respond when
 //! their direct links do not (PROTOCOL.md rule 35). All state is per member shard, none per call.
 //!
-//! A *witness* is a third member that forwards frames. A path is *proven* once the shard has
-//! *echoed* a timestamp through one, that is, has replied to a forwarded ping. A shard is *silent*
-//! once its reply on the direct link is overdue by the timeout `silence`.
+//! A path is *proven* once the shard has *echoed* a timestamp through one, that is, has replied to
+//! a forwarded ping.
 //!
 //! `witnesses.rs` moves a path between the variants of [`Phase`]:
 //!

@@ -1,10 +1,10 @@
 //! Connects the failure detector to the replication streams: sends its pings, and reports to it the
 //! link events, timestamps and echoes.
 //!
-//! Pings and batches carry a timestamp, which the receiver *echoes* in its reply. A *session* lasts
-//! from the establishment of a link to its loss. A member is *isolated* if it receives nothing
-//! although several others owe it a reply. It then sends `Frame::Isolated` in place of pings, which is
-//! no sign of life, so that the others take its calls over (PROTOCOL.md rule 26).
+//! A *session* lasts from the establishment of a link to its loss. A member is *isolated* if it
+//! receives nothing although several others owe it a reply. It then sends `Frame::Isolated` in
+//! place of pings, which is no sign of life, so that the others take its calls over (PROTOCOL.md
+//! rule 26).
 
 use super::effect_queue::EffectQueue;
 use super::failure_detector::FailureDetector;

@@ -51,7 +51,7 @@
 //! | `holds_majority` | More than half of the settled view responds, or it has just two members. |
 //! | | Only the shards for the key count. Paths count, and unconfirmed shards do not. |
 //! | `is_in_minority` | At most half of the settled view responds, except for one of two. |
-//! | | Unlike in `holds_majority`, any shard of a member counts. `Cluster` exports this one. |
+//! | | Unlike in `holds_majority`, any shard of a member counts. `Connectivity` has this one. |
 //! | `Initiative::lacks_strict_majority` | At most half responded at the last count. |
 //! | | Unlike the previous one, it is true for one of two, unless the other's port is closed. |
 //! | `Connectivity::may_be_split` | This is the exported name of `Initiative::lacks_strict_majority`. |
@@ -270,7 +270,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         WitnessHandler { cx: self }
     }
 
-    /// Returns whether a test breaks this rule on purpose. Like `sabotage.reverts`, this is fault
+    /// Returns whether a test breaks this rule on purpose. This is fault
     /// injection, and is always false in a release.
     pub(crate) fn breaks(&self, rule: Break) -> bool {
         self.sabotage.breaks(rule)

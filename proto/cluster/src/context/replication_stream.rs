@@ -1,8 +1,7 @@
 //! The replication stream from this shard to one shard of another member: ordered, windowed, with
 //! cumulative acks.
 //!
-//! A *session* lasts from the establishment of the link to its loss, and a *position* is the
-//! sequence number of a record within it.
+//! A *position* is the sequence number of a record within a session.
 //!
 //! The queue holds only the keys of calls. A record is serialised when the window has space, at the
 //! version that it has then. A slow member therefore costs memory per call, not per change, and a

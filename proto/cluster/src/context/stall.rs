@@ -3,7 +3,7 @@
 //! A *stall* is a time in which this process did not run, and an *echo* is a reply that returns one
 //! of its timestamps.
 //!
-//! A member normally counts as *silent* once its reply is overdue by the timeout `silence`. During
+//! A member normally counts as silent once its reply is overdue by the timeout `silence`. During
 //! the grace period, none does until it has echoed a new timestamp or has had time to. An isolated
 //! member, which receives from no other, also stops sending, so that the others find it silent and
 //! take over. This module sets the duration; the failure detector applies it to each member.

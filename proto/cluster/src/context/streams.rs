@@ -2,10 +2,9 @@
 //! on them, which allow a member to drop a replica. Each frame on a stream belongs to one session
 //! of the link (PROTOCOL.md rule 18).
 //!
-//! A *session* lasts from the establishment of a link to its loss. The sending end of each stream
-//! is a [`ReplicationStream`]. The receiving end is only the next expected *position*, or sequence
-//! number, because a batch that is out of order or from another session is dropped, and a new
-//! session resends current state.
+//! The sending end of each stream is a [`ReplicationStream`]. The receiving end is only the next
+//! expected *position*, or sequence number, because a batch that is out of order or from another
+//! session is dropped, and a new session resends current state.
 
 use std::collections::{BTreeMap, BTreeSet};
 

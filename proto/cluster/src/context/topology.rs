@@ -6,8 +6,7 @@
 //!
 //! A member is *gone* if membership reports it as down or left, or knows a later incarnation of its
 //! node. A call's *position* on the hash ring selects its *holders*, the members that follow it
-//! there. A *named record* (`is_name`, NAMES.md), such as a user's registrations, has a key that
-//! any member can compute.
+//! there.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,10 +1,9 @@
 //! Searches for a witness that still reaches a shard, and sends frames through it (PROTOCOL.md rule
 //! 35).
 //!
-//! A shard is *silent* once its reply on the direct link is overdue by the timeout `silence`. Only
-//! an *echo*, the shard's own reply to a forwarded ping, proves a path, so no witness is waited
-//! for. The search starts as soon as a reply is late, and normally ends before the shard becomes
-//! silent.
+//! Only an *echo*, the shard's own reply to a forwarded ping, proves a path, so no witness is
+//! waited for. The search starts as soon as a reply is late, and normally ends before the shard
+//! becomes silent.
 //!
 //! A *witness* is a third member that forwards frames. The search first pings the shard through the
 //! two most likely witnesses, then through all, and then retries with a growing interval. The

@@ -17,8 +17,7 @@
 //!
 //! The lookup is removed if no member has the call, or if this member claims it.
 //!
-//! A *ballot* identifies one period of ownership: it is an epoch, which rises with each change of
-//! owner, and the owner's ID. The highest ballot that the lookup has seen names the presumed owner.
+//! The highest ballot that the lookup has seen names the presumed owner.
 
 use smallvec::SmallVec;
 

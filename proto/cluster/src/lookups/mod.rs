@@ -1,8 +1,7 @@
 //! Lookups: route a message to its call's owner when this member is not the owner.
 //!
-//! A lookup never changes ownership. If the owner is unreachable and this member is its
-//! *successor*, the first reachable replica in the record's list, the lookup queues a claim to take
-//! the call over.
+//! A lookup never changes ownership. If the owner is unreachable and this member is its successor,
+//! the lookup queues a claim to take the call over.
 //!
 //! Each call with waiting messages has one [`Lookup`]. It takes the owner from a local replica, or
 //! else queries the members that the hash ring assigns to the call, and then all members (`query`).

@@ -1,11 +1,10 @@
 //! Lookup of the records that are created on demand.
 //!
-//! Any member can compute the key of a *named record*, such as a user's registrations (NAMES.md),
-//! and of a call that an external client asks the cluster to *originate* (PROTOCOL.md rule 30).
-//! Such a record may not exist yet, and two members should not both create it. While no owner is
-//! known, its messages therefore go to the first reachable member that the hash ring assigns to its
-//! key. That member either has the record or creates it with a claim (N2). A read never creates one
-//! (N9).
+//! Any member can compute the key of a named record (NAMES.md), and of a call that an external
+//! client asks the cluster to *originate* (PROTOCOL.md rule 30). Such a record may not exist yet,
+//! and two members should not both create it. While no owner is known, its messages therefore go to
+//! the first reachable member that the hash ring assigns to its key. That member either has the
+//! record or creates it with a claim (N2). A read never creates one (N9).
 
 use super::LookupHandler;
 use crate::message_queue::{MessageQueue, RoutedMessage};

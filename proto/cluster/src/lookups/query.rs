@@ -8,9 +8,6 @@
 //! endpoint hang up. That needs a [`Denial`]: negative replies from enough members that one would
 //! have had a replica. Without it the lookup is retried, and the endpoint gets no response and
 //! retransmits.
-//!
-//! A member is *silent* if its reply to this member is overdue. A *named record* (`is_name`,
-//! NAMES.md), such as a user's registrations, has a key that any member can compute.
 
 use super::LookupHandler;
 use super::lookup::{LookupPhase, MemberList};

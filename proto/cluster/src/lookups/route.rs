@@ -12,8 +12,6 @@
 //!
 //! A relayed message has no ack of its own. It is sent with a ping, and stays in the lookup until
 //! the reply (the *echo*) arrives, so that it can be sent again if the link or the receiver fails.
-//!
-//! A *ballot* is an epoch, which rises with each change of owner, and the owner's ID.
 
 use std::ops::Range;
 

@@ -6,8 +6,8 @@
 //!
 //! The ring is divided into equal ranges of positions, called *segments*. For one segment at a
 //! time, the owner sends each linked shard the count and hash of the records that it should hold
-//! (`Frame::AntiEntropySummary`). Only if they differ does that shard reply with the ballot (epoch and owner)
-//! and version, or *mark*, of each of its replicas (`Frame::Gaps`).
+//! (`Frame::AntiEntropySummary`). Only if they differ does that shard reply with the ballot (epoch
+//! and owner) and version, or *mark*, of each of its replicas (`Frame::Gaps`).
 
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;

@@ -1,9 +1,8 @@
 //! Starts takeovers seconds before membership reports a failed member as Down (PROTOCOL.md rule 34,
 //! FLOWS.md F4.6).
 //!
-//! A member is *silent* if its reply to this member is overdue. That alone moves no idle call. It
-//! also takes a *hint* that the member has failed: its host refuses connections, it is silent to a
-//! majority, or its clients or address have moved elsewhere.
+//! Silence alone moves no idle call. It also takes a *hint* that the member has failed: its host
+//! refuses connections, it is silent to a majority, or its clients or address have moved elsewhere.
 //!
 //! This module decides only when the replicas try to take over. As in any takeover, each of the
 //! other replicas checks the owner for itself before it agrees.

@@ -1,9 +1,9 @@
 //! Detects that a member is silent to a majority, which starts the takeover of its calls before
 //! membership reports it Down (PROTOCOL.md rule 34).
 //!
-//! A shard is *silent* if its reply is overdue by the timeout `silence`. While that lasts, this
-//! member asks the others in rounds whether it is silent to them too. The replies of different
-//! rounds are not added up, so the majority must find the shard silent at about the same time.
+//! While a shard is silent, this member asks the others in rounds whether it is silent to them too.
+//! The replies of different rounds are not added up, so the majority must find the shard silent at
+//! about the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

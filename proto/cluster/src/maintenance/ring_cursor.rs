@@ -1,9 +1,9 @@
 //! An incremental scan of all records in ring order, so that no event-loop iteration grows with
 //! their number.
 //!
-//! The ring is divided into equal ranges of positions, called *segments*. A step visits whole
-//! segments, and queues the keys that match. The job then takes keys from that queue at its own
-//! pace, and must check each again, because the record may have changed since.
+//! A step visits whole segments of the ring, and queues the keys that match. The job then takes
+//! keys from that queue at its own pace, and must check each again, because the record may have
+//! changed since.
 
 use std::collections::VecDeque;
 

@@ -34,8 +34,8 @@ impl Membership {
         self.ceiling = ceiling;
     }
 
-    /// Notes a frame from a member, like [`Membership::on_frame_from_node`], on a link that this incarnation
-    /// of the member established.
+    /// Notes a frame from a member, like [`Membership::on_frame_from_node`], on a link that this
+    /// incarnation of the member established.
     pub fn on_frame_from_member(&mut self, member: MemberId, at: Instant) {
         self.roster.set_received(member.node, at);
         let listed = self.roster.identity(member.node);

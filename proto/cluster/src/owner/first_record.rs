@@ -1,14 +1,12 @@
 //! Guards the first record of a new call (SIP.md S3.9).
 //!
-//! The member that serves an initial INVITE reserves its transaction with the *arbiters*, the
-//! members that follow the hash of the Call-ID on the ring. Their *verdict* ensures that only one
-//! call answers it.
+//! The member that serves an initial INVITE reserves its transaction with the arbiters. Their
+//! *verdict* ensures that only one call answers it.
 //!
 //! Until another member has the call's first record, the others can start the call again or respond
 //! to its caller, and nothing would stop this owner. The call is *tentative* until that record is
-//! committed. If the commit comes so late that the others may have found this member unresponsive
-//! (*silent*), it needs a new verdict. All outputs are held meanwhile, so a call that loses has had
-//! no effect.
+//! committed. If the commit comes so late that the others may have found this member silent, it
+//! needs a new verdict. All outputs are held meanwhile, so a call that loses has had no effect.
 //!
 //! The table in `context/mod.rs` defines `may_act`.
 //!

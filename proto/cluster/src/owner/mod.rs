@@ -10,9 +10,8 @@
 //! cover, releases the outputs up to there, and replaces absent replicas.
 //!
 //! Outputs, such as SIP messages, wait in the call's [`Gate`] until their version is committed
-//! (`commit`). A *ballot* is an epoch, which rises with each change of owner, and the owner's ID. A
-//! member becomes the owner by *claiming* a higher ballot. A member is *absent* if its reply is
-//! overdue, or if membership reports it as down, left or replaced (`is_gone`).
+//! (`commit`). A member becomes the owner by *claiming* a higher ballot. A member is *absent* if
+//! its reply is overdue, or if membership reports it as down, left or replaced (`is_gone`).
 //!
 //! `cx.breaks(..)` and `cx.breaks(..)` are fault injection by tests, and are always false
 //! in a release.

@@ -1,9 +1,8 @@
 //! The owner's side of named records: merges other members' states, follows the ring, and expires
 //! them (NAMES.md N4, N5, N7, N8).
 //!
-//! A *named record*, such as a user's registrations, has a key that any member can compute. Members
-//! look for it only at the members that follow its key on the hash ring, so its replicas and its
-//! owner must move when the ring changes.
+//! Members look for a named record only at the members that follow its key on the hash ring, so its
+//! replicas and its owner must move when the ring changes.
 
 use super::{OwnedCall, Stage};
 use crate::context::ClusterContext;

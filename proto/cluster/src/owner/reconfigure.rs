@@ -1,9 +1,8 @@
 //! Changes the replica set of an owned call (PROTOCOL.md rules 3 and 17).
 //!
-//! A replica that is *silent*, because its reply is overdue, is replaced at once. Moving replicas
-//! to match the ring is left to maintenance. Records travel only on direct links, so the test is
-//! `is_absent`, even if the replica responds through a third member. The table in `context/mod.rs`
-//! defines that predicate.
+//! A silent replica is replaced at once. Moving replicas to match the ring is left to maintenance.
+//! Records travel only on direct links, so the test is `is_absent`, even if the replica responds
+//! through a third member. The table in `context/mod.rs` defines that predicate.
 //!
 //! A change takes two versions, like joint consensus. The first lists the new replicas as `members`
 //! and the previous ones as `old`, and outputs then need acks from both lists. Once it is

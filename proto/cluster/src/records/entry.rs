@@ -1,9 +1,8 @@
 //! A member's entry for one call: its role, and what it has promised to other members.
 //!
 //! The member has one role at a time, so a change of role is a single assignment that drops all
-//! state of the old role (PROTOCOL.md rule 8). The promise outlasts the roles. It is a *ballot*, an
-//! epoch number and an owner, below which this member accepts no record. A *release mark* is the
-//! ballot and version up to which an owner has allowed this member to drop its replica.
+//! state of the old role (PROTOCOL.md rule 8). The promise outlasts the roles. It is a ballot below
+//! which this member accepts no record.
 
 use super::pending_claim::PendingClaim;
 use super::replica::Replica;

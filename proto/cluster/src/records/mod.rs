@@ -1,12 +1,8 @@
 //! The table of the calls and named records that a shard knows, and the release marks of replicas
 //! that it has dropped.
 //!
-//! A *release mark* is the ballot and version up to which the owner allowed a replica to be
-//! dropped. It outlives the entry and is sent with promises, so that a claim from a stale replica
-//! cannot resurrect the call (PROTOCOL.md rule 13).
-//!
-//! A *ballot* is an epoch and the ID of an owner. A *named record* (`is_name`, NAMES.md), such as a
-//! user's registrations, has a key that any member can compute.
+//! A release mark outlives the entry and is sent with promises, so that a claim from a stale
+//! replica cannot resurrect the call (PROTOCOL.md rule 13).
 
 mod entry;
 mod pending_claim;

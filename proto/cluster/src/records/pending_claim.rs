@@ -1,15 +1,13 @@
-//! The state of a *claim*, this member's attempt to become the owner of a call at a new *ballot*
-//! (an epoch and its own ID): which members it asks, their promises and the resulting decision
-//! (PROTOCOL.md rules 10, 12, 13 and 14).
+//! The state of a *claim*, this member's attempt to become the owner of a call at a new ballot:
+//! which members it asks, their promises and the resulting decision (PROTOCOL.md rules 10, 12, 13
+//! and 14).
 //!
 //! No quorum decides a claim. It succeeds only when every member that was asked has promised or is
 //! unreachable, because any one of them may have the only copy of the latest version. A promise
 //! with a newer record can list further members, which are then asked too. A promise with a release
 //! mark can show that the best record is obsolete.
 //!
-//! A *release mark* is the ballot and version up to which an owner has released a member from
-//! holding a replica. The *best* record is the one with the highest rank: ballot first, and then
-//! version.
+//! The *best* record is the one with the highest rank: ballot first, and then version.
 //!
 //! `cx.breaks(..)` and `cx.breaks(..)` are fault injection by tests, and are always false
 //! in a release.

@@ -11,10 +11,11 @@
 //! 3. It asks the members when they last saw each node serve calls ([`ActivityReport`]). From the
 //!    replies ([`Evidence`]) it estimates each record's age, and whether the call may have changed
 //!    since. Such a record is *outdated*.
-//! 4. It passes the records that may still be needed to [`Persistence::load`](crate::Persistence::load),
-//!    which asks the members about each. A record whose call has an owner or has ended is dropped.
-//!    One that no running member has becomes a replica, from which the call is taken over as usual.
-//!    If it is outdated, an endpoint must first confirm that the call still exists.
+//! 4. It passes the records that may still be needed to
+//!    [`Persistence::load`](crate::Persistence::load), which asks the members about each. A record
+//!    whose call has an owner or has ended is dropped. One that no running member has becomes a
+//!    replica, from which the call is taken over as usual. If it is outdated, an endpoint must
+//!    first confirm that the call still exists.
 //!
 //! While the node runs, it notes when it sees each member serve ([`Activity`]) and writes that to
 //! the head, for step 3 of a later recovery.

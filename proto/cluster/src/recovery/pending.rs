@@ -5,10 +5,9 @@
 //!
 //! The record is dropped if the call has an owner or has ended, and stays pending while a running
 //! member has a replica. Otherwise it is restored as a replica of a placeholder owner
-//! ([`PLACEHOLDER_OWNER`]), which counts as gone, so that the ordinary takeover follows. A record
-//! is *outdated* if its call may have changed since it was written. It is then restored only if an
-//! endpoint confirms the call in a probe. Messages for the call wait here until the decision
-//! (PROTOCOL.md rule 31, c to f).
+//! ([`PLACEHOLDER_OWNER`]), which counts as gone, so that the ordinary takeover follows. An
+//! outdated record is restored only if an endpoint confirms the call in a probe. Messages for the
+//! call wait here until the decision (PROTOCOL.md rule 31, c to f).
 //!
 //! The table in `context/mod.rs` defines `is_absent` and `may_act`.
 

@@ -5,9 +5,9 @@
 //! missing: a call that no member has may then still come back, and must not be denied with 481
 //! (PROTOCOL.md rule 31).
 //!
-//! Each member gossips its [`RecoveryState`]: `Waiting` before it loads its store, `Recovered` for a
-//! while afterwards, and then `Established`. The first two carry the members that its store listed. Until
-//! a member's metadata has arrived, it is not `known`, and neither is its state.
+//! Each member gossips its [`RecoveryState`]: `Waiting` before it loads its store, `Recovered` for
+//! a while afterwards, and then `Established`. The first two carry the members that its store
+//! listed. Until a member's metadata has arrived, it is not `known`, and neither is its state.
 
 use std::collections::BTreeMap;
 

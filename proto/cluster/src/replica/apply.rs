@@ -1,17 +1,17 @@
 //! Stores, acknowledges and drops replicas, and replies to lookups (PROTOCOL.md rules 4 and 18).
 //!
-//! An owner sends its records in batches. Each has the owner's *ballot*, which rises with every
-//! change of owner, and a version. Records are ordered by *rank*: ballot first, and then version.
-//! This member keeps the record with the highest rank. If it has promised a higher ballot to
-//! another member, it rejects the record instead, and its ack *fences* the sender, which stops
-//! being the owner. In turn, a record of a higher ballot ends this member's own ownership or claim.
+//! An owner sends its records in batches. Each has the owner's ballot and a version. Records are
+//! ordered by *rank*: ballot first, and then version. This member keeps the record with the highest
+//! rank. If it has promised a higher ballot to another member, it rejects the record instead, and
+//! its ack *fences* the sender, which stops being the owner. In turn, a record of a higher ballot
+//! ends this member's own ownership or claim.
 //!
 //! An owner that no longer needs a replica sends a *release*, which names a rank. A replica at or
-//! below that rank is dropped. The rank is kept as the *release mark*, so that a delayed record
+//! below that rank is dropped. The rank is kept as the release mark, so that a delayed record
 //! cannot recreate the replica.
 //!
-//! A key for which `is_name` holds belongs to a *named record* (NAMES.md), such as a user's
-//! registrations, which `named_merge` handles.
+//! A key for which `is_name` holds belongs to a named record (NAMES.md), which `named_merge`
+//! handles.
 //!
 //! `cx.breaks(..)` and `cx.breaks(..)` are fault injection by tests, and are always false
 //! in a release.

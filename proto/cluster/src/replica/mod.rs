@@ -1,5 +1,5 @@
-//! The replica's side of the protocol: stores other owners' records and decides on *claims*, which
-//! are other members' attempts to become the owner.
+//! The replica's side of the protocol: stores other owners' records and decides on other members'
+//! claims.
 //!
 //! `apply` stores, acknowledges and drops the replicas of calls. `named_merge` does that for named
 //! records, such as a user's registrations, whose states are merged. `promise` replies to members

@@ -1,16 +1,14 @@
 //! Replicas of named records, which are merged rather than replaced (NAMES.md N3 to N5).
 //!
-//! A *named record*, such as a user's registrations, has a key that any member can compute. After a
-//! partition, both sides may have confirmed changes to one, so no state may be discarded in favour
-//! of another. A replica therefore merges each record from the owner into its own.
+//! After a partition, both sides may have confirmed changes to one, so no state may be discarded in
+//! favour of another. A replica therefore merges each record from the owner into its own.
 //!
 //! If the replica has state that the owner lacks, or the owner has *released* it (no longer needs
-//! it), it sends that state in a merge request (`Frame::MergeRequest`) until the owner acknowledges it
-//! (`Frame::MergeAck`). A released replica is dropped only then, or once its state has expired. A lost
-//! or late release therefore loses no data.
+//! it), it sends that state in a merge request (`Frame::MergeRequest`) until the owner acknowledges
+//! it (`Frame::MergeAck`). A released replica is dropped only then, or once its state has expired.
+//! A lost or late release therefore loses no data.
 //!
-//! Records *rank* by ballot (epoch and owner) and then version. A *release mark* is the rank up to
-//! which a replica is released.
+//! Records *rank* by ballot (epoch and owner) and then version.
 
 use std::collections::BTreeMap;
 

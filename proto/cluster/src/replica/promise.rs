@@ -1,10 +1,9 @@
 //! Decides whether to promise a call to a member that wants to take it over (PROTOCOL.md rule 11).
 //!
-//! Every owner of a call has a *ballot*: an epoch number and its own ID. A member becomes the owner
-//! by *claiming* a higher ballot, and this module is the acceptor's side of that, as in the first
-//! phase of Paxos. After a *promise*, this member rejects the records of lower ballots, which
-//! fences the old owner. The promise also carries this member's record, so that the claimant
-//! continues from the latest state.
+//! A member becomes the owner by *claiming* a higher ballot, and this module is the acceptor's side
+//! of that, as in the first phase of Paxos. After a *promise*, this member rejects the records of
+//! lower ballots, which fences the old owner. The promise also carries this member's record, so
+//! that the claimant continues from the latest state.
 //!
 //! Unlike in Paxos, a higher ballot is not enough, because one bad link would then let a claimant
 //! take the calls of a healthy owner. This member checks the owner for itself:

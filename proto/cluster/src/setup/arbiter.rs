@@ -1,9 +1,8 @@
 //! Arbitrates an initial INVITE that reached several members.
 //!
-//! The owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
-//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. The
-//! first responsive arbiter grants the first reservation for the transaction and rejects later ones
-//! (SIP.md S3.1, S3.2). It uses only its reservations and the failure detector, never call state.
+//! The owner of a new call reserves its INVITE transaction with the arbiters. The first responsive
+//! arbiter grants the first reservation for the transaction and rejects later ones (SIP.md S3.1,
+//! S3.2). It uses only its reservations and the failure detector, never call state.
 //!
 //! Two members can each be granted the INVITE if they have asked different arbiters. An arbiter
 //! therefore also sends *objections* to owners that expect no verdict from it. After a stall it

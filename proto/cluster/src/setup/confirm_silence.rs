@@ -1,11 +1,11 @@
 //! Confirms with other members that an owner is silent, like SWIM's indirect probe (SIP.md S3.3).
 //!
-//! This member is an *arbiter* for some calls of other owners: it holds the *reservations* of their
-//! INVITEs, and responds to the callers if an owner fails. An owner is *silent* if its reply is
-//! overdue. One bad link can cause that, and must not end the owner's ringing calls. Before the
-//! arbiter sends their callers a failure response (the *fallback response*), it therefore asks
-//! other members, the *witnesses*. They reply from their own failure detectors, and one that still
-//! receives from the owner prevents the fallback response.
+//! This member is an arbiter for some calls of other owners: it holds the reservations of their
+//! INVITEs, and responds to the callers if an owner fails. One bad link can make an owner silent,
+//! and must not end the owner's ringing calls. Before the arbiter sends their callers a failure
+//! response (the *fallback response*), it therefore asks other members, the *witnesses*. They reply
+//! from their own failure detectors, and one that still receives from the owner prevents the
+//! fallback response.
 //!
 //! The table in `context/mod.rs` defines `may_act_for`, `is_cut_off` and `is_present`.
 

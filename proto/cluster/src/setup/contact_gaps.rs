@@ -1,9 +1,9 @@
 //! Remembers when an arbiter may have missed the outcomes of its reservations (SIP.md S3.3).
 //!
-//! An *arbiter* holds *reservations*, which record the member that serves an INVITE, and learns
-//! their outcomes. If that member, the owner, fails, the arbiter sends a failure response to the
-//! callers that are still waiting, which it must not do for a call that has been answered. A *gap*
-//! is a time in which the arbiter was out of contact, and so may not have learnt of an answer.
+//! An arbiter holds reservations, which record the member that serves an INVITE, and learns their
+//! outcomes. If that member, the owner, fails, the arbiter sends a failure response to the callers
+//! that are still waiting, which it must not do for a call that has been answered. A *gap* is a
+//! time in which the arbiter was out of contact, and so may not have learnt of an answer.
 //!
 //! A call that was answered during such a gap has a record for at least 64*T1, even if it ends at
 //! once. Until then, a query of the members finds it. Afterwards, the absence of a record no longer

@@ -47,7 +47,7 @@ const HOLD_MAX: Duration = Duration::from_secs(4);
 impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Returns whether a test has disabled the rule that this module implements. This is fault
     /// injection, and is always false in a release.
-    fn is_rule_reverted(&self) -> bool {
+    fn is_rule_broken(&self) -> bool {
         self.cx.breaks(Break::HeldInviteServed)
     }
 
@@ -59,7 +59,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
 
         let has_others = own.arbiters.iter().any(|arbiter| *arbiter != self.cx.me());
         let is_held = has_others && own.may_have_been_cut_off && !own.was_granted;
-        is_held && now.since(own.open_since) >= HOLD_MAX && !self.is_rule_reverted()
+        is_held && now.since(own.open_since) >= HOLD_MAX && !self.is_rule_broken()
     }
 
     /// Returns whether a call must wait for a verdict after a partition, however long it has been
@@ -130,7 +130,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         // of a partition yet.
         let in_minority = !cx.detector.is_in_grace_period() && !cx.holds_majority(key);
 
-        others().any(is_skipped) && (is_alone || in_minority) && !self.is_rule_reverted()
+        others().any(is_skipped) && (is_alone || in_minority) && !self.is_rule_broken()
     }
 
     /// Returns whether a grant is unsafe, because the caller has had time to retransmit to the
@@ -155,7 +155,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// in a minority. The member that the request was meant for may be serving it on the other side
     /// of the partition, so it must not be submitted again.
     pub(super) fn may_be_served_across_partition(&self, kept: &KeptRequest) -> bool {
-        let was_held = self.setup.isolated_at >= Some(kept.since + T1) && !self.is_rule_reverted();
+        let was_held = self.setup.isolated_at >= Some(kept.since + T1) && !self.is_rule_broken();
         was_held && self.cx.may_be_partitioned(kept.to.member) && self.cx.is_in_minority()
     }
 
@@ -163,7 +163,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// The other side of a partition may have that call, and may have responded long ago.
     pub(super) fn is_relayed_too_long_ago(&self, routed: &RoutedMessage, now: Instant) -> bool {
         let is_old = !routed.not_found_is_final && now.since(routed.since) >= HOLD_MAX;
-        is_old && self.cx.is_in_minority() && !self.is_rule_reverted()
+        is_old && self.cx.is_in_minority() && !self.is_rule_broken()
     }
 
     /// Arbitrates ringing calls again once the majority is back, because the other side may have
@@ -182,7 +182,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         let Some(since) = self.setup.minority_since.take() else {
             return;
         };
-        if now.since(since) < T1 || self.is_rule_reverted() {
+        if now.since(since) < T1 || self.is_rule_broken() {
             return;
         }
 

@@ -1,10 +1,9 @@
 //! Handles an owner that fails during call setup (SIP.md S3.3).
 //!
-//! The owner of a new call reserves its INVITE with the *arbiters*, the members that follow the
-//! hash of the Call-ID on the ring. Each reservation carries a *fallback response*, a complete 500.
-//! If no member has a record of the call, an arbiter sends that response, so that the caller does
-//! not wait for ever. If there is a record, the lookup that finds it makes one of its replicas take
-//! over. The arbiters act one after another, in ring order.
+//! The owner of a new call reserves its INVITE with the arbiters. Each reservation carries a
+//! *fallback response*, a complete 500. If no member has a record of the call, an arbiter sends
+//! that response, so that the caller does not wait for ever. If there is a record, the lookup that
+//! finds it makes one of its replicas take over. The arbiters act one after another, in ring order.
 //!
 //! A caller without any response retransmits, and a retransmission starts the call again on another
 //! member. The fallback response waits for that unless the owner has *refreshed* the reservation by

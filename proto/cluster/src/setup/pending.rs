@@ -1,10 +1,9 @@
 //! The owner's state for one of its reservations, from the INVITE until the transaction ends.
 //!
-//! The owner of a new call *reserves* the INVITE transaction with the *arbiters*, the members that
-//! follow the hash of the Call-ID on the ring, so that no other member answers the same INVITE. The
-//! reservation is *undecided* until an arbiter's *verdict* grants it, and the call sends nothing
-//! with its To tag meanwhile. After a stall or a partition, a granted reservation is *reopened* and
-//! arbitrated again (SIP.md S3.1, PROTOCOL.md rule 27).
+//! The owner of a new call reserves its INVITE transaction with the arbiters. The reservation is
+//! *undecided* until an arbiter's *verdict* grants it, and the call sends nothing with its To tag
+//! meanwhile. After a stall or a partition, a granted reservation is *reopened* and arbitrated
+//! again (SIP.md S3.1, PROTOCOL.md rule 27).
 //!
 //! Another arbiter must hold the reservation before it is granted, so that it survives the failure
 //! of its owner. That is waived only if no other arbiter is available. `reserve.rs` takes these

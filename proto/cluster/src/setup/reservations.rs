@@ -1,9 +1,9 @@
 //! The reservations held by this member, which map an INVITE transaction to its call before a To
 //! tag is known (SIP.md S3.1).
 //!
-//! This member holds them as an *arbiter*, one of the members that follow the hash of the Call-ID
-//! on the ring. An entry rejects a second call for the same transaction, identifies merged
-//! requests, and has the *fallback response*, a failure response to send if the call's owner fails.
+//! This member holds them as an arbiter. An entry rejects a second call for the same transaction,
+//! identifies merged requests, and has the *fallback response*, a failure response to send if the
+//! call's owner fails.
 //!
 //! The cost of an operation does not depend on the number of reservations for a Call-ID, so a
 //! sender that repeats one Call-ID cannot starve others.

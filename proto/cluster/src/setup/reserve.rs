@@ -1,10 +1,9 @@
 //! The owner's side of a reservation, which keeps a retransmission of an initial INVITE to another
 //! member from starting a second call (SIP.md S3).
 //!
-//! The owner sends the reservation to all *arbiters*, the members that follow the hash of the
-//! Call-ID on the ring. It asks the first responsive one in ring order for a *verdict*, and the
-//! others reply only to object. If the owner is itself the first, it asks the second too, so that
-//! another member holds the reservation before the caller sees a To tag.
+//! The owner sends the reservation to all arbiters. It asks the first responsive one in ring order
+//! for a *verdict*, and the others reply only to object. If the owner is itself the first, it asks
+//! the second too, so that another member holds the reservation before the caller sees a To tag.
 //!
 //!
 //! A member that has just stalled or been cut off may have missed reservations. During the *grace

@@ -3,8 +3,8 @@
 //!
 //! Until a call has a record, it exists only on its owner. The node that received the INVITE
 //! therefore keeps a copy until the final response has passed through it. If the member that got
-//! the request stops responding (is *silent*) or is gone, the copy is routed to the call's next
-//! owner, or a member is chosen again to serve it as a new call.
+//! the request is silent or gone, the copy is routed to the call's next owner, or a member is
+//! chosen again to serve it as a new call.
 //!
 //! The table in `context/mod.rs` defines `is_present` and `is_unreachable`.
 

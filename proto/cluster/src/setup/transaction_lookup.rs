@@ -1,10 +1,9 @@
 //! Finds the owner of a CANCEL or ACK that has no local tag and whose INVITE this member has not
 //! seen (SIP.md S3.2).
 //!
-//! The owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
-//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. That
-//! hash is the call's *position*. This module queries those arbiters. A forged CANCEL or ACK costs
-//! an attacker nothing, so queries are rate-limited and their queues are bounded.
+//! The owner of a new call reserves its INVITE transaction with the arbiters. This module queries
+//! them. A forged CANCEL or ACK costs an attacker nothing, so queries are rate-limited and their
+//! queues are bounded.
 //!
 //! The table in `context/mod.rs` defines `may_reply`.
 
@@ -164,8 +163,8 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
         }
     }
 
-    /// Reports the queued requests as unroutable ([`Effect::Unroutable`]) once no arbiter is left to
-    /// reply.
+    /// Reports the queued requests as unroutable ([`Effect::Unroutable`]) once no arbiter is left
+    /// to reply.
     fn conclude_query(&mut self, transaction: TransactionKey) {
         let queries = &mut self.setup.queries.open;
         let pending = queries.get(&transaction);

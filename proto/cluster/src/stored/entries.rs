@@ -74,8 +74,8 @@ fn encode_record(time: Duration, record: &Record, pin: Pin) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a result of [`Persistence::take_unstored`](crate::Persistence::take_unstored). `wall` is the
-/// time since 1970, as are all wall-clock times in this module.
+/// Encodes a result of [`Persistence::take_unstored`](crate::Persistence::take_unstored). `wall` is
+/// the time since 1970, as are all wall-clock times in this module.
 #[must_use]
 pub fn encode_change(change: &(CallId, Option<Record>), wall: Duration) -> Change {
     let (key, record) = change;

@@ -2,13 +2,6 @@
 //!
 //! *Ordered* frames travel on the replication stream, and keep their order within a session. All
 //! others may be reordered, duplicated or lost with a connection.
-//!
-//! A *session* lasts from the establishment of a link to its loss. A member is *silent* if its
-//! reply to this member is overdue.
-//!
-//! A *ballot* is an epoch, which rises with each change of owner, and the owner's ID. A member
-//! becomes the owner by claiming a higher ballot and collecting promises, as in the first phase of
-//! Paxos.
 
 use serde::{Deserialize, Serialize};
 
@@ -58,8 +51,7 @@ pub enum Frame {
     Bans(Bans),
     /// Failed logins, and the endpoints that are exempt from the resulting blocks.
     Logins(LoginReport),
-    /// Asks the *successor*, the first replica in the record's list that is not silent, to take
-    /// over a call whose owner is silent.
+    /// Asks the successor to take over a call whose owner is silent.
     TakeOver(TakeOver),
     /// Claims ownership of a call.
     Claim(Claim),
@@ -83,7 +75,6 @@ pub enum Frame {
     /// The result of a signal.
     SignalAnswer(SignalAnswer),
     /// Ordered: reservations of initial INVITEs, which ensure that only one member answers each.
-    /// They go to the *arbiters*, the members that follow the hash of the Call-ID on the ring.
     Reservations(ReservationBatch),
     /// Ordered: an arbiter's verdicts on reservations.
     Verdicts(Verdicts),

@@ -1,5 +1,4 @@
-//! The frames that merge the states of a *named record*, such as a user's registrations (NAMES.md).
-//! States are opaque here.
+//! The frames that merge the states of a named record (NAMES.md). States are opaque here.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

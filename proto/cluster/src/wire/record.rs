@@ -80,7 +80,8 @@ impl Record {
         (self.ballot, self.version)
     }
 
-    /// Returns whether this stands for a record that does not exist yet (NAMES.md N2). No real one has epoch 0.
+    /// Returns whether this stands for a record that does not exist yet (NAMES.md N2). No real one
+    /// has epoch 0.
     pub(crate) fn is_placeholder(&self) -> bool {
         self.ballot.epoch == 0
     }

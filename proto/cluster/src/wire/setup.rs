@@ -1,10 +1,8 @@
 //! Frames for call setup, before any local tag is known (SIP.md S3): reservations, transaction
 //! queries, placement and silence queries. Hashes and payloads are opaque here.
 //!
-//! The owner of a new call *reserves* its INVITE transaction with the *arbiters*, the members that
-//! follow the hash of the Call-ID on the ring, so that only one member answers the INVITE. An
-//! arbiter's decision is its *verdict*, and an *objection* is a rejection that it sends unasked. A
-//! member is *silent* if its reply to this member is overdue.
+//! The owner of a new call reserves its INVITE transaction with the arbiters. An arbiter's decision
+//! is its *verdict*, and an *objection* is a rejection that it sends unasked.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

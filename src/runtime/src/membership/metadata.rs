@@ -386,9 +386,9 @@ fn encode_metadata(meta: &Metadata) -> Vec<(String, String)> {
 
     let recovery = &meta.recovery;
     let is_unread = recovery.is_store_unread();
-    // In memory, an unread store is `Recovered` with a placeholder member in its list. A release that
-    // does not know the placeholder would mistake it for a real member, so the list is sent empty,
-    // and the key `store_unread` carries the flag.
+    // In memory, an unread store is `Recovered` with a placeholder member in its list. A release
+    // that does not know the placeholder would mistake it for a real member, so the list is sent
+    // empty, and the key `store_unread` carries the flag.
     let published_recovery = if is_unread {
         RecoveryState::Recovered([].into())
     } else {

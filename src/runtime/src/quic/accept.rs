@@ -2,11 +2,11 @@
 //!
 //! A client without a valid certificate fails in the handshake, which logs one line.
 //!
-//! The dialling node sends the first message. `IncarnationQuery` only asks which incarnation number (the
-//! number of one run of a node) the sender's name last had, and creates no link. `Hello` requests a
-//! link, and the response is `Welcome` with the link's session number, or `Refused`. The session
-//! number rises with each new link between the two nodes. Until that response, the connection
-//! occupies one of the limited [`HandshakeSlots`].
+//! The dialling node sends the first message. `IncarnationQuery` only asks which incarnation number
+//! (the number of one run of a node) the sender's name last had, and creates no link. `Hello`
+//! requests a link, and the response is `Welcome` with the link's session number, or `Refused`. The
+//! session number rises with each new link between the two nodes. Until that response, the
+//! connection occupies one of the limited [`HandshakeSlots`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! Tests whether a member's cluster address is reachable, with a QUIC handshake and a `IncarnationQuery`
-//! query. That query only asks for the sender's last incarnation number, so the member does not
-//! link to the sender.
+//! Tests whether a member's cluster address is reachable, with a QUIC handshake and a
+//! `IncarnationQuery` query. That query only asks for the sender's last incarnation number, so the
+//! member does not link to the sender.
 //!
 //! Packets are padded to the link MTU, so a response also validates the path for full-size packets.
 

@@ -260,8 +260,8 @@ impl<M: ShardMachine> ShardLoop<M> {
     }
 
     /// Queues a frame, which is a message for another member, on the link to that member. A frame
-    /// for which `is_replication` is true goes on the link's replication stream, and any other on its
-    /// stream of one-way messages.
+    /// for which `is_replication` is true goes on the link's replication stream, and any other on
+    /// its stream of one-way messages.
     fn send_frame(&mut self, to: MemberId, bytes: Bytes) {
         let Some(MemberLink { sender, .. }) = self.links.get(&to) else {
             self.counters.frames_unrouted.increment();

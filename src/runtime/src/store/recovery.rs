@@ -9,10 +9,11 @@
 //! The node advertises its progress as a [`RecoveryState`]:
 //!
 //! - `Waiting`: it is still recovering.
-//! - `Recovered`: it has recently loaded its records, and is serving. A node that serves without having
-//!   been able to read its store advertises a special `Recovered`: [`RecoveryState::store_unread`].
-//! - `Established`: it has been serving for [`LATE_JOIN`], after which other nodes with a store are no
-//!   longer expected back.
+//! - `Recovered`: it has recently loaded its records, and is serving. A node that serves without
+//!   having been able to read its store advertises a special `Recovered`:
+//!   [`RecoveryState::store_unread`].
+//! - `Established`: it has been serving for [`LATE_JOIN`], after which other nodes with a store are
+//!   no longer expected back.
 
 use std::io;
 use std::sync::mpsc::SyncSender;
