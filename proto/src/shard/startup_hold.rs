@@ -24,7 +24,6 @@ impl StartupHold {
             return false;
         };
 
-        // `night` is the member's cold start state.
         if cx
             .node
             .view

@@ -83,7 +83,7 @@ impl<HeldOutput> Connectivity<'_, HeldOutput> {
         let shard = key.map_or(first, |key| self.cx.topology.shard_of(member, key));
 
         let is_linked = self.cx.streams.session(first).is_some()
-            || self.cx.paths.witness(shard, self.cx.detector).is_some();
+            || self.cx.paths.witness(shard, &self.cx.detector).is_some();
         let is_silent = self.cx.is_cut_off(first) || self.cx.is_cut_off(shard);
 
         (self.cx.view().is_live(member) && is_linked && !is_silent).then_some(member)
@@ -148,7 +148,7 @@ impl<HeldOutput> Connectivity<'_, HeldOutput> {
     /// this member's timeout.
     #[must_use]
     pub fn has_overdue_member(&self, key: CallId, now: Instant) -> bool {
-        let topology = self.cx.topology;
+        let topology = &self.cx.topology;
         topology
             .live_others()
             .map(|member| topology.shard_of(member, key))

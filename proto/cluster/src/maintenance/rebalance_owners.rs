@@ -161,7 +161,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
 /// weights. Only a member that lacks over a quarter of its share gets any, because loads are not
 /// advertised more precisely.
 fn handover_shares(view: &View, me: MemberId) -> Vec<(MemberId, Fraction)> {
-    // A member whose admission weight (`intake`) is 0 is a standby.
+    // A member whose admission weight is 0 is a standby.
     let members: Vec<&MemberInfo> = view
         .live()
         .filter(|info| info.takes_calls() && info.meta.weight > 0 && info.meta.admission_weight > 0)

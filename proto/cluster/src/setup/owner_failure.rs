@@ -119,7 +119,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
                 continue;
             };
 
-            // `instead` names the call whose reservation is replaced. Its own key marks a refresh.
+            // `replaces` names the call whose reservation is replaced. Its own key marks a refresh.
             let refresh = Reservation {
                 replaces: Some(key),
                 ..own.reservation.clone()
@@ -148,15 +148,13 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             not_found_at.map_or(entry.confirmed_at, |at| at.max(entry.confirmed_at));
 
         // Refreshes have stopped for so long that the outcome may have been lost unnoticed.
-        let is_unconfirmed =
-            self.owner_sends_refreshes(entry) && now.since(unanswered_at) >= CONFIRMED_FOR;
+        let is_unconfirmed = now.since(unanswered_at) >= CONFIRMED_FOR;
         let was_cut_off = hides(&self.setup.gaps);
         let had_lost_owner = self.setup.owner_gaps.get(&entry.owner).is_some_and(hides);
         is_unconfirmed || was_cut_off || had_lost_owner
     }
 
-    /// Checks the owners of the reservations held here for failure. An owner is *silent* if its
-    /// reply is overdue, and *gone* if membership reports it as down, left or replaced.
+    /// Checks the owners of the reservations held here for failure.
     pub(super) fn check_owners(&mut self, now: Instant) {
         let owners: Vec<MemberShard> = self.setup.table.owners().collect();
         self.setup.absent.retain(|shard, _| owners.contains(shard));

@@ -334,7 +334,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             ReservationResult::Taken { .. } if in_grace || own.is_tentative => true,
             // The asked arbiter may have restarted and lost the competing reservation, which an
             // unreachable owner cannot resend. A call that is meant to replace that owner's call
-            // (`instead`) ignores the objection (S3.2).
+            // (`replaces`) ignores the objection (S3.2).
             ReservationResult::Taken { owner, .. } => {
                 own.reservation.replaces.is_none() && self.cx.is_unreachable(owner, key)
             }

@@ -403,7 +403,7 @@ impl World {
                 let RelayPayload::Signal { request_id, .. } = message else {
                     unreachable!("the harness sends signals only");
                 };
-                self.note(Some(key), || format!("node{nth}: NOT FOUND {ask:x}"));
+                self.note(Some(key), || format!("node{nth}: NOT FOUND {request_id:x}"));
                 self.responses
                     .entry(request_id)
                     .or_insert((Response::NotFound, self.now));

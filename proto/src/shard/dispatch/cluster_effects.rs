@@ -66,8 +66,6 @@ impl Shard {
                 self.cx.trace_step(key, step);
             }
             Effect::Deliver { key, message } => self.on_deliver(key, message, now),
-            // `Activated`: this shard now owns the record. `Grown`: a merge has added to it.
-            // `Yielded`: another member owns it now.
             Effect::Activated { key, .. } if is_user(key) => {
                 self.registrar.on_owned(&self.cx, key, now);
             }

@@ -301,7 +301,6 @@ impl IngressHandler<'_> {
         let own_info = cx.node.view.node(me.node);
         let fits = own_info.is_none_or(|own_info| constraint.fits(own_info));
         let takes_call = fits && cx.node.takes_calls();
-        // `intake` is the percentage of its normal share of new calls that a member accepts.
         let is_standby = own_info.is_some_and(|own_info| own_info.meta.admission_weight == 0);
         // A request that was submitted here stays, even if this member's view would select another.
         let prefers_here = inbound.hops > 0 || (affinity.is_none() && !is_standby);

@@ -404,7 +404,6 @@ impl NodeRuntime {
     /// node's address. Until then, this node forwards those endpoints' messages.
     async fn wait_for_target_refreshes(&self, deadline: Instant) {
         let mut views = self.views.clone();
-        // A member sets `telling` in its metadata while it sends target refreshes.
         let all_refreshed = |view: &Arc<View>| {
             !view
                 .live()
